@@ -143,6 +143,14 @@ class IOperators(Interface):
         """The same for a node of an earlier version, with the request as JSON: how many sessions were changed."""
 
 
+class ICalls(Interface):
+    """This node's sides of calls between clients (``relay.nat.signaling``); ``Hub.calls`` is None until it is made."""
+
+    def pull(realm: str, session: str, message: Message, reply: Callable[[Message], object]) -> Callable[[], None]:
+        """Ring, hand on to ``session``, or end a call for all but ``session``, as the message's name says; returns what
+        stops it. Raises ``RelayError``."""
+
+
 class IShared(Interface):
     """Small tables that all nodes of a cluster have; ``Hub.shared`` is None on a node on its own."""
 

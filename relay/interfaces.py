@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any
 
 from zope.interface import Attribute, Interface
 
+from relay.elsewhere import ICalls as ICalls
 from relay.elsewhere import IElsewhere as IElsewhere
 from relay.elsewhere import IHere as IHere
 from relay.elsewhere import IOperators as IOperators

@@ -16,6 +16,7 @@ positions, unhandled, fills           history: what was handled, and how the res
 plan, race                            where to connect next, and several ways tried together
 driver, callbacks, runtime, line      from the core to an event loop and its connections
 framing, stream, secure, datagrams    bytes of each transport; ``udp``, ``kcp`` and ``quic`` over datagrams
+api_direct, direct                    conversations with another client, and their direct paths
 browser                               the browser's modules, in JavaScript; a node serves them as ``/relay.js``
 ====================================  ==================================================================================
 """

@@ -20,7 +20,7 @@ from relay.client.line import Line
 from relay.client.options import DATAGRAM_BUFFER_BYTES, ClientOptions, TlsFiles
 from relay.client.plan import Address
 from relay.client.runtime import Runtime, Task, Waiter
-from relay.errors import ConfigError
+from relay.errors import ConfigError, Unavailable
 
 __all__ = ["Client", "ClientOptions", "connect"]
 
@@ -128,6 +128,16 @@ class _DatagramProtocol(asyncio.DatagramProtocol):
             self._transport.close()
 
 
+class _Reader:
+    def __init__(self, loop: asyncio.AbstractEventLoop, descriptor: int) -> None:
+        self._loop = loop
+        self._descriptor = descriptor
+
+    def cancel(self) -> None:
+        """Read no more."""
+        self._loop.remove_reader(self._descriptor)
+
+
 class AsyncioRuntime:
     """``relay.client.runtime.Runtime`` on one asyncio event loop."""
 
@@ -155,6 +165,19 @@ class AsyncioRuntime:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
+
+    def watch(self, descriptor: int, readable: Callable[[], None]) -> Task:
+        """A reader of the loop."""
+        self._loop.add_reader(descriptor, readable)
+        return _Reader(self._loop, descriptor)
+
+    async def resolve(self, host: str) -> list[str]:
+        """By the loop's resolver."""
+        try:
+            found = await self._loop.getaddrinfo(host, None, type=socket.SOCK_DGRAM)
+        except OSError as error:
+            raise Unavailable(f"{host}: {_reason(error)}") from None
+        return in_turn(_place(*each[4]) for each in found)
 
     def random_bytes(self, size: int) -> bytes:
         """From the operating system."""

@@ -13,7 +13,7 @@ from typing import Any, Literal, Self, TypedDict, Unpack, overload
 import msgspec
 
 from relay.client import effects
-from relay.client.api_channels import ChannelCalls
+from relay.client.api_direct import DirectCalls
 from relay.client.callbacks import Callbacks
 from relay.client.calls import Route
 from relay.client.core import Core
@@ -35,7 +35,7 @@ class _Bound(handshake.BindOptions, frozen=True):
     user: str = ""
 
 
-class Client(ChannelCalls, QueueCalls):
+class Client(DirectCalls, QueueCalls):
     """One session with a server, over as many connections as it takes.
 
     ``values``: ``bytes`` travel as raw, ``str`` as text, anything else as JSON, unless ``codec`` names another.

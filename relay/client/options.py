@@ -65,6 +65,19 @@ class KcpSettings(msgspec.Struct, frozen=True, kw_only=True):
         return f"<KcpSettings {self.cipher} {self.profile}>"  # without the key
 
 
+class DirectSettings(msgspec.Struct, frozen=True, kw_only=True):
+    """For each conversation with another client (``docs/nat.md``)."""
+
+    attempts: bool = True
+    """Look for a direct path. Without, all goes through the node, and no socket is opened."""
+    window_bytes: int = 4_194_304
+    """Under way on a direct path."""
+    queue_bytes_max: int = 16_777_216
+    """Sent and not confirmed; beyond it sending fails with ``Full``."""
+    held_bytes_max: int = 67_108_864
+    """Received and not handed on, during a pause or behind a gap; beyond it the conversation ends."""
+
+
 Function = TypeVar("Function", bound=Callable[..., Any] | None)
 
 
@@ -135,6 +148,7 @@ class ClientOptions(msgspec.Struct, frozen=True, kw_only=True):
     tls: TlsFiles = TlsFiles()
     secure: SecureChannel = msgspec.field(default_factory=SecureChannel)
     kcp: KcpSettings = KcpSettings()
+    direct: DirectSettings = DirectSettings()
     tracing: Traced | None = None
     """Makes messages and handlers parts of the application's traces: ``relay.client.tracing.Tracing()``."""
 

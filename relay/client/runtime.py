@@ -62,6 +62,12 @@ class Runtime(Protocol):
     def open(self, address: Address, line: Line) -> Task:
         """Connect; the outcome goes to ``line``. Cancelling it ends the attempt, ``line`` hears nothing more."""
 
+    def watch(self, descriptor: int, readable: Callable[[], None]) -> Task:
+        """``readable()`` whenever there is something to read, until this is cancelled."""
+
+    async def resolve(self, host: str) -> list[str]:
+        """The addresses of a name. Raises ``Unavailable``."""
+
     def random_bytes(self, size: int) -> bytes:
         """Unpredictable bytes."""
 

@@ -19,7 +19,7 @@ from typing import Any, Unpack
 from twisted.internet import endpoints, ssl
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.error import CannotListenError, DNSLookupError
-from twisted.internet.interfaces import IConsumer, IPushProducer, IResolutionReceiver, ITransport
+from twisted.internet.interfaces import IConsumer, IPushProducer, IReadDescriptor, IResolutionReceiver, ITransport
 from twisted.internet.protocol import DatagramProtocol, Factory, Protocol, connectionDone
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -32,7 +32,7 @@ from relay.client.options import DATAGRAM_BUFFER_BYTES, ClientOptions, TlsFiles
 from relay.client.plan import Address
 from relay.client.runtime import Runtime, Task, Waiter
 from relay.clock import make_steady
-from relay.errors import ConfigError
+from relay.errors import ConfigError, Unavailable
 
 __all__ = ["Client", "ClientOptions", "connect"]
 
@@ -216,6 +216,21 @@ class TwistedRuntime:
         if not failure.check(CancelledError):
             log.failure("a background task", failure)
 
+    def watch(self, descriptor: int, readable: Callable[[], None]) -> Task:
+        """A reader of the reactor."""
+        reader = _Reader(self._reactor, descriptor, readable)
+        self._reactor.addReader(reader)
+        return reader
+
+    async def resolve(self, host: str) -> list[str]:
+        """By the reactor's resolver."""
+        receiver = _Places()
+        self._reactor.nameResolver.resolveHostName(receiver, host, transportSemantics="UDP")
+        try:
+            return in_turn(await receiver.found)
+        except DNSLookupError as error:
+            raise Unavailable(f"{host}: {error}") from None
+
     def random_bytes(self, size: int) -> bytes:
         """From the operating system."""
         return os.urandom(size)
@@ -269,6 +284,33 @@ class TwistedRuntime:
         if not address.tls:
             return host
         return endpoints.wrapClientTLS(tls_options(self._tls, address.host), host)
+
+
+@implementer(IReadDescriptor)
+class _Reader:
+    def __init__(self, reactor: Any, descriptor: int, readable: Callable[[], None]) -> None:  # Any: IReactorFDSet
+        self._reactor = reactor
+        self._descriptor = descriptor
+        self._readable = readable
+
+    def cancel(self) -> None:
+        """Read no more."""
+        self._reactor.removeReader(self)
+
+    def fileno(self) -> int:
+        """The descriptor."""
+        return self._descriptor
+
+    def doRead(self) -> None:  # noqa: N802 - Twisted's name
+        """There is something."""
+        self._readable()
+
+    def connectionLost(self, reason: Failure) -> None:
+        """The reactor stops; the descriptor is its owner's."""
+
+    def logPrefix(self) -> str:
+        """In the log."""
+        return "udp"
 
 
 class _Timer:

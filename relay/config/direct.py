@@ -16,6 +16,9 @@ class Direct(Section, frozen=True, kw_only=True):
         tuple[Text, ...],
         Meta(description="further STUN servers for clients, as `stun:HOST:PORT`"),
     ] = ()
+    guess_ports: Annotated[
+        bool, Meta(description="let clients probe ports of each other's NAT that were not named: up to 1024 an attempt")
+    ] = True
     ring_s: Annotated[PositiveSeconds, Meta(description="time within which the other side must accept a call")] = 30.0
     calls_max: Annotated[Positive, Meta(description="calls at once on this node, including those that still ring")] = (
         10_000

@@ -137,6 +137,8 @@ class Here:
             if self._hub.operators is None:
                 raise errors.Unavailable("the node is starting")
             return self._hub.operators.pull(message, reply)
+        if target.what == remote.DIRECT and self._hub.calls is not None:
+            return self._hub.calls.pull(realm, target.text, message, reply)
         place = self._hub.realms.get(realm)
         if place is None:
             raise errors.NoProvider(f"nobody is here in the realm {realm}")

@@ -25,7 +25,7 @@ from relay.core.metrics import Metrics
 from relay.core.outbox import DISCONNECT, DROPPABLE, EACH, LOOSE_SHIFT, POLICIES, POLICY_MASK, UNTIL_SHIFT, Flusher
 from relay.core.wheel import Wheel
 from relay.core.witnesses import Witnesses
-from relay.interfaces import IDirectory, IElsewhere, ILocalProvider, IOperators, IShared
+from relay.interfaces import ICalls, IDirectory, IElsewhere, ILocalProvider, IOperators, IShared
 from relay.wire import kinds, names
 from relay.wire.contracts import DISCLOSE, Frame
 from relay.wire.filters import unwrap
@@ -67,10 +67,40 @@ class Hub:
 
     # More attributes than the interpreter keeps fast in a dict, and each message looks at some.
     __slots__ = (
-        "__weakref__", "_rules", "apart", "clock", "clock_watch", "config", "directory", "doors", "elsewhere",
-        "features", "flusher", "grouped", "hooks", "local", "local_unknown", "metrics", "moves", "on_accepted",
-        "on_delivered", "on_occurrence", "on_refused", "on_sent", "on_stored", "operators", "realms", "sessions",
-        "shared", "topics", "wall", "wanted", "watch", "wheel", "witnesses",
+        "__weakref__",
+        "_rules",
+        "apart",
+        "calls",
+        "clock",
+        "clock_watch",
+        "config",
+        "directory",
+        "doors",
+        "elsewhere",
+        "features",
+        "flusher",
+        "grouped",
+        "hooks",
+        "local",
+        "local_unknown",
+        "metrics",
+        "moves",
+        "on_accepted",
+        "on_delivered",
+        "on_occurrence",
+        "on_refused",
+        "on_sent",
+        "on_stored",
+        "operators",
+        "realms",
+        "sessions",
+        "shared",
+        "topics",
+        "wall",
+        "wanted",
+        "watch",
+        "wheel",
+        "witnesses",
     )  # fmt: skip
 
     def __init__(
@@ -129,6 +159,7 @@ class Hub:
         """There may be groups: each publication goes to them, too."""
         self.operators: IOperators | None = None
         """Carries out what operators have asked other nodes. The administration puts it here."""
+        self.calls: ICalls | None = None
         self._rules: dict[str, ChannelRule] = {}
 
     def reconfigure(self, config: Config) -> None:

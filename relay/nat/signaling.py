@@ -10,25 +10,32 @@
     $direct.send "CALL …" ─────▶ push $direct.frames "CALL …" ────▶ frames while there is no direct path; likewise back
     $direct.end {call}, or its session ends ─▶ push $direct.end ──▶ the call is over
 
-Both sides need the permission ``direct`` for each other: each learns the other's address. The node never looks behind
-the call's id. Source: ``docs/nat.md``.
+Each side is a ``Leg`` on the node of its session. Between nodes, and workers, each of these steps is a pull with the
+target ``direct``. Both sides need the permission ``direct`` for each other: each learns the other's address. The node
+never looks behind the call's id. Source: ``docs/nat.md``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 import msgspec
-from msgspec import Meta
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, succeed
 from twisted.python.failure import Failure
+from zope.interface import implementer
 
-from relay import app, errors
+from relay import errors
 from relay.config.direct import Direct
-from relay.wire import kinds
+from relay.core.hub import error_message
+from relay.core.pending import error_of
+from relay.core.permissions import Rule
+from relay.interfaces import ICalls
+from relay.wire import handshake, kinds, remote
 from relay.wire.message import Message
+from relay.wire.remote import Target
+from relay.wire.rings import Accepted, Ring
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -36,42 +43,40 @@ if TYPE_CHECKING:
     from relay.interfaces import INode
 
 PREFIX: Final = "$direct"
+RING: Final = "$direct.ring"
+END: Final = "$direct.end"
 RUNG_MAX: Final = 16
-"""Of a user's sessions, the newest so many are asked."""
+"""Of a user's sessions on one node, the newest so many are asked."""
 IDS_BYTES_MAX: Final = 64
 """A call's id ends within this."""
 
-Name = Annotated[str, Meta(max_length=255)]
 
+class Wanted(msgspec.Struct, frozen=True):
+    """Whom a caller wants. ``may``: the patterns of its permission ``direct``; ``ring``: what is said of it."""
 
-class Ring(msgspec.Struct, omit_defaults=True):
-    """What both sides are told of a call. ``stun``: servers that tell a client its outside address."""
-
-    call: str
+    ring: Ring
+    user: str
     session: str
-    user: str = ""
-    device: str = ""
-    info: Any = None  # Any: the caller's, for the other application
-    stun: tuple[str, ...] = ()
+    device: str
+    may: tuple[str, ...]
 
 
 @attrs.define(eq=False)
-class Call:
-    """Two sessions; ``answering`` is None while it rings."""
+class Leg:
+    """One session's side of a call. ``other``: the id of the other side's session; '' while it rings."""
 
-    id: str
-    calling: Session
-    answering: Session | None = None
-
-    def other(self, session: Session) -> Session | None:
-        """The other side, for one of the two; None for anybody else."""
-        if session is self.calling:
-            return self.answering
-        return self.calling if session is self.answering else None
+    call: str
+    session: Session
+    other: str = ""
+    calling: bool = False
+    results: int = 0
+    """How many attempts it has reported."""
 
 
+@implementer(ICalls)
 class Calls:
-    """The calls of a node. As a plugin it hears of sessions that end. ``stun``: where this node answers STUN itself."""
+    """The calls of a node. As a plugin it hears of sessions that end. ``servers``: where this node answers STUN itself,
+    and whether it has TURN."""
 
     name = "direct"
 
@@ -80,177 +85,274 @@ class Calls:
         hub: Hub,
         node: INode,
         config: Direct,
-        stun: Callable[[], tuple[str, ...]],
+        servers: Callable[[], tuple[tuple[str, ...], bool]],
         random_id: Callable[[], str],
     ) -> None:
-        self._config = config
+        self.config = config
+        self._hub = hub
         self._node = node
-        self._stun = stun
+        self._servers = servers
         self._random_id = random_id
-        self._calls: dict[str, Call] = {}
-        self._of: dict[Session, dict[str, Call]] = {}
-        hub.doors[PREFIX] = _door
+        self._calls: dict[str, dict[str, Leg]] = {}
+        self._of: dict[Session, dict[str, Leg]] = {}
+        hub.doors[PREFIX] = lambda session, name: None
+        hub.calls = self
 
     def __len__(self) -> int:
         return len(self._calls)
 
-    def reconfigure(self, config: Direct) -> None:
-        """Other limits and servers, for calls to come."""
-        self._config = config
-
-    async def call(self, caller: Session, user: str, session: str, device: str, info: Any) -> Ring:  # Any: as Ring
-        """Ask a user's clients, or one session, and wait until one accepts. Raises ``RelayError``."""
-        there = self._asked(caller, user, session, device)
-        call = self._begin(caller)
-        ring = Ring(call.id, caller.id, caller.user, caller.device, info, (*self._config.ice_servers, *self._stun()))
+    async def call(self, caller: Session, user: str, session: str, device: str, said: Ring) -> Ring:
+        """Ask a user's clients, or one session, and wait until one accepts. ``said`` has the caller's ``info`` and
+        ``ways``. Raises ``RelayError``."""
+        if bool(user) == bool(session):
+            raise errors.BadBody("$direct.call needs one of user and session")
+        if user and not caller.identity.permissions.allows_user("direct", user):
+            raise errors.Denied(f"no permission `direct` for user {user}")
+        limit = self.config.calls_per_session_max
+        if sum(1 for each in self._of.get(caller, {}).values() if each.calling or each.other) >= limit:
+            raise errors.LimitExceeded(f"at most {limit} calls per session (direct.calls_per_session_max)")
+        leg, realm = self._join(self._random_id(), caller), caller.realm.name
+        leg.calling = True
+        ring = _described(caller, leg.call, said.ways)
+        ring.info = said.info
+        wanted = Wanted(ring, user, session, device, caller.identity.permissions.permit.direct)
+        nodes = self._nodes(realm, Target(remote.SESSION, session) if session else Target(remote.USER, user))
+        ask = Message(kinds.PULL, RING, msgspec.json.encode(wanted), kinds.JSON)
+        asked = [self._far(node, realm, "", ask).addCallback(handshake.read, Ring) for node in nodes]
         try:
-            accepted = await self._ring(call, there, ring)
-        except BaseException:
-            self._forget(call)
-            raise
-        return msgspec.structs.replace(
-            ring, session=accepted.id, user=accepted.user, device=accepted.device, info=None
-        )
+            accepted = await _first([Deferred.fromCoroutine(self._ring(realm, wanted)), *asked])
+            leg.other = accepted.session
+        finally:
+            spared = leg.other if leg.call in self._of.get(caller, ()) else ""
+            self._ended(_end(leg.call), spared)
+            for node in nodes:
+                self._far(node, realm, spared, _end(leg.call)).addErrback(_known)
+            if not leg.other:
+                self._forget(leg)
+        return self._for_here(accepted)
 
-    def forward(self, sender: Session, name: str, text: bytes) -> None:
-        """Hand ``CALL rest`` to the other side of that call. Raises ``NoReceiver``."""
-        id_ = text[:IDS_BYTES_MAX].partition(b" ")[0].decode("ascii", "replace")
-        call = self._of.get(sender, {}).get(id_)
-        other = None if call is None else call.other(sender)
-        if other is None:
-            raise errors.NoReceiver(f"there is no call {id_!r}: it has ended, or nobody has accepted it yet")
-        self._node.push_session(other, Message(kinds.PUSH, name, text, kinds.TEXT, sender=sender.sender))
+    def forward(self, sender: Session, name: str, text: bytes, codec: int) -> Deferred[Any]:  # Any: not looked at
+        """Hand ``CALL rest`` to the other side of that call. Raises ``NoReceiver``, or fails with a ``RelayError``."""
+        leg = self.leg(sender, _call_in(text))
+        message = Message(kinds.PUSH, name, text, kinds.RAW if codec == kinds.RAW else kinds.TEXT, sender=sender.sender)
+        if leg.other not in self._calls[leg.call]:
+            for node in self._nodes(sender.realm.name, Target(remote.SESSION, leg.other)):
+                return self._far(node, sender.realm.name, leg.other, message)
+        self._hand(leg.other, message)
+        return succeed(None)
 
-    def leave(self, session: Session, id_: str) -> None:
+    def describe(self, session: Session) -> Ring:
+        """What the other side of a call would be told of ``session``."""
+        return self._for_here(_described(session, "", ()))
+
+    def leg(self, session: Session, call: str) -> Leg:
+        """That session's side of a call that stands. Raises ``NoReceiver``."""
+        leg = self._of.get(session, {}).get(call)
+        if leg is None or not leg.other:
+            raise errors.NoReceiver(f"there is no call {call!r}: it has ended, or nobody has accepted it yet")
+        return leg
+
+    def leave(self, session: Session, call: str) -> None:
         """``session`` ends a call of its own; the other side is told."""
-        call = self._of.get(session, {}).get(id_)
-        if call is None:
+        leg = self._of.get(session, {}).get(call)
+        if leg is None:
             return
-        other = call.other(session)
-        self._forget(call)
-        if other is not None and not other.ended:
-            text = id_.encode()
-            self._node.push_session(other, Message(kinds.PUSH, "$direct.end", text, kinds.TEXT, sender=session.sender))
+        self._forget(leg)
+        if leg.other:
+            realm, end = session.realm.name, _end(call, session)
+            self._ended(end, "")
+            for node in self._nodes(realm, Target(remote.SESSION, leg.other)):
+                self._far(node, realm, "", end).addErrback(_known)
 
     def session_ended(self, session: Session, text: str) -> None:
         """As a plugin's hook: the other sides of its calls are told."""
-        for id_ in list(self._of.get(session, ())):
-            self.leave(session, id_)
+        for call in list(self._of.get(session, ())):
+            self.leave(session, call)
 
-    def _asked(self, caller: Session, user: str, session: str, device: str) -> list[Session]:
-        """Who is to be asked, the newest first. Raises ``Denied`` or ``NoReceiver``."""
-        if bool(user) == bool(session):
-            raise errors.BadBody("$direct.call needs one of user and session")
-        realm = caller.realm
-        here = realm.users.get(user, ()) if user else [each for each in realm.sessions if each.id == session]
-        allowed = caller.identity.permissions.allows_user
-        if user and not allowed("direct", user):
-            raise errors.Denied(f"no permission `direct` for user {user}")
-        found = [
-            each
-            for each in reversed(list(here))
-            if each.peer is not None and each is not caller and (not device or each.device == device)
-        ]
-        if session and found and not allowed("direct", found[0].user or found[0].id):
-            raise errors.Denied(f"no permission `direct` for session {session}")
-        if not found:
-            raise errors.NoReceiver(f"{f'user {user}' if user else f'session {session}'} is not connected")
-        willing = [
-            each for each in found if each.identity.permissions.allows_user("direct", caller.user or caller.id)
-        ]
-        if not willing:
-            raise errors.Denied("the other side has no permission `direct` for this user")
-        return willing[:RUNG_MAX]
+    def pull(
+        self, realm: str, session: str, message: Message, reply: Callable[[Message], object]
+    ) -> Callable[[], None]:
+        """See ``ICalls``."""
+        if message.name == RING:
+            ringing = Deferred.fromCoroutine(self._ring(realm, handshake.read(message, Wanted)))
+            ringing.addCallbacks(
+                lambda ring: reply(handshake.write(kinds.REPLY, ring)),
+                lambda failure: reply(error_message(_why([failure.value]), 0)),
+            )
+            return ringing.cancel
+        if message.name == END:
+            self._ended(message, session)
+        else:
+            self._hand(session, msgspec.structs.replace(message, kind=kinds.PUSH, seq=0))
+        reply(Message(kinds.REPLY))
+        return lambda: None
 
-    def _begin(self, caller: Session) -> Call:
-        own = self._of.get(caller, {})
-        if len(own) >= self._config.calls_per_session_max:
-            limit = self._config.calls_per_session_max
-            raise errors.LimitExceeded(f"at most {limit} calls per session (direct.calls_per_session_max)")
-        if len(self._calls) >= self._config.calls_max:
-            text = f"the node's limit of {self._config.calls_max} calls is reached (direct.calls_max)"
-            raise errors.LimitExceeded(text, temporary=True)
-        call = Call(self._random_id(), caller)
-        self._calls[call.id] = call
-        self._of.setdefault(caller, {})[call.id] = call
-        return call
+    # --- this node's sessions -------------------------------------------------------------------------------------
 
-    async def _ring(self, call: Call, there: list[Session], ring: Ring) -> Session:
-        """Ask all; the first that accepts. Raises ``Refused`` when nobody does."""
-        message = Message(kinds.PULL, "$direct.ring", msgspec.json.encode(ring), kinds.JSON)
-        accepted: Deferred[Session] = Deferred()
-        refusals: list[BaseException | None] = []
+    async def _ring(self, realm: str, wanted: Wanted) -> Ring:
+        """Ask those who are wanted; what the caller is to know of the first that accepts."""
+        call = wanted.ring.call
+        message = handshake.write(kinds.PULL, self._for_here(wanted.ring), name=RING)
 
-        def refused(failure: Failure) -> None:
-            refusals.append(failure.value)
-            if len(refusals) == len(there) and not accepted.called:
-                accepted.errback(_why(refusals))
+        async def ask(leg: Leg) -> Ring:
+            reply = await self._node.pull_session(leg.session, message, self.config.ring_s)
+            ways = handshake.read(reply, Accepted).ways if reply.body.startswith(b"{") else ()
+            leg.other = wanted.ring.session  # it may send at once: before its next frame is looked at
+            return _described(leg.session, call, ways)
 
-        def answered(_: Message, session: Session) -> None:
-            if not accepted.called:
-                # It may send at once: it is in the call before its next frame is looked at.
-                call.answering = session
-                self._of.setdefault(session, {})[call.id] = call
-                accepted.callback(session)
-
-        asked = [self._node.pull_session(session, message, self._config.ring_s) for session in there]
-        for session, asking in zip(there, asked, strict=True):
-            asking.addCallbacks(answered, refused, callbackArgs=(session,))
+        legs = [self._join(call, each) for each in _willing(self._hub, realm, wanted)]
         try:
-            return await accepted
+            return await _first([Deferred.fromCoroutine(ask(leg)) for leg in legs])
         finally:
-            for asking in asked:
-                asking.cancel()
+            for leg in legs:
+                if not leg.other:
+                    self._forget(leg)
+                    self._tell_end(leg)
 
-    def _forget(self, call: Call) -> None:
-        self._calls.pop(call.id, None)
-        for session in (call.calling, call.answering):
-            own = self._of.get(session) if session is not None else None
-            if own is not None and session is not None:
-                own.pop(call.id, None)
-                if not own:
-                    del self._of[session]
+    def _hand(self, session: str, message: Message) -> None:
+        call = _call_in(message.body)
+        leg = self._calls.get(call, {}).get(session)
+        if leg is None or message.sender is None or leg.other != message.sender.session:
+            raise errors.NoReceiver(f"there is no call {call!r}: the other side has left")
+        self._node.push_session(leg.session, message)
+
+    def _ended(self, end: Message, spared: str) -> None:
+        """From a side that leaves, its partner's leg ends; from the caller's node, all but that of ``spared``."""
+        for leg in list(self._calls.get(end.body.decode(), {}).values()):
+            passed_over = not leg.calling and leg.session.id != spared
+            if passed_over if end.sender is None else leg.other == end.sender.session:
+                self._forget(leg)
+                self._tell_end(leg)
+
+    def _tell_end(self, leg: Leg) -> None:
+        if not leg.session.ended:
+            self._node.push_session(leg.session, _end(leg.call))
+
+    def _for_here(self, ring: Ring) -> Ring:
+        """With the servers of this node, which the client knows."""
+        stun, turn = self._servers()
+        address = ring.address if self.config.guess_ports else ""
+        return msgspec.structs.replace(ring, stun=(*self.config.ice_servers, *stun), turn=turn, address=address)
+
+    def _join(self, call: str, session: Session) -> Leg:
+        if call not in self._calls and len(self._calls) >= self.config.calls_max:
+            text = f"the node's limit of {self.config.calls_max} calls is reached (direct.calls_max)"
+            raise errors.LimitExceeded(text, temporary=True)
+        leg = self._calls.setdefault(call, {})[session.id] = Leg(call, session)
+        self._of.setdefault(session, {})[call] = leg
+        return leg
+
+    def _forget(self, leg: Leg) -> None:
+        legs, own = self._calls.get(leg.call, {}), self._of.get(leg.session, {})
+        if legs.pop(leg.session.id, None) and not legs:
+            del self._calls[leg.call]
+        if own.pop(leg.call, None) and not own:
+            del self._of[leg.session]
+
+    # --- other nodes ----------------------------------------------------------------------------------------------
+
+    def _nodes(self, realm: str, target: Target) -> list[int]:
+        """The other nodes on which ``target`` is, each as its bit."""
+        elsewhere = self._hub.elsewhere
+        if elsewhere is None or not elsewhere.knows(remote.CALLS):
+            return []
+        if target.what == remote.SESSION and target.name in self._hub.sessions:
+            return []
+        nodes = elsewhere.find(realm, target)
+        return [1 << at for at in range(nodes.bit_length()) if nodes >> at & 1]
+
+    def _far(self, node: int, realm: str, session: str, message: Message) -> Deferred[Message]:
+        """Have ``pull`` done on that node."""
+        elsewhere = self._hub.elsewhere
+        assert elsewhere is not None
+        answered: Deferred[Message] = Deferred(lambda _: stop())
+        if not elsewhere.find(realm, Target(remote.DIRECT, node=node)):
+            answered.errback(errors.Unavailable(_LOST))
+            return answered
+
+        def heard(reply: Message | None) -> None:
+            if answered.called:
+                return
+            if reply is not None and reply.kind == kinds.REPLY:
+                answered.callback(reply)
+            else:
+                answered.errback(errors.Unavailable(_LOST) if reply is None else error_of(reply))
+
+        asked = msgspec.structs.replace(message, kind=kinds.PULL)
+        stop = elsewhere.pull(node, realm, Target(remote.DIRECT, text=session), asked, None, heard)
+        return answered
 
 
-@app.route(PREFIX)
-class Procedures:
-    """``$direct.…``, as clients call them."""
-
-    def __init__(self, calls: Calls) -> None:
-        self._calls = calls
-
-    @app.pull
-    async def call(
-        self, ctx: app.Context, user: Name = "", session: Name = "", device: Name = "", info: Any = None  # Any: as Ring
-    ) -> Ring:
-        """Ask a user's clients, or one session, for a direct path; the answer names who accepted."""
-        return await self._calls.call(ctx.session, user, session, device, info)
-
-    @app.pull
-    def signal(self, ctx: app.Context, text: bytes) -> None:
-        """Descriptions and candidates for the other side: ``CALL rest``."""
-        self._calls.forward(ctx.session, "$direct.signal", text)
-
-    @app.pull
-    def send(self, ctx: app.Context, text: bytes) -> None:
-        """Frames for the other side, while there is no direct path: ``CALL rest``."""
-        self._calls.forward(ctx.session, "$direct.frames", text)
-
-    @app.pull
-    def end(self, ctx: app.Context, call: Name) -> None:
-        """End a call; the other side is told."""
-        self._calls.leave(ctx.session, call)
+_LOST: Final = "the connection to the other side's node was lost"
 
 
-def _door(session: Session, name: str) -> None:
-    """Everybody may ask: who may call whom depends on the other side, and the rest is for the two of a call."""
+def _described(session: Session, call: str, ways: tuple[str, ...]) -> Ring:
+    address = "" if session.peer is None else session.peer.address
+    return Ring(call, session.id, session.user, session.device, ways=ways, address=address.removeprefix("::ffff:"))
+
+
+def _willing(hub: Hub, realm: str, wanted: Wanted) -> list[Session]:
+    """Who is to be asked here, the newest first. Raises ``Denied`` or ``NoReceiver``."""
+    place, caller = hub.realms.get(realm), wanted.ring
+    here = [hub.sessions.get(wanted.session)] if place is None or wanted.session else place.users.get(wanted.user, ())
+    found = [
+        each
+        for each in reversed(list(here))
+        if each is not None and each.realm is place and each.peer is not None and each.id != caller.session
+        and wanted.device in ("", each.device)
+    ]  # fmt: skip
+    if wanted.session and found and not Rule(wanted.may, caller.user).allows_user(found[0].user or found[0].id):
+        raise errors.Denied(f"no permission `direct` for session {wanted.session}")
+    if not found:
+        who = f"user {wanted.user}" if wanted.user else f"session {wanted.session}"
+        raise errors.NoReceiver(f"{who} is not connected")
+    willing = [each for each in found if each.identity.permissions.allows_user("direct", caller.user or caller.session)]
+    if not willing:
+        raise errors.Denied("the other side has no permission `direct` for this user")
+    return willing[:RUNG_MAX]
+
+
+async def _first(asked: list[Deferred[Ring]]) -> Ring:
+    """The first that accepts; the others are taken back. Raises one error for all."""
+    accepted: Deferred[Ring] = Deferred()
+    refusals: list[BaseException | None] = []
+
+    def refused(failure: Failure) -> None:
+        refusals.append(failure.value)
+        if len(refusals) == len(asked) and not accepted.called:
+            accepted.errback(_why(refusals))
+
+    for asking in asked:
+        asking.addCallbacks(lambda ring: None if accepted.called else accepted.callback(ring), refused)
+    try:
+        return await accepted
+    finally:
+        for asking in asked:
+            asking.cancel()
 
 
 def _why(refusals: list[BaseException | None]) -> errors.RelayError:
     """One error for all of a user's clients."""
     known = [each for each in refusals if isinstance(each, errors.RelayError)]
-    if known and all(isinstance(each, errors.NoProvider) for each in known):
+    there = [each for each in known if not isinstance(each, errors.NoReceiver)]
+    if known and not there:
+        return known[0]
+    if there and all(isinstance(each, errors.NoProvider) for each in there):
         return errors.Refused("none of the user's clients takes direct paths")
-    if any(isinstance(each, errors.DeadlineExceeded) for each in known):
+    if any(isinstance(each, errors.DeadlineExceeded) for each in there):
         return errors.Refused("nobody accepted the call in time", temporary=True)
-    return errors.Refused("the call was declined")
+    told = (errors.Refused, errors.Denied, errors.LimitExceeded, errors.Unavailable)
+    return next((each for each in there if isinstance(each, told)), errors.Refused("the call was declined"))
+
+
+def _call_in(text: bytes) -> str:
+    return text[:IDS_BYTES_MAX].partition(b" ")[0].decode("ascii", "replace")
+
+
+def _end(call: str, leaving: Session | None = None) -> Message:
+    return Message(kinds.PUSH, END, call.encode(), kinds.TEXT, sender=None if leaving is None else leaving.sender)
+
+
+def _known(failure: Failure) -> None:
+    """A node that cannot be told of an end learns it when its side sends next."""
+    failure.trap(errors.RelayError)

@@ -14,9 +14,12 @@ from relay.config.auth import EVERYTHING, Permit
 from relay.config.direct import Direct
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
-from relay.errors import Denied, LimitExceeded, NoReceiver, Refused, RelayError
-from relay.nat.signaling import Calls, Procedures
+from relay.errors import Denied, LimitExceeded, NoReceiver, Refused, RelayError, Unavailable
+from relay.nat.ice.methods import Experience
+from relay.nat.procedures import RESULTS_MAX, Procedures
+from relay.nat.signaling import Calls
 from relay.test.core_fixture import Core, Guest
+from relay.test.message_cluster import MessageCluster
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -31,17 +34,22 @@ class CallTestCase(SynchronousTestCase):
         core.identify = lambda hello, peer: Identity(
             hello.user, "default", permissions_for(self.permits.get(hello.user, EVERYTHING), hello.user), "test"
         )
+        self.calls = self.install(core)
+        self.ann, self.bob = core.guest("ann"), core.guest("bob")
+
+    def install(self, core: Core, letter: str = "c") -> Calls:
+        """Give a core its calls, whose ids begin with ``letter``."""
         numbers = count(1)
-        self.calls = Calls(
-            core.hub, core.node, Direct(calls_max=3, calls_per_session_max=2), lambda: ("stun:h:1",),
-            lambda: f"c{next(numbers)}",
+        calls = Calls(
+            core.hub, core.node, Direct(calls_max=3, calls_per_session_max=2, ring_s=5), lambda: (("stun:h:1",), False),
+            lambda: f"{letter}{next(numbers)}",
         )  # fmt: skip
         application = Application(core.node, core.config.handlers, core.clock, core.hub.metrics)
-        application.add(Procedures(self.calls), own=True)
+        application.add(Procedures(calls, Experience()), own=True)
         core.hub.local.update(application.providers())
         self.addCleanup(application.stop)
-        core.hooks.session_ended = self.calls.session_ended
-        self.ann, self.bob = core.guest("ann"), core.guest("bob")
+        core.hooks.session_ended = calls.session_ended
+        return calls
 
     def call(self, caller: Guest, **target: Any) -> int:
         """Ask for a call; the number of the question."""
@@ -180,3 +188,87 @@ class PermissionTests(CallTestCase):
         self.assertEqual(eve.take(kinds.PULL) + joe.take(kinds.PULL), [])
         self.call(joe, user="bob")
         self.rung(self.bob)
+
+
+class ExperienceTests(CallTestCase):
+    """What callers report orders the methods."""
+
+    def plan(self) -> list[str]:
+        """The order for a pair with two methods."""
+        seq = self.ann.send(kinds.PULL, "$direct.plan", {"caller": "easy", "callee": "stepping"})
+        return list(msgspec.json.decode(self.ann.answer(seq).body))
+
+    def report(self, call: str, times: int) -> None:
+        """That prediction has missed and a birthday has hit."""
+        for method, opened in [("predict", False), ("birthday-callee", True)] * times:
+            told = {"call": call, "caller": "easy", "callee": "stepping", "method": method, "opened": opened}
+            self.ann.send(kinds.PULL, "$direct.result", told)
+
+    def test_order(self):
+        """Reports count only from a call, and only its first few; enough of them turn the order."""
+        self.report("none", 50)
+        self.assertEqual(self.plan(), ["predict", "birthday-callee"])
+        self.assertEqual(RESULTS_MAX, 4)
+        self.report(self.connected(), 50)
+        self.assertEqual(self.plan(), ["predict", "birthday-callee"])
+        self.report(self.connected(), 50)
+        self.assertEqual(self.plan(), ["birthday-callee", "predict"])
+
+
+class AcrossNodes(CallTestCase):
+    """Ann is on node 1; Bob has a client on node 2 and one on node 3."""
+
+    def setUp(self):
+        self.cluster = MessageCluster(3)
+        self.of = {node: self.install(core, f"n{node}c") for node, core in self.cluster.cores.items()}
+        self.ann, self.bob, self.phone = (self.cluster.guest(*at) for at in enumerate(("ann", "bob", "bob"), 1))
+
+    def connected(self) -> str:
+        """Both of Bob's clients accept; that on node 2 is first."""
+        seq = self.call(self.ann, user="bob", ways=["punch"])
+        self.cluster.settle()
+        (pull, ring), (late, _) = self.rung(self.bob), self.rung(self.phone)
+        self.assertEqual((ring["user"], ring["ways"], ring["stun"]), ("ann", ["punch"], ["stun:h:1"]))
+        self.bob.send(kinds.REPLY, body={"ways": ["other"]}, seq=pull.seq)
+        self.phone.send(kinds.REPLY, seq=late.seq)
+        self.cluster.settle()
+        self.assertEqual(msgspec.json.decode(self.ann.answer(seq).body)["ways"], ["other"])
+        self.ann.take()
+        return str(ring["call"])
+
+    def pushed(self, guest: Guest) -> list[tuple[str, bytes]]:
+        """What it was told since."""
+        self.cluster.settle()
+        return [(each.name, each.body) for each in guest.take(kinds.PUSH)]
+
+    def test_frames_both_ways(self):
+        """They reach the one who was first; the other is told the end, and can send nothing."""
+        call = self.connected().encode()
+        self.assertEqual(self.pushed(self.phone), [("$direct.end", call)])
+        self.ann.send(kinds.PULL, "$direct.send", call + b" \xff")
+        self.bob.send(kinds.PULL, "$direct.signal", call + b" {}")
+        self.refused(self.phone, self.phone.send(kinds.PULL, "$direct.send", call + b" x"), NoReceiver)
+        self.assertEqual(self.pushed(self.bob), [("$direct.frames", call + b" \xff")])
+        self.assertEqual(self.pushed(self.ann), [("$direct.signal", call + b" {}")])
+
+    def test_end(self):
+        """It reaches the other node, and no node keeps anything."""
+        call = self.connected()
+        self.bob.send(kinds.PULL, "$direct.end", call)
+        self.assertEqual(self.pushed(self.ann), [("$direct.end", call.encode())])
+        self.assertEqual([len(each) for each in self.of.values()], [0, 0, 0])
+
+    def test_nobody_accepts(self):
+        """One error for the clients of all nodes."""
+        seq = self.call(self.ann, user="bob")
+        self.cluster.settle(7)
+        self.assertIn("in time", self.refused(self.ann, seq, Refused))
+        self.assertEqual([len(each) for each in self.of.values()], [0, 0, 0])
+
+    def test_link_lost_on_the_way(self):
+        """Frames that may not have arrived are refused for the moment, so that they are sent again."""
+        call = self.connected().encode()
+        seq = self.ann.send(kinds.PULL, "$direct.send", call + b" x")
+        self.cluster.part(2)
+        self.cluster.settle(10)
+        self.refused(self.ann, seq, Unavailable)

@@ -27,7 +27,8 @@ MARK: Final = 14
 MARKED: Final = 15
 FRAME_OF: Final = 16
 OFFER: Final = 17
-TO_NODES: Final = frozenset((PROCEDURE, GROUP, TAKE, MARK, MARKED, FRAME_OF, OFFER))
+DIRECT: Final = 24
+TO_NODES: Final = frozenset((PROCEDURE, GROUP, TAKE, MARK, MARKED, FRAME_OF, OFFER, DIRECT))
 """Their targets name the nodes, as bits."""
 
 
@@ -58,6 +59,7 @@ class Target(msgspec.Struct, array_like=True, frozen=True):
     frame_of   the client of the session ``name``, which was here, has sent this: it is about a pull that still is
     offer      no message: take the session ``name`` over, its node is about to stop; without a name only say whether
                yours goes on
+    direct     a pull: a step of a call between two clients, for the session ``text`` (``relay.nat.signaling``)
     =========  ====================================================================================================
 
     ``deadline_ms``: of a pull. ``node``: to which nodes, as bits; only the speaker needs it. ``audience``: of ``kept``,
@@ -81,6 +83,8 @@ ERRANDS: Final = "errands"
 """What a node says that it knows when others can have it carry out operations."""
 PARTS: Final = "parts"
 """Likewise when it takes pulls in parts."""
+CALLS: Final = "calls"
+"""Likewise when it takes the target ``direct``."""
 
 
 class Other(NamedTuple):

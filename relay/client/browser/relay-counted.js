@@ -44,7 +44,10 @@ export class Counted {
       throw new RelayError("a line of the direct path is damaged", 10, false, "unknown");
     }
     while (this.kept.length && this.kept[0].number <= received) this.kept.shift().resolve();
-    if (number <= this.received) return;
+    if (number <= this.received) {
+      if (number > 0) this.reported = -1; // it comes again: the report may have been lost
+      return;
+    }
     this.early.set(number, found[3]);
     while (this.early.has(this.received + 1)) {
       const text = this.early.get(++this.received);
@@ -62,7 +65,9 @@ export class Counted {
 
   /** Another way is used from now on: what may have been lost on the last one goes again. */
   again() {
+    if (this.received > 0) this.reported = -1;
     for (const frame of this.kept) this._write(frame);
+    this.report();
   }
 
   /** Nothing will arrive any more. */

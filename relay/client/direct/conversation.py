@@ -1,0 +1,314 @@
+"""One conversation with one other client, as an application holds it."""
+
+from __future__ import annotations
+
+import inspect
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Self
+
+from relay.client.direct.counted import Form
+from relay.client.direct.paths import Paths
+from relay.client.direct.way import Attempt, Owner, Way
+from relay.client.driver import Driver
+from relay.client.events import Answer, Event, Pull, compose
+from relay.client.inbox import Callback, Handler
+from relay.client.requests import error_message, error_of
+from relay.client.runtime import Moment, Task, Waiter
+from relay.errors import (
+    ConnectionClosed,
+    DeadlineExceeded,
+    FrameTooLarge,
+    Full,
+    InternalError,
+    LimitExceeded,
+    NoProvider,
+    Outcome,
+    RelayError,
+)
+from relay.wire import kinds
+from relay.wire.message import Message
+from relay.wire.names import check_name
+from relay.wire.rings import Ring
+
+
+class Direct:
+    """Messages arrive once and in order, whichever path they take. Give it its callbacks before the first ``await``.
+
+    ``user``, ``session``, ``device``: of the other side. ``info``: what the caller gave, at the callee.
+    All that sends raises ``ConnectionClosed`` when the conversation is over, and ``FrameTooLarge``.
+    """
+
+    def __init__(
+        self, driver: Driver, ring: Ring, calling: bool, form: Form, make: Callable[[Owner], Way] | None
+    ) -> None:
+        self.user = ring.user
+        self.session = ring.session
+        self.device = ring.device
+        self.info = ring.info
+        self.calling = calling
+        self._driver = driver
+        self._talk = Talk(driver, ring, form, lambda: self.paths)
+        self.paths: Paths = Paths(driver, ring.call, calling, form, make, self._talk)
+        self._talk.hold("new")
+
+    @property
+    def path(self) -> str:
+        """By which way this side sends: ``node`` or ``direct``."""
+        return "direct" if self.paths.direct else "node"
+
+    @property
+    def attempts(self) -> tuple[Attempt, ...]:
+        """How the last attempts at a direct path ended, the oldest first."""
+        return tuple(self.paths.attempts)
+
+    @property
+    def message_bytes_max(self) -> int:
+        """Of one message with its name; bytes for a browser take a third more."""
+        return self.paths.node.frame_bytes_max
+
+    def tell(self, name: str, value: Any = b"", *, codec: str | int | None = None) -> bool:  # Any: as the codec
+        """Send a push without waiting. False: await ``room`` before the next; who does not gets ``Full`` in the end."""
+        check_name(name)
+        self._talk.send(compose(kinds.PUSH, name, value, {}, codec))
+        return self.paths.counted.roomy
+
+    async def room(self) -> None:
+        """Wait until nothing waits for the other side to take it."""
+        await self._talk.room()
+
+    async def push(
+        self, name: str, value: Any = b"", *, codec: str | int | None = None, ack: bool = True
+    ) -> None:  # Any: as above
+        """Send a push, and wait until the other side has taken it; without ``ack`` only until there is room."""
+        self.tell(name, value, codec=codec)
+        await (self._talk.confirmed() if ack else self._talk.room())
+
+    async def pull(
+        self, name: str, value: Any = b"", *, codec: str | int | None = None, timeout_s: float | None = None
+    ) -> Event:  # Any: as above
+        """Ask the other side, which answers by ``register``. Raises its error, or ``DeadlineExceeded``."""
+        check_name(name)
+        return Event(await self._talk.ask(compose(kinds.PULL, name, value, {}, codec), timeout_s))
+
+    def on_push(self, name: str, callback: Callback) -> None:
+        """``callback(event)`` for pushes of that name; ``**`` takes those that no other does."""
+        self._talk.pushes[name] = callback
+
+    def register(self, name: str, handler: Handler) -> None:
+        """Answer pulls of that name: ``handler(pull)`` returns a value or an ``Answer``, also as a coroutine."""
+        self._talk.handlers[name] = handler
+
+    def on_path(self, callback: Callable[[str], Any]) -> None:  # Any: nothing, or an awaitable
+        """``callback(path)`` whenever the path changes."""
+        self._talk.watchers.append(callback)
+
+    def pause(self) -> None:
+        """Take no messages, answers neither, until ``resume``: the other side runs out of room."""
+        self._talk.hold("application")
+
+    def resume(self) -> None:
+        """Take messages again."""
+        self._talk.release("application")
+
+    def begin(self) -> None:
+        """The application has it: messages are handed on from the next turn of the event loop."""
+        runtime = self._driver.runtime
+        runtime.call_at(runtime.now(), partial(self._talk.release, "new"))
+
+    async def close(self) -> None:
+        """End it for both sides, when the other has all that was sent or ``close_timeout_s`` have passed."""
+        runtime = self._driver.runtime
+        late = runtime.call_at(runtime.now() + self._driver.core.options.close_timeout_s, self.abort)
+        try:
+            await self._talk.confirmed()
+        except ConnectionClosed:
+            return  # it is over, as was wished
+        finally:
+            late.cancel()
+            self.abort()
+
+    def abort(self) -> None:
+        """End it now."""
+        self.paths.end(None)
+
+    async def wait_closed(self) -> RelayError | None:
+        """Wait until it is over; the error, unless a side has closed it or left."""
+        await self._talk.gone.wait()
+        return self._talk.error
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+
+class Talk:
+    """``relay.client.direct.paths.Listener``: frames as messages, and all who wait for something."""
+
+    def __init__(self, driver: Driver, ring: Ring, form: Form, paths: Callable[[], Paths]) -> None:
+        self.pushes: dict[str, Callback] = {}
+        self.handlers: dict[str, Handler] = {}
+        self.watchers: list[Callable[[str], Any]] = []  # Any: as in ``on_path``
+        self.gone = Moment(driver.runtime)
+        self.error: RelayError | None = None
+        self._driver = driver
+        self._form = form
+        self._paths = paths
+        self._from = {kinds.FROM_USER: ring.user, kinds.FROM_SESSION: ring.session, kinds.FROM_DEVICE: ring.device}
+        self._held: set[str] = set()
+        self._seq = 0
+        self._asked: dict[int, Waiter] = {}
+        self._answering: dict[object, Task | None] = {}
+        self._unconfirmed: deque[tuple[int, Waiter]] = deque()
+        self._cramped: list[Waiter] = []
+
+    def send(self, message: Message) -> None:
+        """Send it. Raises ``RelayError``."""
+        paths, limit = self._paths(), self._driver.core.options.direct.queue_bytes_max
+        if paths.over:
+            raise self._closed("not_done")
+        frame = self._form.encode(message)
+        if len(frame) > paths.node.frame_bytes_max:
+            raise FrameTooLarge(f"a message of a conversation may have {paths.node.frame_bytes_max} bytes")
+        if paths.counted.kept_bytes + len(frame) > limit:
+            raise Full(f"{limit} bytes wait for the other side, the limit (direct.queue_bytes_max): await room()")
+        paths.counted.send(frame)
+
+    async def confirmed(self) -> None:
+        """Wait until the other side has all that was sent so far."""
+        counted = self._paths().counted
+        if counted.confirmed < counted.sent:
+            waiter = self._waiter()
+            self._unconfirmed.append((counted.sent, waiter))
+            await waiter
+
+    async def room(self) -> None:
+        """Wait until nothing waits for the window."""
+        if not self._paths().counted.roomy:
+            self._cramped.append(waiter := self._waiter())
+            await waiter
+
+    async def ask(self, message: Message, timeout_s: float | None) -> Message:
+        """Send a pull; its answer."""
+        runtime, options = self._driver.runtime, self._driver.core.options
+        if len(self._asked) >= options.pending_max:
+            raise Full(f"{options.pending_max} pulls wait for their answers, the limit (pending_max)")
+        message.seq = self._seq = self._seq + 1
+        self.send(message)
+        waiter = self._asked[message.seq] = runtime.waiter()
+        at = runtime.now() + (options.request_timeout_s if timeout_s is None else timeout_s)
+        late = runtime.call_at(at, lambda: waiter.fail(DeadlineExceeded(f"no answer to {message.name} in time")))
+        try:
+            reply: Message = await waiter
+        finally:
+            late.cancel()
+            del self._asked[message.seq]
+        return reply
+
+    def hold(self, reason: str) -> None:
+        """Hand on no frames."""
+        self._held.add(reason)
+        self._paths().counted.paused = True
+
+    def release(self, reason: str) -> None:
+        """That reason is gone."""
+        self._held.discard(reason)
+        paths = self._paths()
+        paths.counted.paused = bool(self._held) or paths.over
+        paths.heard([])
+
+    # --- ``Listener`` ---------------------------------------------------------------------------------------------
+
+    def frame(self, frame: bytes) -> None:
+        """The next one of the other side."""
+        message = self._form.decode(frame)
+        message.fields = {**message.fields, **self._from} if message.fields else self._from
+        if message.kind == kinds.PUSH:
+            self._driver.callbacks.call(self.pushes.get(message.name) or self.pushes.get("**"), Event(message))
+        elif message.kind == kinds.PULL:
+            key = object()
+            self._answering[key] = None
+            task = self._driver.runtime.spawn(self._answer(key, message))
+            if key in self._answering:
+                self._answering[key] = task
+        elif (waiter := self._asked.get(message.seq)) is not None:
+            if message.kind == kinds.ERROR:
+                waiter.fail(error_of(message))
+            else:
+                waiter.succeed(message)
+
+    def progressed(self) -> None:
+        """Frames may have been confirmed, and there may be room."""
+        counted = self._paths().counted
+        while self._unconfirmed and self._unconfirmed[0][0] <= counted.confirmed:
+            self._unconfirmed.popleft()[1].succeed(None)
+        if self._cramped and counted.roomy:
+            cramped, self._cramped = self._cramped, []
+            for waiter in cramped:
+                waiter.succeed(None)
+
+    def moved(self) -> None:
+        """The path has changed."""
+        for watcher in self.watchers:
+            self._driver.callbacks.call(watcher, "direct" if self._paths().direct else "node")
+
+    def ended(self, error: RelayError | None) -> None:
+        """It is over."""
+        self.error = error
+        self.hold("over")
+        self.progressed()
+        waiting = [*(waiter for _, waiter in self._unconfirmed), *self._cramped, *self._asked.values()]
+        self._unconfirmed.clear()
+        self._cramped = []
+        for waiter in waiting:
+            waiter.fail(self._closed("unknown"))
+        for task in list(self._answering.values()):
+            if task is not None:
+                task.cancel()
+        self.gone.happen()
+
+    # --- inside ---------------------------------------------------------------------------------------------------
+
+    def _waiter(self) -> Waiter:
+        if self._paths().over:
+            raise self._closed("unknown")
+        return self._driver.runtime.waiter()
+
+    def _closed(self, outcome: Outcome) -> ConnectionClosed:
+        why = f": {self.error}" if self.error else ""
+        return ConnectionClosed(f"the conversation has ended{why}", outcome=outcome)
+
+    async def _answer(self, key: object, pull: Message) -> None:
+        try:
+            try:
+                self.send(await self._reply(pull))
+            except Exception as error:  # noqa: BLE001 - the handler may raise anything; the caller hears of it
+                if self._paths().over:
+                    return
+                if not isinstance(error, RelayError):
+                    self._driver.callbacks.report(f"the provider of {pull.name}", error)
+                told = error if isinstance(error, RelayError) else InternalError("the provider failed")
+                self.send(error_message(pull.seq, told))
+        except Full as error:  # the other side asks and takes no answers
+            self._answering.pop(key)
+            self._paths().end(error)
+        finally:
+            self._answering.pop(key, None)
+
+    async def _reply(self, pull: Message) -> Message:
+        handler, limit = self.handlers.get(pull.name), self._driver.core.options.calls_max
+        if handler is None:
+            raise NoProvider(f"the other side does not provide {pull.name}")
+        if len(self._answering) > limit:
+            raise LimitExceeded(f"the other side is answering {limit} calls, its limit (calls_max)", temporary=True)
+        result = handler(Pull(pull, float("inf")))
+        if inspect.isawaitable(result):
+            result = await result
+        answer = result if isinstance(result, Answer) else Answer(result)
+        extras = {"metadata": answer.metadata} if answer.metadata else {}
+        reply = compose(kinds.REPLY, "", answer.value, extras, answer.codec)
+        reply.seq = pull.seq
+        return reply

@@ -1,0 +1,57 @@
+"""What the attempts of one call ask the node: where it is, what to try next; and what they tell it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from relay.client.direct.by_node import ask
+from relay.client.direct.sockets import stun_servers
+from relay.client.driver import Driver
+from relay.client.events import compose
+from relay.nat.ice.methods import Method, methods_for
+from relay.nat.ice.stun import Place
+from relay.nat.ice.survey import Kind
+from relay.wire import kinds
+from relay.wire.rings import Ring
+
+if TYPE_CHECKING:
+    from relay.client.api_direct import Pulling
+
+
+def node_host(driver: Driver) -> str:
+    """The name or address under which the client reaches its node."""
+    assert driver.state is not None
+    address = driver.state.address
+    return address.at or address.host or "localhost"
+
+
+class NodeGuide:
+    """``relay.client.direct.punched.Guide``."""
+
+    def __init__(self, driver: Driver, pull: Pulling, ring: Ring, calling: bool) -> None:
+        self.calling = calling
+        self.seen = ring.address
+        self.held_bytes_max = driver.core.options.direct.held_bytes_max
+        self._driver = driver
+        self._pull = pull
+        self._ring = ring
+        self._missed: list[Method] = []
+
+    async def places(self) -> tuple[list[str], list[Place]]:
+        """The node's addresses, and STUN servers."""
+        hosts = await self._driver.runtime.resolve(node_host(self._driver))
+        return hosts, await stun_servers(self._driver.runtime, self._ring.stun, hosts)
+
+    async def method(self, caller: Kind, callee: Kind) -> Method:
+        """The first in the node's order of those that have missed least often since a way stood."""
+        methods = methods_for(caller, callee) if self.seen else ("dial",)
+        if len(methods) > 1:
+            order = (await self._pull("$direct.plan", {"caller": caller, "callee": callee})).value
+            methods = tuple(each for each in order if each in methods) or methods
+        return min(methods, key=self._missed.count)
+
+    def result(self, caller: Kind, callee: Kind, method: Method, opened: bool) -> None:
+        """For the node's experience."""
+        self._missed = [] if opened else [*self._missed[-8:], method]
+        told = {"call": self._ring.call, "caller": caller, "callee": callee, "method": method, "opened": opened}
+        ask(self._driver, compose(kinds.PULL, "$direct.result", told, {}))

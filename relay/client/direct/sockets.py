@@ -1,0 +1,134 @@
+"""UDP sockets that are connected to nobody, on any event loop; each takes IPv4 and, where the machine has it, IPv6."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from relay.client.options import DATAGRAM_BUFFER_BYTES
+from relay.client.runtime import Runtime, Task
+from relay.errors import RelayError
+from relay.nat.ice.stun import Place
+from relay.nat.ice.survey import SERVERS_MAX
+
+READS_MAX: Final = 256
+"""Of one wake-up."""
+DATAGRAM_BYTES_MAX: Final = 2048
+SPARE_DESCRIPTORS: Final = 32
+"""Given back to the application when sockets have taken all."""
+STUN_PORT: Final = 3478
+_MAPPED: Final = "::ffff:"
+
+
+class Sockets:
+    """Numbered from 0. ``receive(number, datagram, source)`` is called for each datagram."""
+
+    def __init__(self, runtime: Runtime, receive: Callable[[int, bytes, Place], object]) -> None:
+        self._runtime = runtime
+        self._receive = receive
+        self._open: dict[int, tuple[socket.socket, Task]] = {}
+
+    def add(self, count: int) -> range:
+        """Open so many more, or fewer when descriptors run out. Raises ``OSError`` when there can be none at all."""
+        first = len(self._open)
+        for number in range(first, first + count):
+            try:
+                made = _bound()
+            except OSError as error:
+                if not number or error.errno not in (errno.EMFILE, errno.ENFILE):
+                    raise
+                for spare in range(max(first, number - SPARE_DESCRIPTORS), number):
+                    self._shut(spare)
+                break
+            self._open[number] = made, self._runtime.watch(made.fileno(), partial(self._read, number, made))
+        return range(first, len(self._open))
+
+    def local(self, hosts: Sequence[str]) -> tuple[Place, ...]:
+        """The addresses of socket 0 on the ways to ``hosts``. Nothing is sent."""
+        port = self._open[0][0].getsockname()[1]
+        found: dict[Place, None] = {}
+        for host in hosts:
+            family = socket.AF_INET6 if ":" in host else socket.AF_INET
+            with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as way:
+                way.connect((host, STUN_PORT))
+                found[way.getsockname()[0], port] = None
+        return tuple(found)
+
+    def send(self, number: int, datagram: bytes, place: Place, life: int = 0) -> None:
+        """Send; ``life`` is the TTL, 0 the usual one. What cannot leave is lost, as on the way."""
+        made = self._open[number][0]
+        old = ":" not in place[0]
+        to = (_MAPPED + place[0], place[1]) if old and made.family == socket.AF_INET6 else place
+        with suppress(OSError):
+            if not life:
+                made.sendto(datagram, to)
+                return
+            option = (socket.IPPROTO_IP, socket.IP_TTL) if old else (socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS)
+            usual = made.getsockopt(*option)
+            made.setsockopt(*option, life)
+            try:
+                made.sendto(datagram, to)
+            finally:
+                made.setsockopt(*option, usual)
+
+    def keep(self, kept: int) -> None:
+        """Close all but one, which carries data from now on."""
+        for number in [each for each in self._open if each != kept]:
+            self._shut(number)
+        for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
+            with suppress(OSError):
+                self._open[kept][0].setsockopt(socket.SOL_SOCKET, option, DATAGRAM_BUFFER_BYTES)
+
+    def close(self) -> None:
+        """Close all."""
+        for number in list(self._open):
+            self._shut(number)
+
+    def _read(self, number: int, made: socket.socket) -> None:
+        for _ in range(READS_MAX):
+            try:
+                datagram, source = made.recvfrom(DATAGRAM_BYTES_MAX)
+            except OSError:  # nothing more, or closed by who took the last
+                return
+            self._receive(number, datagram, (source[0].removeprefix(_MAPPED), source[1]))
+
+    def _shut(self, number: int) -> None:
+        made, watching = self._open.pop(number)
+        watching.cancel()
+        made.close()
+
+
+async def stun_servers(runtime: Runtime, urls: Sequence[str], hosts: Sequence[str]) -> list[Place]:
+    """The places of ``stun:HOST:PORT``, where no host stands for the node, which has ``hosts``. All are of one family,
+    IPv4 if there is any: what they see is compared. Names that cannot be found are left out."""
+    places: list[Place] = []
+    for url in [each for each in urls if each.startswith("stun:")][:SERVERS_MAX]:
+        host, colon, port = url.removeprefix("stun:").rpartition(":")
+        if not colon or not port.isdecimal():
+            host, port = url.removeprefix("stun:"), str(STUN_PORT)
+        with suppress(RelayError):
+            found = await runtime.resolve(host.strip("[]")) if host else hosts
+            places += [(each, int(port)) for each in sorted(found, key=lambda each: ":" in each)[:1]]
+    return [each for each in places if ":" not in each[0]] or places
+
+
+def _bound() -> socket.socket:
+    try:
+        made = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
+    except OSError as error:
+        if error.errno != errno.EAFNOSUPPORT:
+            raise
+        made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    try:
+        if made.family == socket.AF_INET6:
+            made.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        made.setblocking(False)
+        made.bind(("", 0))
+    except OSError:
+        made.close()
+        raise
+    return made

@@ -1,0 +1,68 @@
+"""``$direct.…``, as clients call them. Source: ``docs/nat.md``, "Signaling"."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final
+
+from msgspec import Meta
+
+from relay import app
+from relay.nat.ice.methods import Experience, Method
+from relay.nat.ice.survey import Kind
+from relay.nat.signaling import PREFIX, Calls
+from relay.wire.rings import Ring, Ways
+
+RESULTS_MAX: Final = 4
+
+Name = Annotated[str, Meta(max_length=255)]
+
+
+@app.route(PREFIX)
+class Procedures:
+    """Everybody may ask: who may call whom depends on the other side, and the rest is for the two of a call."""
+
+    def __init__(self, calls: Calls, experience: Experience) -> None:
+        self._calls = calls
+        self._experience = experience
+
+    @app.pull
+    async def call(
+        self, ctx: app.Context, user: Name = "", session: Name = "", device: Name = "", ways: Ways = (),
+        info: Any = None,  # Any: as in Ring
+    ) -> Ring:  # fmt: skip
+        """Ask a user's clients, or one session, for a direct path; the answer names who accepted."""
+        return await self._calls.call(ctx.session, user, session, device, Ring("", "", info=info, ways=ways))
+
+    @app.pull
+    async def signal(self, ctx: app.Context, text: bytes) -> None:
+        """Descriptions and candidates for the other side: ``CALL rest``."""
+        await self._calls.forward(ctx.session, "$direct.signal", text, ctx.message.codec)
+
+    @app.pull
+    async def send(self, ctx: app.Context, text: bytes) -> None:
+        """Frames for the other side, while there is no direct path: ``CALL rest``."""
+        await self._calls.forward(ctx.session, "$direct.frames", text, ctx.message.codec)
+
+    @app.pull
+    def end(self, ctx: app.Context, call: Name) -> None:
+        """End a call; the other side is told."""
+        self._calls.leave(ctx.session, call)
+
+    @app.pull
+    def plan(self, caller: Kind, callee: Kind) -> list[Method]:
+        """The methods for two kinds of NAT, the most promising first."""
+        return self._experience.order(caller, callee)
+
+    @app.pull
+    def result(self, ctx: app.Context, call: Name, caller: Kind, callee: Kind, method: Method, opened: bool) -> None:
+        """How an attempt of a call has ended. Only its first few count: one client cannot outvote the others."""
+        leg = self._calls.leg(ctx.session, call)
+        leg.results += 1
+        if leg.results <= RESULTS_MAX:
+            self._experience.note(caller, callee, method, opened)
+
+    @app.pull
+    def servers(self, ctx: app.Context) -> dict[str, object]:
+        """Where the client may ask what its network is like, and its address as the node sees it."""
+        ring = self._calls.describe(ctx.session)
+        return {"stun": ring.stun, "turn": ring.turn, "address": ring.address}
