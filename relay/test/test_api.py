@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import msgspec
@@ -9,7 +10,10 @@ import msgspec
 import relay
 from relay.admin.openapi import EXAMPLES
 from relay.admin.operations import OPERATIONS
+from relay.admin.sessions import Newest
+from relay.admin.table.row import PLACE
 from relay.config.api import Api as ApiConfig
+from relay.errors import BadBody
 from relay.test.api_fixture import FORM, ApiCase
 from relay.wire import kinds
 
@@ -250,6 +254,14 @@ class DocumentTests(ApiCase):
         self.assertIn("/publish/{channel}", found["paths"])
         places = set(answer.body.decode().split('"#/components/schemas/')[1:])
         self.assertLessEqual({each.partition('"')[0] for each in places}, set(found["components"]["schemas"]))
+
+    def test_place_of_a_page(self):
+        """What the document allows as the place behind a page of sessions is taken, and nothing else."""
+        for after in ("", "1", "n-0a"):
+            self.assertEqual((bool(re.search(PLACE, after)), Newest(after, 1).page), (True, []))
+        for after in ("0", "00", "n-0", "x"):
+            self.assertIsNone(re.search(PLACE, after))
+            self.assertRaises(BadBody, Newest, after, 1)
 
     def test_page(self):
         """docs/http-api.md has a line for each operation, as the table says it."""

@@ -47,8 +47,8 @@ PAGE_DEFAULT: Final = 100
 PAGE_MAX: Final = 1000
 TEXT_LETTERS_MAX: Final = 1000
 BASE64_PATTERN: Final = r"^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{3}=|[A-Za-z0-9+/]{2}==)?$"
-PLACE: Final = r"^$|(^|-)[0-9a-f]+$"
-"""A session's id, by its end."""
+PLACE: Final = r"^$|(^|-)0*[1-9a-f][0-9a-f]*$"
+"""A session's id, by its end: a number from 1 on."""
 _BYTE: Final = "(25[0-5]|2[0-4][0-9]|1[0-9]{2}|[1-9]?[0-9])"
 NETWORK: Final = rf"^({_BYTE}\.){{3}}{_BYTE}/(3[0-2]|[12]?[0-9])$"
 PATTERN_PATTERN: Final = r"^(?!(.*\.)?\*\*\.)[^\u0000-\u001f\u007f-\u009f]+$"
