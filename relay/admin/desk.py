@@ -172,7 +172,11 @@ class Desk:
 def _check(operation: Operation[Any, Any], request: Request, caller: Caller) -> None:  # Any: one of all
     """Raises ``Denied``."""
     if operation.permission not in caller.permissions:
-        raise errors.Denied(f"{operation.name} needs the permission {operation.permission}")
+        raise errors.Denied(f"{operation.name} needs {_with_cure(operation.permission)}")
     more = request.needs()
     if more is not None and more not in caller.permissions:
-        raise errors.Denied(f"{operation.name} with this request needs the permission {more}")
+        raise errors.Denied(f"{operation.name} with this request needs {_with_cure(more)}")
+
+
+def _with_cure(permission: Permission) -> str:
+    return f"the permission {permission}; `relay key api NAME --role {permission}` makes a key that has it"

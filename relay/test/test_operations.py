@@ -288,7 +288,8 @@ class DeskTests(OperationsCase):
         """A caller needs the operation's."""
         reader = Caller(who="key", permissions=frozenset(("read",)))
         self.ask(operations.LIST_SESSIONS, ListSessions(), reader)
-        self.assertIn("operate", self.refused(errors.Denied, operations.END_SESSIONS, EndSessions(user="a"), reader))
+        said = self.refused(errors.Denied, operations.END_SESSIONS, EndSessions(user="a"), reader)
+        self.assertIn("relay key api NAME --role operate", said)
 
     def test_log(self):
         """Who changes something leaves a line, refused or not; who looks does not."""
