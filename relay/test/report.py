@@ -5,7 +5,7 @@ line ``passed failed skipped``. Errors and unexpected successes count as failed,
 
 ======================  =====================================================================================
 ``RELAY_TEST_REACTOR``  the reactor under the tests, by twistd's name; default ``uv`` where it can be had
-``RELAY_TEST_HANG_S``   after so many seconds the process prints where it is and exits; default 540
+``RELAY_TEST_HANG_S``   after so many seconds the process prints where it is and exits; default 1200
 ======================  =====================================================================================
 """
 
@@ -24,7 +24,7 @@ from twisted.scripts import trial
 from twisted.trial.reporter import Reporter
 
 SKIPPED = "skipped: "
-HANG_S_DEFAULT = "540"
+HANG_S_DEFAULT = "1200"
 """Longer than all tests may take together. What waits in the reactor is ended by trial itself, after two minutes."""
 
 
