@@ -12,7 +12,6 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import ChannelHistory, ChannelRule, Config, Timing, WebSocket
 from relay.core.identity import Identity
-from relay.dialects.centrifuge import protobuf
 from relay.errors import Expired, Unauthenticated
 from relay.http.site import Site
 from relay.node import emulation
@@ -24,6 +23,7 @@ from relay.test.http_fixture import Answer, answers
 from relay.test.message_cluster import MessageCluster
 from relay.test.strategies import runs
 from relay.wire import kinds
+from relay.wire.protobuf_fields import read_fields, sized, varint
 from relay.wire.websocket import TEXT, client_frame
 
 CONFIG = Config(
@@ -114,18 +114,18 @@ class TwoWays(SynchronousTestCase):
 
     def test_protobuf(self) -> None:
         """The same with lengths."""
-        connect = protobuf._sized(b"\x08\x01\x22\x00")
+        connect = sized(b"\x08\x01\x22\x00")
         kind = "application/octet-stream"
         transport = self.node.ask("/connection/http_stream", connect, Content_Type=kind)
         head, _, reply = transport.take().partition(b"\r\n\r\n")
         self.assertIn(b"Content-Type: application/octet-stream", head)
-        found: Any = dict(protobuf._fields(dict(protobuf._fields(reply[1:]))[5]))  # type: ignore[arg-type]
-        body = protobuf._number(2 << 3 | 2) + protobuf._sized(found[9])
-        subscribe = protobuf._sized(b"\x08\x02\x2a\x03\x0a\x01a")
-        body += protobuf._number(3 << 3 | 2) + protobuf._sized(subscribe)
+        found: Any = dict(read_fields(dict(read_fields(reply[1:]))[5]))  # type: ignore[arg-type]
+        body = varint(2 << 3 | 2) + sized(found[9])
+        subscribe = sized(b"\x08\x02\x2a\x03\x0a\x01a")
+        body += varint(3 << 3 | 2) + sized(subscribe)
         self.assertEqual(self.node.answer("/emulation", body, Content_Type=kind).status, 204)
         self.node.turn()
-        self.assertEqual(transport.take(), protobuf._sized(b"\x08\x02\x32\x00"))
+        self.assertEqual(transport.take(), sized(b"\x08\x02\x32\x00"))
 
     def test_whose_it_is(self) -> None:
         """Only who knows the secret of a session can send for it; other clients' sessions take nothing."""

@@ -22,6 +22,7 @@ from relay.test.entrance_fixture import MASK, request_head
 from relay.test.garbage_inputs import mutated
 from relay.test.strategies import runs
 from relay.test.test_centrifuge import SEEDS, lines
+from relay.wire.protobuf_fields import read_varint, sized
 from relay.wire.websocket import BINARY, TEXT, client_frame
 
 pb: Any = client_pb2  # Any: its classes are made when it is loaded
@@ -40,7 +41,7 @@ def encoded(said: Json) -> bytes:
     """A command as an SDK writes it."""
     said = json.loads(json.dumps(said), object_hook=_with_bytes)
     data = ParseDict(said, pb.Command()).SerializeToString()
-    return protobuf._sized(data)
+    return sized(data)
 
 
 def _with_bytes(said: Json) -> Json:
@@ -71,7 +72,7 @@ class Parsing(SynchronousTestCase):
         """SDKs read what was meant; data is bytes."""
         for said in REPLIES:
             data = protobuf.write(said)
-            size, start = protobuf._varint(data, 0)
+            size, start = read_varint(data, 0)
             self.assertEqual(size, len(data) - start)
             self.assertEqual(pb.Reply.FromString(data[start:]), ParseDict(said, pb.Reply()))
         push = protobuf.write({"push": {"channel": "a", "pub": {"data": Raw(b"\xff"), "info": {"conn_info": [1]}}}})
@@ -132,5 +133,5 @@ class Listening(SynchronousTestCase):
             transport.feed(client_frame(BINARY, encoded({"id": 1, "connect": {}}), MASK))
             node.door.turn()
             ((opcode, data),) = frames_of(transport.take())
-            reply = pb.Reply.FromString(data[protobuf._varint(data, 0)[1] :])
+            reply = pb.Reply.FromString(data[read_varint(data, 0)[1] :])
             self.assertEqual((opcode, reply.connect.pong), (BINARY, True))

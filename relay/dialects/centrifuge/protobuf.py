@@ -1,8 +1,7 @@
 """Commands and replies in protobuf: each with its length before it, as many in a frame as one likes.
 
 The tables are those of centrifugal/protocol, definitions/client.proto, as far as relay has words for them; a field more
-is a line. What clients send and is not there is passed over (https://protobuf.dev/programming-guides/encoding).
-google.protobuf is not used for it: that is only installed with the extra ``grpc``, and these clients need none.
+is a line. What clients send and is not there is passed over.
 """
 
 from __future__ import annotations
@@ -16,6 +15,7 @@ from msgspec import Raw
 from relay.dialects.centrifuge import commands as c
 from relay.dialects.centrifuge.codes import BAD_COMMAND, Broken
 from relay.dialects.centrifuge.filters import Filter
+from relay.wire.protobuf_fields import LENGTH, Malformed, read_fields, read_varint, sized, varint
 
 NUMBER: Final = "number"
 SIGNED: Final = "signed"
@@ -25,11 +25,6 @@ BYTES: Final = "bytes"
 LIST: Final = "list of "
 MAP: Final = "map of "
 """Before the type of what is in it; keys are texts."""
-
-VARINT: Final = 0
-FIXED: Final = {1: 8, 5: 4}
-LENGTH: Final = 2
-VARINT_BYTES_MAX: Final = 10
 
 Table = dict[int, tuple[str, str]]
 """Name and type of each field: one of the above, or another table's name."""
@@ -121,12 +116,14 @@ def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
         found += 1
         if found > commands_max:
             raise c.too_many(commands_max)
-        size, start = _varint(data, at)
-        at = start + size
-        if at > len(data):
-            raise Broken(BAD_COMMAND, "the frame ends in the middle of a command")
         try:
+            size, start = read_varint(data, at)
+            at = start + size
+            if at > len(data):
+                raise Broken(BAD_COMMAND, "the frame ends in the middle of a command")
             command = _message(data[start:at], "command")
+        except Malformed as error:
+            raise Broken(BAD_COMMAND, str(error)) from None
         except RecursionError:
             raise Broken(BAD_COMMAND, "no command: a filter as deep as that") from None
         yield c.checked(command, not size)
@@ -134,56 +131,27 @@ def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
 
 def emulation(data: bytes) -> c.Emulation:
     """The body of a request with commands for a connection. Raises ``Broken``."""
-    found: c.Emulation = _message(data, "emulation")
+    try:
+        found: c.Emulation = _message(data, "emulation")
+    except Malformed as error:
+        raise Broken(BAD_COMMAND, str(error)) from None
     return found
 
 
 def write(said: dict[str, Any]) -> bytes:  # Any: as in JSON
     """A reply with its length."""
-    return _sized(_written(said, "reply"))
-
-
-def _varint(data: bytes, at: int) -> tuple[int, int]:
-    """The number there, and where it ends."""
-    value = 0
-    for place, byte in enumerate(data[at : at + VARINT_BYTES_MAX]):
-        value |= (byte & 0x7F) << 7 * place
-        if byte < 0x80:
-            return value & 0xFFFF_FFFF_FFFF_FFFF, at + place + 1
-    raise Broken(BAD_COMMAND, "a number without end")
-
-
-def _fields(data: bytes) -> Iterator[tuple[int, int | bytes]]:
-    """Numbers and values as they are written."""
-    at = 0
-    while at < len(data):
-        key, at = _varint(data, at)
-        kind = key & 7
-        if kind == VARINT:
-            value, at = _varint(data, at)
-            yield key >> 3, value
-            continue
-        if kind == LENGTH:
-            size, at = _varint(data, at)
-        elif kind in FIXED:
-            size = FIXED[kind]
-        else:
-            raise Broken(BAD_COMMAND, f"a field of the type {kind}")
-        at += size
-        if at > len(data):
-            raise Broken(BAD_COMMAND, "a field that ends behind its message")
-        yield key >> 3, data[at - size : at]
+    return sized(_written(said, "reply"))
 
 
 def _message(data: bytes, table: str) -> Any:  # Any: what the table makes
     type_, known = RECEIVED[table]
     found: dict[str, Any] = {}
-    for number, value in _fields(data):
+    for number, value in read_fields(data):
         if number not in known:
             continue
         name, kind = known[number]
         if kind.startswith(MAP):
-            entry = dict(_fields(_bytes(value)))
+            entry = dict(read_fields(_bytes(value)))
             key = _value(entry.get(1, b""), TEXT)
             found.setdefault(name, {})[key] = _value(entry.get(2, b""), kind.removeprefix(MAP))
         elif kind.startswith(LIST):
@@ -220,19 +188,6 @@ def _bytes(value: int | bytes) -> bytes:
     return value
 
 
-def _number(value: int) -> bytes:
-    found = bytearray()
-    while value > 0x7F:
-        found.append(value & 0x7F | 0x80)
-        value >>= 7
-    found.append(value)
-    return bytes(found)
-
-
-def _sized(data: bytes) -> bytes:
-    return _number(len(data)) + data
-
-
 def _written(said: dict[str, Any], table: str) -> bytes:  # Any: as in JSON
     known = SENT[table]
     parts = []
@@ -240,17 +195,17 @@ def _written(said: dict[str, Any], table: str) -> bytes:  # Any: as in JSON
         number, kind = known[name]
         if kind in (NUMBER, FLAG):
             if value:
-                parts.append(_number(number << 3) + _number(int(value)))
+                parts.append(varint(number << 3) + varint(int(value)))
             continue
         if kind.startswith(MAP):
             inner = kind.removeprefix(MAP)
             values = [
-                b"\x0a" + _sized(key.encode()) + b"\x12" + _sized(_one(each, inner)) for key, each in value.items()
+                b"\x0a" + sized(key.encode()) + b"\x12" + sized(_one(each, inner)) for key, each in value.items()
             ]
         else:
             inner = kind.removeprefix(LIST)
             values = [_one(each, inner) for each in (value if inner != kind else [value])]
-        parts += [_number(number << 3 | LENGTH) + _sized(each) for each in values]
+        parts += [varint(number << 3 | LENGTH) + sized(each) for each in values]
     return b"".join(parts)
 
 

@@ -1,0 +1,101 @@
+"""The fields of a message of Protocol Buffers as they are written, for the few small messages of dialects.
+
+Source: https://protobuf.dev/programming-guides/encoding. The library is an extra, and dialects work without extras.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from relay.errors import RemoteProtocolError
+
+VARINT: Final = 0
+FIXED: Final = {1: 8, 5: 4}
+LENGTH: Final = 2
+VARINT_BYTES_MAX: Final = 10
+ALL_BITS: Final = 0xFFFF_FFFF_FFFF_FFFF
+
+
+class Malformed(RemoteProtocolError):
+    """No message of Protocol Buffers, or not the one that was expected."""
+
+
+def read_varint(data: bytes, at: int) -> tuple[int, int]:
+    """The number there, and where it ends. Raises ``Malformed``."""
+    value = 0
+    for place, byte in enumerate(data[at : at + VARINT_BYTES_MAX]):
+        value |= (byte & 0x7F) << 7 * place
+        if byte < 0x80:
+            return value & ALL_BITS, at + place + 1
+    raise Malformed("a number without end")
+
+
+def read_fields(data: bytes) -> Iterator[tuple[int, int | bytes]]:
+    """Numbers and values, in their order. Raises ``Malformed``."""
+    at = 0
+    while at < len(data):
+        key, at = read_varint(data, at)
+        kind = key & 7
+        if kind == VARINT:
+            value, at = read_varint(data, at)
+            yield key >> 3, value
+            continue
+        if kind == LENGTH:
+            size, at = read_varint(data, at)
+        elif kind in FIXED:
+            size = FIXED[kind]
+        else:
+            raise Malformed(f"a field of the type {kind}")
+        at += size
+        if at > len(data):
+            raise Malformed("a field that ends behind its message")
+        yield key >> 3, data[at - size : at]
+
+
+class Flat:
+    """A message without lists; a field that is absent is zero or empty. All of it raises ``Malformed``."""
+
+    __slots__ = ("_fields",)
+
+    def __init__(self, data: bytes) -> None:
+        self._fields = dict(read_fields(data))
+
+    def number(self, field: int) -> int:
+        """A signed number."""
+        value = self._fields.get(field, 0)
+        if not isinstance(value, int):
+            raise Malformed(f"field {field}: a number expected")
+        return value - 2**64 if value >= 2**63 else value
+
+    def data(self, field: int) -> bytes:
+        """Bytes, or a text as it is written."""
+        value = self._fields.get(field, b"")
+        if isinstance(value, int):
+            raise Malformed(f"field {field}: bytes expected")
+        return value
+
+
+def varint(value: int) -> bytes:
+    """A number from 0 on."""
+    found = bytearray()
+    while value > 0x7F:
+        found.append(value & 0x7F | 0x80)
+        value >>= 7
+    found.append(value)
+    return bytes(found)
+
+
+def sized(data: bytes) -> bytes:
+    """``data`` behind its length."""
+    return varint(len(data)) + data
+
+
+def flat(*fields: tuple[int, int | bytes]) -> bytes:
+    """A message with these numbers and values; those that are zero or empty are left out."""
+    return b"".join(
+        varint(field << 3) + varint(value & ALL_BITS) if isinstance(value, int)
+        else varint(field << 3 | LENGTH) + sized(value)
+        for field, value in fields
+        if value
+    )  # fmt: skip
