@@ -37,7 +37,6 @@ from relay.config.node import (
     Secure,
     Slow,
     SlowPolicy,
-    Timing,
     Tls,
     WebSocket,
 )
@@ -46,6 +45,7 @@ from relay.config.quic import Quic
 from relay.config.redis import Redis
 from relay.config.sessions import StoredSessions
 from relay.config.store import Store
+from relay.config.timing import Timing
 from relay.config.tracing import Tracing
 from relay.config.types import NAME_BYTES_MAX, Count, Name, Positive, PositiveSeconds, Seconds, Section, Text
 from relay.config.udp import Udp

@@ -171,6 +171,14 @@ class CallOut(Section, frozen=True, kw_only=True):
     permissions: Annotated[Permit, Meta(description="permissions for answers that name none")] = EVERYTHING
 
 
+class JanusTokens(Section, frozen=True, kw_only=True):
+    """The tokens that clients of Janus bring: docs/fabrica.md."""
+
+    key: Annotated[Secret, Meta(description="the key of AES that seals them, Janus' `account_aes_key`")]
+    permissions: Annotated[Permit, Meta(description="permissions of their sessions")] = EVERYTHING
+    subscriptions: Annotated[tuple[Text, ...], Meta(description="channels that their sessions are members of")] = ()
+
+
 class Role(Section, frozen=True, kw_only=True):
     """What the sessions may do to which a procedure gives this role."""
 
@@ -224,6 +232,7 @@ class Auth(Section, frozen=True, kw_only=True):
     keys: Annotated[tuple[KeyUser, ...], Meta(description="users who log in with their key in the secure channel")] = ()
     static: Annotated[tuple[StaticUser, ...], Meta(description="users with passwords")] = ()
     wamp: Annotated[tuple[WampUser, ...], Meta(description="WAMP clients who sign a challenge, whatever `order`")] = ()
+    janus: Annotated[JanusTokens | None, Meta(description="tokens of clients of Janus, whatever `order`")] = None
     jwt: Annotated[tuple[Jwt, ...], Meta(description="issuers of tokens")] = ()
     http: Annotated[tuple[CallOut, ...], Meta(description="URLs that decide about logins")] = ()
     procedures: Annotated[

@@ -9,7 +9,7 @@ The contract is in ``docs/architecture.md``, "Dialects"; the rows are in ``relay
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import count
 from typing import Any, ClassVar, Final, Generic, Protocol, Self, TypeVar, runtime_checkable
 
@@ -78,6 +78,16 @@ class Line(Protocol):
     def overflow(self) -> None:
         """The client does not take, or does not acknowledge, what it is sent: the connection ends as that of a slow
         one; its session waits for it."""
+
+
+class Turns(Protocol):
+    """What a machine may have done later; nothing of it happens once its connection has ended."""
+
+    def tell(self, message: Message) -> None:
+        """Hand ``message`` to the core in the next turn, as if the client had sent it."""
+
+    def after(self, delay_s: float, function: Callable[[], object]) -> None:
+        """Call ``function`` then."""
 
 
 class Memory(Protocol):
@@ -174,6 +184,11 @@ class Machine:
         """Why the core does not let the client in; the goodbye follows."""
         self.frame_bytes_max = FRAME_BYTES_MAX_AT_FIRST
         """Raised when the first message has come."""
+
+    def opened(self, turns: Turns) -> Iterable[Message]:
+        """The connection is there; what the core gets before the client has sent anything: the hello of a protocol
+        that has none."""
+        return ()
 
     def receive(self, data: bytes) -> Iterable[Message]:
         """The messages that ``data`` completes: any chunk of a stream, or one WebSocket message.

@@ -33,6 +33,9 @@ RELAY: Final = "relay"
 WAMP: Final = "wamp"
 MQTT: Final = "mqtt"
 CENTRIFUGE: Final = "centrifuge"
+CABLE: Final = "cable"
+JANUS: Final = "janus"
+ANY: Final = (b"",)
 HTTP_METHODS: Final = tuple(
     b"%b " % method
     for method in (b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"OPTIONS", b"PATCH", b"TRACE", b"CONNECT")
@@ -44,16 +47,20 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
     """One form of a wire protocol. ``stream`` and ``messages`` make its machine for one connection; None: it is not
     spoken on streams, or not on WebSocket.
 
-    ``first``: no prefix of one row may be a prefix of another's on the same listener. An empty one is any first byte:
-    the protocol is alone on its listener then. ``text``: its WebSocket messages are text, else binary.
+    ``first``: no prefix of one row may be a prefix of another's on the same listener. An empty one is whatever is
+    not HTTP: beside the carriers the protocol is alone on its listener then. ``quiet``: its clients may connect and say
+    nothing, so where nothing else is spoken they are served at once. ``text``: its WebSocket messages are text, else
+    binary. ``bare``: its clients offer no subprotocol on the listener's own path either.
     """
 
     name: str
     protocol: str
     first: tuple[bytes, ...] = ()
+    quiet: bool = False
     stream: Callable[[Setting], BoundedDialect] | None = None
     subprotocols: tuple[str, ...] = ()
     path: str = ""
+    bare: bool = False
     queries: tuple[str, ...] = ()
     text: bool = False
     messages: Callable[[Setting], BoundedDialect] | None = None
@@ -140,6 +147,36 @@ def _centrifuge_one_way(setting: Setting) -> BoundedDialect:
     return OneWay(setting)
 
 
+def _due(setting: Setting) -> BoundedDialect:
+    from relay.dialects.due.machine import Due
+
+    return Due(setting)
+
+
+def _teleport(setting: Setting) -> BoundedDialect:
+    from relay.dialects.teleport.machine import Teleport
+
+    return Teleport(setting)
+
+
+def _cable(setting: Setting) -> BoundedDialect:
+    from relay.dialects.cable.machine import Cable
+
+    return Cable(setting)
+
+
+def _fabrica(setting: Setting) -> BoundedDialect:
+    from relay.dialects.fabrica.machine import Fabrica
+
+    return Fabrica(setting)
+
+
+def _janus(setting: Setting) -> BoundedDialect:
+    from relay.dialects.fabrica.janus import Janus
+
+    return Janus(setting)
+
+
 def _raw_socket(*forms: int) -> tuple[bytes, ...]:
     return tuple(bytes((0x7F, limit << 4 | form)) for limit in range(16) for form in forms)
 
@@ -174,6 +211,11 @@ ROWS: Final[dict[str, Row]] = {
             name="centrifuge.uni_websocket", protocol=CENTRIFUGE, path="/connection/uni_websocket",
             messages=_centrifuge_one_way, text=True,
         ),
+        Row(name="due", protocol="due", first=ANY, quiet=True, stream=_due, path="/", bare=True, messages=_due),
+        Row(name="teleport", protocol="teleport", first=ANY, quiet=True, stream=_teleport),
+        Row(name=CABLE, protocol=CABLE, first=ANY, stream=_cable, path="/", subprotocols=(CABLE,), messages=_cable),
+        Row(name="fabrica", protocol="fabrica", first=ANY, stream=_fabrica, bare=True, messages=_fabrica),
+        Row(name=JANUS, protocol=JANUS, first=ANY, stream=_janus, bare=True, messages=_janus),
     )
 }  # fmt: skip
 """By name. Tests and plugins may add to it before listeners are made."""
@@ -222,7 +264,7 @@ class Offers:
             for row in rows:
                 if subprotocol in row.subprotocols:
                     return row, subprotocol
-        there = [row for row in rows if row.path == path]
+        there = [row for row in rows if row.path == path or row.bare]
         for part in query:
             for row in there:
                 if part in row.queries:
@@ -240,7 +282,7 @@ def conflicts(spoken: Iterable[str]) -> list[tuple[str, str]]:
         (one, other): None
         for place, (one, some) in enumerate(prefixes)
         for other, others in prefixes[place + 1 :]
-        if one != other and {one, other} != set(CARRIERS)
+        if one != other and not (other in (*CARRIERS, GRPC) and some in (ANY, HTTP_METHODS))
         if any(a.startswith(b) or b.startswith(a) for a in some for b in others)
     }
     return list(found)

@@ -30,7 +30,7 @@ from relay.config.udp import Udp
 from relay.core.auth.authentication import Authentication, asks_anonymous, elsewhere
 from relay.core.queues.registry import WEBHOOKS
 from relay.core.queues.schedules import Times
-from relay.dialects.table import GRPC, MQTT, RELAY, conflicts, on_streams, on_websocket
+from relay.dialects.table import CABLE, GRPC, JANUS, MQTT, RELAY, conflicts, on_streams, on_websocket
 from relay.errors import BadName, ConfigError, Denied
 from relay.node.endpoints import endpoint
 from relay.protocols.kcp_endpoint import cipher_for, options_of
@@ -96,6 +96,7 @@ def _listeners(config: Config) -> Iterator[str]:
             wanted = "udp:HOST:PORT" if found.kind != "udp" else "one for streams, such as tcp:8000"
             yield f"{path}.address: transport {listener.transport} needs {wanted}, the address is {listener.address}"
         yield from _spoken(listener, path)
+        yield from _dialects(listener, path)
         yield from _carried(listener, path)
 
 
@@ -167,6 +168,25 @@ def _spoken(listener: Listener, path: str) -> Iterator[str]:
                 yield f"{path}.{name}[{index}]: expected a network such as 10.0.0.0/8 or ::1/128, got {network!r}"
 
 
+def _dialects(listener: Listener, path: str) -> Iterator[str]:
+    """The sections of those protocols that a listener has to name."""
+    plain = Listener(address=listener.address)
+    for name in ("due", "teleport", CABLE, "fabrica", JANUS):
+        if getattr(listener, name) != getattr(plain, name) and name not in listener.protocols:
+            yield f"{path}.{name}: has no effect without {name} in {path}.protocols"
+    for key, values in (
+        ("due.routes: a route", [each.route for each in listener.due.routes]),
+        ("due.routes: a name", [each.name for each in listener.due.routes]),
+        ("cable.kinds: a kind", [each.kind for each in listener.cable.kinds]),
+    ):
+        if len(set(values)) < len(values):
+            yield f"{path}.{key} is given twice"
+    if JANUS in listener.protocols and listener.janus.encrypted:
+        from relay.dialects.fabrica.keys import keys_of
+
+        yield from _raised(f"{path}.janus", keys_of, listener.janus)
+
+
 def _carried(listener: Listener, path: str) -> Iterator[str]:
     """What datagrams carry, and what they need."""
     carrier = listener.transport
@@ -183,6 +203,8 @@ def _carried(listener: Listener, path: str) -> Iterator[str]:
     carried = {row.protocol for row in on_streams(listener.protocols)} if carrier == "kcp" else {RELAY}
     if carrier == "quic":
         carried.add(MQTT)
+    if listener.protocols == (CABLE,) and carrier != "stun":
+        carried.add(CABLE)
     for name in listener.protocols:
         if name not in carried:
             yield f"{path}.protocols: {carrier} does not carry {name}"

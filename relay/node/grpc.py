@@ -38,10 +38,12 @@ class Answering:
 
     def _make(self) -> Answers:
         from relay.admin.grpc.service import Methods
+        from relay.node import cable_grpc
 
         node, core = self._node, self._node[Core]
         keys, limit = node[Administration].api.keys, node.config.api.request_bytes_max
-        return Methods(core.desk, keys, limit, lambda: not node.draining, core.hub.wheel)
+        cable = dict.fromkeys(cable_grpc.PATHS, partial(cable_grpc.answer, core.desk, keys))
+        return Methods(core.desk, keys, limit, lambda: not node.draining, core.hub.wheel, cable)
 
 
 def _hand_on(tell: Callable[[T], None], result: T) -> T:

@@ -15,7 +15,7 @@ from relay.admin import problems
 from relay.admin.listeners import ListenerOperations
 from relay.admin.site import local_only, site
 from relay.config import Config, Listener
-from relay.dialects.table import GRPC
+from relay.dialects.table import CABLE, GRPC
 from relay.errors import ConfigError
 from relay.node import emulation
 from relay.node.admin import Administration
@@ -129,6 +129,11 @@ class Listeners(Capability, MultiService):
                 api += emulation.routes(core.hub)
                 if listener.http.api:
                     api += administration.centrifugo.routes()
+            if CABLE in listener.protocols and listener.http.api:
+                from relay.node import cable
+
+                limit = config.api.request_bytes_max
+                api += cable.routes(core.desk, administration.api.keys, limit, lambda: self._ready()[0] == 200)
             path = listener.websocket.path
             root = site(listener.http.page, metrics, self._healthy, self._ready, api, path)
         service = ListenerService(

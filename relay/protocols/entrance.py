@@ -160,6 +160,8 @@ class Entrance:
     _seldom: Seldom = attrs.field(init=False)
     _warned: Seldom = attrs.field(init=False)
     spoken: tuple[str, ...] = attrs.field(init=False)
+    quiet: bool = attrs.field(init=False)
+    """One protocol is spoken, whose clients may begin by saying nothing."""
 
     def __attrs_post_init__(self) -> None:
         self._seldom = Seldom(self.clock)
@@ -169,10 +171,14 @@ class Entrance:
     def use(self, listener: Listener) -> None:
         """Take this configuration for connections to come."""
         self.listener = listener
-        names = tuple(row.name for row in table.on_streams(listener.protocols))
+        rows = table.on_streams(listener.protocols)
+        names = tuple(row.name for row in rows if row.first != table.ANY)
         if not set(listener.protocols).isdisjoint(table.CARRIERS):
             names += (sniff.HTTP,)
-        self.spoken = (*names, table.GRPC) if table.GRPC in listener.protocols else names
+        if table.GRPC in listener.protocols:
+            names += (table.GRPC,)
+        self.spoken = (*names, *(row.name for row in rows if row.first == table.ANY))
+        self.quiet = not names and all(row.quiet for row in rows)
         self.locality = Locality(listener.proxies, listener.websocket.origins)
 
     def has_proxy(self, host: str) -> bool:

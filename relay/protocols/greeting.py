@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from twisted.internet.address import UNIXAddress
-from twisted.internet.interfaces import IAddress, IProtocol, IProtocolFactory
+from twisted.internet.interfaces import IAddress, IHandshakeListener, IProtocol, IProtocolFactory
 from twisted.logger import Logger
 from twisted.protocols.tls import TLSMemoryBIOProtocol
 from zope.interface import implementer
@@ -43,10 +43,22 @@ REFUSED: Final = {
 """What the gate's answers mean."""
 
 
+@implementer(IHandshakeListener)
 class Greeting(Step):
     """Decides by the first bytes, outside of TLS and once more inside of it."""
 
     __slots__ = ()
+
+    def connectionMade(self) -> None:
+        """Where there is nothing to decide, no bytes are waited for; but for those of TLS."""
+        super().connectionMade()
+        if self.arrival.entrance.quiet and not self.arrival.secure:
+            self.dataReceived(b"")
+
+    def handshakeCompleted(self) -> None:
+        """That of TLS."""
+        if self.arrival.entrance.quiet:
+            self.dataReceived(b"")
 
     def step(self) -> None:
         """Hand over as soon as the protocol is known."""

@@ -33,7 +33,7 @@ from relay.config import Limits, Listener, Slow, Timing
 from relay.core.limits import Addresses
 from relay.core.outbox import Flusher
 from relay.core.wheel import Wheel
-from relay.dialects.table import GRPC
+from relay.dialects.table import CABLE, GRPC
 from relay.errors import ConfigError
 from relay.http.site import Finder
 from relay.interfaces import IGate
@@ -302,6 +302,10 @@ class ListenerService(Service):
                 self._reactor, listener.kcp, listener.address, listener.reuse_port, given and given.dup()
             )
             return datagrams
+        if listener.transport == "udp" and CABLE in listener.protocols:
+            from relay.protocols.cable_udp import CableEndpoint
+
+            return CableEndpoint(self._reactor, listener.address, listener.reuse_port, given and given.dup())
         if listener.transport == "udp":
             return UdpEndpoint(
                 self._reactor, listener.udp, listener.address, listener.reuse_port, given and given.dup()

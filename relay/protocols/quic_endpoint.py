@@ -117,9 +117,10 @@ def server_configuration(
 
     from relay.wire.quic_connection import ALPN, ALPN_MQTT, CONNECTION_ID_BYTES, WINDOW_BYTES
 
+    names = [name for protocol, name in ((RELAY, ALPN), (MQTT, ALPN_MQTT)) if protocol in protocols]
     return QuicConfiguration(
         is_client=False,
-        alpn_protocols=[name for protocol, name in ((RELAY, ALPN), (MQTT, ALPN_MQTT)) if protocol in protocols],
+        alpn_protocols=names or None,  # Cable's clients name none
         certificate=loaded.certificate,
         certificate_chain=loaded.certificate_chain,
         private_key=loaded.private_key,

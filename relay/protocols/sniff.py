@@ -14,7 +14,8 @@ name                  first bytes                            source
 ====================  =====================================  ===================================================
 
 Those of relay's and of all other dialects are in ``relay.dialects.table``; here are those that carry them. No prefix of
-one protocol is a prefix of another on the same listener, so the first that fits is the only one.
+one protocol is a prefix of another on the same listener, so the first that fits is the only one; but a protocol
+with any first bytes is asked last, and is what the others are not.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ def sniff(data: bytes, allowed: Collection[str]) -> str | None:
     for name in allowed:
         prefixes = PREFIXES.get(name) or ROWS[name].first
         if data.startswith(prefixes):
-            return name
+            return None if undecided else name
         if len(data) < SNIFF_BYTES_MAX and not undecided:
             undecided = any(each.startswith(data) for each in prefixes)
     return None if undecided else UNKNOWN

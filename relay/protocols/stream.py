@@ -8,6 +8,7 @@ An exception that is no ``RelayError`` is our own mistake: it is logged and cost
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from twisted.internet.interfaces import IProtocol
@@ -71,6 +72,16 @@ class Stream:
         except Exception:  # noqa: BLE001 - logged; our mistake must not reach the reactor
             self.broken()
 
+    # --- Turns ------------------------------------------------------------------------------------------------------
+
+    def tell(self, message: Message) -> None:
+        """See ``Turns``."""
+        self.entrance.clock.callLater(0, self.apart, message)
+
+    def after(self, delay_s: float, function: Callable[[], object]) -> None:
+        """See ``Turns``."""
+        self.entrance.wheel.after(delay_s, lambda: self.transport is None or self.peer.ended or function())
+
     # --- IProtocol --------------------------------------------------------------------------------------------------
 
     def makeConnection(self, transport: Any) -> None:  # Any: whatever transport carries it
@@ -82,6 +93,9 @@ class Stream:
         self.transport.registerProducer(self.peer.outbox, True)
         try:
             self.connection = self.entrance.gate.connected(self.peer)
+            if self.peer.machine is not None:
+                for message in self.peer.machine.opened(self):
+                    self.receive(message)
         except Exception:  # noqa: BLE001 - logged; our mistake, or a plugin's, must not reach the reactor
             self.broken()
 

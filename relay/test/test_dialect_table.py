@@ -127,7 +127,7 @@ class Asked(SynchronousTestCase):
         """Protocols that their first bytes cannot tell apart need listeners of their own."""
         for protocols, names in (
             (("relay", "one"), None), (("one", "two"), ("one", "two")), (("any",), None),
-            (("relay", "any"), ("relay", "any")), (("websocket", "any"), ("any", "websocket")),
+            (("relay", "any"), ("relay", "any")), (("websocket", "any"), None),
         ):  # fmt: skip
             listener = Listener(name="l", address="tcp:0:interface=127.0.0.1", protocols=protocols)
             found = [each for each in problems(Config(listeners=(listener,))) if "protocols" in each]

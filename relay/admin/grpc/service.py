@@ -6,7 +6,7 @@ Who may, what is wrong and what is logged are the HTTP API's own: ``Keys``, ``pr
 from __future__ import annotations
 
 import difflib
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
 from contextlib import aclosing
 from functools import partial
 from typing import Any
@@ -41,9 +41,12 @@ Write = Callable[[Any], bytes]  # Any: its reply
 
 
 class Methods:
-    """One per node. ``ready``: whether the node takes work."""
+    """One per node. ``ready``: whether the node takes work. ``more``: methods of other servers' APIs, by path."""
 
-    def __init__(self, desk: Desk, keys: Keys, bytes_max: int, ready: Callable[[], bool], wheel: Wheel) -> None:
+    def __init__(
+        self, desk: Desk, keys: Keys, bytes_max: int, ready: Callable[[], bool], wheel: Wheel,
+        more: Mapping[str, Callable[[Request, bytes], Coroutine[object, object, bytes]]],
+    ) -> None:  # fmt: skip
         self._desk = desk
         self._keys = keys
         file = schema.file()
@@ -63,6 +66,7 @@ class Methods:
             function = partial(self._follow if operation.follows else self._answer, operation, read, write)
             kind: Any = Many if operation.follows else Unary  # Any: mypy takes neither for the function's
             self.made[file.path(schema.method_name(operation))] = partial(kind, function, bytes_max=bytes_max)
+        self.made |= {path: partial(Unary, each, bytes_max=bytes_max) for path, each in more.items()}
         health, reflected = Health(ready, services, wheel), Reflection(services, written)
         self.others: dict[str, Making] = {
             HEALTH.path("Check"): partial(Unary, health.check, bytes_max=bytes_max),

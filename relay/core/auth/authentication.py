@@ -51,6 +51,7 @@ PROOFS: Final = {
     "keys": "keys of the secure channel (auth.keys)",
     "static": "names with passwords (auth.static)",
     "wamp": "the logins of WAMP (auth.wamp)",
+    "janus": "the tokens of Janus (auth.janus)",
     "jwt": "signed tokens (auth.jwt)",
     "http": "what its back end knows (auth.http)",
     "procedures": "what a procedure says (auth.procedures)",
@@ -118,6 +119,10 @@ class Authentication:
         wamp = WampAuthenticator(config.wamp, unix_time, procedures is None)
         if config.wamp:
             self._asked.append(wamp)
+        if config.janus is not None:
+            from relay.core.auth.janus import JanusAuthenticator
+
+            self._asked.append(JanusAuthenticator(config.janus, unix_time))
         known = _authenticators(config, reactor, agent, threads, unix_time, wamp.names, alone)
         if procedures is not None and asking is not None:
             known[PROCEDURE].append(ProcedureAuthenticator(procedures, asking, unix_time))

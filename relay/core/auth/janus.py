@@ -1,0 +1,65 @@
+"""The tokens that the account service of Janus issues: protobuf, sealed by AES-GCM, in base64 for URLs.
+
+Its field 3 is the account, which is the user here, and 5 the Unix time until which it lets somebody in.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Callable
+from typing import Final
+
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from zope.interface import implementer
+
+from relay.config.auth import JanusTokens
+from relay.core.auth.grant import Declined, Grant, check_configured, check_permit, identity_of, secret_text
+from relay.core.identity import Identity
+from relay.dialects.fabrica.keys import unsealed
+from relay.errors import ConfigError, Expired, Unauthenticated
+from relay.interfaces import IAuthenticator, IPeer
+from relay.wire.handshake import Hello
+from relay.wire.protobuf_fields import Flat, Malformed
+
+NAME: Final = "janus"
+ACCOUNT: Final = 3
+TIMEOUT: Final = 5
+
+
+@implementer(IAuthenticator)
+class JanusAuthenticator:
+    """Takes the tokens of clients of Janus. Raises ``ConfigError``."""
+
+    name = NAME
+
+    def __init__(self, config: JanusTokens, unix_time: Callable[[], float]) -> None:
+        check_permit(config.permissions, "auth.janus")
+        check_configured(config.subscriptions, "auth.janus.subscriptions")
+        try:
+            self._cipher = AESGCM(secret_text(config.key, "auth.janus.key").encode())
+        except ValueError:
+            raise ConfigError("auth.janus.key: expected 16, 24 or 32 characters") from None
+        self._config = config
+        self._unix_time = unix_time
+
+    def authenticate(self, hello: Hello, peer: IPeer) -> Identity | None:
+        """The token's account; any other token is for the next."""
+        if peer.dialect != NAME or not hello.token:
+            return None
+        try:
+            plain = unsealed(self._cipher, base64.urlsafe_b64decode(hello.token))
+        except ValueError:
+            plain = None
+        if plain is None:
+            raise Declined("the token is not sealed by auth.janus.key")
+        try:
+            said = Flat(plain)
+            account, until_s = said.number(ACCOUNT), said.number(TIMEOUT)
+        except Malformed as error:
+            raise Unauthenticated(f"the token cannot be read: {error}") from None
+        if until_s < self._unix_time():
+            raise Expired("the token has expired")
+        if not account:
+            raise Unauthenticated("the token names no account")
+        grant = Grant(account, subscriptions=self._config.subscriptions)
+        return identity_of(grant, method=NAME, permit=self._config.permissions)

@@ -1,0 +1,1 @@
+"""Clients of Cable: docs/cable.md."""

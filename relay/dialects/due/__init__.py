@@ -1,0 +1,1 @@
+"""Clients of due v2: docs/due.md."""

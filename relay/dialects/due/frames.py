@@ -1,0 +1,89 @@
+"""The frames of due's clients, and the names of their routes.
+
+    u32 size of the rest │ u8 0x80: a heartbeat │ route │ seq │ payload
+    a heartbeat has nothing more, or the server's time as i64
+
+Byte order and the sizes of route and seq are configured. Route 7 is the name ``due.7``, unless the table has another.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from struct import Struct
+from typing import Final
+
+from relay.config.due import Due
+from relay.dialects.framed import KINDS, whole
+from relay.wire import kinds
+from relay.wire.message import Message
+
+PREFIX: Final = "due."
+ROUTE: Final = "due.route"
+SEQ: Final = "due.seq"
+"""Metadata by which a message says on which route, and with which seq, it arrives."""
+HEARTBEAT: Final = 0x80
+SIZE_BYTES: Final = 4
+LETTERS: Final = {0: "", 1: "b", 2: "h", 4: "i"}
+FORMS_KNOWN_MAX: Final = 64
+
+
+class Form:
+    """The frames of one configuration. ``head``: size, header, route and, where there is one, seq."""
+
+    def __init__(self, options: Due) -> None:
+        order = ">" if options.byte_order == "big" else "<"
+        self.size = Struct(f"{order}I")
+        self.head = Struct(f"{order}IB{LETTERS[options.route_bytes]}{LETTERS[options.seq_bytes]}")
+        self.codec = kinds.CODEC_NUMBERS[options.codec]
+        self.has_seq = bool(options.seq_bytes)
+        self._timed = Struct(f"{order}IBq")
+        self._routes = _signed(options.route_bytes)
+        self._seqs = _signed(options.seq_bytes)
+        self._named = {each.route: (KINDS[each.kind], each.name) for each in options.routes}
+        self._numbered = {each.name: each.route for each in options.routes}
+
+    def head_of(self, route: int, seq: int, payload_bytes: int) -> bytes:
+        """What stands before a payload."""
+        size = self.head.size - SIZE_BYTES + payload_bytes
+        return self.head.pack(size, 0, route, seq) if self.has_seq else self.head.pack(size, 0, route)
+
+    def heartbeat(self, now_s: float | None) -> bytes:
+        """A heartbeat, with that Unix time if there is one."""
+        if now_s is None:
+            return self.size.pack(1) + bytes((HEARTBEAT,))
+        return self._timed.pack(self._timed.size - SIZE_BYTES, HEARTBEAT, int(now_s * 1e9))
+
+    def meaning(self, route: int) -> tuple[int, str]:
+        """Kind and name of the messages on a route."""
+        return self._named.get(route) or (kinds.PULL, f"{PREFIX}{route}")
+
+    def route_of(self, name: str) -> int | None:
+        """The route whose ``meaning`` has ``name``; None: there is none."""
+        route = self._numbered.get(name)
+        if route is None and name.startswith(PREFIX):
+            route = whole(name.removeprefix(PREFIX))
+            if route in self._named:
+                return None
+        return route if route is not None and route in self._routes else None
+
+    def place_of(self, message: Message, route: int | None = None, seq: int = 0) -> tuple[int, int] | None:
+        """Route and seq on which ``message`` arrives: as its metadata say, else as given, else by its name."""
+        metadata = message.get(kinds.METADATA) or {}
+        wanted, wanted_seq = whole(metadata.get(ROUTE, "")), whole(metadata.get(SEQ, ""))
+        if wanted is not None and wanted in self._routes:
+            route = wanted
+        elif route is None:
+            route = self.route_of(message.name)
+        if wanted_seq is not None and wanted_seq in self._seqs:
+            seq = wanted_seq
+        return None if route is None else (route, seq)
+
+
+@lru_cache(FORMS_KNOWN_MAX)
+def form_of(options: Due) -> Form:
+    """One for all connections of a listener."""
+    return Form(options)
+
+
+def _signed(size: int) -> range:
+    return range(-(1 << 8 * size) // 2, (1 << 8 * size) // 2) if size else range(1)

@@ -1,0 +1,1 @@
+"""Clients of Fabrica Net and of its gateway Janus: docs/fabrica.md."""

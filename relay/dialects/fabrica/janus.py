@@ -1,0 +1,131 @@
+"""One client of the gateway Janus: packs as in Fabrica, each a packet in protobuf.
+
+    client  mod 1, seq 1: its X25519 key, signed; a token; its time     ─▶  hello
+    server  mod 1, seq 1: its X25519 key, signed; its time; index 1     ◀─  welcome
+
+From then on each pack is sealed by the shared secret, and those of the client count up from that index. Whoever is
+refused gets no answer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from relay import errors
+from relay.dialects.fabrica import packets
+from relay.dialects.fabrica.keys import NONCE_BYTES, keys_of, sealed, unsealed
+from relay.dialects.fabrica.machine import LENGTH_BYTES, Packs
+from relay.dialects.fabrica.packets import SIGNED, Packet
+from relay.dialects.framed import hello, text_of, whole
+from relay.dialects.machine import Setting, Shared
+from relay.errors import RemoteProtocolError
+from relay.wire import kinds
+from relay.wire.handshake import Goodbye, Login, read
+from relay.wire.message import Message
+from relay.wire.protobuf_fields import Flat, flat
+
+SYSTEM: Final = 1
+HANDSHAKE, HEARTBEAT, UNEXPECTED_ERROR, LOGOUT = 1, 2, 3, 4
+"""The seqs of the module ``SYSTEM``."""
+FIRST_INDEX: Final = 1
+SUCCEEDED: Final = 1
+KEY_BYTES: Final = 32
+LOGOUTS: Final = {kinds.UNAUTHORIZED: 2, kinds.EXPIRED: 2, kinds.REPLACED: 3, kinds.KICKED: 4, kinds.REVOKED: 5}
+
+
+class Janus(Packs):
+    """See the module."""
+
+    name = "janus"
+
+    def __init__(self, setting: Setting) -> None:
+        super().__init__(setting, setting.listener.janus)
+        self._janus = setting.listener.janus
+        self._answer = b""
+        """To the handshake, once that has come."""
+        self._welcomed = False
+        self._cipher: AESGCM | None = None
+        self._index = FIRST_INDEX
+
+    def take(self, frame: bytes) -> Iterable[Message]:
+        """As ``Framed``."""
+        pack = frame[LENGTH_BYTES:]
+        if not self._answer:
+            return (self._handshake(packets.from_protobuf(pack, self.frame_bytes_max)),)
+        if not self._welcomed:
+            raise RemoteProtocolError("a pack before the answer to the handshake")
+        plain = pack if self._cipher is None else unsealed(self._cipher, pack)
+        if plain is None:
+            raise RemoteProtocolError("a pack is not sealed by the key of the handshake")
+        packet = packets.from_protobuf(plain, self.frame_bytes_max)
+        if self._cipher is not None and packet.index != self._index:
+            raise RemoteProtocolError(f"a packet has the index {packet.index}, not {self._index}")
+        self._index += 1
+        if not packet.obj and (account := whole(self.identity.user)) is not None and account in SIGNED:
+            packet.obj = account
+        return (self.call(packet),)
+
+    def send(self, shared: Shared, key: str | None = None, flags: int = 0) -> None:
+        """As ``Machine``."""
+        message = shared.message
+        if message.kind == kinds.WELCOME:
+            self._welcomed = True
+            self.write(self._answer)
+        elif message.kind == kinds.ERROR:
+            self._failed(message, self.answered(message) or Packet())
+        elif message.kind == kinds.GOODBYE and self._welcomed:
+            code = LOGOUTS.get(read(message, Goodbye).reason, 0)
+            self.write(self._sealed(Packet(SYSTEM, LOGOUT, data=flat((1, code)))))
+        else:
+            super().send(shared, key, flags)
+
+    def pack_of(self, message: Message, asked: Packet | None) -> bytes:
+        """As ``Packs``."""
+        packet = self.packet_of(message, asked)
+        return b"" if packet is None else self._sealed(packet)
+
+    def _handshake(self, packet: Packet) -> Message:
+        if packet.seq != HANDSHAKE:
+            raise RemoteProtocolError("a handshake is expected first")
+        said, now_s = Flat(packet.data or b""), self.setting.wall()
+        if abs(said.number(5) - now_s) > self._janus.clock_skew_s_max:
+            raise RemoteProtocolError("the client's clock is too far from the node's (janus.clock_skew_s_max)")
+        key, signature = bytes(KEY_BYTES), b""
+        if self._janus.encrypted:
+            key, signature = self._exchange(said.data(1), said.data(2), now_s)
+        answer = flat((1, key), (2, signature), (3, int(now_s)), (5, FIRST_INDEX))
+        self._answer = packets.to_protobuf(Packet(packet.mod, packet.seq, data=answer))
+        token = text_of(said.data(3), "the token")
+        return hello(Login(token=token, client=self.name, silence_s=self._janus.idle_timeout_s))
+
+    def _exchange(self, key: bytes, signature: bytes, now_s: float) -> tuple[bytes, bytes]:
+        """Our key and its signature."""
+        keys = keys_of(self._janus)
+        if not keys.valid[0] <= now_s <= keys.valid[1]:
+            raise RemoteProtocolError("the certificate in janus.client_key is not valid now")
+        own = X25519PrivateKey.from_private_bytes(self.setting.random_bytes(KEY_BYTES))
+        try:
+            keys.client.verify(signature, key)
+            self._cipher = AESGCM(own.exchange(X25519PublicKey.from_public_bytes(key)))
+        except (InvalidSignature, ValueError):
+            raise RemoteProtocolError("the client's key is none, or not signed by janus.client_key") from None
+        public = own.public_key().public_bytes_raw()
+        return public, keys.server.sign(public)
+
+    def _failed(self, error: Message, asked: Packet) -> None:
+        """A heartbeat that no application takes is answered here."""
+        if (asked.mod, asked.seq) == (SYSTEM, HEARTBEAT) and error.get(kinds.ERROR_CODE) == errors.NoProvider.code:
+            asked.data = flat((1, int(self.setting.wall())), (2, SUCCEEDED))
+            self.write(self._sealed(asked))
+        else:
+            self.unheard(error, f"{packets.name_of(self.name, asked.mod, asked.seq)} has failed")
+            self.write(self._sealed(Packet(SYSTEM, UNEXPECTED_ERROR, asked.obj, asked.index)))
+
+    def _sealed(self, packet: Packet) -> bytes:
+        pack = packets.to_protobuf(packet)
+        return pack if self._cipher is None else sealed(self._cipher, self.setting.random_bytes(NONCE_BYTES), pack)

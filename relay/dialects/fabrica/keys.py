@@ -1,0 +1,77 @@
+"""The keys of Janus' handshake, and what is sealed by AES-GCM: 12 bytes of nonce, the text, 16 bytes of tag."""
+
+from __future__ import annotations
+
+import math
+from functools import lru_cache
+from typing import Final
+
+import msgspec
+from cryptography import x509
+from cryptography.exceptions import InvalidTag, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from relay.config.fabrica import Janus
+from relay.errors import ConfigError
+
+NONCE_BYTES: Final = 12
+KEYS_KNOWN_MAX: Final = 64
+MISTAKES: Final = (ValueError, TypeError, UnsupportedAlgorithm)
+
+
+class Keys(msgspec.Struct, frozen=True):
+    """``valid``: from when until when the clients' certificate is, in Unix time."""
+
+    client: Ed25519PublicKey
+    server: Ed25519PrivateKey
+    valid: tuple[float, float]
+
+
+@lru_cache(KEYS_KNOWN_MAX)
+def keys_of(options: Janus) -> Keys:
+    """Raises ``ConfigError``."""
+    if not isinstance(options.client_key, str) or not isinstance(options.server_key, str):
+        raise ConfigError("client_key and server_key are needed, or `encrypted: false`")
+    try:
+        client, valid = _public(options.client_key.strip())
+    except MISTAKES:
+        client = None
+    if not isinstance(client, Ed25519PublicKey):
+        raise ConfigError("client_key: expected a certificate or public key of Ed25519 in PEM, or 64 hex digits")
+    try:
+        server = _private(options.server_key.strip())
+    except MISTAKES:
+        server = None
+    if not isinstance(server, Ed25519PrivateKey):
+        raise ConfigError("server_key: expected a private key of Ed25519 in PEM, without a password, or 64 hex digits")
+    return Keys(client, server, valid)
+
+
+def sealed(cipher: AESGCM, nonce: bytes, text: bytes) -> bytes:
+    """``text`` as it is sent."""
+    return nonce + cipher.encrypt(nonce, text, None)
+
+
+def unsealed(cipher: AESGCM, data: bytes) -> bytes | None:
+    """Back; None: it was not sealed by this key."""
+    try:
+        return cipher.decrypt(data[:NONCE_BYTES], data[NONCE_BYTES:], None)
+    except (InvalidTag, ValueError):
+        return None
+
+
+def _public(text: str) -> tuple[object, tuple[float, float]]:
+    if "CERTIFICATE" in text:
+        found = x509.load_pem_x509_certificate(text.encode())
+        return found.public_key(), (found.not_valid_before_utc.timestamp(), found.not_valid_after_utc.timestamp())
+    if "-----" in text:
+        return serialization.load_pem_public_key(text.encode()), (0, math.inf)
+    return Ed25519PublicKey.from_public_bytes(bytes.fromhex(text)), (0, math.inf)
+
+
+def _private(text: str) -> object:
+    if "-----" in text:
+        return serialization.load_pem_private_key(text.encode(), None)
+    return Ed25519PrivateKey.from_private_bytes(bytes.fromhex(text))

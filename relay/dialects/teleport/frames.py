@@ -1,0 +1,237 @@
+"""The frames of Teleport and erpc, in each version. Numbers are big-endian.
+
+    u32 size of it all │ mark │ u8 count, ids of the pipe │ through the pipe: seq, u8 type, route, status, meta, u8
+    codec, body
+
+=========  ======  =====================  ==============  ================================  =============
+version    mark    seq                    route's length  status                            meta's length
+=========  ======  =====================  ==============  ================================  =============
+3          ``f``   8 bytes                u32             as JSON in meta                   u32
+3-late     ``f``   u32 length, decimal    u32             likewise                          u32
+4          ``r``   u16 length, decimal    u16             likewise                          u16
+5          none    u8 length, base 36     u8              likewise                          u16
+6 and 7    none    likewise               u8              u16 length, a query string        u16
+=========  ======  =====================  ==============  ================================  =============
+
+The pipe's filters are applied from the last id to the first: ``g`` is gzip, which version 3 does not end, and ``m``
+appends an MD5.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import zlib
+from typing import Final
+from urllib.parse import parse_qsl, quote
+
+import msgspec
+
+from relay.dialects.framed import text_of
+from relay.errors import FrameTooLarge, LimitExceeded, RemoteProtocolError
+
+CALL: Final = 1
+REPLY: Final = 2
+PUSH: Final = 3
+AUTH_CALL: Final = 4
+AUTH_REPLY: Final = 5
+
+GZIP: Final = ord("g")
+MD5: Final = ord("m")
+GZIP_BITS: Final = 31
+GZIP_LEVEL: Final = 5
+MD5_BYTES: Final = 16
+SIZE_BYTES: Final = 4
+FILTERS_MAX: Final = 4
+PAIRS_MAX: Final = 256
+REPLY_ERROR: Final = "X-Reply-Error"
+OK: Final = b"code=0"
+DIGITS: Final = b"0123456789abcdefghijklmnopqrstuvwxyz"
+
+
+class Version(msgspec.Struct, frozen=True):
+    """A line of the table, with the sizes of lengths in bytes; a ``seq`` of 0 has none. ``cause``: what the third part
+    of a status is called in meta; '': the status has a field."""
+
+    mark: bytes
+    seq: int
+    route: int
+    meta: int
+    cause: str
+
+    def seq_of(self, number: int) -> bytes:
+        """A number from 1 on, as this version writes a seq."""
+        if self.seq != 1:
+            return b"%d" % number if self.seq else number.to_bytes(8)
+        found = bytearray()
+        while number:
+            number, digit = divmod(number, len(DIGITS))
+            found.insert(0, DIGITS[digit])
+        return bytes(found)
+
+
+V3: Final = Version(b"f", 0, 4, 4, "detail")
+V3_LATE: Final = Version(b"f", 4, 4, 4, "reason")
+V4: Final = Version(b"r", 2, 2, 2, "reason")
+V5: Final = Version(b"", 1, 1, 2, "reason")
+V6: Final = Version(b"", 1, 1, 2, "")
+VERSIONS: Final[dict[int | str, Version]] = {3: V3, "3-late": V3_LATE, 4: V4, 5: V5, 6: V6, 7: V6}
+
+
+class Status(msgspec.Struct, frozen=True):
+    """An error."""
+
+    code: int
+    message: str = ""
+    cause: str = ""
+
+
+class _Error(msgspec.Struct):
+    """A status as meta has it."""
+
+    code: int = 0
+    message: str = ""
+    detail: str = ""
+    reason: str = ""
+
+
+class Frame(msgspec.Struct, gc=False):
+    """``seq``: as it is written, since it is only ever repeated. ``status``: None where all is well."""
+
+    type: int
+    seq: bytes
+    route: str = ""
+    codec: int = 0
+    body: bytes = b""
+    meta: dict[str, str] | None = None
+    status: Status | None = None
+    pipe: bytes = b""
+
+
+def version_of(data: bytes, bytes_max: int) -> Version:
+    """Of a peer whose first frame is ``data``. Raises ``RemoteProtocolError``."""
+    mark = data[SIZE_BYTES : SIZE_BYTES + 1]
+    if mark == V4.mark:
+        return V4
+    if mark == V3.mark:
+        return V3_LATE if any(_unpiped(V3, data, bytes_max)[1][:4]) else V3
+    _, inner = _unpiped(V6, data, bytes_max)
+    _, at = _sized(inner, 0, 1)
+    _, at = _sized(inner, at + 1, 1)
+    return V6 if _sized(inner, at, 2)[0].startswith(b"code=") else V5
+
+
+def read(version: Version, data: bytes, bytes_max: int) -> Frame:
+    """``data`` is one frame with its size; ``bytes_max``: of what it unpacks to. Raises ``RemoteProtocolError``."""
+    pipe, data = _unpiped(version, data, bytes_max)
+    seq, start = _sized(data, 0, version.seq) if version.seq else (data[:8], 8)
+    route, at = _sized(data, start + 1, version.route)
+    status = None
+    if not version.cause:
+        said, at = _sized(data, at, 2)
+        if said != OK:
+            status = _status_of(pairs_of(said))
+    query, at = _sized(data, at, version.meta)
+    if at >= len(data):
+        raise RemoteProtocolError("a frame ends before its codec")
+    meta = pairs_of(query) if query else None
+    if meta and version.cause and REPLY_ERROR in meta:
+        status = _status_in(meta.pop(REPLY_ERROR))
+    return Frame(data[start], seq, text_of(route, "a route"), data[at], data[at + 1 :], meta or None, status, pipe)
+
+
+def write(version: Version, frame: Frame) -> bytes:
+    """Raises ``LimitExceeded`` for a part that is too long for its length."""
+    meta, status = frame.meta, frame.status
+    said = b""
+    if not version.cause:
+        parts = status and {"code": str(status.code), "msg": status.message, "cause": status.cause}
+        said = _behind_length(_query(parts) if parts else OK, 2, "status")
+    elif status is not None:
+        error = {"code": status.code, "message": status.message, version.cause: status.cause}
+        meta = {**(meta or {}), REPLY_ERROR: msgspec.json.encode({k: v for k, v in error.items() if v}).decode()}
+    data = b"%b%c%b%b%b%c%b" % (
+        _behind_length(frame.seq, version.seq, "seq") if version.seq else frame.seq, frame.type,
+        _behind_length(frame.route.encode(), version.route, "route"), said,
+        _behind_length(_query(meta) if meta else b"", version.meta, "metadata"), frame.codec, frame.body,
+    )  # fmt: skip
+    for each in reversed(frame.pipe):
+        data = zlib.compress(data, GZIP_LEVEL, GZIP_BITS) if each == GZIP else data + _md5(data)
+    size = SIZE_BYTES + len(version.mark) + 1 + len(frame.pipe) + len(data)
+    return b"%b%b%c%b%b" % (size.to_bytes(SIZE_BYTES), version.mark, len(frame.pipe), frame.pipe, data)
+
+
+def pairs_of(query: bytes) -> dict[str, str]:
+    """Of a query string. Raises ``RemoteProtocolError``."""
+    try:
+        return dict(parse_qsl(query.decode(), keep_blank_values=True, errors="replace", max_num_fields=PAIRS_MAX))
+    except ValueError:
+        raise RemoteProtocolError(f"metadata are no query string in UTF-8 of at most {PAIRS_MAX} pairs") from None
+
+
+def _query(pairs: dict[str, str]) -> bytes:
+    return "&".join(f"{quote(k, '*')}={quote(v, '*')}" for k, v in pairs.items()).replace("~", "%7E").encode()
+
+
+def _status_of(pairs: dict[str, str]) -> Status | None:
+    try:
+        code = int(pairs.get("code", "0"))
+    except ValueError:
+        raise RemoteProtocolError("the code of a status is no number") from None
+    return Status(code, pairs.get("msg", ""), pairs.get("cause", "")) if code else None
+
+
+def _status_in(text: str) -> Status | None:
+    try:
+        error = msgspec.json.decode(text, type=_Error)
+    except (msgspec.DecodeError, RecursionError):
+        raise RemoteProtocolError(f"{REPLY_ERROR} is no error in JSON") from None
+    return Status(error.code, error.message, error.detail or error.reason) if error.code else None
+
+
+def _sized(data: bytes, at: int, length_bytes: int) -> tuple[bytes, int]:
+    """What stands behind the length there, and where it ends."""
+    start = at + length_bytes
+    end = start + int.from_bytes(data[at:start])
+    if end > len(data):
+        raise RemoteProtocolError("a part of a frame ends behind it; is teleport.version that of the peer?")
+    return data[start:end], end
+
+
+def _behind_length(data: bytes, length_bytes: int, what: str) -> bytes:
+    if len(data) >> 8 * length_bytes:
+        raise LimitExceeded(f"the {what} has {len(data)} bytes, more than a frame of Teleport can hold")
+    return len(data).to_bytes(length_bytes) + data
+
+
+def _unpiped(version: Version, data: bytes, bytes_max: int) -> tuple[bytes, bytes]:
+    """The ids of the pipe, and what went into it."""
+    if not data.startswith(version.mark, SIZE_BYTES):
+        raise RemoteProtocolError("a frame of another version of Teleport than teleport.version")
+    pipe, at = _sized(data, SIZE_BYTES + len(version.mark), 1)
+    if len(pipe) > FILTERS_MAX:
+        raise RemoteProtocolError(f"a pipe of {len(pipe)} filters; is teleport.version that of the peer?")
+    data = data[at:]
+    for each in pipe:
+        if each == GZIP:
+            data = _inflated(data, bytes_max)
+        elif each == MD5:
+            data, check = data[:-MD5_BYTES], data[-MD5_BYTES:]
+            if _md5(data) != check:
+                raise RemoteProtocolError("the MD5 of a frame is wrong")
+        else:
+            raise RemoteProtocolError(f"the filter {each} is unknown; there are g (gzip) and m (MD5)")
+    return pipe, data
+
+
+def _inflated(data: bytes, bytes_max: int) -> bytes:
+    try:
+        data = zlib.decompressobj(GZIP_BITS).decompress(data, bytes_max + 1)
+    except zlib.error as error:
+        raise RemoteProtocolError(f"gzip: {error}") from None
+    if len(data) > bytes_max:
+        raise FrameTooLarge(f"a frame unpacks to more than {bytes_max} bytes (limits.frame_bytes_max)")
+    return data
+
+
+def _md5(data: bytes) -> bytes:
+    return hashlib.md5(data, usedforsecurity=False).digest()
