@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import msgspec
 from twisted.internet.interfaces import IAddress, IProtocol, IProtocolFactory, IReactorTime
@@ -27,7 +27,7 @@ from zope.interface import implementer
 from relay.core.wheel import Timed, Wheel
 from relay.http.body import HELD_BYTES_MAX, Body
 from relay.http.exchange import Exchange
-from relay.http.head import read
+from relay.http.head import Head, read
 from relay.http.message import Client, Known, Refused, Tunnel
 from relay.http.sending import Outlet, head_of
 from relay.http.site import Finder, plain
@@ -48,6 +48,30 @@ class Options(msgspec.Struct, frozen=True):
 
     head_bytes_max: int = 16_384
     idle_s: float = 30.0
+
+
+class Serving(Protocol):
+    """What serves one request, as ``Exchange`` does."""
+
+    body: Body | None
+
+    def start(self) -> None:
+        """Begin; ``Connection.finished`` or ``hand_over`` is the end."""
+
+    def lost(self) -> None:
+        """The client is gone."""
+
+    def patience_s(self) -> float | None:
+        """How long what is waited for now may take; None: as long as it likes."""
+
+    def expire(self) -> bool:
+        """That time is over; False: there is nothing left but to cut the client off."""
+
+    def progressed(self) -> None:
+        """Something of the body has come."""
+
+    def unblocked(self) -> None:
+        """The client takes more again."""
 
 
 @implementer(IProtocolFactory)
@@ -83,6 +107,10 @@ class HttpFactory:
         """The protocol of one connection; ``lost()`` is called at its end."""
         return Connection(self, client, lost)
 
+    def exchange(self, connection: Connection, head: Head) -> Serving:
+        """What serves the request ``head``."""
+        return Exchange(connection, head)
+
     # --- IProtocolFactory -------------------------------------------------------------------------------------------
 
     def buildProtocol(self, addr: IAddress | None) -> IProtocol:
@@ -109,7 +137,7 @@ class Connection(Timed):
         super().__init__()
         self.factory = factory
         self.client = client
-        self.exchange: Exchange | None = None
+        self.exchange: Serving | None = None
         self.known: Known | None = None
         """Of the last request."""
         self.reading = True
@@ -228,7 +256,7 @@ class Connection(Timed):
         except Refused as refused:
             self._refuse(refused)
             return False
-        exchange = self.exchange = Exchange(self, head)
+        exchange = self.exchange = self.factory.exchange(self, head)
         data = data[end:]
         if exchange.body is not None and data:
             data = exchange.body.feed(data)
@@ -278,7 +306,11 @@ class Connection(Timed):
         if self._ending:
             return
         self.watch()
-        if not self.outlet.blocked and self._data:
+        if self.outlet.blocked:
+            return
+        if self.exchange is not None:
+            self.exchange.unblocked()
+        elif self._data:
             self._next()
 
     def expire(self) -> None:

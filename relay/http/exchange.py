@@ -111,6 +111,9 @@ class Exchange:
         if body.whole or body.failure is not None or self._route.limits.body_s is None:
             self._connection.watch()
 
+    def unblocked(self) -> None:
+        """The outlet itself goes on with a body."""
+
     # --- the answer -------------------------------------------------------------------------------------------------
 
     def _failed(self, failure: Failure) -> None:
