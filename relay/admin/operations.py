@@ -32,6 +32,7 @@ from relay.admin.table import (
     messages,
     node,
     procedures,
+    proxy,
     queues,
     sessions,
     tokens,
@@ -46,7 +47,7 @@ PREFIX: Final = "$admin"
 
 SUBJECTS: Final = (
     messages, channels, queues, sessions, tokens, users, procedures, webhooks, cluster, node, traces,
-    listeners, loggers, drain,
+    listeners, loggers, drain, proxy,
 )  # fmt: skip
 
 OPERATIONS: Final[dict[str, Operation[Any, Any]]] = {  # Any: each has its own request and reply

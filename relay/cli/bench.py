@@ -25,7 +25,7 @@ TRANSPORTS = ("tcp", "unix", "ws", "tls", "secure", "udp", "udps", "kcp", "quic"
 SCHEMES = ("tcp", "unix", "ws", "wss", "tls", "udp", "kcp", "quic")
 DIALECTS = {"binary": "relay", "json": "relay-json"}
 RAFT = "raft"
-FIGURES = ("history", "recovery", "queues", "api")
+FIGURES = ("history", "recovery", "queues", "api", "proxy")
 """Measured in this process, not by a load generator; so is ``durable`` when it starts its own node."""
 
 
@@ -67,6 +67,7 @@ def bench(
     recovery         10 000 publications sent to who comes back
     queues           a start with 100 000 queues of one message each
     api              publish over HTTP, and in batches, beside the protocol
+    proxy            the reverse proxy beside HAProxy and nginx; needs wrk
     mixed            echo, fan-out-paced and one-to-one at once
     raft             writes to a cluster of three, 1, 100 and 1000 (or --window)
                      outstanding, with fsync, beside etcd's
@@ -74,7 +75,7 @@ def bench(
     Without --url a node is started, on a core of its own where there are two. Transports: secure is a stream in the
     secure channel, udps UDP in it; for tls and quic at a --url RELAY_CA names the PEM file of the authority. The key of
     kcp:// may stand in RELAY_KCP_KEY.
-    history, recovery, queues and api take none of the options but --reactor, --seconds and --json.
+    history, recovery, queues, api and proxy take none of the options but --reactor, --seconds and --json.
     """
     if workload == RAFT:
         _raft(reactor, rounds, as_json, given)
@@ -139,7 +140,7 @@ def _figures(
 ) -> None:  # fmt: skip
     """Figures with what must be reached, each workload by its module."""
     # Imported here: the stores and the core are a third of a second that no other workload needs.
-    from relay.bench import api, history, stored
+    from relay.bench import api, history, proxy, stored
 
     seconds: float = given["seconds"]
     load_before = os.getloadavg()[0] if hasattr(os, "getloadavg") else None
@@ -149,6 +150,8 @@ def _figures(
         found = stored.queues(reactor)
     elif workload == "api":
         found = api.measure(reactor, seconds)
+    elif workload == "proxy":
+        found = proxy.measure(reactor, seconds)
     else:
         with node(reactor) as server:
             found = stored.recovery(server) if workload == "recovery" else _durable(server, transport, given)

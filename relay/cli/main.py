@@ -57,6 +57,7 @@ COMMANDS: Final = {
     "session": ("relay.cli.operate:session", "List sessions, end them, or ask them for new tokens."),
     "trace": ("relay.cli.operate:trace", "Follow messages with the microseconds of each step."),
     "user": ("relay.cli.operate:user", "List users who are here, or look for one."),
+    "proxy": ("relay.cli.operate:proxy", "Change the reverse proxy's table, and see how its backends are."),
     "webhook": ("relay.cli.operate:webhook", "List webhooks, and send again what waits for them."),
     "token": ("relay.cli.tokens:token", "Make tokens with a configuration's secret, and revoke tokens."),
     "status": ("relay.cli.client:status", "Show a node's health and main metrics."),

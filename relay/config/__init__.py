@@ -1,6 +1,5 @@
 """The configuration: frozen, validated structs with every default and every limit, units in the names.
 
-======================================  ===============================================================================
 node                                    ``Config``, the whole of it, and its small sections; handed on here
 api, auth, cluster, cluster_keys,       the large sections, one module each
 cluster_messages, direct, history, kcp,
@@ -10,7 +9,6 @@ webhooks
 types                                   the types of the values
 load                                    ``load``: a file and the environment become a ``Config``
 files, env, shape, mistakes             its parts: YAML, TOML and JSON; variables; what is expected; messages
-======================================  ===============================================================================
 
 Checks across settings are in ``relay.node.check``. The page ``docs/configuration.md`` and the JSON Schema are made from
 the structs.
@@ -37,7 +35,6 @@ from relay.config.node import (
     Secure,
     Slow,
     SlowPolicy,
-    Tls,
     WebSocket,
 )
 from relay.config.queues import PushRule, QueueLimits, QueueRule
@@ -46,6 +43,7 @@ from relay.config.redis import Redis
 from relay.config.sessions import StoredSessions
 from relay.config.store import Store
 from relay.config.timing import Timing
+from relay.config.tls import Tls
 from relay.config.tracing import Tracing
 from relay.config.types import NAME_BYTES_MAX, Count, Name, Positive, PositiveSeconds, Seconds, Section, Text
 from relay.config.udp import Udp

@@ -74,32 +74,34 @@ def read_listener(name: str, settings: object, environ: Mapping[str, str], folde
     """One listener as the configuration has it, with secrets read: an object, or the text of one in YAML. ``folder``:
     where its files may be, too. Raises ``BadBody`` with one sentence for what is no listener, ``ConfigError`` for what
     does not work."""
-    if isinstance(settings, str):
-        text = settings
+    config = read_part(settings, "settings", "{address: tcp:9000, protocols: [relay]}", "listeners", name)
+    for mistake in _unspoken(config, lambda path: "settings"):
+        raise ConfigError(mistake)
+    return follow_secrets(located(config, environ, folder), environ).listeners[0]
+
+
+def read_part(part: object, called: str, example: str, section: str, name: str | None = None) -> Config:
+    """A configuration that has only ``part`` as its ``section``: an object, or the text of one in YAML. With a ``name``
+    it is the one member of a list. Raises ``BadBody`` with one sentence, in which the part is ``called`` so."""
+    if isinstance(part, str):
+        text = part
         try:
-            settings = parse_yaml(text)
+            part = parse_yaml(text)
         except yaml.MarkedYAMLError as error:
             mark = error.problem_mark
             place = "" if mark is None else f" (line {mark.line + 1}, column {mark.column + 1})"
-            raise BadBody(f"settings: {said(error, text)}{place}") from None
+            raise BadBody(f"{called}: {said(error, text)}{place}") from None
         except (yaml.YAMLError, ValueError, RecursionError) as error:
-            raise BadBody(f"settings: {' '.join(str(error).split())}") from None
-    if not isinstance(settings, dict):
-        raise BadBody("settings: expected an object such as {address: tcp:9000, protocols: [relay]}")
-    tree = {"listeners": [{"name": name, **settings} if name else settings]}
-
-    def source(path: Path) -> str:
-        return "settings"
-
+            raise BadBody(f"{called}: {' '.join(str(error).split())}") from None
+    if not isinstance(part, dict):
+        raise BadBody(f"{called}: expected an object such as {example}")
+    tree = {section: part if name is None else [{"name": name, **part} if name else part]}
     try:
-        config = msgspec.convert(tree, Config)
+        return msgspec.convert(tree, Config)
     except msgspec.ValidationError as error:
-        raise BadBody(explain(error, tree, source)) from None
+        raise BadBody(explain(error, tree, lambda path: called)) from None
     except RecursionError:
-        raise BadBody("settings: nested too deeply") from None
-    for mistake in _unspoken(config, source):
-        raise ConfigError(mistake)
-    return follow_secrets(located(config, environ, folder), environ).listeners[0]
+        raise BadBody(f"{called}: nested too deeply") from None
 
 
 def review(
@@ -210,7 +212,7 @@ def _without_empty_sections(tree: dict[str, Tree], shape: inspect.StructType) ->
 
 RESTART: Final = (
     "data", "reactor", "workers", "store", "handlers", "cluster", "redis", "log.format", "log.file",
-    "auth.scrypt_threads_max", "api.request_bytes_max",
+    "auth.scrypt_threads_max", "api.request_bytes_max", "proxy.driver", "proxy.outside",
 )  # fmt: skip
 """Settings, or beginnings of their paths, that a running node cannot take over."""
 

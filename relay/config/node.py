@@ -22,6 +22,7 @@ from relay.config.kcp import Kcp
 from relay.config.last_values import LastValues
 from relay.config.mesh import Mesh
 from relay.config.mqtt import Mqtt
+from relay.config.proxy import Proxy
 from relay.config.queues import PushRule, QueueLimits, QueueRule
 from relay.config.quic import Quic
 from relay.config.redis import Redis
@@ -30,6 +31,7 @@ from relay.config.sessions import StoredSessions
 from relay.config.store import Store
 from relay.config.teleport import Teleport
 from relay.config.timing import Timing
+from relay.config.tls import Tls
 from relay.config.tracing import Tracing
 from relay.config.types import (
     NAME_BYTES_MAX,
@@ -38,7 +40,6 @@ from relay.config.types import (
     Positive,
     PositiveSeconds,
     Seconds,
-    Secret,
     Section,
     Text,
 )
@@ -52,26 +53,6 @@ Level = Literal["debug", "info", "warn", "error", "critical"]
 Spoken = Annotated[str, Meta(extra_json_schema={"enum": sorted(protocols())})]
 """One of the table of dialects; ``load`` checks it, as the table may grow."""
 _GRPC = (GRPC,) if GRPC_INSTALLED else ()
-
-
-class Tls(Section, frozen=True, kw_only=True):
-    """Certificates of a listener; the files are watched and reloaded."""
-
-    certificate: Annotated[Text, Meta(description="PEM file with the certificate and its intermediate certificates")]
-    key: Annotated[Text, Meta(description="PEM file with the private key")]
-    key_password: Annotated[Secret | None, Meta(description="password of an encrypted private key")] = None
-    client_ca: Annotated[
-        str,
-        Meta(
-            description="PEM file with the authorities that sign client certificates; empty: relay asks for no client "
-            "certificates"
-        ),
-    ] = ""
-    client_required: Annotated[bool, Meta(description="refuse clients without a certificate; needs `client_ca`")] = (
-        False
-    )
-    plain: Annotated[bool, Meta(description="also accept connections without TLS on the same port")] = False
-    reload_check_s: Annotated[PositiveSeconds, Meta(description="how often relay checks the files for changes")] = 10.0
 
 
 class Secure(Section, frozen=True, kw_only=True):
@@ -433,6 +414,7 @@ class Config(Section, frozen=True, kw_only=True):
     ] = ()
     handlers: Handlers = Handlers()
     direct: Direct = Direct()
+    proxy: Proxy = Proxy()
     cluster: Annotated[Cluster | None, Meta(description="makes this node a member of a cluster")] = None
     mesh: Annotated[Mesh | None, Meta(description="find other nodes and serve clients together, without a cluster")] = (
         None

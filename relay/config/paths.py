@@ -15,12 +15,15 @@ import msgspec
 
 from relay.config import Config
 from relay.config.auth import Jwt
-from relay.config.node import Log, Tls
+from relay.config.node import Log
+from relay.config.proxy import Acme
+from relay.config.tls import Tls
 from relay.config.types import SecretRef
 from relay.errors import ConfigError
 
 READ: Final[dict[type, tuple[str, ...]]] = {
-    Tls: ("certificate", "key", "client_ca"), Jwt: ("public_key_file",), SecretRef: ("file",),
+    Tls: ("certificate", "key", "client_ca", "directory"), Jwt: ("public_key_file",), SecretRef: ("file",),
+    Acme: ("webroot",),
 }  # fmt: skip
 """The settings that name files which have to be there."""
 MADE: Final[dict[type, tuple[str, ...]]] = {Config: ("data",), Log: ("file",)}

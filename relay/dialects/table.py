@@ -29,6 +29,10 @@ GRPC: Final = "grpc"
 """Another carrier, of sessions and of the API; HTTP/2 by its first bytes."""
 GRPC_FIRST: Final = b"PRI * HTTP/2.0\r\n"
 """RFC 9113 section 3.4, as far as it fits into what is looked at."""
+PROXY: Final = "proxy"
+"""HTTP for the reverse proxy."""
+PROXY_FIRST: Final = tuple(bytes((letter,)) for letter in b"ABCDEFGHIJKLMNOPQRSTUVWXYZ")
+"""Backends may know any method."""
 RELAY: Final = "relay"
 WAMP: Final = "wamp"
 MQTT: Final = "mqtt"
@@ -223,7 +227,7 @@ ROWS: Final[dict[str, Row]] = {
 
 def protocols() -> tuple[str, ...]:
     """All that a listener's ``protocols`` may name."""
-    return tuple(dict.fromkeys([*(row.protocol for row in ROWS.values()), *CARRIERS, GRPC]))
+    return tuple(dict.fromkeys([*(row.protocol for row in ROWS.values()), *CARRIERS, GRPC, PROXY]))
 
 
 def on_streams(spoken: Iterable[str]) -> list[Row]:
@@ -278,6 +282,7 @@ def conflicts(spoken: Iterable[str]) -> list[tuple[str, str]]:
     prefixes = [(row.protocol, row.first) for row in on_streams(named)]
     prefixes += [(carrier, HTTP_METHODS) for carrier in CARRIERS if carrier in named]
     prefixes += [(GRPC, (GRPC_FIRST,))] if GRPC in named else []
+    prefixes += [(PROXY, PROXY_FIRST)] if PROXY in named else []
     found = {
         (one, other): None
         for place, (one, some) in enumerate(prefixes)

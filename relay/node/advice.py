@@ -62,6 +62,8 @@ def _proxies(config: Config, anonymous: bool) -> Iterator[str]:
 
 def _may_be_proxied(listener: Listener, anonymous: bool) -> bool:
     """``anonymous``: more is at stake than what HTTP shows."""
+    if listener.protocols == ("proxy",):
+        return False
     if listener.transport != "stream" or not (anonymous or {"http", "websocket"} & set(listener.protocols)):
         return False
     return endpoint(listener.address).local and not (listener.proxies.trusted or listener.proxy_protocol)

@@ -25,12 +25,13 @@ from relay.config.grpc import INSTALLED as GRPC_INSTALLED
 from relay.config.grpc import Grpc
 from relay.config.mesh import MULTICAST
 from relay.config.mistakes import nearest
+from relay.config.proxy import Proxy
 from relay.config.quic import Quic
 from relay.config.udp import Udp
 from relay.core.auth.authentication import Authentication, asks_anonymous, elsewhere
 from relay.core.queues.registry import WEBHOOKS
 from relay.core.queues.schedules import Times
-from relay.dialects.table import CABLE, GRPC, JANUS, MQTT, RELAY, conflicts, on_streams, on_websocket
+from relay.dialects.table import CABLE, GRPC, JANUS, MQTT, PROXY, RELAY, conflicts, on_streams, on_websocket
 from relay.errors import BadName, ConfigError, Denied
 from relay.node.endpoints import endpoint
 from relay.protocols.kcp_endpoint import cipher_for, options_of
@@ -57,7 +58,7 @@ def problems(config: Config) -> list[str]:
     found: list[str] = []
     checks = (
         _listeners, _anonymous, _certificates, _authentication, _channels, _queues, _schedules, _webhooks, _cluster,
-        _redis, _mesh, _tracing, _numbers, _workers, _others,
+        _redis, _mesh, _tracing, _numbers, _workers, _proxy, _others,
     )  # fmt: skip
     for check in checks:
         found += check(config)
@@ -145,7 +146,7 @@ def _spoken(listener: Listener, path: str) -> Iterator[str]:
         yield f"{path}.protocols: grpc needs h2 and protobuf: pip install 'relay-messaging[grpc]'"
     if listener.grpc != Grpc() and GRPC not in listener.protocols:
         yield f"{path}.grpc: has no effect without grpc in {path}.protocols"
-    if listener.http != Http() and "http" not in listener.protocols:
+    if listener.http != Http() and not {"http", PROXY} & set(listener.protocols):
         yield f"{path}.http: has no effect without http in {path}.protocols"
     if {"http", "websocket"} <= set(listener.protocols) and _is_own(listener.websocket.path):
         yield f"{path}.websocket.path: {listener.websocket.path} is used by http; choose another path, such as /ws"
@@ -157,7 +158,7 @@ def _spoken(listener: Listener, path: str) -> Iterator[str]:
         check_name(listener.realm)
     except BadName as error:
         yield f"{path}.realm: {error}"
-    if listener.proxies != Proxies() and not {"http", "websocket", GRPC} & set(listener.protocols):
+    if listener.proxies != Proxies() and not {"http", "websocket", GRPC, PROXY} & set(listener.protocols):
         yield f"{path}.proxies: has no effect without http, websocket or grpc in {path}.protocols; see proxy_protocol"
     networks = {"allow": listener.allow, "deny": listener.deny, "proxies.trusted": listener.proxies.trusted}
     for name, found in networks.items():
@@ -230,6 +231,8 @@ def _quic(listener: Listener, path: str) -> Iterator[str]:
     yield from _raised(f"{path}.transport", check_package)
     if listener.tls is None:
         yield f"{path}.tls: transport quic needs this section, with a certificate"
+    elif listener.tls.directory:
+        yield f"{path}.tls.directory: QUIC has one certificate; remove this setting"
     elif listener.tls.plain:
         yield f"{path}.tls.plain: QUIC always uses TLS; remove this setting"
 
@@ -244,7 +247,7 @@ def _anonymous(config: Config) -> Iterator[str]:
             found = endpoint(listener.address)
         except ConfigError:
             continue  # _listeners tells it
-        if not found.local:
+        if not found.local and listener.protocols != (PROXY,):
             yield (
                 f"listeners[{index}].address: other machines can reach {listener.address}, and anonymous sessions are "
                 "allowed. Listen on 127.0.0.1, set auth.anonymous.enabled: false, or confirm it with "
@@ -461,6 +464,13 @@ def _workers(config: Config) -> Iterator[str]:
         from relay.node.workers import place
 
         yield from place.problems(config)
+
+
+def _proxy(config: Config) -> Iterator[str]:
+    if config.proxy != Proxy():
+        from relay.nat.proxy import table
+
+        yield from (f"proxy.{each}" for each in table.of_section(config.proxy))
 
 
 def _others(config: Config) -> Iterator[str]:

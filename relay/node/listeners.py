@@ -15,7 +15,7 @@ from relay.admin import problems
 from relay.admin.listeners import ListenerOperations
 from relay.admin.site import local_only, site
 from relay.config import Config, Listener
-from relay.dialects.table import CABLE, GRPC
+from relay.dialects.table import CABLE, GRPC, PROXY
 from relay.errors import ConfigError
 from relay.node import emulation
 from relay.node.admin import Administration
@@ -26,6 +26,7 @@ from relay.node.descriptors import Watch
 from relay.node.endpoints import endpoint
 from relay.node.grpc import Answering
 from relay.node.keys import load_identity
+from relay.node.proxy import ReverseProxy
 from relay.node.run_time import RunTime
 from relay.protocols.entrance import Web
 from relay.protocols.events import Events
@@ -140,6 +141,8 @@ class Listeners(Capability, MultiService):
             listener, self._node.reactor, gate, core.flusher, core.hub.wheel,
             config.limits, config.timing, config.slow, root, gate.addresses, self._given, self._answers,
         )  # fmt: skip
+        if PROXY in listener.protocols:
+            service.entrance.pages = self._node[ReverseProxy].make(config).door(service.entrance, service.contexts)
         if self._node.place is not None:
             from relay.node.workers.datagrams import equip
 

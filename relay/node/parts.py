@@ -14,6 +14,7 @@ from relay.node.core import Core
 from relay.node.direct import DirectPaths
 from relay.node.handlers import Handlers
 from relay.node.listeners import Listeners
+from relay.node.proxy import ReverseProxy
 from relay.node.stores import Storage
 from relay.node.tracing import TracingSpans
 from relay.node.webhooks import WebhookCalls
@@ -54,6 +55,7 @@ def capabilities(config: Config, place: Place | None = None) -> Iterator[type[Ca
         yield Keeping
     yield Handlers
     yield DirectPaths
+    yield ReverseProxy
     yield Clients
     if place is not None:
         from relay.node.workers.counts import Counts

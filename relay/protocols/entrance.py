@@ -175,8 +175,7 @@ class Entrance:
         names = tuple(row.name for row in rows if row.first != table.ANY)
         if not set(listener.protocols).isdisjoint(table.CARRIERS):
             names += (sniff.HTTP,)
-        if table.GRPC in listener.protocols:
-            names += (table.GRPC,)
+        names += tuple(each for each in (table.GRPC, table.PROXY) if each in listener.protocols)
         self.spoken = (*names, *(row.name for row in rows if row.first == table.ANY))
         self.quiet = not names and all(row.quiet for row in rows)
         self.locality = Locality(listener.proxies, listener.websocket.origins)

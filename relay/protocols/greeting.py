@@ -15,7 +15,7 @@ from twisted.protocols.tls import TLSMemoryBIOProtocol
 from zope.interface import implementer
 
 from relay.core.limits import TokenBucket
-from relay.dialects.table import GRPC, GRPC_FIRST, ROWS
+from relay.dialects.table import GRPC, GRPC_FIRST, PROXY, ROWS
 from relay.protocols import sniff
 from relay.protocols.entrance import Arrival, Entrance, Step, host_of, pass_on
 from relay.protocols.http import RequestHead
@@ -86,6 +86,10 @@ class Greeting(Step):
             self._stream(row.stream(arrival.entrance), data)
         elif found == sniff.HTTP:
             pass_on(self.transport, RequestHead(arrival), data)
+        elif found == PROXY:
+            assert arrival.entrance.pages is not None
+            arrival.arrived()
+            pass_on(self.transport, arrival.entrance.pages.serve(arrival), data)
         elif found == GRPC:
             assert arrival.entrance.calls is not None
             arrival.entrance.calls.take(arrival, self.transport, data)

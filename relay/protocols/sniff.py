@@ -10,6 +10,7 @@ name                  first bytes                            source
 ``wamp.raw…``         7F and a byte of limit and form        RawSocket (https://wamp-proto.org)
 ``mqtt``              10                                     CONNECT (MQTT 5 section 3.1)
 ``http``              an HTTP method and a space             RFC 9110 section 9.1
+``proxy``             a capital letter                       any method of HTTP
 ``grpc``              ``PRI * HTTP/2.0``                     RFC 9113 section 3.4
 ====================  =====================================  ===================================================
 
@@ -23,7 +24,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
-from relay.dialects.table import GRPC, GRPC_FIRST, HTTP_METHODS, ROWS
+from relay.dialects.table import GRPC, GRPC_FIRST, HTTP_METHODS, PROXY, PROXY_FIRST, ROWS
 from relay.wire import secure
 
 TLS: Final = "tls"
@@ -40,6 +41,8 @@ PREFIXES: Final[dict[str, tuple[bytes, ...]]] = {
     HTTP: HTTP_METHODS,
     GRPC: (GRPC_FIRST,),
 }
+_ALL: Final = {**PREFIXES, PROXY: PROXY_FIRST}
+"""The proxy's are beginnings of HTTP's and gRPC's: no listener has both."""
 
 
 def sniff(data: bytes, allowed: Collection[str]) -> str | None:
@@ -49,7 +52,7 @@ def sniff(data: bytes, allowed: Collection[str]) -> str | None:
     """
     undecided = False
     for name in allowed:
-        prefixes = PREFIXES.get(name) or ROWS[name].first
+        prefixes = _ALL.get(name) or ROWS[name].first
         if data.startswith(prefixes):
             return None if undecided else name
         if len(data) < SNIFF_BYTES_MAX and not undecided:

@@ -31,6 +31,7 @@ from zope.interface import implementer
 
 from relay import config
 from relay.errors import ConfigError
+from relay.protocols.tls_names import Named
 
 log = Logger()
 
@@ -49,6 +50,8 @@ def context_of(options: config.Tls, grpc: bool = False) -> SSL.Context:
     for path in (options.certificate, options.key, options.client_ca):
         if path:
             _readable(path)
+    if options.directory and not os.path.isdir(options.directory):
+        raise ConfigError(f"{options.directory}: there is no such directory")
     context = SSL.Context(SSL.TLS_SERVER_METHOD)
     context.set_min_proto_version(SSL.TLS1_2_VERSION)
     context.set_cipher_list(CIPHERS)
@@ -145,7 +148,8 @@ class TlsContexts:
         self.reloads = 0
         self.failures = 0
         self._stamp = _stamp(options)
-        self.current = load(options)
+        self.named = Named(load, _stamp)
+        self.current = self._made(options)
         """What ``load`` made of the files: the context of new connections."""
         self._watch = LoopingCall(self.check)
         self._watch.clock = clock
@@ -163,7 +167,7 @@ class TlsContexts:
     def configure(self, options: config.Tls) -> None:
         """Use other files from now on. Raises ``ConfigError``; then nothing has changed."""
         stamp = _stamp(options)
-        self.current = self._load(options)
+        self.current = self._made(options)
         self._stamp = stamp
         running = self._watch.running
         self.stop()
@@ -174,17 +178,25 @@ class TlsContexts:
     def check(self) -> None:
         """Load the files when one of them has changed."""
         stamp = _stamp(self.options)
+        self.named.look(self.options)
         if stamp == self._stamp:
             return
         self._stamp = stamp
         try:
-            self.current = self._load(self.options)
+            self.current = self._made(self.options)
         except ConfigError as error:
             self.failures += 1
             log.error("reloading the certificate failed; the old one stays in use: {error}", error=str(error))
         else:
             self.reloads += 1
             log.info("reloaded the certificate {certificate}", certificate=self.options.certificate)
+
+    def _made(self, options: config.Tls) -> Any:  # Any: as ``load``
+        context = self._load(options)
+        self.named.look(options)
+        if options.directory:
+            context.set_tlsext_servername_callback(self.named.choose)
+        return context
 
     # --- IOpenSSLServerConnectionCreator ----------------------------------------------------------------------------
 

@@ -1,0 +1,188 @@
+"""The reverse proxy with each driver: what a request costs, and how many fail while the table changes ten times.
+
+    wrk, 32 connections ─▶ the proxy, on a core of its own ─▶ nginx, which answers with 100 bytes, on wrk's core
+
+The drivers have their turn again and again, so that what else the machine does hits all of them; a figure is the median
+of the turns. Each change replaces the pool's only backend.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import statistics
+import subprocess
+import sys
+import time
+import urllib.request
+from collections.abc import Iterator
+from math import ceil
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from relay.bench.server import START_S, Server, cores, cpu_s, folder, free_port, pin
+from relay.bench.target import Figure
+from relay.errors import ConfigError
+from relay.nat.proxy.programs import found
+
+DRIVERS: Final = ("builtin", "haproxy", "nginx")
+ROUNDS: Final = 3
+CHANGES: Final = 10
+CHANGE_S: Final = 1.1
+"""nginx is reloaded at most once a second."""
+REQUESTS_LEAST: Final = 60_000
+RATIO_LEAST: Final = 0.3
+LARGE_BYTES: Final = 16 * 2**20
+
+BACKEND: Final = """\
+daemon off; master_process off; pid nginx.pid; error_log stderr warn;
+events {{ worker_connections 4096; }}
+http {{
+    access_log off; keepalive_requests 100000000; sendfile on;
+    client_body_temp_path temp; proxy_temp_path temp; fastcgi_temp_path temp; scgi_temp_path temp; uwsgi_temp_path temp;
+    server {{
+        listen 127.0.0.1:{0}; listen 127.0.0.1:{1};
+        location / {{ return 200 "{2}"; }}
+        location = /large {{ root .; }}
+    }}
+}}
+"""
+VARIED: Final = """\
+count = 0
+function request()
+    count = count + 1
+    return wrk.format("GET", "/items/" .. count, {["Accept"] = "*/*", ["Cookie"] = "visit=" .. count})
+end
+"""
+"""relay remembers what it has found out about a head; with this no two are the same."""
+
+
+class Proxied(NamedTuple):
+    """A node, and the ports of its proxy and of its API."""
+
+    server: Server
+    port: int
+    api: int
+
+
+class Load(NamedTuple):
+    """What wrk has counted."""
+
+    requests: int
+    failed: int
+    seconds: float
+
+
+def measure(reactor: str, seconds: float) -> list[Figure]:
+    """The figures; ``seconds`` for each driver and kind of request. Raises ``ConfigError`` without the programs."""
+    missing = [each for each in ("wrk", "nginx", "haproxy") if found(each) is None]
+    if missing:
+        raise ConfigError(f"this benchmark needs {', '.join(missing)}: apt install wrk nginx-light haproxy")
+    ports, turn_s = (free_port(), free_port()), ceil(seconds / ROUNDS)
+    with folder() as at, _backend(at, ports), contextlib.ExitStack() as stack:
+        nodes = {driver: stack.enter_context(_node(reactor, driver, ports[0])) for driver in DRIVERS}
+        (at / "varied.lua").write_text(VARIED)
+        same = _turns(nodes, turn_s, "/")
+        varied = _turns(nodes, turn_s, "/", "-s", str(at / "varied.lua"))
+        large = _turns(nodes, turn_s, "/large", "-c", "2")
+        changed = {driver: _changes(nodes[driver], ports, same[driver][0]) for driver in DRIVERS}
+    figures = []
+    for kind, turns in (("the same request", same), ("every request another", varied)):
+        for driver, (rate, cost_s) in turns.items():
+            figures.append(Figure(f"{kind}, {driver} ({cost_s * 1e6:.0f} µs each)", rate / 1000, "k/s"))
+        ratio = turns["nginx"][1] / turns["builtin"][1]
+        figures.append(Figure(f"{kind}, builtin against nginx, by processor time", ratio, "times", least=RATIO_LEAST))
+    for driver, (_, cost_s) in large.items():
+        figures.append(Figure(f"answers of 16 MiB, {driver}, by processor time", LARGE_BYTES / cost_s / 1e9, "GB/s"))
+    for driver, load in changed.items():
+        name = f"failed of {load.requests} during {CHANGES} changes, {driver}"
+        figures.append(Figure(name, load.failed, "requests", most=None if driver == "nginx" else 0))
+    return figures
+
+
+def _turns(nodes: dict[str, Proxied], turn_s: int, path: str, *arguments: str) -> dict[str, tuple[float, float]]:
+    """Requests a second, and seconds of the processor for one."""
+    turns: dict[str, list[tuple[float, float]]] = {driver: [] for driver in nodes}
+    for _ in range(ROUNDS):
+        for driver, node in nodes.items():
+            before = cpu_s(node.server.pid)
+            load = _counted(_wrk(node.port, turn_s, path, *arguments))
+            if load.failed or not load.requests:
+                raise ConfigError(
+                    f"{load.failed} of {load.requests} requests failed with {driver}: {node.server.log()}"
+                )
+            turns[driver].append((load.requests / load.seconds, (cpu_s(node.server.pid) - before) / load.requests))
+    return {
+        driver: (statistics.median(rate for rate, _ in each), statistics.median(cost for _, cost in each))
+        for driver, each in turns.items()
+    }
+
+
+def _changes(node: Proxied, ports: tuple[int, int], rate: float) -> Load:
+    seconds = ceil(max((CHANGES + 2) * CHANGE_S, 1.5 * REQUESTS_LEAST / rate))
+    wrk, began = _wrk(node.port, seconds, "/"), time.monotonic()
+    try:
+        for number in range(1, CHANGES + 1):
+            time.sleep(max(0.0, began + number * seconds / (CHANGES + 2) - time.monotonic()))
+            body = json.dumps({"table": _table(ports[number % 2])}).encode()
+            url = f"http://127.0.0.1:{node.api}/api/v1/proxy.set"
+            urllib.request.urlopen(urllib.request.Request(url, body, {"Content-Type": "application/json"})).close()
+    finally:
+        load = _counted(wrk)
+    return load
+
+
+def _wrk(port: int, seconds: int, path: str, *arguments: str) -> subprocess.Popen[str]:
+    command = ["wrk", "-t", "1", "-c", "32", "-d", str(seconds), "--timeout", "10", *arguments]
+    return subprocess.Popen(
+        [*command, f"http://127.0.0.1:{port}{path}"], stdout=subprocess.PIPE, text=True,
+        preexec_fn=lambda: pin(cores()[1]),
+    )  # fmt: skip
+
+
+def _counted(wrk: subprocess.Popen[str]) -> Load:
+    said = wrk.communicate()[0]
+    requests, rate = re.search(r"(\d+) requests in", said), re.search(r"Requests/sec: +([\d.]+)", said)
+    if requests is None or rate is None:
+        raise ConfigError(f"wrk has failed: {said}")
+    failed = re.findall(r"(?:connect|read|write|timeout|responses:) (\d+)", said)
+    return Load(int(requests[1]), sum(map(int, failed)), int(requests[1]) / max(float(rate[1]), 1e-9))
+
+
+def _table(port: int) -> dict[str, object]:
+    return {"routes": [{"pool": "app"}], "pools": [{"name": "app", "backends": [{"address": f"127.0.0.1:{port}"}]}]}
+
+
+@contextlib.contextmanager
+def _backend(at: Path, ports: tuple[int, int]) -> Iterator[None]:
+    (at / "nginx.conf").write_text(BACKEND.format(*ports, "x" * 100))
+    (at / "large").write_bytes(bytes(LARGE_BYTES))
+    command = [str(found("nginx")), "-p", f"{at}/", "-c", "nginx.conf", "-e", "stderr"]
+    with Server(command, {"http": f"http://127.0.0.1:{ports[0]}"}, at, pinned=False) as server:
+        if cores()[1]:
+            os.sched_setaffinity(server.pid, cores()[1])
+        yield
+
+
+@contextlib.contextmanager
+def _node(reactor: str, driver: str, backend: int) -> Iterator[Proxied]:
+    port, api = free_port(), free_port()
+    listeners = [{"address": f"tcp:{api}:interface=127.0.0.1", "protocols": ["http"]}]
+    proxy = {"driver": driver, **_table(backend)}
+    if driver == "builtin":
+        listeners.append({"address": f"tcp:{port}:interface=127.0.0.1", "protocols": ["proxy"]})
+    else:
+        proxy["outside"] = {"listen": f"127.0.0.1:{port}"}
+    with folder() as at:
+        config = {
+            "data": str(at / "data"), "reactor": reactor, "listeners": listeners, "proxy": proxy,
+            "api": {"this_machine": "admin"}, "timing": {"drain_s": 0, "unready_s": 0}, "log": {"level": "warn"},
+        }  # fmt: skip
+        (at / "relay.json").write_text(json.dumps(config))
+        twistd = str(Path(sys.executable).with_name("twistd"))
+        command = [sys.executable, twistd, "--nodaemon", "--pidfile=", "relay", f"--config={at}/relay.json"]
+        with Server(command, {"http": f"http://127.0.0.1:{port}"}, at) as server:
+            urllib.request.urlopen(f"http://127.0.0.1:{port}/", timeout=START_S).close()
+            yield Proxied(server, port, api)

@@ -1,0 +1,36 @@
+"""The configuration of TLS on a listener."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta
+
+from relay.config.types import PositiveSeconds, Secret, Section, Text
+
+
+class Tls(Section, frozen=True, kw_only=True):
+    """Certificates of a listener; the files are watched and reloaded."""
+
+    certificate: Annotated[Text, Meta(description="PEM file with the certificate and its intermediate certificates")]
+    key: Annotated[Text, Meta(description="PEM file with the private key")]
+    directory: Annotated[
+        str,
+        Meta(
+            description="directory with further certificates, chosen by the name that a client asks for: `NAME.crt` "
+            "with `NAME.key`, or `NAME/fullchain.pem` with `NAME/privkey.pem`"
+        ),
+    ] = ""
+    key_password: Annotated[Secret | None, Meta(description="password of an encrypted private key")] = None
+    client_ca: Annotated[
+        str,
+        Meta(
+            description="PEM file with the authorities that sign client certificates; empty: relay asks for no client "
+            "certificates"
+        ),
+    ] = ""
+    client_required: Annotated[bool, Meta(description="refuse clients without a certificate; needs `client_ca`")] = (
+        False
+    )
+    plain: Annotated[bool, Meta(description="also accept connections without TLS on the same port")] = False
+    reload_check_s: Annotated[PositiveSeconds, Meta(description="how often relay checks the files for changes")] = 10.0

@@ -1,0 +1,85 @@
+"""The hook for ACME (RFC 8555): challenges are served from a directory, and a program is run for each host that has no
+certificate. That program, such as certbot, speaks with the authority and leaves files where the listener finds them."""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Callable, Iterable
+from http import HTTPStatus
+from pathlib import Path
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+
+from relay.config.proxy import Acme
+from relay.http.message import TEXT, Refused, Response
+from relay.nat.proxy.programs import Ended, run
+
+log = Logger(namespace="relay.proxy")
+
+CHALLENGES: Final = "/.well-known/acme-challenge/"
+CHALLENGE_BYTES_MAX: Final = 4096
+HOUR_S: Final = 3600.0
+
+_TOKEN: Final = re.compile(r"[A-Za-z0-9_-]{1,200}")
+
+
+def challenge(acme: Acme, path: str) -> Response:
+    """The answer for ``path``, which begins with ``CHALLENGES``. Raises ``Refused``."""
+    token = path.removeprefix(CHALLENGES)
+    missing = Refused(HTTPStatus.NOT_FOUND, "there is no such challenge")
+    if not _TOKEN.fullmatch(token):
+        raise missing
+    try:
+        with Path(acme.webroot, CHALLENGES[1:], token).open("rb") as file:
+            return Response(file.read(CHALLENGE_BYTES_MAX), headers=[TEXT])
+    except OSError:
+        raise missing from None
+
+
+class Orders:
+    """Runs the program, for one host at a time. ``covered(host)``: it has a certificate that is good for long enough;
+    ``done()`` is called after a run that succeeded."""
+
+    def __init__(self, reactor: Any, covered: Callable[[str], bool], done: Callable[[], None]) -> None:  # Any: spawns
+        self._reactor = reactor
+        self._covered = covered
+        self._done = done
+        self._tried: dict[str, float] = {}
+        self._runs: deque[float] = deque()
+        self._running: Deferred[Ended] | None = None
+
+    def look(self, acme: Acme, hosts: Iterable[str]) -> None:
+        """Begin a run, if one of ``hosts`` needs it and the limits allow."""
+        now = self._reactor.seconds()
+        while self._runs and self._runs[0] <= now - HOUR_S:
+            self._runs.popleft()
+        if not acme.command or self._running is not None or len(self._runs) >= acme.runs_per_hour_max:
+            return
+        self._tried = {host: when for host, when in self._tried.items() if when > now - acme.again_s}
+        for host in hosts:
+            # No authority has certificates for a name of one word, or by this challenge for an address.
+            if host not in self._tried and "." in host and not host[-1].isdigit() and not self._covered(host):
+                self._tried[host] = now
+                self._runs.append(now)
+                command = [word.replace("{host}", host) for word in acme.command]
+                self._running = run(self._reactor, command, acme.command_s)
+                self._running.addCallback(self._ended, host)
+                return
+
+    def stop(self) -> Deferred[Any] | None:  # Any: nobody looks at it
+        """End the program, if it runs."""
+        running = self._running
+        if running is not None:
+            running.cancel()
+        return running
+
+    def _ended(self, ended: Ended, host: str) -> None:
+        self._running = None
+        if ended.good:
+            log.info("proxy.acme.command has run for {host}", host=host)
+            self._done()
+        else:
+            log.error("proxy.acme.command failed for {host}: {said}", host=host, said=ended.said)

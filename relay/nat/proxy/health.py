@@ -1,0 +1,115 @@
+"""Active checks: each backend of a pool with ``health`` is asked for a page, each time over a new connection."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.python.failure import Failure
+
+from relay.core.wheel import Timed, Wheel
+from relay.http.message import Client
+from relay.nat.proxy.backend import Backend, Link
+from relay.nat.proxy.pool import Pool
+
+_STATUS: Final = re.compile(rb"HTTP/1\.[01] (\d\d\d)")
+STATUS_BYTES: Final = len(b"HTTP/1.1 200")
+READ_BYTES_MAX: Final = 65_536
+"""A page is read to its end, so that the backend does not log a reset; but not further than this."""
+
+
+class Checks:
+    """Those of all pools."""
+
+    def __init__(self, wheel: Wheel) -> None:
+        self._wheel = wheel
+        self._checks: dict[Backend, Check] = {}
+
+    def follow(self, pool: Pool) -> None:
+        """``pool`` has changed."""
+        for backend in pool.backends:
+            if pool.options.health is None:
+                self.forget(backend)
+            elif backend not in self._checks:
+                check = self._checks[backend] = Check(pool, backend, self._wheel)
+                self._wheel.add(check, 0)
+
+    def forget(self, backend: Backend) -> None:
+        """Ask it no more."""
+        check = self._checks.pop(backend, None)
+        if check is not None:
+            check.end()
+
+
+class Check(Timed):
+    """Of one backend. Its deadline is the time-out while it has a link, else the next check."""
+
+    def __init__(self, pool: Pool, backend: Backend, wheel: Wheel) -> None:
+        super().__init__()
+        self._pool = pool
+        self._backend = backend
+        self._wheel = wheel
+        self._link: Link | None = None
+        self._opening: Deferred[Any] | None = None  # Any: nobody looks at it
+        self._first = b""
+        self._size = 0
+        self._against = 0
+        """Checks in a row that speak against the backend's state."""
+
+    def end(self) -> None:
+        """Give up what is under way, and plan nothing."""
+        self.cancel()
+        link, self._link = self._link, None
+        opening, self._opening = self._opening, None
+        if opening is not None:
+            opening.cancel()
+        if link is not None:
+            link.drop()
+
+    def expire(self) -> None:
+        """Ask, or wait no longer."""
+        health = self._pool.options.health
+        assert health is not None
+        if self._link is not None:
+            self._judge(f"no answer within {health.timeout_s:g} s")
+            return
+        link = self._link = Link(self._backend)
+        link.user = self
+        self._first, self._size = b"", 0
+        self._wheel.add(self, health.timeout_s)
+        request = f"GET {health.path} HTTP/1.1\r\nHost: {health.host or 'localhost'}\r\nUser-Agent: relay\r\n"
+        opening = self._opening = maybeDeferred(self._backend.way.opener.open, link, Client())
+        opening.addBoth(self._opened, link, request.encode() + b"Connection: close\r\n\r\n")
+
+    def received(self, data: bytes) -> None:
+        """As ``User``."""
+        self._first += data[: STATUS_BYTES - len(self._first)]
+        self._size += len(data)
+        if self._size > READ_BYTES_MAX:
+            self.closed(True)
+
+    def closed(self, clean: bool) -> None:
+        """As ``User``."""
+        self._judge("no answer in HTTP/1.1")
+
+    def _opened(self, result: object, link: Link, request: bytes) -> None:
+        if link is not self._link:
+            link.drop()  # cancelled
+        elif isinstance(result, Failure):
+            self._judge(result.getErrorMessage() or type(result.value).__name__)
+        else:
+            link.transport.write(request)
+
+    def _judge(self, otherwise: str) -> None:
+        """By the status that has come; ``otherwise``: why none has."""
+        health, backend = self._pool.options.health, self._backend
+        assert health is not None
+        match = _STATUS.match(self._first)
+        why = otherwise if match is None else "" if match[1][:1] in b"23" else f"status {match[1].decode()}"
+        self.end()
+        self._wheel.add(self, health.every_s)
+        self._against = self._against + 1 if bool(why) != backend.down else 0
+        if self._against >= (health.rise if backend.down else health.fall):
+            self._against = 0
+            self._pool.checked(backend, why and f"its check of {health.path}: {why}")

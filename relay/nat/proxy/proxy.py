@@ -1,0 +1,225 @@
+"""What is in force: the operator's table, and what other parts of the node offer.
+
+Each change makes a new ``Routes`` and puts it in the place of the old one, so a request sees one or the other. Pools
+and backends that stay keep their health and their connections; a backend that goes ends its requests first.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final
+
+import attrs
+from twisted.internet.interfaces import IProtocol, IReactorTime
+
+from relay import errors
+from relay.config import proxy as config
+from relay.core.wheel import Wheel
+from relay.nat.proxy import table as tables
+from relay.nat.proxy.backend import Backend
+from relay.nat.proxy.health import Checks
+from relay.nat.proxy.pool import Pool
+from relay.nat.proxy.routes import Entry, Routes
+from relay.nat.proxy.ways import TUNNEL, Opener, Way
+
+LONG_AGO: Final = float("-inf")
+
+
+@attrs.frozen
+class Offer:
+    """See ``Proxy.offer``."""
+
+    ways: tuple[Way, ...]
+    route: config.Route | None
+    policy: config.Policy
+
+
+class Proxy:
+    """``opener(address)`` makes the way to a backend of the table, ``pass_on`` gives a transport to another protocol,
+    ``https_port()`` is '' or such as ':8443'. ``now``: the time of the last tick. ``watchers`` are called after each
+    change of the table or of a backend's state."""
+
+    def __init__(
+        self,
+        options: config.Proxy,
+        clock: IReactorTime,
+        wheel: Wheel,
+        opener: Callable[[str], Opener],
+        pass_on: Callable[[Any, IProtocol, bytes], None],  # Any: whatever transport
+        https_port: Callable[[], str] = str,
+    ) -> None:
+        self.options = options
+        self.clock = clock
+        self.wheel = wheel
+        self.pass_on = pass_on
+        self.https_port = https_port
+        self.now = clock.seconds()
+        self.table = config.Table()
+        self.routes = Routes()
+        self.pools: dict[str, Pool] = {}
+        self.offers: dict[str, Offer] = {}
+        self.leaving: list[tuple[Pool, Backend]] = []
+        """Backends that were removed, and still have requests."""
+        self.watchers: list[Callable[[], None]] = []
+        self.refused = 0
+        self.spliced = 0
+        self._opener = opener
+        self._entries: list[Entry] = []
+        self._offered: dict[tuple[str, str], Entry] = {}
+        self._checks = Checks(wheel)
+        self._ids = os.urandom(8).hex().encode() + b"%016x"
+        self._count = 0
+
+    def id(self) -> bytes:
+        """A name for one request."""
+        self._count += 1
+        return self._ids % self._count
+
+    def use(self, table: config.Table) -> None:
+        """Go by ``table``, in which ``table.problems`` has found none."""
+        old, self.table = self.table, table
+        for name in {each.name for each in old.pools} - {each.name for each in table.pools}:
+            self._remove(name)
+        for options in table.pools:
+            self._fill(options)
+        self._entries = [Entry(route, self.pools[route.pool]) for route in table.routes]
+        self._swap()
+
+    def offer(
+        self, name: str, ways: Sequence[Way], route: config.Route | None = None, policy: config.Policy = "round_robin"
+    ) -> None:
+        """From now on ``ways`` are what ``name`` stands for: behind ``route``, and as the backend ``tunnel:NAME``.
+
+        Raises ``BadName`` for a route that is none, ``Conflict`` for one that would take requests from the table's
+        route for the same host or has the host and path of another offer, ``LimitExceeded``; then nothing changes.
+        """
+        label, before = TUNNEL + name, self.offers.get(name)
+        if before is None and len(self.offers) >= self.options.routes_max:
+            raise errors.LimitExceeded(f"the proxy has {len(self.offers)} tunnels, its limit (proxy.routes_max)")
+        moved = before is None or before.route != route
+        if route is not None and moved:
+            self._check(label, route)
+        self.offers[name] = Offer(tuple(ways), route, policy)
+        self._fill(config.Pool(name=label, policy=policy, backends=(config.Backend(address=label),)))
+        self._refill(label)
+        if moved:
+            self._unroute(before)
+            if route is not None:
+                self._offered[tables.place_of(route)] = Entry(route, self.pools[label])
+            self._swap()
+
+    def withdraw(self, name: str) -> None:
+        """The opposite; requests under way go on."""
+        offer = self.offers.pop(name, None)
+        if offer is not None:
+            self._unroute(offer)
+            self._remove(TUNNEL + name)
+            self._refill(TUNNEL + name)
+            self._swap()
+
+    def backends(self) -> Iterator[tuple[Pool, Backend]]:
+        """All, those that are leaving too."""
+        for pool in self.pools.values():
+            for backend in pool.backends:
+                yield pool, backend
+        yield from (each for each in self.leaving if each[1].active)
+
+    def under_way(self) -> int:
+        """Requests that are, without connections that were upgraded."""
+        return sum(backend.active for _, backend in self.backends()) - self.spliced
+
+    def tick(self, now_s: float) -> None:
+        """A second has passed."""
+        self.now = now_s
+        self.leaving = [each for each in self.leaving if each[1].active]
+        for pool in self.pools.values():
+            pool.tick()
+            for backend in pool.backends:
+                if backend.idle:
+                    backend.close_idle(now_s - self.options.idle_s)
+
+    def stop(self) -> None:
+        """End checks, and the connections that wait."""
+        self.watchers.clear()
+        for name in list(self.pools):
+            self._remove(name)
+
+    # --- inside -----------------------------------------------------------------------------------------------------
+
+    def _check(self, label: str, route: config.Route) -> None:
+        for problem in tables.of_route(route):
+            raise errors.BadName(problem)
+        host, path = place = tables.place_of(route)
+        other = self._offered.get(place)
+        if other is not None and other.pool.name != label:
+            raise errors.Conflict(f"another tunnel has {host}{route.path}")
+        for each in self._entries:
+            # A route for a whole host leaves room for paths below it; one for a path keeps all that is below.
+            if each.route.host == host and (each.prefix == path or (each.prefix and path.startswith(each.below))):
+                raise errors.Conflict(f"{host}{route.path} belongs to a route of the proxy's table")
+
+    def _unroute(self, offer: Offer | None) -> None:
+        if offer is not None and offer.route is not None:
+            del self._offered[tables.place_of(offer.route)]
+
+    def _swap(self) -> None:
+        # Of equal ranks the first wins: the operator's.
+        self.routes = Routes([*self._entries, *self._offered.values()])
+        self._changed()
+
+    def _changed(self) -> None:
+        for watcher in self.watchers:
+            watcher()
+
+    def _refill(self, address: str) -> None:
+        for options in self.table.pools:
+            if any(each.address == address for each in options.backends):
+                self._fill(options)
+
+    def _fill(self, options: config.Pool) -> None:
+        """Make a pool what ``options`` say."""
+        pool = self.pools.get(options.name)
+        if pool is None:
+            pool = self.pools[options.name] = Pool(options.name, self.clock.seconds, self._changed)
+        old = {each.way.name: each for each in pool.backends}
+        since = self.clock.seconds() if old else LONG_AGO
+        backends = []
+        for wanted in options.backends:
+            for way in self._ways(wanted, old):
+                backend = old.get(way.name)
+                if backend is None or backend.way.opener != way.opener:
+                    backend = Backend(pool.name, way, since)
+                else:
+                    del old[way.name]
+                if backend.draining and not wanted.draining:
+                    backend.since = since
+                backend.way, backend.draining = way, wanted.draining
+                backend.down = backend.down and options.health is not None
+                backends.append(backend)
+        for backend in old.values():
+            self._retire(pool, backend)
+        pool.use(options, backends)
+        self._checks.follow(pool)
+
+    def _ways(self, wanted: config.Backend, old: dict[str, Backend]) -> Iterator[Way]:
+        address = wanted.address
+        if not address.startswith(TUNNEL):
+            yield Way(address, old[address].way.opener if address in old else self._opener(address), wanted.weight)
+            return
+        offer = self.offers.get(address.removeprefix(TUNNEL))
+        for way in () if offer is None else offer.ways:
+            yield attrs.evolve(way, name=f"{address}/{way.name}", weight=way.weight * wanted.weight)
+
+    def _remove(self, name: str) -> None:
+        pool = self.pools.pop(name)
+        for backend in pool.backends:
+            self._retire(pool, backend)
+        pool.use(pool.options, [])
+
+    def _retire(self, pool: Pool, backend: Backend) -> None:
+        backend.removed = True
+        backend.close_idle()
+        self._checks.forget(backend)
+        if backend.active:
+            self.leaving.append((pool, backend))
