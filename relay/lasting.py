@@ -11,11 +11,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from zope.interface import Interface
+from zope.interface import Attribute, Interface
 
 if TYPE_CHECKING:
     from relay.errors import RelayError
-    from relay.records import Change, LastValue, StoredSession
+    from relay.records import Change, Held, LastValue, StoredSession
 
 
 class ILastValues(Interface):
@@ -42,6 +42,31 @@ class ISessionStore(Interface):
 
     def take() -> Sequence[StoredSession]:
         """All that there were when the store was opened. Once: they are forgotten then."""
+
+
+class ISessionHolder(Interface):
+    """The core, as ``ISharedSessions`` sees it."""
+
+    def adopt(found: StoredSession) -> None:
+        """A session of a node that is gone is this one's from now on."""
+
+    def lost(number: int) -> None:
+        """One of this node's is another's."""
+
+
+class ISharedSessions(ISessionStore):
+    """Sessions beyond the life of the node, in a cluster. Each has one node that holds it, and another one when that is
+    gone; only what the holder says counts. Numbers of sessions are the same on all nodes.
+
+    Promise: ``done`` is called in the order of the batches. A batch that has failed may be stored in part.
+    """
+
+    first: int = Attribute("The numbers behind this one are this node's to give.")
+    troubled: bool = Attribute("Whether there may be sessions whose node is gone.")
+
+    def claim(device: tuple[str, str, str], done: Callable[[Held | RelayError | None], object]) -> None:
+        """Have the session of a realm, user and device adopted here, if its node is gone. ``done`` gets who held it when
+        that was looked at, None when there is none, or why that is not known."""
 
 
 class IPresence(Interface):

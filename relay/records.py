@@ -152,6 +152,14 @@ class StoredSession(msgspec.Struct, frozen=True, gc=False):
     messages: list[tuple[int, bytes]]
 
 
+class Held(msgspec.Struct, frozen=True, gc=False):
+    """A stored session of a cluster, and the life of a node that has it."""
+
+    number: int
+    holder: str
+    dialect: str
+
+
 class Put(msgspec.Struct, gc=False):
     """One message for a queue. ``error`` is None and ``number`` set when it was stored."""
 

@@ -13,6 +13,8 @@
     settle    ["settle", [[realm, queue, number, action, deliveries, due_ms, reason]…]]
     empty     ["empty", realm, queue, dead]         all that wait, or all dead messages
     pause     ["pause", realm, queue, paused]
+    sessions  ["sessions", holder, [frame…], [[number, owner, first, parts, [[place, frame's index]…], done, …]…]]
+    adopt     ["adopt", holder before, holder, [number…]]           stored sessions of a node that is gone
 
 ``life`` is a random number for as long as a node proposes without a break, ``number`` counts its commands from 1. A
 command is done when it is the next of its life, and by then only: so it is done once, however often it was proposed,
@@ -166,7 +168,36 @@ class Values(msgspec.Struct, array_like=True, tag="last", gc=False):
     rows: list[ValueRow]
 
 
-Operation = Appends | Purge | Forget | ForgetKeys | Import | Puts | Settles | Empty | Pause | Values
+class SessionRow(msgspec.Struct, array_like=True, gc=False):
+    """What is new about a stored session, as ``relay.records.Change``. ``first``: the cluster may not know it yet."""
+
+    number: Whole
+    owner: tuple[str, str, str, str] | None = None
+    first: bool = False
+    parts: dict[str, bytes] = {}
+    messages: list[tuple[Whole, Whole]] = []
+    done: Whole = 0
+    ends_ms: Whole = 0
+    ended: bool = False
+
+
+class Sessions(msgspec.Struct, array_like=True, tag="sessions", gc=False):
+    """Change stored sessions of ``holder``, the life of a node."""
+
+    holder: str
+    frames: list[bytes]
+    rows: list[SessionRow]
+
+
+class Adopt(msgspec.Struct, array_like=True, tag="adopt"):
+    """``holder`` takes those of these sessions that are still ``before``'s."""
+
+    before: str
+    holder: str
+    numbers: list[Whole]
+
+
+Operation = Appends | Purge | Forget | ForgetKeys | Import | Puts | Settles | Empty | Pause | Values | Sessions | Adopt
 
 
 class Command(msgspec.Struct, array_like=True):

@@ -436,15 +436,24 @@ def _goes_on_here(connection: Connection, identity: Identity, hello: Hello) -> b
     """Whether another node has the session that a client of another protocol goes on with, and is asked for it."""
     gate, peer = connection._gate, connection.peer
     device = identity.device or hello.device
-    if gate.hub.moves is None or not device or not isinstance(hello, Login) or not hello.go_on:
+    if gate.hub.moves is None or not device:
         return False
 
-    def done(found: Session | None) -> None:
-        if connection.state == CHECKING:
-            peer.resume("cluster")
+    def done(found: Session | errors.RelayError | None) -> None:
+        if connection.state != CHECKING:
+            return
+        peer.resume("cluster")
+        if isinstance(found, errors.RelayError):
+            connection.refuse(found)
+        else:
             connection._identified(identity, hello, fetched=True)
 
-    if not gate.hub.moves.fetch(Take(device=(identity.realm, identity.user, device)), done):
+    goes_on = isinstance(hello, Login) and hello.go_on
+    wanted, replicated = (identity.realm, identity.user, device), gate.sessions.stored.replicated
+    if replicated is not None:
+        if not replicated.find(wanted, goes_on, done):
+            return False
+    elif not goes_on or not gate.hub.moves.fetch(Take(device=wanted), done):
         return False
     peer.pause("cluster")
     return True

@@ -174,6 +174,8 @@ class Sessions:
         if self._hub.moves is not None and session.memory is not None:
             self._hub.moves.lasts(session, peer.dialect)
         self.stored.attached(session)
+        if self.stored.replicated is not None:
+            self.stored.replicated.attached(session)
         if session in self._router.held:
             peer.pause("hook")
         self._router.behind.attached(session)
@@ -283,9 +285,10 @@ class Sessions:
             hub.wheel.after(grace_s, lambda: self.grace_over(session, window))
 
     def restore(
-        self, identity: Identity, device: str, memory: Memory, sent: int, waiting: deque[Message], left_s: float
-    ) -> Session:
-        """A session of an earlier life of this node, which waits for its client for ``left_s`` more."""
+        self, identity: Identity, device: str, memory: Memory | None, sent: int, waiting: deque[Message],
+        left_s: float,
+    ) -> Session:  # fmt: skip
+        """A session of an earlier life of this node, or of one that is gone, which waits ``left_s`` more."""
         hub = self._hub
         realm = realm_of(hub, identity.realm)
         self._count += 1

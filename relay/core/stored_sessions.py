@@ -13,6 +13,7 @@ here, if they wait for their client longer than ``stored_sessions.away_s_min``.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -35,6 +36,7 @@ from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
+    from relay.core.replicated_sessions import Replicated
     from relay.core.router import Router
     from relay.core.session import Session
     from relay.core.sessions import Sessions
@@ -62,7 +64,7 @@ class CoreState(msgspec.Struct, array_like=True):
     wills: tuple[tuple[float, float, bytes], ...] = ()
 
 
-_core_state: Final = msgspec.msgpack.Decoder(CoreState).decode
+core_state: Final = msgspec.msgpack.Decoder(CoreState).decode
 
 
 class Gate:
@@ -199,6 +201,9 @@ class StoredSessions:
         self._store: ISessionStore | None = None
         self._changed: dict[Stored, None] = {}
         self._held: dict[Gate, None] = {}
+        self._then: list[Callable[[], object]] = []
+        self.replicated: Replicated | None = None
+        """Where the store is a cluster's."""
         self._batch = 1
         self._number = 0
         self._count = 0
@@ -240,9 +245,8 @@ class StoredSessions:
                     log.warn("{count} sessions are stored, the limit (stored_sessions.sessions_max): others end with"
                              " the node", count=self._count)  # fmt: skip
                 return
-            self._number += 1
             self._count += 1
-            stored = session.stored = Stored(self, session, peer.dialect, self._number)
+            stored = session.stored = Stored(self, session, peer.dialect, self.number())
         machine.line.session = session
         stored.away_s = min(away_s, FOREVER_S)
         stored.ends_ms = 0
@@ -275,12 +279,16 @@ class StoredSessions:
         """It comes from another node, and waits for its client so long."""
         if self._store is None or away_s < self._hub.config.stored_sessions.away_s_min:
             return
-        self._number += 1
         self._count += 1
-        stored = session.stored = Stored(self, session, dialect, self._number)
+        stored = session.stored = Stored(self, session, dialect, self.number())
         stored.away_s = min(away_s, FOREVER_S)
         stored.ends_ms = int((self._hub.wall() + stored.away_s) * 1000)
         stored.names_changed()
+
+    def number(self) -> int:
+        """One that no session has had."""
+        self._number += 1
+        return self._number
 
     def ended(self, session: Session) -> None:
         """It is over."""
@@ -296,6 +304,8 @@ class StoredSessions:
             self._hub.flusher.at_turn_end(self.submit)
             if self._store is not None:
                 self._hub.on_sent += (self._sent,)
+                if self._hub.moves is not None:
+                    self._hub.moves.source.when_stored = self._then.append
         self._changed[stored] = None
         if stored.session.peer is not None:
             self._hold(stored.session)
@@ -322,6 +332,9 @@ class StoredSessions:
         self._hub.on_sent = tuple(told for told in self._hub.on_sent if told != self._sent)
         changed, self._changed = self._changed, {}
         held, self._held = self._held, {}
+        then, self._then = self._then, []
+        if self._hub.moves is not None:
+            self._hub.moves.source.when_stored = None
         number = self._batch
         self._batch += 1
         frames: dict[int, bytes] = {}
@@ -334,8 +347,12 @@ class StoredSessions:
                     each.known = False  # all of it is told again with its next change
                 if self._seldom.due("store") is not None:
                     log.warn("sessions are in memory, but not on the disk: {error}", error=error)
+            if self.replicated is not None:
+                self.replicated.stored(changed, error)
             for gate in held:
                 gate.release()
+            for function in then:
+                function()
 
         self._store.change(batch, done)
 
@@ -352,35 +369,41 @@ class StoredSessions:
 
     # --- the start ------------------------------------------------------------------------------------------------
 
-    def load(self, store: ISessionStore) -> None:
-        """Begin with the sessions that ``store`` has, and keep them there; the clients come later."""
+    def load(self, store: ISessionStore, first: int = 0) -> None:
+        """Begin with the sessions that ``store`` has, and keep them there; the clients come later. New ones have
+        numbers behind ``first``."""
         self._store = store
-        now_ms = int(self._hub.wall() * 1000)
+        self._number = first
         for each in store.take():
             self._number = max(self._number, each.number)
-            try:
-                left_s = self._restore(each, now_ms)
-            except Exception:  # noqa: BLE001 - one that cannot be read costs the others nothing
-                log.failure("restoring the session of {device!r} of {user!r}", device=each.device, user=each.user)
-                left_s = 0.0
-            if left_s <= 0:
-                store.change([Change(each.number, ended=True)], lambda error: None)
+            self.restore(each)
 
-    def _restore(self, found: StoredSession, now_ms: int) -> float:
-        """How long it still waits for its client; 0: it is over."""
+    def restore(self, found: StoredSession) -> Session | None:
+        """Have it wait for its client; None: it is over, and the store is told so."""
+        assert self._store is not None
+        session = None
+        try:
+            session = self._restore(found, int(self._hub.wall() * 1000))
+        except Exception:  # noqa: BLE001 - one that cannot be read costs the others nothing
+            log.failure("restoring the session of {device!r} of {user!r}", device=found.device, user=found.user)
+        if session is None:
+            self._store.change([Change(found.number, ended=True)], lambda error: None)
+        return session
+
+    def _restore(self, found: StoredSession, now_ms: int) -> Session | None:
         row = ROWS.get(found.dialect)
         if row is None or row.restored is None:
-            return 0.0
-        state = _core_state(found.parts[CORE])
+            return None
+        state = core_state(found.parts[CORE])
         # No more than it has at all: the machine's clock may be behind that of the node's last life.
         left_s = min((found.ends_ms - now_ms) / 1000, state.away_s) if found.ends_ms else state.away_s
         if left_s <= 0:
-            return 0.0
+            return None
         memory = row.restored({name: value for name, value in found.parts.items() if name != CORE})
         identity = Identity(found.user, found.realm, permissions_for(state.permit, found.user), "stored")
         received = memory.received
         messages = dict(found.messages)
-        sent = max([received, *messages])
+        sent = max([memory.seen, *messages])
         waiting = deque(
             decode_frame(messages[place]) if place in messages else FILLER for place in range(received + 1, sent + 1)
         )
@@ -398,4 +421,4 @@ class StoredSessions:
         if self._hub.moves is not None:
             self._hub.moves.lasts(session, found.dialect)
         session.stored.restored(found, state.away_s, int(now_ms + left_s * 1000))
-        return left_s
+        return session

@@ -13,7 +13,7 @@ without ``delay_ms`` it is published at the session's end. Others' are their mac
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
 from twisted.logger import Logger
@@ -65,6 +65,8 @@ class Wills:
         self._router = router
         self._waiting: dict[Session, list[Will]] = {}
         self._left: dict[Session, Left] = {}
+        self.changed: Callable[[Session], object] = _nobody
+        """Hears of sessions of which ``dump`` may say something else."""
         router.table[kinds.WILL] = self.leave
 
     def __len__(self) -> int:
@@ -72,6 +74,7 @@ class Wills:
 
     def leave(self, session: Session, message: Message) -> None:
         """The session's will, in the place of another; without a name there is none any more."""
+        self.changed(session)
         if not message.name:
             self._left.pop(session, None)
             self._hub.answer(session, message.seq)
@@ -102,6 +105,7 @@ class Wills:
 
     def lost(self, session: Session, peer: IPeer) -> None:
         """The connection of ``session`` over ``peer`` is gone, or another takes its place."""
+        self.changed(session)
         for delay_s, message in self._words(session, peer):
             if delay_s <= 0:
                 self._publish(session, message)
@@ -117,6 +121,7 @@ class Wills:
     def _wait(self, session: Session, message: Message, delay_s: float) -> None:
         will = Will(self, session, message, self._hub.wall() + delay_s)
         self._waiting.setdefault(session, []).append(will)
+        self.changed(session)
         if delay_s < DELAY_S_MAX:
             self._hub.wheel.add(will, delay_s)
 
@@ -136,11 +141,13 @@ class Wills:
 
     def back(self, session: Session) -> None:
         """Its client is here again: what still waits is void."""
+        self.changed(session)
         for will in self._waiting.pop(session, ()):
             will.cancel()
 
     def hand_over(self, session: Session) -> tuple[Left | None, list[Left]]:
         """The session goes on at another node: what its client has left, and what waits, with when it is due."""
+        self.changed(session)
         waiting = self._waiting.pop(session, [])
         for will in waiting:
             will.cancel()
@@ -155,6 +162,7 @@ class Wills:
 
     def ended(self, session: Session) -> None:
         """The session is about to end: nothing waits any longer."""
+        self.changed(session)
         self._left.pop(session, None)
         for will in self._waiting.pop(session, ()):
             will.cancel()
@@ -166,6 +174,7 @@ class Wills:
         waiting.remove(will)
         if not waiting:
             del self._waiting[will.session]
+        self.changed(will.session)
         if will.session.stored is not None:
             will.session.stored.names_changed()
         self._publish(will.session, will.message)
@@ -177,3 +186,7 @@ class Wills:
             self._hub.metrics.errors[error.label] += 1
         except Exception:  # noqa: BLE001 - our mistake: the session has to end all the same
             log.failure("publishing what {session!r} has left", session=session)
+
+
+def _nobody(session: Session) -> None:
+    """Wills are this node's alone."""

@@ -115,6 +115,10 @@ class Lasting(Memory, Protocol):
     def expect(self, frames: int) -> None:
         """So many come at once, as the client was away: they may wait, whatever the limit."""
 
+    @property
+    def seen(self) -> int:
+        """How many of the session's frames it has been given, also those that are not stored."""
+
     def skip(self, place: int) -> None:
         """The session's frames up to ``place`` are given up, as too much waits: they count as received."""
 
@@ -159,6 +163,8 @@ class Machine:
     """More waits for the client than it takes at once: its groups pass it over while others have room."""
     declines = False
     """Its client may answer a pull by saying that another provider should (``kinds.BEYOND``)."""
+    changes_words = False
+    """``last_words`` may change while the client is connected: it calls ``line.changed()`` then."""
     answers_cancel = False
     """Its client answers a pull that was cancelled, too, if only to say so."""
     ends_apart = False
@@ -305,6 +311,11 @@ class Window(Generic[T]):
     def received(self) -> int:
         """As ``Memory`` has it."""
         return next(iter(self._open)) - 1 if self._open else self._seen
+
+    @property
+    def seen(self) -> int:
+        """As ``Lasting`` has it."""
+        return self._seen
 
     def waiting(self) -> Iterator[T]:
         """Those that wait for their turn."""

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, succeed
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -18,6 +18,7 @@ from relay.cluster.messages.neighbour import options_for
 from relay.cluster.procedures import told
 from relay.cluster.shared import Shared
 from relay.core.channels.learnt_values import LearntValues
+from relay.core.replicated_sessions import Replicated
 from relay.errors import Unavailable
 from relay.interfaces import IHistory, IQueueStore, IRaftGroup
 from relay.node.authentication import Authenticators
@@ -56,6 +57,7 @@ class ClusterMember(Capability):
         messages = options_for(section.messages, told_s, config.limits.frame_bytes_max)
         self._service = make_cluster(section, Path(config.data), reactor, api.machines, self._begun, messages)
         self._stores: SlotStores | None = None
+        self._sessions: Replicated | None = None
         if not section.alone:
             self._stores = SlotStores(config, reactor, hub.wall, core.router.histories.told, self._service.refuse)
             self._stores.slots.on_skipped = core.router.histories.skipped
@@ -69,6 +71,7 @@ class ClusterMember(Capability):
         links.use(self._exchange.neighbours)
         if self._stores is not None:
             self._stores.share_queues(section.node, core, self._exchange)
+            self._sessions = self._stores.share_sessions(core, self._exchange, node[Storage].sessions)
             assert hub.moves is not None
             hub.moves.share(self._stores.catch_up)
         self.collectors = (collector(self._service), MessageCollector(self._exchange, self._core.hub.moves))
@@ -79,6 +82,8 @@ class ClusterMember(Capability):
         self._exchange.start()
         if self._stores is not None:
             self._stores.start()
+        if self._sessions is not None:
+            self._sessions.start()
         self._service.startService()
 
     def _begun(self, groups: Groups) -> None:
@@ -135,7 +140,9 @@ class ClusterMember(Capability):
     def drain(self) -> Deferred[None]:
         """Hand over what this node has in the cluster."""
         self._core.router.last_values.submit()
-        return self._api.stop().addTimeout(LEAVE_S, self._reactor).addErrback(_not_left)
+        left = succeed(None) if self._sessions is None else self._sessions.settled()
+        left.addTimeout(LEAVE_S, self._reactor).addErrback(_not_left)
+        return left.addCallback(lambda _: self._api.stop().addTimeout(LEAVE_S, self._reactor).addErrback(_not_left))
 
     def stopService(self) -> Deferred[None]:
         """Say goodbye to the other nodes, and close the log."""

@@ -120,7 +120,7 @@ class Core(Capability):
             self.router.queues.open(self._queues(), self.router.queues.schedules.start)
         if self._storage.last_values is not None and self.router.last_values.store is None:
             self.router.last_values.load(self._storage.last_values, self._shared_bytes_max)
-        if self._storage.sessions is not None:
+        if self._storage.sessions is not None and self.sessions.stored.replicated is None:
             self.sessions.stored.load(self._storage.sessions)
 
     def stopService(self) -> None:

@@ -20,14 +20,18 @@ from relay.cluster.slots.last_values import SlotLastValues
 from relay.cluster.slots.leading import Leading
 from relay.cluster.slots.machine import Told
 from relay.cluster.slots.nodes import QueueNodes
+from relay.cluster.slots.orphans import Orphans
 from relay.cluster.slots.queues import SlotQueues
+from relay.cluster.slots.sessions import SlotSessions
 from relay.cluster.slots.slots import SlotOptions, Slots
 from relay.config import Config
 from relay.core.channels.learnt_values import LearntValues
 from relay.core.queues.clients import QueueClients
 from relay.core.queues.host import QueueHost
 from relay.core.queues.leadership import Leadership
+from relay.core.replicated_sessions import Replicated
 from relay.errors import ConfigError
+from relay.lasting import ISessionStore
 from relay.node.cluster import DIRECTORY
 from relay.node.core import Core
 from relay.node.joining import Joining
@@ -78,7 +82,9 @@ class SlotStores:
         self._joining = Joining(self._directory, reactor)
         self._ticker = LoopingCall(self._tick)
         self._ticker.clock = reactor
-        dice = random.Random(os.urandom(16))
+        self._command_bytes_max = section.proposal_bytes_max
+        self._orphans: Orphans | None = None
+        dice = self._dice = random.Random(os.urandom(16))
         self.slots = Slots(
             reactor, self._open, reactor.callFromThread, told, lambda: dice.getrandbits(LIFE_BITS),
             SlotOptions(
@@ -119,6 +125,14 @@ class SlotStores:
 
         exchange.follow(lost, lambda node: clients.look())
 
+    def share_sessions(self, core: Core, exchange: Exchange, own: ISessionStore | None) -> Replicated:
+        """Have stored sessions and wills outlive the node; ``own``: where it kept them before."""
+        first = self._dice.getrandbits(LIFE_BITS - 1)
+        store = SlotSessions(self.slots, exchange, self._reactor, core.prefix, first, self._command_bytes_max, own)
+        replicated = Replicated(core.hub, core.sessions, store)
+        self._orphans = store.serve(replicated)
+        return replicated
+
     def catch_up(self, then: Callable[[], object]) -> None:
         """Call when the clients here have been told of all that was stored anywhere before; soon, whatever happens."""
         groups = list(self.slots) if self._shares else []
@@ -155,11 +169,15 @@ class SlotStores:
         if self._ticker.running:
             self._ticker.stop()
         self._joining.stop()
+        if self._orphans is not None:
+            self._orphans.stop()
         return DeferredList([each.stop() for each in self._views])
 
     def _begun(self) -> None:
         if self._learnt is not None:
             self.last_values.begin(self._learnt.learn, self._learnt.found, self._values_known)
+        if self._orphans is not None:
+            self._orphans.start()
         self._joining.begin(self.slots, self.queues)
 
     def _open(self, number: int) -> SqliteView:

@@ -29,7 +29,7 @@ COPIED_BYTES_MAX: Final = 4096
 class StreamLine:
     """On a stream: bytes as they are."""
 
-    __slots__ = ("_asked", "_ready", "_straight", "gate", "machine", "outbox", "session")
+    __slots__ = ("_asked", "_ready", "_straight", "gate", "machine", "outbox", "session", "told")
 
     def __init__(self, machine: Machine, outbox: Outbox) -> None:
         self.machine = machine
@@ -39,6 +39,7 @@ class StreamLine:
         self.gate: Gate | None = None
         """Holds back what the client must not hear before something is stored."""
         self.session: Session | None = None
+        self.told: Callable[[], object] | None = None
         """Whose the connection is, where that is stored."""
         self._asked: Deferred[Any] | None = None
 
@@ -109,6 +110,8 @@ class StreamLine:
         """As ``Line``."""
         if self.session is not None and self.session.stored is not None:
             self.session.stored.changed()
+        elif self.told is not None:
+            self.told()
 
     def ping(self) -> None:
         """A stream has no ping of its own."""

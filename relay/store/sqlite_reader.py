@@ -146,6 +146,14 @@ class SqliteReader:
         """Those that ``query`` gives."""
         return [LastValue(*row) for row in self._connection.execute(query)]
 
+    def at_one_moment(self, ask: Callable[[sqlite3.Connection], object]) -> object:
+        """What ``ask`` finds with several queries."""
+        self._connection.execute("BEGIN")
+        try:
+            return ask(self._connection)
+        finally:
+            self._connection.execute("COMMIT")
+
     def last_seen(self, realm: str, user: str) -> int:
         """As ``IPresence.last_seen``."""
         row = self._connection.execute(_SEEN, (realm, user)).fetchone()

@@ -34,6 +34,7 @@ from relay.store.sqlite_ops import CallOp
 from relay.store.sqlite_reader import Read
 from relay.store.sqlite_replace import remove
 from relay.store.sqlite_schema import FORGOTTEN
+from relay.store.sqlite_view_sessions import TABLES, ViewSessions
 from relay.store.sqlite_view_writer import PLACE, EntryOp, RestoreOp, ViewWriter
 
 COPY_SUFFIX: Final = ".copy"
@@ -76,6 +77,8 @@ class ViewFile(StoreFile):
 
     def _begin(self, connection: sqlite3.Connection) -> None:
         connection.execute("PRAGMA synchronous = NORMAL")
+        for statement in TABLES:
+            connection.execute(statement)
         if connection.execute("SELECT count(*) FROM sqlite_master WHERE name = 'log_place'").fetchone()[0]:
             return
         connection.execute("BEGIN IMMEDIATE")
@@ -106,6 +109,7 @@ class SqliteView(SqliteStore):
     ) -> None:
         super().__init__(path, options_for(options), now_ms, _no_random, past=past, on_fatal=on_fatal)
         self.last_values: ViewLastValues = ViewLastValues(self)
+        self.held_sessions = ViewSessions(self)
         self._limits = options
         self._started = False
         self._told_full = False

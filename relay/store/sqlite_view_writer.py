@@ -28,6 +28,7 @@ from relay.config.store import Store
 from relay.errors import BadBody, RelayError, Unavailable
 from relay.records import Append, Retention
 from relay.slot_commands import (
+    Adopt,
     Appends,
     Command,
     Empty,
@@ -38,12 +39,14 @@ from relay.slot_commands import (
     Pause,
     Purge,
     Puts,
+    Sessions,
     Settles,
     Values,
     batch_of,
     decode,
     values_of,
 )
+from relay.store import sqlite_view_sessions
 from relay.store.marks import Marks
 from relay.store.past import Past
 from relay.store.sqlite_errors import StoreFailed, is_busy, is_full
@@ -234,6 +237,10 @@ class ViewWriter(SqliteWriter):
             write_values(self, values_of(operation))
         elif type(operation) is Import:
             self._import(operation)
+        elif type(operation) is Sessions:
+            op.result = sqlite_view_sessions.change(self, operation)
+        elif type(operation) is Adopt:
+            op.result = sqlite_view_sessions.adopt(self, operation)
         return True
 
     def _import(self, part: Import) -> None:
@@ -281,6 +288,8 @@ class ViewWriter(SqliteWriter):
             copy.backup(connection)
         finally:
             copy.close()
+        for statement in sqlite_view_sessions.TABLES:  # the copy may be of an earlier version
+            connection.execute(statement)
         # The log's copier goes by moments: they do not go back, whatever the other node's were.
         connection.execute("REPLACE INTO counters VALUES ('moment', ?)", (moment + 1,))
         self.channels.rolled_back()

@@ -158,6 +158,17 @@ class Restarts(SynchronousTestCase):
         third.core.clock.advance(0)
         self.assertEqual(self.disk.sessions, {})
 
+    def test_answers_behind_events(self) -> None:
+        """Answers are not stored; what comes after the restart is not taken for them."""
+        node = Node(self.disk)
+        ann = node.client()
+        node.asked(ann, "subscribe 1 a")
+        node.core.guest("eve").send(kinds.PUBLISH, "a", b"one")
+        self.assertEqual(node.asked(ann, "subscribe 2 b"), ["event 1 a one", "ok 2"])
+        again = Node(self.disk, 10)
+        again.core.guest("eve").send(kinds.PUBLISH, "a", b"two")
+        self.assertEqual(again.said(again.client()), ["hello known", "event 1 a one", "event 2 a two"])
+
     def test_the_clock_goes_on(self) -> None:
         """A session ends when its time is over, also while the node is down."""
         node = Node(self.disk)

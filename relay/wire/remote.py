@@ -85,6 +85,8 @@ PARTS: Final = "parts"
 """Likewise when it takes pulls in parts."""
 CALLS: Final = "calls"
 """Likewise when it takes the target ``direct``."""
+SESSIONS: Final = "sessions"
+"""Likewise when its groups of slots keep stored sessions."""
 
 
 class Other(NamedTuple):
@@ -96,12 +98,14 @@ class Other(NamedTuple):
 
 
 class Source:
-    """The node, as a bit, whose message for many receivers is being carried out; 0: none."""
+    """The node, as a bit, whose message for many receivers is being carried out; 0: none. ``when_stored``: in a turn
+    that has changed stored sessions, calls a function when that is safe."""
 
-    __slots__ = ("node",)
+    __slots__ = ("node", "when_stored")
 
     def __init__(self) -> None:
         self.node = 0
+        self.when_stored: Callable[[Callable[[], object]], None] | None = None
 
 
 FRAME: Final = 0

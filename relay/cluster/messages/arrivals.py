@@ -5,6 +5,7 @@ each other. A message that cannot be carried out costs the others nothing; a rec
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -116,7 +117,10 @@ class Arrivals:
             reached = self._here.publish(realm, event)
         except Exception as error:  # noqa: BLE001 - one message fails, those behind it are delivered
             self._fail(event, error)
-        if number:
+        if number and reached and self._source.when_stored is not None:
+            # The publisher is told that it has reached a stored session when that has it safely.
+            self._source.when_stored(partial(self._count, neighbour, number, reached, reached))
+        elif number:
             self._count(neighbour, number, reached, reached)
 
     def _tell(self, neighbour: Neighbour, frame: bytes, flags: int, at: int, end: int) -> None:

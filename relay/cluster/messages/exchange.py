@@ -25,7 +25,7 @@ from relay.wire import remote
 from relay.wire.message import Message
 from relay.wire.remote import Target
 
-KNOWS: Final = ("moves", remote.ERRANDS, remote.PARTS, remote.CALLS)
+KNOWS: Final = ("moves", remote.ERRANDS, remote.PARTS, remote.CALLS, remote.SESSIONS)
 """What nodes of earlier versions do not."""
 WATCHERS: Final = Target(remote.WATCHERS)
 
@@ -49,8 +49,8 @@ class Exchange:
         options: MessageOptions,
     ) -> None:
         self.here = here
-        self._on_lost: Callable[[int], object] = _nothing
-        self._on_back: Callable[[int], object] = _nothing
+        self._on_lost: list[Callable[[int], object]] = []
+        self._on_back: list[Callable[[int], object]] = []
         self._boot = boot
         self._prefix = prefix
         self._reports = reports
@@ -74,7 +74,8 @@ class Exchange:
     def follow(self, lost: Callable[[int], object], back: Callable[[int], object]) -> None:
         """``lost`` is called with the number of each node that is not used any more, ``back`` with that of each node
         that is there, for the first time or again."""
-        self._on_lost, self._on_back = lost, back
+        self._on_lost.append(lost)
+        self._on_back.append(back)
 
     def start(self) -> None:
         """Take what comes. Links may stand before."""
@@ -119,7 +120,8 @@ class Exchange:
         neighbour.latest.clear()
         self.delivery.questions.lost(neighbour.known.bit)
         self.delivery.calls.lost(neighbour.known.bit)
-        self._on_lost(neighbour.node)
+        for lost in self._on_lost:
+            lost(neighbour.node)
 
     def back(self, neighbour: Neighbour) -> None:
         """A node is there, for the first time or again: who watches here hears whom it has, and has no more; of a
@@ -128,7 +130,8 @@ class Exchange:
             claim = encode(Target(remote.DEVICE, user, device))
             self.neighbours.post.send(neighbour, told_record(realm.encode(), NOTHING, claim))
         self._compare(neighbour, self.here.devices())
-        self._on_back(neighbour.node)
+        for back in self._on_back:
+            back(neighbour.node)
         questions, bit = self.delivery.questions, neighbour.known.bit
         for realm, name in list(self.mirror.of(bit)):
             number = questions.number()
@@ -140,7 +143,3 @@ class Exchange:
             questions.begin(number, bit, compare)
             asked = remote.Question(remote.MEMBERS, realm, name, self._options.members_max)
             self.neighbours.post.send(neighbour, numbered_record(ASK, number, asked))
-
-
-def _nothing(node: int) -> None:
-    """Nobody wants to know."""

@@ -13,6 +13,7 @@
 ``line``          commands of this node: each is done once, and in their order
 ``history``       publications in, pages out; ``pieces``: a command for each group
 ``last_values``   last values of channels without history
+``sessions``      what is new about stored sessions and wills; ``orphans``: those of a node that is gone
 ``queues``        the same of messages that wait; ``leading``: which queues run here
 ``nodes``         requests for queues that another node leads
 ================  ======================================================================================================

@@ -55,7 +55,8 @@ class Leading:
         self._slots = slots
         self._runs = runs
         self._clock = clock
-        slots.follow(lambda number: clock.callLater(0, self._changed, number), self._other)
+        slots.on_leader.append(lambda number: clock.callLater(0, self._changed, number))
+        slots.on_other.append(self._other)
 
     def _changed(self, number: int) -> None:
         """A group has another leader, or none."""

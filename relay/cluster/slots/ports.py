@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 from relay.errors import RelayError
 from relay.interfaces import IHistory, IQueueStore
-from relay.records import LastValue
+from relay.records import Held, LastValue, StoredSession
 from relay.slot_commands import Command
 
 
@@ -42,6 +42,24 @@ class StoredValues(Protocol):
         """All, when what was applied until now can be read."""
 
 
+class HeldSessions(Protocol):
+    """What the log says about stored sessions, as of when it is asked."""
+
+    def holders(self, done: Callable[[list[str] | RelayError], None]) -> None:
+        """All who hold a session."""
+
+    def held_by(self, holder: str, limit: int, done: Callable[[list[int] | RelayError], None]) -> None:
+        """The numbers of some of its sessions."""
+
+    def of_device(self, device: tuple[str, str, str], done: Callable[[list[Held] | RelayError], None]) -> None:
+        """The session of a realm, user and device, if there is one."""
+
+    def read(
+        self, numbers: Sequence[int], holder: str, done: Callable[[list[StoredSession] | RelayError], None]
+    ) -> None:
+        """Those of these sessions that ``holder`` has."""
+
+
 class View(Protocol):
     """What the log of one group says, as a store: ``relay.store.sqlite_view.SqliteView``, opened."""
 
@@ -56,6 +74,10 @@ class View(Protocol):
     @property
     def last_values(self) -> StoredValues:
         """Of channels without history, and of those with."""
+
+    @property
+    def held_sessions(self) -> HeldSessions:
+        """As ``history``."""
 
     @property
     def size_bytes(self) -> int:

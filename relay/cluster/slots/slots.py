@@ -154,8 +154,10 @@ class Slots:
         self._wall_s = wall_s
         self._looked = 0
         self._log_bytes: Callable[[], int] = int
-        self._on_leader: Callable[[int], object] = _nobody
-        self._on_other: Callable[[Slot, Applied], object] = _nobody
+        self.on_leader: list[Callable[[int], object]] = []
+        """Hear the number of each group that gets another leader, while entries are applied."""
+        self.on_other: list[Callable[[Slot, Applied], object]] = []
+        """Hear of each applied entry that another node proposed."""
         self._by_slot: list[Slot] = []
         self._begun = False
         self._stopped = False
@@ -174,11 +176,6 @@ class Slots:
 
     def __iter__(self) -> Iterator[Slot]:
         return iter({each.number: each for each in self._by_slot}.values())
-
-    def follow(self, leader: Callable[[int], object], other: Callable[[Slot, Applied], object]) -> None:
-        """``leader`` is called with the number of each group that gets another leader, while entries are applied;
-        ``other`` with each applied entry that another node proposed."""
-        self._on_leader, self._on_other = leader, other
 
     # --- life -----------------------------------------------------------------------------------------------------
 
@@ -273,7 +270,7 @@ class Slots:
             return
         self._by_slot = [slots[number] for number in table.groups]
         for number in numbers:
-            self._on_leader(number)  # it may be known already
+            self._led(number)  # it may be known already
         looks = self._looks = LoopingCall(self._look_after, self._groups)
         looks.clock = self._clock
         looks.start(LOOK_S, now=False).addErrback(lambda failure: log.failure("checking the slots has failed", failure))
@@ -281,14 +278,16 @@ class Slots:
 
     def _applied(self, slot: Slot, entry: Applied) -> None:
         if not slot.line.applied(entry) and entry.taken:
-            self._on_other(slot, entry)
+            for each in self.on_other:
+                each(slot, entry)
 
     def _skipped(self, slot: Slot) -> None:
         if self._by_slot:
             self.on_skipped(lambda realm, name: self.of(realm, name) is slot)
 
     def _led(self, number: int) -> None:
-        self._on_leader(number)
+        for each in self.on_leader:
+            each(number)
 
     def _look_after(self, groups: Groups) -> None:
         """Members, and idempotency keys."""
@@ -315,7 +314,7 @@ def _forget(slot: Slot, rows: list[tuple[str, str, int]]) -> None:
 
 
 def _nobody(*arguments: object) -> None:
-    """There are no queues."""
+    """Nobody wants to know."""
 
 
 def _nothing(entry: object, error: RelayError | None) -> None:

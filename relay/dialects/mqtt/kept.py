@@ -51,6 +51,11 @@ class Kept:
         """As ``Memory`` has it."""
         return self.window.received
 
+    @property
+    def seen(self) -> int:
+        """As ``Lasting`` has it."""
+        return self.window.seen
+
     def join(self, others: Kept) -> None:
         """Go on with what the client has asked for before this was found."""
         self.subscriptions.join(others.subscriptions)

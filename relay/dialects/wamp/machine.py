@@ -51,6 +51,7 @@ class Wamp(Speaker):
     """See the module. Subclasses say the form."""
 
     declines = True
+    changes_words = True
 
     def __init_subclass__(cls) -> None:
         """Those with the same ``encode`` share what it makes."""

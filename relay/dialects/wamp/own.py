@@ -124,6 +124,7 @@ class Own:
         options = given.publish_options or NO_OPTIONS
         self.testaments.append((given.scope, self.wamp.broker.made(name_of(given.topic), options, body, codec)))
         self._sizes.append(size)
+        self.wamp.line.changed()
         self.wamp.say(50, message.request, {})
         return NOTHING
 
@@ -134,6 +135,7 @@ class Own:
         count = len(self.testaments) - len(kept)
         self.testaments = [self.testaments[place] for place in kept]
         self._sizes = [self._sizes[place] for place in kept]
+        self.wamp.line.changed()
         self.wamp.say(50, message.request, {}, [count])
         return NOTHING
 

@@ -1,0 +1,231 @@
+"""Stored sessions of a cluster: each belongs to the group that has its device, and is held by one life of a node.
+
+    change ─▶ by group, in pieces ─▶ ``line`` ─▶ log ─▶ every node's store ─▶ ``done``, in the order of the batches
+
+A holder is known by what begins the ids of its sessions. ``orphans`` finds another one when it is gone.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Final
+
+from msgspec import structs
+from twisted.internet.interfaces import IReactorTime
+from twisted.logger import Logger
+from zope.interface import implementer
+
+from relay.cluster.messages.exchange import Exchange
+from relay.cluster.slots.orphans import Orphans, slot_of
+from relay.cluster.slots.pieces import PIECE_BYTES, PIECE_ITEMS
+from relay.cluster.slots.ports import Applied
+from relay.cluster.slots.slots import Slot, Slots
+from relay.errors import RelayError, Unavailable
+from relay.lasting import ISessionHolder, ISessionStore, ISharedSessions
+from relay.records import Change, Held, StoredSession
+from relay.slot_commands import Adopt, SessionRow, Sessions
+from relay.wire.remote import SESSIONS
+
+log = Logger()
+
+ROW_BYTES: Final = 1024
+"""Of a command, for a session beside its parts and messages, at most: names have 255 bytes."""
+MESSAGE_BYTES: Final = 24
+
+Device = tuple[str, str, str]
+Done = Callable[[RelayError | None], None]
+
+
+class _Batch:
+    """``left``: commands that have not ended."""
+
+    __slots__ = ("done", "error", "left")
+
+    def __init__(self, done: Done) -> None:
+        self.done = done
+        self.error: RelayError | None = None
+        self.left = 1
+
+
+class _Commands:
+    """Changes for one group, cut into commands of about ``limit`` bytes. A frame is in each of them once."""
+
+    def __init__(self, holder: str, limit: int, frame_bytes_max: int) -> None:
+        self.all = [Sessions(holder, [], [])]
+        self.size = 0
+        self._limit = limit
+        self._frame_bytes_max = frame_bytes_max
+        self._room = limit
+        self._frames: dict[int, int] = {}
+
+    def add(self, change: Change, first: bool) -> None:
+        """A long one goes on in the next command, with further messages."""
+        size = ROW_BYTES + sum(len(name) + len(value) + MESSAGE_BYTES for name, value in change.parts.items())
+        row = SessionRow(change.number, change.owner, first, change.parts, [], change.done, change.ends_ms, change.ended)
+        self._take(size)
+        self.all[-1].rows.append(row)
+        for place, frame in change.messages:
+            if len(frame) > self._frame_bytes_max:
+                continue  # it waits in memory
+            if self._take(MESSAGE_BYTES + (0 if id(frame) in self._frames else len(frame))):
+                row = SessionRow(change.number, messages=[], ends_ms=change.ends_ms)
+                self.all[-1].rows.append(row)
+                self._room = self._limit - ROW_BYTES - len(frame)
+            frames = self.all[-1].frames
+            at = self._frames.setdefault(id(frame), len(frames))
+            if at == len(frames):
+                frames.append(frame)
+            row.messages.append((place, at))
+
+    def _take(self, size: int) -> bool:
+        """Whether that has begun another command."""
+        last = self.all[-1]
+        full = bool(last.rows) and (size > self._room or len(last.rows) >= PIECE_ITEMS)
+        if full:
+            self.all.append(Sessions(last.holder, [], []))
+            self._room, self._frames = self._limit, {}
+        self._room -= size
+        self.size += size
+        return full
+
+
+@implementer(ISharedSessions)
+class SlotSessions:
+    """``holder``: this life of the node; ``own``: where the node kept sessions before it had a cluster for them."""
+
+    def __init__(
+        self, slots: Slots, exchange: Exchange, clock: IReactorTime, holder: str, first: int, command_bytes_max: int,
+        own: ISessionStore | None = None,
+    ) -> None:  # fmt: skip
+        self.first = first
+        self._slots = slots
+        self._knows = exchange.delivery.knows
+        self._holder = holder
+        self._bytes_max = command_bytes_max
+        self._own = own
+        self._brought: dict[int, int] = {}
+        """The numbers in ``own`` of those that the cluster does not have yet."""
+        self._devices: dict[int, Device] = {}
+        """Of the sessions held here, what says their group."""
+        self._new: set[int] = set()
+        """Those of them that the cluster may not know."""
+        self._batches: deque[_Batch] = deque()
+        self._core: ISessionHolder | None = None
+        self._orphans = Orphans(slots, exchange, clock, holder, self._adopted)
+        slots.on_other.append(self._other)
+
+    def serve(self, core: ISessionHolder) -> Orphans:
+        """``core`` hears of sessions that come and go, once what is returned is started."""
+        self._core = core
+        return self._orphans
+
+    # --- ISharedSessions --------------------------------------------------------------------------------------------
+
+    @property
+    def troubled(self) -> bool:
+        """Whether there may be sessions whose node is gone."""
+        return self._orphans.troubled
+
+    def claim(self, device: Device, done: Callable[[Held | RelayError | None], object]) -> None:
+        """Have the session of a device adopted here, if its node is gone."""
+        self._orphans.claim(device, done)
+
+    def take(self) -> Sequence[StoredSession]:
+        """Those that the node had by itself, under new numbers; they stay there until the cluster has them."""
+        found = () if self._own is None else self._own.take()
+        self._brought = {self.first + at: each.number for at, each in enumerate(found, 1)}
+        return [structs.replace(each, number=self.first + at) for at, each in enumerate(found, 1)]
+
+    def change(self, batch: Sequence[Change], done: Done) -> None:
+        """Store what is new."""
+        waiting = _Batch(done)
+        self._batches.append(waiting)
+        try:
+            for slot, command in self._commands(batch):
+                waiting.left += 1
+                unknown = {row.number for row in command.rows if row.number in self._new}
+                slot.line.send(command, partial(self._stored, waiting, command, unknown))
+        except RelayError as error:
+            waiting.error = error
+        self._ended(waiting)
+
+    def _commands(self, batch: Sequence[Change]) -> Iterator[tuple[Slot, Sessions]]:
+        """Raises ``RelayError``."""
+        groups: dict[int, tuple[Slot, _Commands]] = {}
+        for each in batch:
+            if each.owner is not None and each.number not in self._devices:
+                _, realm, user, device = each.owner
+                self._devices[each.number] = realm, user, device
+                self._new.add(each.number)
+            elif each.ended:
+                self._leave_own(each.number)
+        known = [each for each in batch if each.number in self._devices]
+        if known and not self._knows(SESSIONS):
+            raise Unavailable("a node of the cluster is of an earlier version, which does not keep sessions")
+        limit = min(PIECE_BYTES, self._bytes_max // 2)
+        for each in known:
+            slot = slot_of(self._slots, self._devices[each.number])
+            if slot.number not in groups:
+                groups[slot.number] = slot, _Commands(self._holder, limit, self._bytes_max - 2 * ROW_BYTES)
+            groups[slot.number][1].add(each, each.number in self._new)
+        refused = None
+        for slot, commands in groups.values():
+            try:
+                slot.check("", commands.size if any(each.frames for each in commands.all) else 0)
+            except RelayError as error:
+                refused = error
+                continue
+            yield from ((slot, each) for each in commands.all)
+        if refused is not None:
+            raise refused
+
+    def _stored(
+        self, batch: _Batch, command: Sessions, unknown: set[int], entry: Applied | None, error: RelayError | None
+    ) -> None:
+        """``unknown``: those of which the cluster may not have known when the command was made."""
+        if entry is None:
+            batch.error = error
+        else:
+            for row in command.rows:
+                if row.ended:
+                    self._devices.pop(row.number, None)
+                if row.ended or (row.first and row.owner is not None):
+                    self._new.discard(row.number)
+                    self._leave_own(row.number)
+            self._lost([each for each in entry.result if each not in unknown])
+        self._ended(batch)
+
+    def _ended(self, batch: _Batch) -> None:
+        batch.left -= 1
+        while self._batches and not self._batches[0].left:
+            first = self._batches.popleft()
+            first.done(first.error)
+
+    def _leave_own(self, number: int) -> None:
+        before = self._brought.pop(number, None)
+        if before is not None and self._own is not None:
+            self._own.change([Change(before, ended=True)], lambda error: None)
+
+    # --- other holders ----------------------------------------------------------------------------------------------
+
+    def _other(self, slot: Slot, entry: Applied) -> None:
+        operation = None if entry.command is None else entry.command.operation
+        if type(operation) is Adopt and operation.before == self._holder:
+            self._lost(entry.result)
+
+    def _lost(self, numbers: Sequence[int]) -> None:
+        assert self._core is not None
+        for number in numbers:
+            if self._devices.pop(number, None) is not None:
+                self._core.lost(number)
+
+    def _adopted(self, found: StoredSession) -> None:
+        assert self._core is not None
+        self._devices[found.number] = found.realm, found.user, found.device
+        try:
+            self._core.adopt(found)
+        except Exception:  # noqa: BLE001 - one that cannot be read costs the others nothing
+            log.failure("taking over the session of {device!r} of {user!r}", device=found.device, user=found.user)
+            self.change([Change(found.number, ended=True)], lambda error: None)
