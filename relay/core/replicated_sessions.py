@@ -67,7 +67,6 @@ class Replicated:
 
     def start(self) -> None:
         """Take what the node kept by itself before; the cluster is told of it."""
-        self._sessions.wills.changed = self._will_changed
         self._sessions.stored.load(self._store, self._store.first)
         for each in self._hub.sessions.values():
             if each.stored is not None:
@@ -91,9 +90,9 @@ class Replicated:
         if machine is None:
             return
         if machine.changes_words:
-            machine.line.told = partial(self._will_changed, session)
+            machine.line.told = partial(self.will_changed, session)
         if session in self._wills or any(machine.last_words()):
-            self._will_changed(session)
+            self.will_changed(session)
 
     def stored(self, batch: Iterable[Stored], error: RelayError | None) -> None:
         """What became of their changes."""
@@ -106,7 +105,7 @@ class Replicated:
         if error is not None:
             self._tell_again(batch)
 
-    def _will_changed(self, session: Session) -> None:
+    def will_changed(self, session: Session) -> None:
         if not self._changed:
             self._hub.flusher.at_turn_end(self._submit)
         self._changed[session] = None
@@ -159,7 +158,7 @@ class Replicated:
                     each.known = False
                     each.changed()
                 else:
-                    self._will_changed(each)
+                    self.will_changed(each)
 
         waits = bool(self._failed)
         self._failed.update(dict.fromkeys(some))

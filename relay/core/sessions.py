@@ -66,7 +66,7 @@ class Sessions:
         self.detached = 0
         self.connections: dict[Session, Connection] = {}
         """The open connection of each attached session."""
-        self.wills = Wills(hub, router)
+        self.wills = Wills(hub, router, lambda session: self.stored.will_changed(session))
         self.stored = StoredSessions(hub, self, router, self.wills)
 
     # --- begin ----------------------------------------------------------------------------------------------------

@@ -285,6 +285,11 @@ class StoredSessions:
         stored.ends_ms = int((self._hub.wall() + stored.away_s) * 1000)
         stored.names_changed()
 
+    def will_changed(self, session: Session) -> None:
+        """What it has left may be something else; a cluster keeps that of every session."""
+        if self.replicated is not None:
+            self.replicated.will_changed(session)
+
     def number(self) -> int:
         """One that no session has had."""
         self._number += 1

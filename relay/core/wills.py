@@ -58,15 +58,15 @@ class Will(Timed):
 
 
 class Wills:
-    """One per node. ``len`` is the number of sessions of which something waits."""
+    """One per node. ``len`` is the number of sessions of which something waits; ``changed`` hears of those of which
+    ``dump`` may say something else."""
 
-    def __init__(self, hub: Hub, router: Router) -> None:
+    def __init__(self, hub: Hub, router: Router, changed: Callable[[Session], object]) -> None:
         self._hub = hub
         self._router = router
         self._waiting: dict[Session, list[Will]] = {}
         self._left: dict[Session, Left] = {}
-        self.changed: Callable[[Session], object] = _nobody
-        """Hears of sessions of which ``dump`` may say something else."""
+        self.changed = changed
         router.table[kinds.WILL] = self.leave
 
     def __len__(self) -> int:
@@ -186,7 +186,3 @@ class Wills:
             self._hub.metrics.errors[error.label] += 1
         except Exception:  # noqa: BLE001 - our mistake: the session has to end all the same
             log.failure("publishing what {session!r} has left", session=session)
-
-
-def _nobody(session: Session) -> None:
-    """Wills are this node's alone."""
