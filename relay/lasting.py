@@ -65,8 +65,8 @@ class ISharedSessions(ISessionStore):
     troubled: bool = Attribute("Whether there may be sessions whose node is gone.")
 
     def claim(device: tuple[str, str, str], done: Callable[[Held | RelayError | None], object]) -> None:
-        """Have the session of a realm, user and device adopted here, if its node is gone. ``done`` gets who held it when
-        that was looked at, None when there is none, or why that is not known."""
+        """Have the session of a realm, user and device adopted here, if its node is gone. ``done`` gets who held it
+        when that was looked at, None when there is none, or why that is not known."""
 
 
 class IPresence(Interface):

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred
@@ -39,8 +40,9 @@ class StreamLine:
         self.gate: Gate | None = None
         """Holds back what the client must not hear before something is stored."""
         self.session: Session | None = None
-        self.told: Callable[[], object] | None = None
         """Whose the connection is, where that is stored."""
+        self.told: Callable[[], object] | None = None
+        """Else who hears of what has changed."""
         self._asked: Deferred[Any] | None = None
 
     def ask(self, question: Any) -> Deferred[Any]:  # Any: between the dialect and its authenticator

@@ -63,7 +63,9 @@ class _Commands:
     def add(self, change: Change, first: bool) -> None:
         """A long one goes on in the next command, with further messages."""
         size = ROW_BYTES + sum(len(name) + len(value) + MESSAGE_BYTES for name, value in change.parts.items())
-        row = SessionRow(change.number, change.owner, first, change.parts, [], change.done, change.ends_ms, change.ended)
+        row = SessionRow(
+            change.number, change.owner, first, change.parts, [], change.done, change.ends_ms, change.ended
+        )  # fmt: skip
         self._take(size)
         self.all[-1].rows.append(row)
         for place, frame in change.messages:
