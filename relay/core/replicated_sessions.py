@@ -106,6 +106,7 @@ class Replicated:
             self._tell_again(batch)
 
     def will_changed(self, session: Session) -> None:
+        """What it has left is looked at when this turn ends."""
         if not self._changed:
             self._hub.flusher.at_turn_end(self._submit)
         self._changed[session] = None

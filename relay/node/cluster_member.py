@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -71,6 +71,7 @@ class ClusterMember(Capability):
         links.use(self._exchange.neighbours)
         if self._stores is not None:
             self._stores.share_queues(section.node, core, self._exchange)
+            self._memory = self._stores.share_memory(core, self._exchange, node[Storage].stores.moving_history)
             self._sessions = self._stores.share_sessions(core, self._exchange, node[Storage].sessions)
             assert hub.moves is not None
             hub.moves.share(self._stores.catch_up)
@@ -98,6 +99,10 @@ class ClusterMember(Capability):
         """Durable histories: one for all nodes. There is none on a node that is alone."""
         assert self._stores is not None
         return self._stores.history
+
+    def memory(self) -> IHistory:
+        """The same of histories in memory."""
+        return self._memory
 
     def queues(self) -> IQueueStore:
         """The same of queues."""
@@ -140,9 +145,15 @@ class ClusterMember(Capability):
     def drain(self) -> Deferred[None]:
         """Hand over what this node has in the cluster."""
         self._core.router.last_values.submit()
-        left = succeed(None) if self._sessions is None else self._sessions.settled()
-        left.addTimeout(LEAVE_S, self._reactor).addErrback(_not_left)
-        return left.addCallback(lambda _: self._api.stop().addTimeout(LEAVE_S, self._reactor).addErrback(_not_left))
+        return Deferred.fromCoroutine(self._leave())
+
+    async def _leave(self) -> None:
+        steps = [self._api.stop]
+        if self._stores is not None and self._sessions is not None:
+            hand_over = self._stores.hand_over_memory
+            steps = [self._sessions.settled, *steps, lambda: Deferred.fromCoroutine(hand_over())]
+        for step in steps:
+            await step().addTimeout(LEAVE_S, self._reactor).addErrback(_not_left)
 
     def stopService(self) -> Deferred[None]:
         """Say goodbye to the other nodes, and close the log."""

@@ -71,14 +71,13 @@ class Core(Capability):
         if node.place is not None:
             start = node.place.start = node.place.start or prefix
         lasting = start if config.store.kind == "memory" else self.node_id
+        apart = node.place is not None
         if config.cluster is not None and not config.cluster.alone:
-            lasting = ""  # the same on all nodes
+            lasting, start, apart = "", "", True  # the same on all nodes
         shared, seen = _shared(node)
 
         def histories(behind: Behind) -> Histories:
-            return Histories(
-                hub, behind, _memory(node), _durable(node), lasting, start, lambda: shared, node.place is not None
-            )
+            return Histories(hub, behind, _memory(node), _durable(node), lasting, start, lambda: shared, apart)
 
         self._queues = _queues(node)
         self.router = Router(hub, random.random, histories, seen)
@@ -153,7 +152,11 @@ class Core(Capability):
 
 
 def _memory(node: Capabilities) -> Callable[[], IHistory]:
-    """What gives the history in memory: this process's, or that of all workers."""
+    """What gives the history in memory: this process's, that of all workers, or the cluster's."""
+    if node.config.cluster is not None and not node.config.cluster.alone:
+        from relay.node.cluster_member import ClusterMember
+
+        return lambda: node[ClusterMember].memory()
     if node.place is None:
         return lambda: node[Storage].stores.history_memory
     from relay.node.workers.keeping import Keeping

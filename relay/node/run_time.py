@@ -83,7 +83,7 @@ class RunTime:
 
             work = node[Links].work
             work.take("send away", tuple[str, float], lambda worker, what, answer: self._send_away(*what))
-            self._others = partial(work.tell_all, node.place, "send away")
+            self._others = partial(work.tell_all, node.place.count, "send away")
 
     def states(self) -> Iterator[ListenerState]:
         """Those of the configuration first."""

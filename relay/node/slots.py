@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, DeferredList
-from twisted.internet.task import LoopingCall
+from twisted.internet.task import LoopingCall, deferLater
 from twisted.logger import Logger
 
 from relay.cluster.messages.exchange import Exchange
@@ -19,6 +19,8 @@ from relay.cluster.slots.history import SlotHistory
 from relay.cluster.slots.last_values import SlotLastValues
 from relay.cluster.slots.leading import Leading
 from relay.cluster.slots.machine import Told
+from relay.cluster.slots.memory_leader import Moving
+from relay.cluster.slots.memory_node import MemoryNode, SlotLeaders
 from relay.cluster.slots.nodes import QueueNodes
 from relay.cluster.slots.orphans import Orphans
 from relay.cluster.slots.queues import SlotQueues
@@ -31,6 +33,7 @@ from relay.core.queues.host import QueueHost
 from relay.core.queues.leadership import Leadership
 from relay.core.replicated_sessions import Replicated
 from relay.errors import ConfigError
+from relay.interfaces import IHistory
 from relay.lasting import ISessionStore
 from relay.node.cluster import DIRECTORY
 from relay.node.core import Core
@@ -45,6 +48,7 @@ SLOTS_DIRECTORY: Final = "slots"
 LIFE_BITS: Final = 63
 CATCH_UP_S: Final = 1.0
 """A session that moves waits no longer for histories: without a majority nothing is stored."""
+HAND_OVER_S: Final = 0.05
 KEYS_S_MIN: Final = 120.0
 """Nodes ask again for a put that was not answered, by a key of their own."""
 
@@ -76,6 +80,8 @@ class SlotStores:
         self._directory = str(slots_directory(config.data))
         self._options = config.store
         self._shares = any(each.history is not None and each.history.kind == "durable" for each in config.channels)
+        self._in_memory = any(each.history is not None and each.history.kind == "memory" for each in config.channels)
+        self._memory: MemoryNode | None = None
         self._now_ms = lambda: int(now_s() * 1000)
         self._past = Past(self._now_ms, lambda: int(reactor.seconds() * 1000))
         self._views: list[SqliteView] = []
@@ -133,8 +139,33 @@ class SlotStores:
         self._orphans = store.serve(replicated)
         return replicated
 
+    def share_memory(self, core: Core, exchange: Exchange, new: Callable[[], Moving]) -> IHistory:
+        """One history in memory for all nodes; ``new`` makes an empty one."""
+        memory = MemoryNode(SlotLeaders(self.slots), exchange, core.router.histories, core.hub.wheel, self._reactor)
+        self._memory = memory
+        memory.lead(self.slots, new)
+        return memory.history
+
+    async def hand_over_memory(self) -> None:
+        """The node is about to stop: wait until others lead the groups whose histories it has, and have taken them."""
+        leader = None if self._memory is None else self._memory.leader
+        while leader is not None and (groups := [number for number, each in leader.held.items() if each.store]):
+            if not any(each.leader for each in (self.slots.numbered[number].group for number in groups)):
+                return  # the others have stopped
+            for number in groups:
+                group = self.slots.numbered[number].group
+                if group.leading:
+                    group.transfer(0, lambda result, error: None)
+            await deferLater(self._reactor, HAND_OVER_S)
+
     def catch_up(self, then: Callable[[], object]) -> None:
         """Call when the clients here have been told of all that was stored anywhere before; soon, whatever happens."""
+        if self._memory is not None and self._in_memory:
+            self._memory.settle(lambda: self._catch_up(then))
+        else:
+            self._catch_up(then)
+
+    def _catch_up(self, then: Callable[[], object]) -> None:
         groups = list(self.slots) if self._shares else []
         if not groups:
             then()
@@ -190,6 +221,8 @@ class SlotStores:
     def _tick(self) -> None:
         for each in self._views:
             each.tick()
+        if self._memory is not None and self._memory.leader is not None:
+            self._memory.leader.sweep()
 
 
 def _keys_s(config: Config) -> float:

@@ -178,6 +178,9 @@ class Channel:
 class MemoryHistory:
     """``IEventHistory`` in memory. ``Full`` when the store, the realm or the number of channels is at its limit."""
 
+    tells_era = False
+    """Whether every page says how often channels were forgotten: nothing else tells this store from others."""
+
     def __init__(
         self, options: Store, budget: Budget, now_ms: Callable[[], int], random_bytes: Callable[[int], bytes],
         past: Past,
@@ -304,7 +307,7 @@ class MemoryHistory:
             if not 0 < each.expires_ms <= now_ms:
                 room -= each.size
                 found.append(each if type(each) is Publication else each.whole(name))
-        forgotten = 0 if wanted.after else self._forgotten[slot(wanted.realm, wanted.channel)]
+        forgotten = 0 if wanted.after and not self.tells_era else self._forgotten[slot(wanted.realm, wanted.channel)]
         done(Page(channel.epoch, first, channel.last, tuple(found), retained, None, forgotten))
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:

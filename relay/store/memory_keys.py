@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterator
 
 from relay.store.past import KEYS_MS, Past
 
@@ -21,6 +22,13 @@ class KeyMemory:
 
     def __len__(self) -> int:
         return len(self._found)
+
+    def __iter__(self) -> Iterator[tuple[int, str, int, int, int]]:
+        """All, as ``add`` takes them, the oldest first."""
+        for owner, key, until_ms in self._order:
+            found = self._found.get((owner, key))
+            if found is not None and found[1] == until_ms:
+                yield owner, key, *found
 
     def find(self, owner: int, key: str, window_ms: int) -> tuple[int, int] | None:
         """What was stored under ``key``, an offset or number, and its digest; None when nothing was, or its window,

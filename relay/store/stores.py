@@ -27,6 +27,7 @@ from relay.store.memory import MemoryStore
 from relay.store.past import Past
 
 if TYPE_CHECKING:
+    from relay.store.memory_moving import MovingHistory
     from relay.store.sqlite import SqliteStore
 
 log = Logger()
@@ -88,6 +89,13 @@ class Stores:
         """For sessions that wait for days; None where nothing is durable. Raises ``ConfigError``."""
         store = self._durable()
         return None if isinstance(store, MemoryStore) else store.sessions
+
+    def moving_history(self) -> MovingHistory:
+        """Another one in memory, within the same limits; who asks for it sweeps it."""
+        from relay.store.memory_moving import MovingHistory
+
+        budget = self._in_memory().budget
+        return MovingHistory(self._options, budget, self._now_ms, self._random_bytes, self._past).begin()
 
     def _in_memory(self) -> MemoryStore:
         if self._memory is None:

@@ -24,7 +24,7 @@ from relay.core.router import Router
 from relay.core.sessions import Sessions
 from relay.errors import Unsupported
 from relay.hooks import Hooks
-from relay.interfaces import IPeer, IPresence
+from relay.interfaces import IHistory, IPeer, IPresence
 from relay.test.fakes_history import FakeHistory
 from relay.wire import kinds
 from relay.wire.binary import decode_frame, encode_frame
@@ -159,11 +159,11 @@ class Guest:
 
 class Core:
     """A node's core on a fake clock. ``identify`` may be replaced by a test. ``prefix`` begins its sessions' ids;
-    ``seen`` keeps when users were last here."""
+    ``seen`` keeps when users were last here; ``led`` gives the history in memory of its cluster."""
 
     def __init__(
         self, config: Config | None = None, permit: Permit = EVERYTHING, clock: Clock | None = None,
-        prefix: str = "s", seen: IPresence | None = None, **hooks: Any,
+        prefix: str = "s", seen: IPresence | None = None, led: Callable[[], IHistory] | None = None, **hooks: Any,
     ) -> None:  # fmt: skip
         self.clock = clock or Clock()
         self.ahead = 0.0
@@ -180,7 +180,9 @@ class Core:
         self.router = Router(
             self.hub,
             self.rng.random,
-            lambda behind: Histories(self.hub, behind, lambda: self.memory, lambda: self.durable, "n1", "i1"),
+            lambda behind: Histories(
+                self.hub, behind, led or (lambda: self.memory), lambda: self.durable, "n1", "i1", apart=led is not None
+            ),
             seen,
         )
         self.histories = self.router.histories

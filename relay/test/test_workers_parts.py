@@ -17,21 +17,22 @@ from twisted.logger import capturedLogs
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.cluster.messages import telling, work
+from relay.cluster.messages.far_history import Told
+from relay.cluster.messages.telling import Telling
+from relay.cluster.messages.work import Work
 from relay.config import Config, Listener, Proxies
 from relay.config.auth import Auth, Jwt
 from relay.dialects.mqtt import wire
 from relay.dialects.mqtt.first import outlives
 from relay.errors import Full, NotFound, RelayError, Unavailable
 from relay.node.workers import crew as crews
-from relay.node.workers import line, telling, work
+from relay.node.workers import line
 from relay.node.workers.crew import Worker
 from relay.node.workers.line import Note
 from relay.node.workers.pages import LENGTH, TAKE_S, Arriving, Head, Pages, Passage
 from relay.node.workers.sockets import Sockets
-from relay.node.workers.stores import Told
 from relay.node.workers.tables import Tables
-from relay.node.workers.telling import Telling
-from relay.node.workers.work import Work
 from relay.protocols.entrance import Arrival
 from relay.records import Append, Retention
 from relay.test.entrance_fixture import Door, request_head

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from relay.cluster.slots.memory_node import MemoryNode, SlotLeaders
 from relay.cluster.slots.orphans import Orphans
 from relay.cluster.slots.sessions import SlotSessions
 from relay.config import Config
 from relay.core.replicated_sessions import Replicated
+from relay.store.stores import Stores
 from relay.test.core_fixture import Core
 from relay.test.message_cluster import MessageCluster
 from relay.test.slot_cluster import COMMAND_BYTES_MAX, SlotCluster
@@ -24,6 +26,7 @@ class WholeCluster:
         self.messages.clock = self.slots.groups.clock
         self.cores = self.messages.cores
         self.orphans: dict[int, Orphans] = {}
+        self.stores: dict[int, Stores] = {}
         self._own = own or {}
         for node in self.slots.nodes:
             self._begin(node)
@@ -34,10 +37,15 @@ class WholeCluster:
         prefix = f"s{self.messages.boots + 1}"
         clock = groups.clock_of(groups[node])
         clock.advance = groups.clock.advance
-        core = Core(self.config, clock=clock, prefix=prefix)
+        core = Core(self.config, clock=clock, prefix=prefix, led=lambda: memory.history)
         self.messages.made.append(core)
         self.messages.begin(node)
         exchange = self.messages.messages[node]
+        memory: MemoryNode = MemoryNode(SlotLeaders(slots), exchange, core.histories, core.hub.wheel, clock)
+        stores = self.stores[node] = Stores(self.config.store, "", clock, core.hub.wall, groups.dice.randbytes)
+        memory.lead(slots, stores.moving_history)
+        for each in slots:
+            slots.on_leader[-1](each.number)  # they have begun before
         first = groups.dice.getrandbits(62)
         store = SlotSessions(slots, exchange, core.clock, prefix, first, COMMAND_BYTES_MAX, self._own.get(node))
         replicated = Replicated(core.hub, core.sessions, store)

@@ -87,6 +87,8 @@ CALLS: Final = "calls"
 """Likewise when it takes the target ``direct``."""
 SESSIONS: Final = "sessions"
 """Likewise when its groups of slots keep stored sessions."""
+LED: Final = "led"
+"""Likewise when histories in memory are on the leaders of groups."""
 
 
 class Other(NamedTuple):

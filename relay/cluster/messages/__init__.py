@@ -9,6 +9,8 @@
 ``announcements``, ``interest``      what other nodes must know of this one, and when they do
 ``directory``, ``mirror``            what is known of them: who has what; members that are watched here
 ``neighbour``, ``neighbours``        the other nodes, their links and losses
+``work``                             what workers and leaders are asked beside messages
+``far_history``, ``telling``         a history that one of them has for the others; who hears of what is stored
 ``post``, ``crowding``, ``batches``  one frame a turn; a node that does not take it; the bytes
 ===================================  ===================================================================================
 """

@@ -66,6 +66,8 @@ QUEUE_ASK: Final = 12
 QUEUE_TELL: Final = 13
 WORK: Final = 32
 WORKED: Final = 33
+LED_WORK: Final = 34
+LED_WORKED: Final = 35
 
 ERROR: Final = 1
 """Flag of an answer."""

@@ -12,6 +12,7 @@
 ``machine``       entries into the store, events out of it
 ``line``          commands of this node: each is done once, and in their order
 ``history``       publications in, pages out; ``pieces``: a command for each group
+``memory``        histories in memory, asked for; ``memory_leader``: had and handed on; ``memory_node``: joined
 ``last_values``   last values of channels without history
 ``sessions``      what is new about stored sessions and wills; ``orphans``: those of a node that is gone
 ``queues``        the same of messages that wait; ``leading``: which queues run here

@@ -159,6 +159,8 @@ class Slots:
         self.on_other: list[Callable[[Slot, Applied], object]] = []
         """Hear of each applied entry that another node proposed."""
         self._by_slot: list[Slot] = []
+        self.numbered: dict[int, Slot] = {}
+        """The groups, from when they are there until the stop."""
         self._begun = False
         self._stopped = False
         self._groups: Groups | None = None
@@ -175,7 +177,7 @@ class Slots:
         return self._by_slot[crc32(f"{realm}\0{name}".encode()) & (SLOTS - 1)]
 
     def __iter__(self) -> Iterator[Slot]:
-        return iter({each.number: each for each in self._by_slot}.values())
+        return iter(self.numbered.values())
 
     # --- life -----------------------------------------------------------------------------------------------------
 
@@ -200,7 +202,7 @@ class Slots:
             self._looks.stop()
         for slot in self:
             slot.line.stop()
-        self._by_slot = []
+        self._by_slot, self.numbered = [], {}
         self._begun = True
 
     async def _found(self, keys: KeyValue) -> None:
@@ -268,7 +270,7 @@ class Slots:
         except RelayError as error:
             self._refuse(str(error))
             return
-        self._by_slot = [slots[number] for number in table.groups]
+        self._by_slot, self.numbered = [slots[number] for number in table.groups], slots
         for number in numbers:
             self._led(number)  # it may be known already
         looks = self._looks = LoopingCall(self._look_after, self._groups)

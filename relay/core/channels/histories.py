@@ -350,13 +350,13 @@ class Histories:
         wanted = choose(realm, event, skip, rule.slow) if realm.selective else receivers(realm, channel)
         self._hub.deliver_accepted(event, wanted, skip, rule.slow)
 
-    def skipped(self, has: Callable[[str, str], bool]) -> None:
-        """Shared histories have publications that ``told`` has not heard of, as this node was far behind the others;
+    def skipped(self, has: Callable[[str, str], bool], kind: str = "durable") -> None:
+        """Shared histories have publications that ``told`` has not heard of, as this node was away or far behind;
         ``has`` says which, by realm and channel. Their members come back and recover them."""
         for name, realm in self._hub.realms.items():
             for channel in realm.channels.values():
                 history = None if channel.pattern else self._hub.rule(channel.name).history
-                if history is not None and history.kind == "durable" and has(name, channel.name):
+                if history is not None and history.kind == kind and has(name, channel.name):
                     self._skipped[name, channel.name] = None
         if self._skipped:
             self._hub.clock.callLater(0, self._send_away)  # not while the others' state is taken over

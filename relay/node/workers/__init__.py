@@ -16,8 +16,7 @@
 ``pages``       HTTP connections to any worker are served by worker 0
 ``datagrams``   those that came to a worker which does not have their connection
 ``keeping``     histories, queues, last values: worker 0 has them for all
-``stores``      its stores, as the others use them; ``telling``: who hears of what is stored
+``stores``      its stores, as the others use them
 ``tables``      memberships and revoked tokens, which all have
-``work``        what workers ask of each other for that
 ==============  ====================================================================================================
 """

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from relay.cluster.messages.work import Answer
 from relay.node.capability import Capabilities, Capability
 from relay.node.clients import Clients
 from relay.node.workers.links import Links
-from relay.node.workers.work import Answer
 
 STEP_S: Final = 0.02
 """In which more may come than are allowed."""

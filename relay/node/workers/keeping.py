@@ -17,7 +17,10 @@ from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
 from relay.cluster.messages.exchange import Exchange
+from relay.cluster.messages.far_history import FarHistory, OwnHistory, Told
 from relay.cluster.messages.queue_links import QueueLinks
+from relay.cluster.messages.telling import Telling
+from relay.cluster.messages.work import Answer, Work
 from relay.core.channels.learnt_values import STEP, LearntValues
 from relay.core.occurrences import Occurrence
 from relay.core.queues.clients import QueueClients
@@ -28,9 +31,6 @@ from relay.node.capability import Capabilities, Capability
 from relay.node.core import Core
 from relay.node.stores import Storage
 from relay.node.workers.links import Links
-from relay.node.workers.stores import FarHistory, OwnHistory, Told
-from relay.node.workers.telling import Telling
-from relay.node.workers.work import Answer, Work
 from relay.records import LastValue
 from relay.wire import kinds
 

@@ -20,6 +20,7 @@ from relay.cluster.links.handshake import MESSAGES, NONCE_BYTES, REFUSED_NODE, V
 from relay.cluster.links.log_lines import LinkLines
 from relay.cluster.links.transport import AcceptFactory, LinkOptions, TcpTransport
 from relay.cluster.messages.neighbour import options_for
+from relay.cluster.messages.work import Work
 from relay.config.cluster_messages import ClusterMessages
 from relay.core.occurrences import Occurrence, in_trace
 from relay.node.authentication import Authenticators
@@ -32,7 +33,6 @@ from relay.node.sharing import Sharing
 from relay.node.workers.pages import ADDRESS as PAGES
 from relay.node.workers.pages import ArrivingFactory
 from relay.node.workers.tables import Tables
-from relay.node.workers.work import Work
 
 NAME: Final = "workers"
 TOLD_S: Final = 0.2

@@ -12,9 +12,9 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from zope.interface import implementer
 
+from relay.cluster.messages.work import Answer, Work
 from relay.elsewhere import IShared
 from relay.errors import RelayError
-from relay.node.workers.work import Answer, Work
 
 log = Logger(namespace="relay.workers")
 

@@ -1,4 +1,4 @@
-"""Worker 0 tells the others what its histories have stored, and loses none of it.
+"""Who has a history for others (worker 0, a leader) tells them what it has stored, and loses none of it.
 
     stored ─▶ own members ─▶ each worker with members ─▶ done, when no link has more than ``CROWDED_BYTES`` waiting
 
@@ -13,9 +13,9 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from relay.cluster.messages.exchange import Exchange
+from relay.cluster.messages.far_history import PIECE_BYTES, Told
+from relay.cluster.messages.work import Work
 from relay.core.wheel import Wheel
-from relay.node.workers.stores import PIECE_BYTES, Told
-from relay.node.workers.work import Work
 from relay.records import Append, Publication
 
 CROWDED_BYTES: Final = 4_194_304
@@ -23,7 +23,7 @@ LOOK_S: Final = 0.01
 
 
 class Telling:
-    """``here`` delivers to worker 0's own clients."""
+    """``here`` delivers to this process's own clients."""
 
     def __init__(self, exchange: Exchange, work: Work, wheel: Wheel, here: Callable[..., object]) -> None:
         self._directory = exchange.directory
@@ -46,14 +46,17 @@ class Telling:
             if not each.retained:
                 nodes &= self._directory.members(each.realm, each.channel)
             for there in neighbours.of(nodes) if nodes else ():
-                rows[there.node].append(row)
-                sizes[there.node] += len(each.frame)
-                if sizes[there.node] > PIECE_BYTES:
-                    self._work.tell(there.node - 1, "stored", rows.pop(there.node))
-                    sizes[there.node] = 0
+                who = self._work.who_is(there.node)
+                if who < 0:
+                    continue  # a process of another node, which has the history, too
+                rows[who].append(row)
+                sizes[who] += len(each.frame)
+                if sizes[who] > PIECE_BYTES:
+                    self._work.tell(who, "stored", rows.pop(who))
+                    sizes[who] = 0
             self._here(*row)
-        for node, found in rows.items():
-            self._work.tell(node - 1, "stored", found)
+        for who, found in rows.items():
+            self._work.tell(who, "stored", found)
         if self._waiting or self._crowded():
             if not self._waiting:
                 self._wheel.after(LOOK_S, self._look)
@@ -63,8 +66,8 @@ class Telling:
 
     def _crowded(self) -> bool:
         neighbours = self._neighbours
-        there = neighbours.of(neighbours.usable)
-        return any(each.busy and neighbours.post.waiting_bytes(each) > CROWDED_BYTES for each in there)
+        there = (each for each in neighbours.of(neighbours.usable) if each.busy and self._work.who_is(each.node) >= 0)
+        return any(neighbours.post.waiting_bytes(each) > CROWDED_BYTES for each in there)
 
     def _look(self) -> None:
         if self._crowded():
@@ -77,7 +80,7 @@ class Telling:
     def when_known(self, worker: int, version: int, function: Callable[[], None], boot: int = 0) -> None:
         """``function()`` when this worker knows what that one has, up to ``version``: it is told in steps. ``boot``: of
         which life of it that is, once known; in another one it has other versions."""
-        there = self._neighbours.by_node.get(worker + 1)
+        there = self._neighbours.by_node.get(self._work.node_of(worker))
         if there is None or there.known.version >= version or (boot and there.known.boot != boot):
             function()
         else:

@@ -1,0 +1,270 @@
+"""The histories in memory of the groups that this node leads, and their way from one leader to the next.
+
+    elected ─▶ "elected" to all: who has served until now stops, and says of which term its histories are
+            ─▶ "give" to who has those of the last term that was served, piece by piece
+            ─▶ "serves" to all: older copies are thrown away ─▶ requests are carried out, those that have waited first
+
+Where nobody has them, or a step takes longer than ``STEP_S``, the histories begin anew with other epochs: so an offset
+never stands for two publications, also while a leader that is cut off goes on for a moment.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, Final, Protocol
+
+import msgspec
+from twisted.internet.interfaces import IReactorTime
+from twisted.logger import Logger
+
+from relay.cluster.messages.far_history import OwnHistory, Row
+from relay.cluster.messages.telling import Telling
+from relay.cluster.messages.work import Answer, Done, Work
+from relay.cluster.slots.slots import Slot, Slots
+from relay.errors import Conflict, RelayError
+from relay.records import Append, Page, Range
+
+log = Logger()
+
+STEP_S: Final = 1.0
+NOT_LEADING: Final = "this node does not lead the channel's history in that term"
+
+
+class Moving(Protocol):
+    """``relay.store.memory_moving.MovingHistory``."""
+
+    def __len__(self) -> int:
+        """How many channels it has."""
+
+    def append(self, batch: Sequence[Append], done: Callable[[Sequence[Append]], None]) -> None:
+        """As ``IHistory``."""
+
+    def read(self, wanted: Range, done: Callable[[Page], None]) -> None:
+        """As ``IHistory``."""
+
+    def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
+        """As ``IHistory``."""
+
+    def sweep(self) -> None:
+        """One step of trimming."""
+
+    def pieces(self) -> Iterator[bytes]:
+        """All of it."""
+
+    def take(self, piece: bytes) -> None:
+        """The next of another's ``pieces``."""
+
+    def clear(self) -> None:
+        """It is not used any more."""
+
+
+class Held:
+    """What this node has and knows of one group."""
+
+    def __init__(self) -> None:
+        self.store: Moving | None = None
+        self.term = 0
+        """In which ``store`` was served last."""
+        self.served = 0
+        """The last term in which anybody did, as far as known."""
+        self.elected = 0
+        """The last term that anybody was heard to lead in."""
+        self.open: OwnHistory | None = None
+        self.waiting: list[Callable[[], None]] = []
+        self.giving: tuple[int, Iterator[bytes]] | None = None
+        self.stored_s = -1e9
+        """When something was stored last."""
+
+    def close(self) -> None:
+        """Serve no more: who waits is refused."""
+        self.open = None
+        self.release()
+
+    def release(self) -> None:
+        """Those that wait try again."""
+        waiting, self.waiting = self.waiting, []
+        for each in waiting:
+            each()
+
+    def keep(self, store: Moving | None, term: int) -> None:
+        """In the place of what there was."""
+        if self.store is not None and self.store is not store:
+            self.store.clear()
+        self.store, self.term, self.giving = store, term, None
+
+
+class MemoryLeader:
+    """One per member. ``new`` makes an empty history; ``others()``: the nodes that can be asked; ``settle(then)`` calls
+    when all of them have what this one has told them."""
+
+    def __init__(
+        self, slots: Slots, work: Work, telling: Telling, clock: IReactorTime, new: Callable[[], Moving],
+        others: Callable[[], Sequence[int]], settle: Callable[[Callable[[], object]], object],
+    ) -> None:  # fmt: skip
+        self.held: dict[int, Held] = {}
+        self._slots = slots
+        self._work = work
+        self._telling = telling
+        self._clock = clock
+        self._new = new
+        self._others = others
+        self._settle = settle
+        slots.on_leader.append(lambda group: clock.callLater(0, self._changed, group))
+        work.take("append", tuple[int, int, list[Row]], partial(self._serve, OwnHistory.far_append))
+        work.take("read", tuple[int, int, tuple[int, Range]], partial(self._serve, OwnHistory.far_read))
+        work.take("purge", tuple[int, int, tuple[str, str]], partial(self._serve, OwnHistory.far_purge))
+        work.take("elected", tuple[int, int], self._elected)
+        work.take("give", tuple[int, int], self._give)
+        work.take("serves", tuple[int, int], self._serves)
+
+    def sweep(self) -> None:
+        """One step of trimming."""
+        for each in self.held.values():
+            if each.open is not None and each.store is not None:
+                each.store.sweep()
+
+    def greet(self, node: int) -> None:
+        """It is there, perhaps with histories that others have begun anew since."""
+        for group, each in self.held.items():
+            if each.served:
+                self._work.tell(node, "serves", (group, each.served))
+
+    def _of(self, group: int) -> Held:
+        if group not in self.held:
+            self.held[group] = Held()
+        return self.held[group]
+
+    def _leads(self, group: int, term: int) -> bool:
+        slot = self._slots.numbered.get(group)
+        return slot is not None and slot.group.leading and slot.group.term == term >= self._of(group).elected
+
+    def _serve(self, do: Callable[..., None], node: int, asked: tuple[int, int, Any], answer: Answer) -> None:
+        """Any: by the request."""
+        group, term, content = asked
+        if not self._leads(group, term):
+            answer(None, Conflict(NOT_LEADING))
+            return
+        held = self._of(group)
+        if held.open is None or held.term != term:
+            held.waiting.append(partial(self._serve, do, node, asked, answer))
+        else:
+            do(held.open, node, content, answer)
+
+    # --- the new leader ---------------------------------------------------------------------------------------------
+
+    def _changed(self, group: int) -> None:
+        slot = self._slots.numbered.get(group)
+        if slot is None:
+            return
+        held = self._of(group)
+        if not slot.group.leading:
+            held.close()
+        elif slot.group.term > held.elected:
+            held.elected = slot.group.term
+            held.close()
+            self._find(slot, held, held.elected)
+
+    def _ask(self, node: int, what: str, content: object, reply: Any, done: Done) -> None:  # Any: a type
+        number = self._work.ask(node, what, content, reply, done)
+        self._clock.callLater(STEP_S, self._work.give_up, number)
+
+    def _find(self, slot: Slot, held: Held, term: int) -> None:
+        """Who has the newest histories."""
+        others = self._others()
+        left = len(others) + 1
+        terms: dict[int, int] = {}
+
+        def answered(node: int, found: tuple[int, int] | None, error: RelayError | None) -> None:
+            nonlocal left
+            if found is not None:
+                held.served, terms[found[1]] = max(held.served, found[0]), node
+            left -= 1
+            if left or not self._leads(slot.number, term):
+                return
+            if held.store is not None and held.term == held.served:
+                self._begin(slot, held, term, held.store, 0)
+            elif held.served and held.served in terms:
+                held.keep(None, 0)
+                self._fetch(slot, held, term, terms[held.served], self._new())
+            else:
+                self._begin(slot, held, term, None, 0)
+
+        for node in others:
+            self._ask(node, "elected", (slot.number, term), tuple[int, int], partial(answered, node))
+        answered(0, None, None)
+
+    def _fetch(self, slot: Slot, held: Held, term: int, node: int, store: Moving) -> None:
+        def given(piece: bytes | None, error: RelayError | None) -> None:
+            try:
+                if piece:
+                    store.take(piece)
+            except msgspec.DecodeError as unread:
+                error = Conflict(f"what it gave cannot be read: {unread}")
+            if not self._leads(slot.number, term):
+                store.clear()
+            elif error is not None:
+                log.warn("node {node} has not handed over its histories in memory: {error}", node=node, error=error)
+                store.clear()
+                self._begin(slot, held, term, None, 0)
+            elif piece:
+                self._fetch(slot, held, term, node, store)
+            else:
+                self._begin(slot, held, term, store, node)
+
+        self._ask(node, "give", (slot.number, term), bytes, given)
+
+    def _begin(self, slot: Slot, held: Held, term: int, store: Moving | None, giver: int) -> None:
+        """``giver``: its copy has to be void before another offset is given."""
+        kept = self._new() if store is None else store
+        held.keep(kept, term)
+        held.served = term
+
+        def tell(batch: Sequence[Append], done: Callable[[], None]) -> None:
+            held.stored_s = self._clock.seconds()
+            self._telling.tell(batch, done)
+
+        def serve(_: object = None, error: RelayError | None = None) -> None:
+            if self._leads(slot.number, term):
+                held.open = OwnHistory(kept, tell, self._telling.when_known)
+                held.release()
+
+        for node in self._others():
+            if node != giver:
+                self._work.tell(node, "serves", (slot.number, term))
+        if giver:
+            self._ask(giver, "serves", (slot.number, term), None, serve)
+        else:
+            serve()
+
+    # --- the others -------------------------------------------------------------------------------------------------
+
+    def _elected(self, node: int, asked: tuple[int, int], answer: Answer) -> None:
+        group, term = asked
+        held = self._of(group)
+        if term > held.elected:
+            held.elected = term
+            held.close()
+        found = held.served, 0 if held.store is None else held.term
+        if held.store:
+            self._settle(lambda: answer(found, None))  # what the next one tells must not pass what this one has told
+        else:
+            answer(found, None)
+
+    def _give(self, node: int, asked: tuple[int, int], answer: Answer) -> None:
+        group, term = asked
+        held = self._of(group)
+        if held.store is None or held.open is not None or term != held.elected:
+            raise Conflict("it has them no more")
+        if held.giving is None or held.giving[0] != term:
+            held.giving = term, held.store.pieces()
+        answer(next(held.giving[1], b""), None)
+
+    def _serves(self, node: int, asked: tuple[int, int], answer: Answer) -> None:
+        group, term = asked
+        held = self._of(group)
+        held.served, held.elected = max(held.served, term), max(held.elected, term)
+        if held.term < term and held.store is not None:
+            held.keep(None, 0)
+            held.close()
+        answer(None, None)
