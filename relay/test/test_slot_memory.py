@@ -87,7 +87,7 @@ class MemoryTests(SynchronousTestCase):
         self.assertEqual(self.all.stores[self.leader].figures(), {"memory_bytes": 0})
 
     def test_leaders_change(self):
-        """However often, under publications of all nodes: none is refused, lost or doubled, and each keeps its order."""
+        """However often, under publications of all nodes: none is refused, lost, doubled or out of order."""
         dice = random.Random(5)
         hearers = [self.subscriber(node)[0] for node in (1, 2, 3)]
         publishers = [self.guest(node) for node in (1, 2, 3)]
