@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from twisted.internet.defer import Deferred
@@ -90,7 +90,8 @@ class Replicated:
         if machine is None:
             return
         if machine.changes_words:
-            machine.line.told = partial(self.will_changed, session)
+            line: Any = machine.line  # Any: a Line that tells
+            line.told = partial(self.will_changed, session)
         if session in self._wills or any(machine.last_words()):
             self.will_changed(session)
 

@@ -164,8 +164,10 @@ class Orphans:
 
         def look(behind: RelayError | None) -> None:
             def found(held: list[Held] | RelayError) -> None:
-                if isinstance(held, RelayError) or not held:
-                    done(held or None)
+                if isinstance(held, RelayError):
+                    done(held)
+                elif not held:
+                    done(None)
                 elif self._there(held[0].holder) or held[0].number in self._adopting:
                     done(held[0])
                 elif behind is not None:
