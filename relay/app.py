@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing
+from functools import partial
 from inspect import isasyncgenfunction
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -30,6 +31,8 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.app_bodies import Arguments, encode
+from relay.app_context import Context as Context
+from relay.app_context import check_plain
 from relay.app_routes import CLASS_ROUTE, Found, marks_of, routes_of
 from relay.config import Handlers
 from relay.core.coroutines import MISTAKES, run
@@ -37,18 +40,14 @@ from relay.core.operations import Operations
 from relay.errors import (
     Cancelled,
     ConfigError,
-    FilterError,
     InternalError,
     NoProvider,
     RelayError,
     Unavailable,
 )
-from relay.interfaces import IAnswer, ILocalProvider, INode
+from relay.interfaces import IAnswer, IDirectProvider, ILocalProvider, INode
 from relay.wire import kinds
-from relay.wire.bodies import decode_body
-from relay.wire.events import fields_of
 from relay.wire.message import Message
-from relay.wire.trace_context import continued
 
 if TYPE_CHECKING:
     from relay.core.metrics import Metrics
@@ -111,7 +110,7 @@ def alias(*names: str) -> Callable[[F], F]:
     return decorate
 
 
-# --- what a handler is given and may give back --------------------------------------------------------------------
+# --- what a handler may give back ---------------------------------------------------------------------------------
 
 
 @attrs.frozen
@@ -121,86 +120,6 @@ class Reply:
     body: bytes
     codec: int = kinds.RAW
     metadata: dict[str, str] | None = None
-
-
-class Context:
-    """One call. ``session``: the caller's; ``message``: as it came; ``route``: the method's name in full."""
-
-    __slots__ = ("_application", "message", "route", "session")
-
-    def __init__(self, application: Application, session: Session, message: Message, route: str) -> None:
-        self._application = application
-        self.session = session
-        self.message = message
-        self.route = route
-
-    @property
-    def user(self) -> str:
-        """The caller's user, '' while unbound."""
-        return self.session.user
-
-    @property
-    def metadata(self) -> dict[str, str]:
-        """The message's metadata; not to be changed."""
-        found: dict[str, str] = self.message.get(kinds.METADATA) or {}
-        return found
-
-    async def push(
-        self, name: str, value: Any = None, metadata: dict[str, str] | None = None, **extras: Any
-    ) -> None:  # Any: what msgspec can write, and the fields of ``Extras``
-        """Tell the caller. Raises ``NoReceiver`` when its session has ended. ``extras``: ``ttl_ms``, ``conflation_key``
-        and the like, as clients give them."""
-        self._application.node.push_session(self.session, self._message(kinds.PUSH, name, value, metadata, extras))
-
-    async def pull(
-        self,
-        name: str,
-        value: Any = None,
-        type: Any = Any,
-        deadline_s: float | None = None,
-        metadata: dict[str, str] | None = None,
-    ) -> Any:  # Any: what msgspec can write, and whatever ``type`` says
-        """Ask the caller; its answer as ``type``. Raises the ``RelayError`` that it answered, or ``BadBody``."""
-        question = self._message(kinds.PULL, name, value, metadata)
-        reply = await self._application.node.pull_session(self.session, question, deadline_s)
-        _check_plain(reply)
-        return decode_body(reply.body, reply.codec, type)
-
-    async def publish(
-        self, channel: str, value: Any = None, metadata: dict[str, str] | None = None, as_caller: bool = False,
-        **extras: Any,
-    ) -> int:  # fmt: skip  # Any: what msgspec can write
-        """Publish on a channel, with ``as_caller`` in the caller's name; how many sessions it reached. ``extras`` as in
-        ``push``."""
-        message = self._message(kinds.PUBLISH, channel, value, metadata, extras)
-        if as_caller:
-            message.sender = self.session.sender
-        reached: int | Awaitable[int] = self._application.node.publish(self.session.realm.name, message)
-        return await reached if isinstance(reached, Awaitable) else reached
-
-    async def push_user(
-        self, user: str, name: str, value: Any = None, device: str = "", metadata: dict[str, str] | None = None,
-        **extras: Any,
-    ) -> tuple[int, int]:  # fmt: skip  # Any: as above
-        """Tell all sessions of a user, or one device; how many were addressed, and reached. ``extras``: as in
-        ``push``."""
-        message = self._message(kinds.PUSH, name, value, metadata, extras)
-        return self._application.node.push_user(self.session.realm.name, user, device, message)
-
-    def bind(self, user: str) -> None:
-        """From now on the caller's session speaks for ``user`` ('' for nobody). Raises ``RelayError``."""
-        self._application.node.bind(self.session, user)
-
-    async def sleep(self, seconds: float) -> None:
-        """Let others run for ``seconds``."""
-        await deferLater(self._application.clock, seconds)
-
-    def _message(
-        self, kind: int, name: str, value: Any, metadata: dict[str, str] | None, extras: dict[str, Any] | None = None
-    ) -> Message:  # Any: as above
-        body, codec = encode(value, self.message.codec)
-        fields = fields_of({**(extras or {}), "metadata": metadata}) if extras or metadata else None
-        return Message(kind, name, body, codec, fields=continued(fields, self.message.fields))
 
 
 # --- what the core calls ------------------------------------------------------------------------------------------
@@ -220,7 +139,7 @@ class Method:
         self.takes_context = bool(self.arguments.context)
 
 
-@implementer(ILocalProvider)
+@implementer(IDirectProvider)
 class Route:
     """What answers under one name: a method for pulls, one for pushes, either may be missing."""
 
@@ -238,6 +157,12 @@ class Route:
             answer.fail(NoProvider(f"{self._name} answers no calls", temporary=False))
         else:
             self._application.pull(method, session, message, answer)
+
+    def direct(self, bytes_max: int) -> Callable[[bytes, int], object] | None:
+        method = self.puller
+        if method is None or method.takes_context:
+            return None
+        return _direct(self._application, method, bytes_max)
 
     def push(self, session: Session, message: Message) -> None:
         method = self.pusher or self._application.unknown_method(self._name, "pusher")
@@ -364,13 +289,25 @@ class Application:
                 answer.reply(result, kinds.RAW)
                 operations.spent(method.label, operations.now() - started_at)
                 return
+        except MISTAKES as error:
+            operations.spent(method.label, operations.now() - started_at)
+            answer.fail(self._told(method, error, answer))
+            return
+        self._conclude(method, result, message.codec, started_at, session, answer)
+
+    def _conclude(
+        self, method: Method, result: Any, codec: int, started_at: float, session: Session, answer: IAnswer
+    ) -> None:  # Any: what a handler gives
+        """Answer with ``result``, now or when it is there."""
+        operations = self._operations
+        try:
             if method.stream:
-                result = run(self._stream(result, session, answer, message.codec), operations, method.label)
+                result = run(self._stream(result, session, answer, codec), operations, method.label)
             elif isinstance(result, CoroutineType):
                 result = run(result, operations, method.label)
             if not hasattr(result, "__await__"):
                 if not method.stream:
-                    _reply(answer, result, message.codec)
+                    _reply(answer, result, codec)
                 operations.spent(method.label, operations.now() - started_at)
                 return
             operations.spent(method.label, operations.now() - started_at)
@@ -380,7 +317,7 @@ class Application:
             return
         waiting = self._wait(result)
         answer.on_cancel = waiting.cancel
-        waiting.addCallbacks(self._answered, self._failed, (method, message.codec, answer), {}, (method, answer))
+        waiting.addCallbacks(self._answered, self._failed, (method, codec, answer), {}, (method, answer))
         if answer.done:
             waiting.cancel()
 
@@ -403,12 +340,10 @@ class Application:
 
     def _begin(self, method: Method, session: Session, message: Message) -> Context | None:
         """Count the call; the context, for a method that takes one. Raises ``RelayError`` when it may not be."""
-        if self._stopping:
-            raise Unavailable("the node is stopping")
-        if len(self._running) >= self._running_max:
-            raise Unavailable(f"{self._running_max} handlers are running, the limit (handlers.running_max)")
+        if self._stopping or len(self._running) >= self._running_max:
+            raise _unavailable(self)
         if message.fields is not None:
-            _check_plain(message)
+            check_plain(message)
         self.calls[method.label] += 1
         return Context(self, session, message, method.label) if method.takes_context else None
 
@@ -482,13 +417,40 @@ def _reply(answer: IAnswer, result: Any, codec: int, more: bool = False) -> None
         answer.reply(*encode(result, codec), more)
 
 
+def _direct(application: Application, method: Method, bytes_max: int) -> Callable[[bytes, int], object]:
+    """As ``IDirectProvider.direct``, for a method that takes no context."""
+    label, function, call, bare = method.label, method.function, method.arguments.call, method.arguments.bare
+    now, spent, calls = application._operations.now, application._operations.spent, application.calls
+
+    def direct(body: bytes, codec: int) -> object:
+        started_at = now()
+        try:
+            if application._stopping or len(application._running) >= application._running_max:
+                raise _unavailable(application)
+            calls[label] += 1
+            result = function(body) if bare else call(function, body, codec, None)
+        except MISTAKES as error:
+            spent(label, now() - started_at)
+            return partial(_fail, application._told(method, error))
+        if type(result) is bytes and len(result) <= bytes_max:
+            spent(label, now() - started_at)
+            return result
+        return partial(application._conclude, method, result, codec, started_at)
+
+    return direct
+
+
+def _unavailable(application: Application) -> Unavailable:
+    if application._stopping:
+        return Unavailable("the node is stopping")
+    return Unavailable(f"{application._running_max} handlers are running, the limit (handlers.running_max)")
+
+
+def _fail(error: RelayError, session: Session, answer: IAnswer) -> None:
+    answer.fail(error)
+
+
 def _is_behind(session: Session) -> bool:
     """Whether the caller does not take what was sent to it, or is away."""
     peer = session.peer
     return peer is None or peer.queued_bytes() > QUEUED_BYTES_MAX
-
-
-def _check_plain(message: Message) -> None:
-    """Handlers negotiate no transfer filters: the core undoes them before. Raises ``FilterError``."""
-    if message.fields is not None and kinds.FILTERS in message.fields:
-        raise FilterError("the body has a transfer filter; handlers cannot read it")

@@ -41,7 +41,7 @@ class _Wamp(msgspec.Struct):
 class Arguments:
     """What a handler takes. ``function`` is bound; ``where`` names it in errors. Raises ``ConfigError``."""
 
-    __slots__ = ("_alone", "_bare", "_default", "_json", "_msgpack", "_several", "_type", "_whole", "context")
+    __slots__ = ("_alone", "_default", "_json", "_msgpack", "_several", "_type", "_whole", "bare", "context")
 
     def __init__(self, function: Callable[..., Any], context_type: type, where: str) -> None:
         self.context = ""
@@ -63,7 +63,7 @@ class Arguments:
             self._type = _struct(body)
         # What the fast path of ``call`` asks: one parameter, given by position; and nothing to be done to the body.
         self._alone = bool(self._whole) and not self.context and _by_position(function)
-        self._bare = self._alone and self._type is bytes and self._default is inspect.Parameter.empty
+        self.bare = self._alone and self._type is bytes and self._default is inspect.Parameter.empty
         try:
             self._json = msgspec.json.Decoder(self._type)
             self._msgpack = msgspec.msgpack.Decoder(self._type)
@@ -73,7 +73,7 @@ class Arguments:
     def call(self, function: Callable[..., Any], body: bytes, codec: int, context: object) -> Any:  # Any: its result
         """``function`` with these arguments; the same as ``function(**self.read(…))``. Raises ``BadBody``."""
         # Fast path: saves the dictionary, 0.15 us.
-        if self._bare:
+        if self.bare:
             return function(body)
         if self._alone:
             return function(self._one(body, codec))

@@ -172,6 +172,15 @@ class ILocalProvider(Interface):
         """Take a message that wants no answer. Raises ``RelayError`` to refuse it."""
 
 
+class IDirectProvider(ILocalProvider):
+    """One whose pulls may need nothing but their bodies."""
+
+    def direct(bytes_max: int) -> Callable[[bytes, int], object] | None:
+        """What stands for ``pull`` where it has no flags, and no field but a deadline; None: nothing does. It is given
+        body and codec, and never raises. It returns the raw answer, of ``bytes_max`` bytes at most, or a function that
+        must be called at once with session and ``IAnswer``, and goes on as ``pull``."""
+
+
 class IDirectory(Interface):
     """Who is interested, on this node and (in a cluster) on others. One node: nothing to tell."""
 

@@ -19,6 +19,7 @@ from relay.core.channels.permits import permit_of
 from relay.core.connection import Connection, LossyConnection
 from relay.core.drain import Drain, Farewell
 from relay.core.identity import Identity
+from relay.core.lane.routes import lane_of
 from relay.core.limits import Addresses, Networks
 from relay.core.log_limit import Seldom, and_others
 from relay.core.sessions import Sessions
@@ -54,6 +55,7 @@ class Gate:
         self.hub = hub
         self.metrics = hub.metrics
         self.router = router
+        self.lane = lane_of(hub, router)
         self.sessions = sessions
         self.identify = identify
         self.connections: dict[Connection, None] = {}

@@ -21,8 +21,10 @@ from twisted.internet.interfaces import IReactorTime
 from relay import errors
 from relay.config import ChannelRule, Config
 from relay.core.clock_watch import ClockWatch
+from relay.core.lane.compiled import spread
 from relay.core.metrics import Metrics
 from relay.core.outbox import DISCONNECT, DROPPABLE, EACH, LOOSE_SHIFT, POLICIES, POLICY_MASK, UNTIL_SHIFT, Flusher
+from relay.core.session import Session, kept_bytes
 from relay.core.wheel import Wheel
 from relay.core.witnesses import Witnesses
 from relay.interfaces import ICalls, IDirectory, IElsewhere, ILocalProvider, IOperators, IShared
@@ -35,11 +37,13 @@ if TYPE_CHECKING:
     from relay.core.moves.moves import Moves
     from relay.core.occurrences import Occurrence
     from relay.core.realm import IWatch, Realm
-    from relay.core.session import Session
     from relay.hooks import Hooks
 
 NAMES_KNOWN_MAX: Final = 10_000
 """Names whose grammar and rule are remembered; the memory is emptied when it is full."""
+
+SPREAD_MIN: Final = 3
+"""For fewer receivers the compiled loop costs more than it saves."""
 
 FORWARDED: Final = frozenset(
     (
@@ -242,11 +246,8 @@ class Hub:
         fields: Any = message.fields  # Any: None is looked for once
         # Fast path: no fields, or only the place in a history.
         special = fields is not None and (len(fields) != 2 or kinds.OFFSET not in fields)
-        if special and kinds.FILTERS in fields:
-            receivers, others = self._by_filters(message, receivers)
-            if others:
-                plain = self.plain(message)  # or nobody gets it
-                return sum(self.deliver(*each, skip, policy) for each in ((message, receivers), (plain, others)))
+        if special and kinds.FILTERS in fields and (parts := self._parts(message, receivers := list(receivers))):
+            return sum(self.deliver(*each, skip, policy) for each in parts)
         if special or policy is not None or message.flags & kinds.LATEST:
             receivers, key, flags = self._worth(message, receivers, policy)
         if message.flags & APART and self.apart and not message.seq:
@@ -255,13 +256,16 @@ class Hub:
         encoding, size = -1, 0
         frame: Frame = None
         unable: errors.RelayError | None = None
-        left = iter(receivers)
-        for session in left:
+        others = receivers
+        if spread is not None and type(receivers) is dict and len(receivers) >= SPREAD_MIN:
+            most, others = self.config.timing.resume_bytes_max, []
+            reached, bytes_out = spread(message, receivers, skip, key, flags, kept_bytes, most, frames, others)
+        for session in (left := iter(others)):
             if session is skip:
                 continue
             peer = session.peer
             if peer is None:
-                reached += session.missed(message, encoding < 0)
+                reached += session.missed(message, encoding < 0 and not frames)
                 continue
             if peer.encoding != encoding:
                 if encoding >= 0:
@@ -369,6 +373,12 @@ class Hub:
         metrics.delivered += carried
         metrics.frames_out[message.kind] += carried
         return carried, left + large
+
+    def _parts(self, message: Message, receivers: list[Session]) -> list[tuple[Message, list[Session]]]:
+        """It for those who undo its filters, and without them for the others; nothing where there are no others.
+        Raises ``FilterError``, before anybody gets it."""
+        able, unable = self._by_filters(message, receivers)
+        return [(message, able), (self.plain(message), unable)] if unable else []
 
     def _by_filters(self, message: Message, receivers: Iterable[Session]) -> tuple[list[Session], list[Session]]:
         """Who can undo the filters on ``message`` itself, and who cannot."""

@@ -372,6 +372,15 @@ class StraightOutbox(Outbox):
             self._write(frame)  # type: ignore[misc]  # once there is none it is paused for good
 
 
+class Outlet:
+    """The slots of a peer (``IPeer``) whose frames go through an outbox, where the lane finds them. While ``outbox`` is
+    not paused, ``send`` takes several frames as one, unless they are a machine's. ``ended``: '' until it is closed."""
+
+    __slots__ = ("encode", "encoding", "ended", "outbox", "send")
+
+    outbox: Outbox
+
+
 def _left_behind(write: Callable[[bytes], object] | None) -> int:
     """Bytes that the transport of ``write`` has and the kernel has not taken; 0 where it does not say."""
     io: Any = getattr(write, "__self__", None)  # Any: relay's stream, Twisted's, TLS over either, or none of them

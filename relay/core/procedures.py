@@ -70,7 +70,7 @@ class Procedures:
     def __init__(self, hub: Hub, random: Callable[[], float]) -> None:
         self.far = FarPulls(hub, self)
         self._hub = hub
-        self._random = random
+        self.random = random
 
     # --- asking ---------------------------------------------------------------------------------------------------
 
@@ -163,10 +163,10 @@ class Procedures:
         if local is not None:
             return local, None
         procedure = realm.procedures.get(name)
-        registration = None if procedure is None else choose(procedure, message, self._random)
+        registration = None if procedure is None else choose(procedure, message, self.random)
         if registration is None and len(realm.procedure_patterns):
             for pattern in patterns_for(realm, name):
-                registration = choose(pattern, message, self._random)
+                registration = choose(pattern, message, self.random)
                 if registration is not None:
                     break
         if registration is None and self._hub.local_unknown is not None:
@@ -260,7 +260,7 @@ class Procedures:
             # Fast path: most answers have no fields and are the last.
             if (message.fields is not None or message.flags) and isinstance(pending, RoutedPull) and pending.asked:
                 if message.get(kinds.BEYOND):
-                    _ask_next(self._hub, self.far, self._random, pending, pending.asked)
+                    _ask_next(self._hub, self.far, self.random, pending, pending.asked)
                     return
                 if message.flags & kinds.MORE:
                     pending.let_go()  # it has begun

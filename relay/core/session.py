@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from relay import errors
 from relay.core.freshness import GONE, thin_out
+from relay.core.lane.compiled import release
 from relay.core.outbox import AHEAD, CONTROL
 from relay.dialects.machine import Lasting
 from relay.interfaces import IPeer
@@ -54,6 +55,10 @@ def kept_bytes(message: Message) -> int:
             elif isinstance(value, str | bytes):
                 size += len(value)
     return size
+
+
+def _place_bytes(message: Message) -> int:
+    return GONE_BYTES if message is GONE else kept_bytes(message)
 
 
 class Moving(Protocol):
@@ -246,7 +251,11 @@ class Session:
             return False
         unacked = self.unacked
         if unacked:
-            for _ in range(received - (self.sent + coming - len(unacked))):
+            count = received - (self.sent + coming - len(unacked))
+            if release is not None and count > 0:
+                self.unacked_bytes -= release(unacked, count, _place_bytes)
+                return True
+            for _ in range(count):
                 message = unacked.popleft()
                 self.unacked_bytes -= GONE_BYTES if message is GONE else kept_bytes(message)
         return True

@@ -19,6 +19,7 @@ from typing import Final
 
 from relay.errors import FrameTooLarge, RemoteProtocolError
 from relay.wire.binary import FRAME_BYTES_MAX_AT_FIRST, BinaryDecoder, decode_frame, encode_frame, encode_stream
+from relay.wire.binary import encode_websocket as encode_websocket_binary
 from relay.wire.contracts import (
     BINARY_MESSAGE,
     BINARY_STREAM,
@@ -30,12 +31,7 @@ from relay.wire.contracts import (
 )
 from relay.wire.message import Message
 from relay.wire.text import LineDecoder, decode_json, encode_json, encode_line
-from relay.wire.websocket import BINARY, TEXT, server_frame
-
-
-def encode_websocket_binary(message: Message) -> bytes:
-    """``message`` in binary form as one frame of a WebSocket server."""
-    return server_frame(BINARY, encode_frame(message))
+from relay.wire.websocket import TEXT, server_frame
 
 
 def encode_websocket_json(message: Message) -> bytes:

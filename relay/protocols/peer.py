@@ -19,7 +19,7 @@ from twisted.internet.error import ConnectionDone
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.core.outbox import CONTROL, JOIN_BYTES_MAX, Outbox, StraightOutbox
+from relay.core.outbox import CONTROL, JOIN_BYTES_MAX, Outbox, Outlet, StraightOutbox
 from relay.dialects.machine import Machine
 from relay.errors import Unsupported
 from relay.interfaces import IPeer
@@ -43,7 +43,7 @@ NOT_PAUSED: Final[frozenset[str]] = frozenset()
 
 
 @implementer(IPeer)
-class Peer:
+class Peer(Outlet):
     """See the module. ``transport`` and ``dialect`` are labels; ``ended``: why it was closed, '' before.
 
     ``write``: where the outbox writes to, when that is not ``io`` itself.
@@ -51,8 +51,7 @@ class Peer:
 
     __slots__ = (
         "_deadline", "_entrance", "_forgotten_bytes", "_io", "_line", "_orderly", "_pauses", "address", "apart",
-        "certificate", "dialect", "encode", "encoding", "ended", "fresh", "key", "listener", "local", "loose",
-        "machine", "outbox", "send", "transport",
+        "certificate", "dialect", "fresh", "key", "listener", "local", "loose", "machine", "transport",
     )  # fmt: skip
 
     carrier = 0

@@ -1,6 +1,7 @@
 """One connection that speaks a dialect: bytes to the dialect, its messages to the core, nothing else.
 
     transport ──dataReceived──▶ Stream ──▶ dialect.receive ──▶ connection.receive, for each message
+                                   └─▶ the lane (``relay.core.lane``), for whole frames of the binary form
 
 It is not derived from Twisted's ``Protocol``, whose instances have a dictionary each; ``IProtocol`` is three methods.
 An exception that is no ``RelayError`` is our own mistake: it is logged and costs this connection, no other.
@@ -16,14 +17,17 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from relay.core.gate import Gate
+from relay.core.lane import compiled
 from relay.core.outbox import CONTROL
-from relay.dialects.relay_v1 import JsonLines
+from relay.dialects.relay_v1 import BinaryStream, JsonLines
 from relay.errors import FrameTooLarge, RelayError
 from relay.protocols.turned_away import HELP, is_typed
 from relay.wire import kinds
 from relay.wire.contracts import JSON_LINE, BoundedDialect
 
 if TYPE_CHECKING:
+    from relay.core.lane.routes import Lane
     from relay.interfaces import IConnection
     from relay.protocols.entrance import Entrance
     from relay.protocols.peer import Peer
@@ -34,9 +38,13 @@ log = Logger()
 
 @implementer(IProtocol)
 class Stream:
-    """``receive`` is where messages go: after the first of them, the core's ``IConnection.receive`` itself."""
+    """``receive`` is where messages go: after the first of them, the core's ``IConnection.receive`` itself.
+    From then on whole frames go to ``lane``, where there is one for them."""
 
-    __slots__ = ("connection", "dialect", "entrance", "peer", "receive", "transport")
+    __slots__ = ("connection", "dialect", "entrance", "lane", "peer", "receive", "transport")
+
+    laned: type = BinaryStream
+    """The dialect whose frames the lane reads as ``dataReceived`` gets them."""
 
     def __init__(self, entrance: Entrance, peer: Peer, dialect: BoundedDialect) -> None:
         self.entrance = entrance
@@ -45,6 +53,7 @@ class Stream:
         self.transport: Any = None  # Any: whatever transport carries it
         self.connection: IConnection | None = None
         self.receive = self._receive_first
+        self.lane: Lane | None = None
 
     def fail(self, error: RelayError) -> None:
         """The peer broke the rules: the core says goodbye; whatever it does, the peer is closed."""
@@ -106,6 +115,14 @@ class Stream:
             peer.forget(data)
             return
         try:
+            if self.lane is not None:
+                decoder: Any = self.dialect  # Any: it is ``laned``
+                if decoder.held:
+                    data = decoder.joined(data)
+                at = compiled.run(self.lane, self.connection, data, decoder.frame_bytes_max, False)
+                if at == len(data) or peer.ended:
+                    return
+                data = data[at:]
             for message in self.dialect.receive(data):
                 self.receive(message)
                 if peer.ended:
@@ -120,7 +137,7 @@ class Stream:
         self.entrance.leave(self.peer.address)
         text, clean = self.peer.gone(reason)
         connection, self.connection = self.connection, None
-        self.transport = None
+        self.transport = self.lane = None
         self.receive = _nowhere
         if connection is not None:
             try:
@@ -141,6 +158,9 @@ class Stream:
         assert self.connection is not None
         self.dialect.frame_bytes_max = self.entrance.limits.frame_bytes_max
         self.receive = self.connection.receive
+        gate = self.entrance.gate
+        if isinstance(gate, Gate) and type(self.dialect) is self.laned:
+            self.lane = gate.lane
         self.receive(message)
 
 

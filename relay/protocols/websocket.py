@@ -27,8 +27,10 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay.core import origin
+from relay.core.lane import compiled
 from relay.core.locality import Headers
 from relay.core.outbox import CONTROL
+from relay.dialects.relay_v1 import WebSocketBinary
 from relay.dialects.table import Offers, Row
 from relay.errors import FrameTooLarge, RemoteProtocolError
 from relay.protocols.entrance import Arrival, Entrance, pass_on
@@ -90,6 +92,7 @@ class WebSocket(Stream):
     __slots__ = ("machine", "opcode")
 
     peer: WebSocketPeer
+    laned = WebSocketBinary
 
     def __init__(
         self, entrance: Entrance, peer: WebSocketPeer, dialect: BoundedDialect, opcode: int, machine: WebSocketMachine
@@ -106,7 +109,20 @@ class WebSocket(Stream):
             return
         machine = self.machine
         try:
-            self.take(machine.receive(data))
+            if self.lane is not None and (owed := machine.owed()) >= 0:
+                if owed:
+                    self.take(machine.receive(data[:owed]))
+                    data = data[owed:]
+                if self.lane is None or peer.ended:
+                    return
+                if machine.failed is None:
+                    most = min(self.dialect.frame_bytes_max, machine.message_bytes_max)
+                    at = compiled.run(self.lane, self.connection, data, most, True)
+                    if at == len(data) or peer.ended:
+                        return
+                    data = data[at:]
+            if machine.failed is None:
+                self.take(machine.receive(data))
             if machine.failed is not None:
                 self.fail(machine.failed)
         except Exception:  # noqa: BLE001 - logged; our mistake must not reach the reactor

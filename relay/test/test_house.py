@@ -58,6 +58,7 @@ FLOORS: Final = {
     "relay.app": 3,
     "relay.clock": 3,
     "relay.app_bodies": 3,
+    "relay.app_context": 3,
     "relay.app_routes": 3,
     "relay.hooks": 3,
     "relay.http": 3,

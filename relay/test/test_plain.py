@@ -80,7 +80,7 @@ class PlainTests(SynchronousTestCase):
         if plain.take is None or plain.frame is None:
             raise SkipTest("relay was installed without a C compiler, or RELAY_PURE is set")
         self.take = plain.take
-        self.frame = plain.frame
+        self.frame: Callable[..., bytes | None] = plain.frame
 
     @settings(max_examples=500, deadline=None)
     @given(streams, st.integers(0, 30), st.sampled_from([-1, 0, 12, 30, 1 << 20, sys.maxsize]))
@@ -105,7 +105,7 @@ class PlainTests(SynchronousTestCase):
             for start, stop in itertools.pairwise(edges):
                 if decoder.failed is None:
                     found.append(decoder.receive(data[start:stop]))
-            return found, type(decoder.failed), str(decoder.failed), bytes(decoder._held)
+            return found, type(decoder.failed), str(decoder.failed), bytes(decoder.held)
 
         short = decoded()
         with mock.patch.object(binary, "compiled_take", None):
@@ -230,9 +230,9 @@ class ChoiceTests(SynchronousTestCase):
     def test_turned_off(self) -> None:
         """``RELAY_PURE`` turns it off; so does a build of another version."""
         with mock.patch.dict("os.environ", {"RELAY_PURE": "1"}):
-            self.assertEqual(plain._compiled(), (None, None))
-        with mock.patch.object(plain, "VERSION", 0):
-            self.assertEqual(plain._compiled(), (None, None))
+            self.assertIsNone(plain.compiled("relay.wire._plain", plain.VERSION))
+        self.assertIsNone(plain.compiled("relay.wire._plain", 0))
+        self.assertIsNone(plain.compiled("relay.wire._missing", plain.VERSION))
 
     def test_pure_python_alone(self) -> None:
         """Without it everything is there."""

@@ -13,33 +13,19 @@
 
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
-#include <stdint.h>
 
-#define VERSION 2 /* relay/wire/plain.py takes this one only */
-#define LENGTH_BYTES 4
-#define HEADER_BYTES 12
-#define STREAM_BYTES (LENGTH_BYTES + HEADER_BYTES)
-#define NAME_BYTES_MAX 255
+#include "frames.h"
+
+#define VERSION 3 /* relay/wire/plain.py takes this one only */
 #define PLAIN_FLAGS_MAX 0xFF
-#define FIELD_HEAD_BYTES 3
-#define FIELD_SECTION_BYTES_MAX 0xFFFF
 #define FIELDS_MAX 3
 #define OFFSET 16 /* the numbers of relay/wire/kinds.py */
 #define EPOCH 17
 #define REACHED 42
 
-static uint32_t read_u32(const unsigned char *at)
-{
-    return (uint32_t)at[0] << 24 | (uint32_t)at[1] << 16 | (uint32_t)at[2] << 8 | at[3];
-}
-
-static void write_u32(unsigned char *at, uint32_t value)
-{
-    at[0] = (unsigned char)(value >> 24);
-    at[1] = (unsigned char)(value >> 16);
-    at[2] = (unsigned char)(value >> 8);
-    at[3] = (unsigned char)value;
-}
+/* Of _websocket.c. */
+PyObject *websocket_mask(PyObject *module, PyObject *const *args, Py_ssize_t count);
+PyObject *websocket_messages(PyObject *module, PyObject *const *args, Py_ssize_t count);
 
 /* One message of the frame at `at`, whose lengths were checked. NULL with an exception, or without one when the name
  * is not UTF-8. */
@@ -60,7 +46,7 @@ static PyObject *message_of(PyObject *make, const unsigned char *at, Py_ssize_t 
     fields[2] = PyBytes_FromStringAndSize(name + name_bytes, body_bytes);
     fields[3] = PyLong_FromLong(at[5]);
     fields[4] = PyLong_FromLong(at[6] << 8 | at[7]);
-    fields[5] = PyLong_FromUnsignedLong(read_u32(at + 8));
+    fields[5] = PyLong_FromUnsignedLong((unsigned long)read_number(at + 8, 4));
     if (fields[0] && fields[2] && fields[3] && fields[4] && fields[5])
         message = PyObject_Vectorcall(make, fields, 6, NULL);
     for (int each = 0; each < 6; each++)
@@ -91,7 +77,7 @@ static PyObject *take(PyObject *module, PyObject *const *args, Py_ssize_t count)
     }
     while (size - at >= STREAM_BYTES) {
         const unsigned char *frame = data + at;
-        const uint32_t length = read_u32(frame);
+        const uint32_t length = (uint32_t)read_number(frame, LENGTH_BYTES);
         const Py_ssize_t name_bytes = frame[12];
         /* The rest of data holds the frame, so its length fits into Py_ssize_t; and it holds header and name. */
         if ((uint64_t)length > (uint64_t)(size - at - LENGTH_BYTES) || (Py_ssize_t)length > length_max ||
@@ -184,20 +170,20 @@ static unsigned char *write_field(unsigned char *at, const struct field *field)
     if (field->text != NULL)
         memcpy(at, field->text, (size_t)field->bytes);
     else
-        for (Py_ssize_t each = 0; each < field->bytes; each++)
-            at[each] = (unsigned char)(field->number >> 8 * (field->bytes - 1 - each));
+        write_number(at, field->number, (size_t)field->bytes);
     return at + field->bytes;
 }
 
 PyDoc_STRVAR(frame_doc,
-             "frame(kind, codec, flags, seq, name, body, section, fields)\n--\n\n"
-             "The frame of these, with its length before it; None when they do not make one that is written here.\n"
+             "frame(kind, codec, flags, seq, name, body, section, fields, framing=0)\n--\n\n"
+             "The frame of these, behind what framing says; None when they do not make one that is written here.\n"
              "section: fields that are written already, or None.");
 
 static PyObject *frame(PyObject *module, PyObject *const *args, Py_ssize_t count)
 {
-    if (count != 8) {
-        PyErr_SetString(PyExc_TypeError, "frame(kind, codec, flags, seq, name, body, section, fields)");
+    const int64_t framing = count == 9 ? number_of(args[8], IN_WEBSOCKET) : count == 8 ? ON_STREAM : -1;
+    if (framing < 0) {
+        PyErr_SetString(PyExc_TypeError, "frame(kind, codec, flags, seq, name, body, section, fields, framing=0)");
         return NULL;
     }
     const int64_t kind = number_of(args[0], 0xFF), codec = number_of(args[1], 0xFF);
@@ -231,23 +217,15 @@ static PyObject *frame(PyObject *module, PyObject *const *args, Py_ssize_t count
     const Py_ssize_t body_bytes = PyBytes_GET_SIZE(args[5]);
     if (name_bytes > NAME_BYTES_MAX ||
         (uint64_t)body_bytes > UINT32_MAX - HEADER_BYTES - NAME_BYTES_MAX - FIELD_SECTION_BYTES_MAX ||
-        body_bytes > PY_SSIZE_T_MAX - STREAM_BYTES - NAME_BYTES_MAX - FIELD_SECTION_BYTES_MAX)
+        body_bytes > PY_SSIZE_T_MAX - PREFIX_BYTES_MAX - HEADER_BYTES - NAME_BYTES_MAX - FIELD_SECTION_BYTES_MAX)
         Py_RETURN_NONE;
-    PyObject *made = PyBytes_FromStringAndSize(NULL, STREAM_BYTES + name_bytes + section_bytes + body_bytes);
+    const size_t size = (size_t)(HEADER_BYTES + name_bytes + section_bytes + body_bytes);
+    PyObject *made = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(prefix_bytes((enum framing)framing, size) + size));
     if (made == NULL)
         return NULL;
-    unsigned char *out = (unsigned char *)PyBytes_AS_STRING(made);
-    write_u32(out, (uint32_t)(HEADER_BYTES + name_bytes + section_bytes + body_bytes));
-    out[4] = (unsigned char)kind;
-    out[5] = (unsigned char)codec;
-    out[6] = (unsigned char)(flags >> 8);
-    out[7] = (unsigned char)flags;
-    write_u32(out + 8, (uint32_t)seq);
-    out[12] = (unsigned char)name_bytes;
-    out[13] = 0;
-    out[14] = (unsigned char)(section_bytes >> 8);
-    out[15] = (unsigned char)section_bytes;
-    out += STREAM_BYTES;
+    unsigned char *out = write_prefix((unsigned char *)PyBytes_AS_STRING(made), (enum framing)framing, size);
+    out = write_header(out, (unsigned)kind, (unsigned)codec, (unsigned)flags, (uint32_t)seq, (size_t)name_bytes,
+                       (size_t)section_bytes);
     memcpy(out, name, (size_t)name_bytes);
     out += name_bytes;
     if (stamped_bytes)
@@ -259,7 +237,18 @@ static PyObject *frame(PyObject *module, PyObject *const *args, Py_ssize_t count
     return made;
 }
 
+PyDoc_STRVAR(mask_doc,
+             "mask(payload, mask)\n--\n\n"
+             "payload masked or unmasked with the four bytes of mask; None unless both are exactly bytes.");
+
+PyDoc_STRVAR(messages_doc,
+             "messages(data, at, size_max, events)\n--\n\n"
+             "Append (opcode, payload) to events for each WebSocket frame of a client in data from at on that is a\n"
+             "whole message of at most size_max bytes; return where the first begins that is anything else.");
+
 static PyMethodDef methods[] = {
+    {"mask", (PyCFunction)(void (*)(void))websocket_mask, METH_FASTCALL, mask_doc},
+    {"messages", (PyCFunction)(void (*)(void))websocket_messages, METH_FASTCALL, messages_doc},
     {"take", (PyCFunction)(void (*)(void))take, METH_FASTCALL, take_doc},
     {"frame", (PyCFunction)(void (*)(void))frame, METH_FASTCALL, frame_doc},
     {NULL, NULL, 0, NULL},

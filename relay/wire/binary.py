@@ -21,8 +21,10 @@ from relay.errors import BadBody, BadName, FrameTooLarge, RelayError, RemoteProt
 from relay.wire import kinds
 from relay.wire.kinds import CRITICAL_FIELD, CRITICAL_FLAGS, FIELDS, FILTERS_MAX, OFF_WIRE, OUTCOMES, PREFACE, REFUSE
 from relay.wire.message import Fields, Message, Sender
+from relay.wire.plain import ALONE, IN_WEBSOCKET, ON_STREAM
 from relay.wire.plain import frame as compiled_frame
 from relay.wire.plain import take as compiled_take
+from relay.wire.websocket import BINARY, server_frame
 
 HEADER_BYTES: Final = 12
 LENGTH_BYTES: Final = 4
@@ -276,10 +278,10 @@ def encode_frame(message: Message) -> bytes:
     if compiled_frame is not None:
         frame = compiled_frame(
             message.kind, message.codec, message.flags, message.seq, message.name, message.body,
-            None if sender is None else sender.binary, fields,
+            None if sender is None else sender.binary, fields, ALONE,
         )  # fmt: skip
         if frame is not None:
-            return frame[LENGTH_BYTES:]
+            return frame
     try:
         name = message.name.encode()
         section = b"" if fields is None and sender is None else _section(fields, sender)
@@ -287,6 +289,19 @@ def encode_frame(message: Message) -> bytes:
     except (struct_error, UnicodeEncodeError) as error:
         raise _unwritable(message, error) from None
     return b"".join((header, name, section, message.body))
+
+
+def encode_websocket(message: Message) -> bytes:
+    """``message`` as one frame of a WebSocket server; raises as ``encode_frame``."""
+    if compiled_frame is not None:
+        sender = message.sender
+        frame = compiled_frame(
+            message.kind, message.codec, message.flags, message.seq, message.name, message.body,
+            None if sender is None else sender.binary, message.fields, IN_WEBSOCKET,
+        )  # fmt: skip
+        if frame is not None:
+            return frame
+    return server_frame(BINARY, encode_frame(message))
 
 
 def join_frame(kind: int, name: bytes, body: bytes, codec: int, flags: int, section: bytes) -> bytes:
@@ -300,7 +315,7 @@ def encode_stream(message: Message) -> bytes:
     if compiled_frame is not None:
         frame = compiled_frame(
             message.kind, message.codec, message.flags, message.seq, message.name, message.body,
-            None if sender is None else sender.binary, fields,
+            None if sender is None else sender.binary, fields, ON_STREAM,
         )  # fmt: skip
         if frame is not None:
             return frame
@@ -369,26 +384,24 @@ class BinaryDecoder:
     last bytes. ``failed`` is set once, then ``receive`` must not be called again.
     """
 
-    __slots__ = ("_held", "_need", "_preface", "failed", "frame_bytes_max")
+    __slots__ = ("_need", "_preface", "failed", "frame_bytes_max", "held")
 
     def __init__(self, frame_bytes_max: int = FRAME_BYTES_MAX_AT_FIRST, preface: bool = False) -> None:
         """``preface``: whether the four bytes of ``PREFACE`` must come first (a server's side)."""
         self.frame_bytes_max = frame_bytes_max
         self.failed: RemoteProtocolError | None = None
         self._preface = PREFACE if preface else b""
-        self._held = bytearray()  # an incomplete frame, or an incomplete preface
+        self.held = bytearray()  # an incomplete frame, or an incomplete preface
         self._need = 0  # nothing can be completed before that many bytes are held
 
     def receive(self, data: bytes) -> list[Message]:
         """The messages that ``data`` completes, in order; see ``relay.wire.contracts.Dialect``."""
         messages: list[Message] = []
         at = 0
-        if self._held:
-            self._held += data
-            if len(self._held) < self._need:
+        if self.held:
+            data = self.joined(data)
+            if not data:
                 return messages
-            data = bytes(self._held)
-            self._held = bytearray()
         if compiled_take is not None and not self._preface:
             # Fast path: whole and plain frames. What is left is looked at below, from the first of the others on.
             at = compiled_take(data, 0, self.frame_bytes_max, Message, messages)
@@ -403,8 +416,17 @@ class BinaryDecoder:
             self.failed = error
         else:
             if at < len(data):
-                self._held += memoryview(data)[at:]
+                self.held += memoryview(data)[at:]
         return messages
+
+    def joined(self, data: bytes) -> bytes:
+        """What is ``held``, and ``data`` behind it: it is held no more. b"" while that completes nothing."""
+        self.held += data
+        if len(self.held) < self._need:
+            return b""
+        data = bytes(self.held)
+        self.held = bytearray()
+        return data
 
     def _skip_preface(self, data: bytes) -> int:
         size = len(self._preface)

@@ -14,6 +14,8 @@ from struct import Struct
 from typing import Final
 
 from relay.errors import FrameTooLarge, RemoteProtocolError
+from relay.wire.plain import mask as compiled_mask
+from relay.wire.plain import messages as compiled_messages
 
 CONTINUATION: Final = 0
 TEXT: Final = 1
@@ -77,6 +79,8 @@ def client_frame(opcode: int, payload: bytes, mask: bytes) -> bytes:
 
 def apply_mask(payload: bytes, mask: bytes) -> bytes:
     """``payload`` masked or unmasked with the four bytes ``mask`` (RFC 6455 section 5.3)."""
+    if compiled_mask is not None and (masked := compiled_mask(payload, mask)) is not None:
+        return masked
     size = len(payload)
     if size < _BY_TABLE_BYTES_MIN:
         # As one large integer: the mask times 0x…00000001_00000001 is the mask over and over.
@@ -151,6 +155,12 @@ class WebSocketMachine:
             self._fail(error, PROTOCOL_ERROR)
         return events
 
+    def owed(self) -> int:
+        """How many bytes have to come before the next message may begin; -1 where that is not known yet."""
+        if self._left:
+            return self._left if self._fin else -1
+        return -1 if self._held or self._type else 0
+
     def _fail(self, error: RemoteProtocolError, close_code: int) -> None:
         self.failed = error
         self.close_code = close_code
@@ -162,6 +172,10 @@ class WebSocketMachine:
         mask_bit = 0x80 if self._server else 0
         short_max = min(CONTROL_BYTES_MAX, self.message_bytes_max)
         while at < size:
+            if compiled_messages is not None and mask_bit and not self._type:
+                at = compiled_messages(data, at, self.message_bytes_max, events)
+                if at == size:
+                    return
             # Fast path: a short data frame that is a whole message and is here in full.
             first = data[at]
             if (first == 0x82 or first == 0x81) and at + 6 <= size and not self._type:

@@ -1,0 +1,17 @@
+"""The functions of ``relay/core/lane/module.c``, which says what they do; None as in ``relay.wire.plain``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from relay.wire.plain import compiled
+
+VERSION: Final = 1
+
+_module: Final = compiled("relay.core.lane._lane", VERSION)
+prepare: Callable[[dict[str, type]], None] | None = _module and _module.prepare
+run: Callable[..., int] = _module and _module.run
+"""Only for who has a ``Lane``."""
+spread: Callable[..., tuple[int, int]] | None = _module and _module.spread
+release: Callable[..., int] | None = _module and _module.release

@@ -1,0 +1,68 @@
+/* What is kept for a resume: Session.keep while nothing has to be let go, and the loop of Session.acknowledge. */
+
+#include "lane.h"
+
+/* Whether `session` is one, and Session.keep would do no more than append messages that cost so much, if anything. */
+bool can_keep(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max)
+{
+    if (!IS(session, Session))
+        return false;
+    PyObject *kept = AT(session, Session, unacked);
+    if (kept == Py_None)
+        return true;
+    const int64_t before = count_of(AT(session, Session, unacked_bytes));
+    return IS(kept, deque) && AT(session, Session, stored) == Py_None && before >= 0 &&
+           kept_bytes <= kept_bytes_max - before;
+}
+
+/* Keeps and counts messages that `session` is being sent, after `can_keep`; -1 with an exception. */
+int keep(PyObject *session, PyObject *const *messages, size_t count, int64_t kept_bytes)
+{
+    PyObject *kept = AT(session, Session, unacked);
+    if (IS(kept, deque)) {
+        for (size_t each = 0; each < count; each++)
+            if (done(PyObject_Vectorcall(shapes.append, (PyObject *[]){kept, messages[each]}, 2, NULL)) < 0)
+                return -1;
+        if (increase(&AT(session, Session, unacked_bytes), kept_bytes) < 0)
+            return -1;
+    }
+    return increase(&AT(session, Session, sent), (int64_t)count);
+}
+
+/* What keeping `message` costs; the function `cost` is asked unless that is plain. -1 with an exception. */
+int64_t cost_of(PyObject *message, PyObject *cost)
+{
+    if (IS(message, Message) && count_of(AT(message, Message, kind)) >= PUSH && IS_BYTES(AT(message, Message, body))) {
+        PyObject *fields = AT(message, Message, fields), *value;
+        Py_ssize_t place = 0;
+        bool numbers = fields == Py_None || IS_DICT(fields);
+        while (numbers && fields != Py_None && PyDict_Next(fields, &place, NULL, &value))
+            numbers = PyLong_CheckExact(value);
+        if (numbers)
+            return KEPT_OVERHEAD + PyBytes_GET_SIZE(AT(message, Message, body));
+    }
+    PyObject *said = PyObject_CallOneArg(cost, message);
+    const int64_t bytes = count_of(said);
+    if (said != NULL && (bytes < 0 || bytes > UINT32_MAX))
+        PyErr_SetString(PyExc_ValueError, "the cost of a message is no number of bytes");
+    Py_XDECREF(said);
+    return PyErr_Occurred() ? -1 : bytes;
+}
+
+PyObject *lane_release(PyObject *module, PyObject *const *args, Py_ssize_t count)
+{
+    if (count != 3 || !IS(args[0], deque) || count_of(args[1]) < 0) {
+        PyErr_SetString(PyExc_TypeError, "release(deque, int, callable)");
+        return NULL;
+    }
+    int64_t all = 0;
+    for (int64_t left = count_of(args[1]); left; left--) {
+        PyObject *message = PyObject_Vectorcall(shapes.popleft, args, 1, NULL);
+        const int64_t bytes = message == NULL ? -1 : cost_of(message, args[2]);
+        Py_XDECREF(message);
+        if (bytes < 0)
+            return NULL;
+        all += bytes;
+    }
+    return PyLong_FromLongLong(all);
+}

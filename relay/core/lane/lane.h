@@ -1,0 +1,194 @@
+/* The lane: the frames that most traffic consists of, from the bytes of one read to the outboxes of their receivers,
+ * on the core's own tables. relay/core/lane/routes.py says what it is for and decides; docs/architecture.md has the map.
+ *
+ * What holds in all of its files:
+ *
+ * - A frame is carried out as a whole or not at all: all is looked at before anything is changed. What is not carried
+ *   out goes to Connection.receive, which also says what is wrong with it.
+ * - An object's type is checked before its slots are touched, and a slot's value before it is used.
+ * - No Python that changes the core runs while a batch is open: `settle` comes before it, and `look` again behind it.
+ * - Nothing is kept from one read to the next, but for the places of the slots.
+ */
+
+#ifndef RELAY_LANE_H
+#define RELAY_LANE_H
+
+#define PY_SSIZE_T_CLEAN
+#include <Python.h>
+
+#include "../../wire/frames.h"
+
+enum { PUSH = 16, PULL = 17, REPLY = 18, PUBLISH = 32, EVENT = 33 }; /* relay/wire/kinds.py */
+enum { USER = 6, DEADLINE_MS = 20 };
+enum { BINARY_STREAM = 0, WS_BINARY = 4 }; /* relay/wire/contracts.py */
+enum { OPEN = 2 };                         /* relay/core/connection.py */
+enum { KEPT_OVERHEAD = 128 };              /* relay/core/session.py */
+
+/* --- the classes of the core, and the slots of each that are used here ------------------------------------------- */
+
+#define CLASSES(X)                                                                                                    \
+    X(Lane) X(Route) X(Connection) X(Session) X(Identity) X(Hub) X(Metrics) X(Realm) X(Procedure) X(Registration)      \
+    X(RoutedPull) X(Outlet) X(Outbox) X(Message) X(Sender) X(RelayError)
+
+#define SLOTS(X)                                                                                                      \
+    X(Lane, hub) X(Lane, config) X(Lane, routes) X(Lane, held) X(Lane, storing) X(Lane, calls_max)                     \
+    X(Lane, asked_bytes_max) X(Lane, kept_bytes_max) X(Lane, report_bytes)                                             \
+    X(Route, name) X(Route, allowed) X(Route, plain) X(Route, echo) X(Route, local) X(Route, direct)                   \
+    X(Connection, heard) X(Connection, state) X(Connection, _pace) X(Connection, session) X(Connection, peer)          \
+    X(Session, ended) X(Session, moving) X(Session, stored) X(Session, peer) X(Session, identity) X(Session, sender)   \
+    X(Session, realm) X(Session, sent) X(Session, unacked) X(Session, unacked_bytes) X(Session, received)              \
+    X(Session, received_bytes) X(Session, calls) X(Session, pending) X(Session, next_seq) X(Session, asked_bytes)      \
+    X(Identity, permissions)                                                                                           \
+    X(Hub, config) X(Hub, hooks) X(Hub, metrics) X(Hub, local) X(Hub, elsewhere) X(Hub, on_accepted) X(Hub, on_sent)   \
+    X(Hub, on_delivered)                                                                                               \
+    X(Metrics, frames_in) X(Metrics, bytes_in) X(Metrics, frames_out) X(Metrics, bytes_out) X(Metrics, delivered)      \
+    X(Realm, users) X(Realm, procedures) X(Procedure, providers)                                                       \
+    X(Registration, session) X(Registration, pending) X(Registration, pending_max)                                     \
+    X(RoutedPull, bucket) X(RoutedPull, hub) X(RoutedPull, caller) X(RoutedPull, seq) X(RoutedPull, done)              \
+    X(RoutedPull, provider) X(RoutedPull, provider_seq) X(RoutedPull, registration) X(RoutedPull, index)               \
+    X(RoutedPull, open) X(RoutedPull, asked)                                                                           \
+    X(Outlet, encoding) X(Outlet, encode) X(Outlet, outbox) X(Outlet, send) X(Outlet, ended) X(Outbox, paused)         \
+    X(Message, kind) X(Message, body) X(Message, fields) X(Sender, binary)
+
+/* Names of the methods and attributes that are asked for by name. */
+#define NAMES(X)                                                                                                      \
+    X(receive) X(decode) X(refresh) X(learn) X(permits) X(members) X(choose) X(ask) X(watch) X(rest) X(answer)         \
+    X(conclude) X(before_message) X(after_message)
+
+struct shapes {
+#define X(type) PyTypeObject *type;
+    CLASSES(X)
+#undef X
+#define X(type, slot) Py_ssize_t type##_##slot;
+    SLOTS(X)
+#undef X
+#define X(name) PyObject *name;
+    NAMES(X)
+#undef X
+    PyTypeObject *deque;
+    PyObject *append, *popleft, *zero, *nothing; /* two methods of deque, 0 and "" */
+};
+extern struct shapes shapes;
+
+/* A slot of an object that is known to be of `type`; NULL while nothing was put there. */
+#define AT(object, type, slot) (*(PyObject **)((char *)(object) + shapes.type##_##slot))
+#define IS(object, type) is_exactly(object, shapes.type)
+#define IS_A(object, type) is_kind_of(object, shapes.type)
+#define IS_DICT(object) is_exactly(object, &PyDict_Type)
+#define IS_BYTES(object) is_exactly(object, &PyBytes_Type)
+/* A method by its name; the first argument is whose. */
+#define CALL(name, ...)                                                                                               \
+    PyObject_VectorcallMethod(shapes.name, (PyObject *[]){__VA_ARGS__},                                                \
+                              sizeof((PyObject *[]){__VA_ARGS__}) / sizeof(PyObject *), NULL)
+
+static inline bool is_exactly(PyObject *object, PyTypeObject *type) { return object != NULL && Py_TYPE(object) == type; }
+
+static inline bool is_kind_of(PyObject *object, PyTypeObject *type)
+{
+    return object != NULL && type != NULL && PyObject_TypeCheck(object, type);
+}
+
+/* More than any count or limit here; what is added to less cannot overflow. */
+#define COUNT_MAX (INT64_MAX / 2)
+
+/* A count; -1 for anything but an int from 0 to COUNT_MAX. */
+static inline int64_t count_of(PyObject *object)
+{
+    int overflow;
+    if (!is_exactly(object, &PyLong_Type))
+        return -1;
+    const long long value = PyLong_AsLongLongAndOverflow(object, &overflow);
+    return overflow || value < 0 || value > COUNT_MAX ? -1 : value;
+}
+
+/* Throws away what a call has returned; -1 when it has raised. */
+static inline int done(PyObject *result)
+{
+    Py_XDECREF(result);
+    return result == NULL ? -1 : 0;
+}
+
+/* `*place += more`; -1 with an exception. */
+int increase(PyObject **place, int64_t more);
+
+/* --- one read ---------------------------------------------------------------------------------------------------- */
+
+/* A frame as it came, without its mask. The bytes last as long as the run. */
+struct frame {
+    unsigned kind, codec, flags;
+    uint32_t seq;
+    const unsigned char *name, *fields, *body;
+    size_t name_bytes, field_bytes, body_bytes;
+};
+
+/* A frame that leaves: what it does not share with the others of its batch. */
+struct entry {
+    unsigned codec;
+    uint32_t seq;
+    PyObject *number; /* seq as an int, owned; NULL: there is none yet */
+    const unsigned char *fields, *body;
+    size_t field_bytes, body_bytes;
+};
+
+#define ENTRIES_MAX 64
+#define BATCH_BYTES_MAX 65536 /* what an outbox joins, too: so much at most goes to a peer without a look at it */
+
+/* Frames in a row that go to the same receivers by the same route. They are written, kept and counted together. */
+struct batch {
+    size_t count;
+    PyObject *to;    /* owned: a session, or a dict of them; NULL while the batch is empty */
+    PyObject *route; /* owned; NULL for replies */
+    PyObject *skip;  /* who of `to` gets none */
+    unsigned kind, came_as; /* came_as 0: what caused them is counted already */
+    struct frame first;
+    size_t body_bytes;
+    struct entry entries[ENTRIES_MAX];
+};
+
+/* All objects are owned, but for `lane` and `connection`, which are arguments. */
+struct run {
+    PyObject *lane, *connection, *hub;
+    bool looked;       /* since Python ran last; then the following are as they are now */
+    PyObject *session; /* NULL: all goes the long way */
+    int64_t calls_max, asked_bytes_max, kept_bytes_max, report_bytes;
+    PyObject *route; /* of the frame `routed` */
+    struct frame routed;
+    PyObject *bucket; /* of the wheel, for pulls with this deadline */
+    int64_t deadline_ms;
+    struct batch batch;
+};
+
+/* What became of a frame. AGAIN: nothing yet, the batch before it has to be settled. */
+enum outcome { FAILED = -1, LEFT, TAKEN, AGAIN };
+
+/* reading.c */
+PyObject *lane_run(PyObject *module, PyObject *const *args, Py_ssize_t count);
+int look(struct run *run);
+enum outcome find_route(struct run *run, const struct frame *frame);
+enum outcome permitted(struct run *run, PyObject *user);
+
+/* calls.c */
+enum outcome pull(struct run *run, const struct frame *frame);
+enum outcome reply(struct run *run, const struct frame *frame);
+
+/* tells.c */
+enum outcome tell(struct run *run, const struct frame *frame);
+
+/* batch.c */
+PyObject *straight(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max);
+enum outcome make_room(struct run *run, const struct frame *frame, PyObject *to, PyObject *route, unsigned kind);
+void add_entry(struct run *run, const struct frame *frame, uint32_t seq, PyObject *number, bool with_fields);
+int count_arrived(struct run *run, unsigned kind, size_t frames, size_t body_bytes);
+int64_t settle(struct run *run);
+void empty(struct batch *batch);
+
+/* keeping.c */
+bool can_keep(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max);
+int keep(PyObject *session, PyObject *const *messages, size_t count, int64_t kept_bytes);
+int64_t cost_of(PyObject *message, PyObject *cost);
+PyObject *lane_release(PyObject *module, PyObject *const *args, Py_ssize_t count);
+
+/* spread.c */
+PyObject *lane_spread(PyObject *module, PyObject *const *args, Py_ssize_t count);
+
+#endif

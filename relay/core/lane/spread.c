@@ -1,0 +1,92 @@
+/* The loop of Hub.deliver: one message of any kind to many sessions of any dialect, frame by frame. */
+
+#include "lane.h"
+
+enum { MESSAGE, RECEIVERS, SKIP, KEY, FLAGS, COST, KEPT_BYTES_MAX, FRAMES, OTHERS, ARGUMENTS };
+
+/* The message in the encoding that was asked for last: neighbours mostly share one. */
+struct encoded {
+    int64_t encoding;
+    PyObject *frame; /* owned */
+    Py_ssize_t size;
+    int64_t kept_bytes; /* -1 until somebody has to keep it */
+    bool unable; /* somebody's encoding has no form for the message: Python sorts out who is left */
+};
+
+/* Makes `last` what `peer` is sent; LEFT where there is no such frame. */
+static enum outcome encode_for(PyObject *const *args, PyObject *peer, struct encoded *last)
+{
+    const int64_t encoding = count_of(AT(peer, Outlet, encoding));
+    if (encoding < 0 || AT(peer, Outlet, encode) == NULL)
+        return LEFT;
+    if (encoding == last->encoding)
+        return TAKEN;
+    PyObject *key = Py_NewRef(AT(peer, Outlet, encoding)), *encode = Py_NewRef(AT(peer, Outlet, encode));
+    PyObject *frame = Py_XNewRef(PyDict_GetItemWithError(args[FRAMES], key));
+    if (frame == NULL && !PyErr_Occurred() && (frame = PyObject_CallOneArg(encode, args[MESSAGE])) != NULL &&
+        PyDict_SetItem(args[FRAMES], key, frame) < 0)
+        Py_CLEAR(frame);
+    Py_DECREF(key);
+    Py_DECREF(encode);
+    if (frame == NULL) {
+        if (!PyErr_ExceptionMatches((PyObject *)shapes.RelayError))
+            return FAILED;
+        PyErr_Clear(); /* Python meets it again */
+        last->unable = true;
+        return LEFT;
+    }
+    Py_XSETREF(last->frame, frame);
+    last->encoding = encoding;
+    last->size = PyObject_Size(frame);
+    return last->size < 0 ? FAILED : TAKEN;
+}
+
+static enum outcome send_to(PyObject *const *args, PyObject *session, struct encoded *last, int64_t kept_bytes_max)
+{
+    if (last->unable || !IS(session, Session) || !IS_A(AT(session, Session, peer), Outlet))
+        return LEFT;
+    PyObject *peer = Py_NewRef(AT(session, Session, peer)), *send = Py_XNewRef(AT(peer, Outlet, send));
+    enum outcome outcome = send == NULL ? LEFT : encode_for(args, peer, last);
+    if (outcome == TAKEN && last->kept_bytes < 0 && AT(session, Session, unacked) != Py_None &&
+        (last->kept_bytes = cost_of(args[MESSAGE], args[COST])) < 0)
+        outcome = FAILED;
+    if (outcome == TAKEN && !can_keep(session, last->kept_bytes, kept_bytes_max))
+        outcome = LEFT;
+    PyObject *sent[] = {last->frame, args[KEY], args[FLAGS]};
+    if (outcome == TAKEN &&
+        (keep(session, args + MESSAGE, 1, last->kept_bytes) < 0 || done(PyObject_Vectorcall(send, sent, 3, NULL)) < 0))
+        outcome = FAILED;
+    Py_XDECREF(send);
+    Py_DECREF(peer);
+    return outcome;
+}
+
+PyObject *lane_spread(PyObject *module, PyObject *const *args, Py_ssize_t count)
+{
+    if (count != ARGUMENTS || !IS_DICT(args[RECEIVERS]) || !IS_DICT(args[FRAMES]) ||
+        !PyList_CheckExact(args[OTHERS])) {
+        PyErr_SetString(PyExc_TypeError, "spread(Message, dict, skip, key, flags, callable, int, dict, list)");
+        return NULL;
+    }
+    const int64_t kept_bytes_max = count_of(args[KEPT_BYTES_MAX]);
+    struct encoded last = {.encoding = -1, .kept_bytes = -1};
+    long long reached = 0, bytes_out = 0;
+    enum outcome outcome = TAKEN;
+    PyObject *session;
+    Py_ssize_t place = 0;
+    while (outcome != FAILED && PyDict_Next(args[RECEIVERS], &place, &session, NULL)) {
+        if (session == args[SKIP])
+            continue;
+        Py_INCREF(session);
+        outcome = send_to(args, session, &last, kept_bytes_max);
+        if (outcome == TAKEN) {
+            reached++;
+            bytes_out += last.size;
+        } else if (outcome == LEFT && PyList_Append(args[OTHERS], session) < 0) {
+            outcome = FAILED;
+        }
+        Py_DECREF(session);
+    }
+    Py_XDECREF(last.frame);
+    return outcome == FAILED ? NULL : Py_BuildValue("(LL)", reached, bytes_out);
+}
