@@ -7,6 +7,7 @@ import json
 import os
 import re
 import shutil
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -24,6 +25,12 @@ NPM = BUILD / "npm" / "node_modules" / "socket.io"
 SBIN = "/usr/sbin:/usr/local/sbin"
 FAILED_MAX = 200
 CENTRIFUGO = "v6.9.1"
+NATS = "v2.15.3"
+"""The newest that Go 1.26 builds."""
+SDK = "relay-sdk"
+"""The generator's dialect for relay's binary form as the SDKs speak it."""
+STREAM = {"name": "durable", "subjects": ["durable.>"], "storage": "file", "max_msgs": 100_000}
+"""As much as the ten channels of the workload keep in relay."""
 
 
 class Missing(Exception):
@@ -71,12 +78,30 @@ def venv() -> Path:
 
 @contextlib.contextmanager
 def nats() -> Iterator[Peer]:
-    """nats-server of the distribution."""
-    program = executable("nats-server")
+    """nats-server, built from its Go module."""
+    program = go_program("github.com/nats-io/nats-server/v2", NATS)
     port = free_port()
-    argv = [program, "-a", "127.0.0.1", "-p", str(port)]
-    with process(argv, {"tcp": f"tcp://127.0.0.1:{port}"}) as server:
-        yield Peer("nats-server", output(program, "--version").split()[-1], server, "nats")
+    with process([str(program), "-a", "127.0.0.1", "-p", str(port)], {"tcp": f"tcp://127.0.0.1:{port}"}) as server:
+        yield Peer("nats-server", NATS, server, "nats")
+
+
+@contextlib.contextmanager
+def jetstream() -> Iterator[Peer]:
+    """The same with a stream on the disk, which answers a publication when that is synced."""
+    program = go_program("github.com/nats-io/nats-server/v2", NATS)
+    port = free_port()
+    with folder() as at:
+        stored = f'jetstream {{ store_dir: "{at}", sync_interval: always }}'
+        (at / "conf").write_text(f'listen: "127.0.0.1:{port}"\n{stored}\n')
+        with Server([str(program), "-c", str(at / "conf")], {"tcp": f"tcp://127.0.0.1:{port}"}, at) as server:
+            body = json.dumps(STREAM)
+            with socket.create_connection(("127.0.0.1", port), 30) as line:
+                asked = f"PUB $JS.API.STREAM.CREATE.{STREAM['name']} made {len(body)}\r\n{body}"
+                line.sendall(f'CONNECT {{"verbose":false}}\r\nSUB made 1\r\n{asked}\r\n'.encode())
+                answer = next((each for each in line.makefile() if each.startswith("{")), '{"error": "no answer"}')
+            if error := json.loads(answer).get("error"):
+                raise Missing(f"JetStream makes no stream: {error}")
+            yield Peer("JetStream", NATS, server, "nats")
 
 
 @contextlib.contextmanager
@@ -114,7 +139,7 @@ def crossbar() -> Iterator[Peer]:
 
 def go_program(module: str, version: str) -> Path:
     """A program that is a Go module, built at first use."""
-    program = BUILD / "go" / module.split("/")[2]
+    program = BUILD / "go" / version / module.split("/")[2]
     if not program.exists():
         go = shutil.which("go") or shutil.which("go", path="/usr/local/go/bin")
         if go is None:
@@ -182,7 +207,7 @@ def socket_io() -> Iterator[Peer]:
 def relay(reactor: str, transport: str = "tcp", jwt: bool = False) -> Iterator[Peer]:
     """This checkout."""
     with node(reactor, jwt) as server:
-        yield Peer(f"relay ({reactor}, {transport})", commit(), server, "relay", transport)
+        yield Peer(f"relay ({reactor}, {transport})", commit(), server, SDK, transport)
 
 
 @contextlib.contextmanager
@@ -229,6 +254,7 @@ def started(stack: contextlib.ExitStack, missing: dict[str, str], only: Sequence
         "relay": lambda: relay("uv"),
         "relay-epoll": lambda: relay("epoll"),
         "nats": nats,
+        "jetstream": jetstream,
         "mosquitto": mosquitto,
         "crossbar": crossbar,
         "centrifugo": centrifugo,

@@ -28,6 +28,7 @@ type event struct {
 	body    []byte // valid until the next event
 	replyTo []byte // likewise
 	answer  []byte // to be sent back at once: pongs and steps of a handshake
+	joined  bool   // the answer can wait for what else is sent behind this read
 }
 
 // A dialect turns what a workload wants into bytes, and bytes into events. All methods append to dst.
@@ -154,7 +155,9 @@ func (c *conn) next(ev *event) (int, error) {
 	}
 	n, err := c.speak.parse(c.buffer[c.at:c.have], ev)
 	c.at += n
-	if err == nil && ev.answer != nil {
+	if ev.joined {
+		c.out = append(c.out, ev.answer...)
+	} else if err == nil && ev.answer != nil {
 		err = c.send(ev.answer)
 	}
 	return n, err

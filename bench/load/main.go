@@ -2,8 +2,9 @@
 //
 //	load -dialect relay -address tcp://127.0.0.1:8000 -workload fanout -connections 1000 -window 20 -seconds 3
 //
-// Dialects: relay (binary form; over tcp://, unix:// and ws://), relay-json, bare (an echo of relay's frames without a
-// session), nats, mqtt, wamp (RawSocket, JSON), socketio and topics (over ws://), websocket (only the handshake).
+// Dialects: relay (binary form; over tcp://, unix:// and ws://), relay-sdk (the same as the SDKs speak it: with
+// resume, confirmations and deadlines), relay-json, bare (an echo of relay's frames without a session),
+// nats, mqtt, wamp (RawSocket, JSON), socketio and topics (over ws://), websocket (only the handshake).
 //
 // On standard output: one JSON object per line. {"mark":"open"} when everything is connected, {"mark":"begin"} and
 // {"mark":"end"} around the measured time (read the server's processor time then), {"progress":...} once a second,
@@ -44,6 +45,14 @@ func dialects(name, token, address string) (func() dialect, error) {
 			return func() dialect { return handshakeOnly{messages} }, nil
 		}
 		return func() dialect { return messages.asMessages() }, nil
+	case "relay-sdk":
+		return func() dialect {
+			messages := relayMessages{token: token, books: &books{}}
+			if stream {
+				return &relayStream{relayMessages: messages}
+			}
+			return messages
+		}, nil
 	case "relay-json":
 		return func() dialect { return relayJSON{token: token, lines: stream} }, nil
 	case "nats":

@@ -13,18 +13,17 @@ import (
 type nats struct {
 	pongs int
 	user  string
+	inbox string // where answers come to
 }
 
 func (n *nats) open(dst []byte, user string) []byte {
-	n.user = user
+	n.user, n.inbox = user, fmt.Sprintf("answers.%p", n)
 	dst = append(dst, "CONNECT {\"verbose\":false,\"pedantic\":false,\"echo\":true,\"lang\":\"go\",\"version\":\"1\"}\r\n"...)
 	if user != "" {
 		dst = fmt.Appendf(dst, "SUB user.%s 9\r\n", user)
 	}
-	return append(dst, "SUB answers."+n.inbox()+" 8\r\nPING\r\n"...)
+	return append(dst, "SUB "+n.inbox+" 8\r\nPING\r\n"...)
 }
-
-func (n *nats) inbox() string { return fmt.Sprintf("%p", n) }
 
 func (n *nats) subscribe(dst []byte, channel string) []byte {
 	return fmt.Appendf(dst, "SUB %s 1\r\nPING\r\n", channel)
@@ -52,7 +51,12 @@ func (n *nats) push(dst []byte, user string, body []byte) []byte {
 }
 
 func (n *nats) call(dst []byte, procedure string, seq uint32, body []byte) []byte {
-	return natsPub(dst, procedure, "answers."+n.inbox(), body)
+	return natsPub(dst, procedure, n.inbox, body)
+}
+
+// store: a stream of JetStream takes the subject, and answers.
+func (n *nats) store(dst []byte, channel string, seq uint32, body []byte) []byte {
+	return natsPub(dst, channel, n.inbox, body)
 }
 
 func (n *nats) reply(dst []byte, to *event, body []byte) []byte {
@@ -83,6 +87,9 @@ func (n *nats) parse(data []byte, ev *event) (int, error) {
 		switch rest[0] {
 		case '8':
 			ev.kind = response
+			if bytes.HasPrefix(ev.body, []byte(`{"error"`)) {
+				ev.kind = failure
+			}
 		case '2':
 			ev.kind, ev.replyTo = request, rest[bytes.IndexByte(rest, ' ')+1:]
 		}

@@ -11,13 +11,34 @@ import (
 type relayMessages struct {
 	token string
 	bare  bool
+	books *books // nil: the session cannot be resumed, and calls have no deadline
+}
+
+// What the SDKs count for a resume (docs/protocol.md section 6). Only the reader of a connection touches it.
+type books struct {
+	received   uint64
+	unreported int
+}
+
+// As the SDKs: half of the default of timing.resume_ack_bytes, and 30 s for a call.
+const reportBytes = 32768
+
+var deadline = []byte{fieldDeadline, 0, 2, 30000 >> 8, 30000 & 0xFF}
+
+// report gives the field that tells the server what has arrived.
+func (b *books) report() []byte {
+	if b == nil {
+		return nil
+	}
+	b.unreported = 0
+	return binary.BigEndian.AppendUint64([]byte{fieldReceived, 0, 8}, b.received)
 }
 
 const (
 	kindHello, kindWelcome, kindPing, kindPong, kindGoodbye      = 1, 2, 3, 4, 5
 	kindPush, kindPull, kindReply, kindError                     = 16, 17, 18, 19
 	kindPublish, kindEvent, kindSubscribe, kindRegister          = 32, 33, 34, 48
-	fieldUser                                               byte = 6
+	fieldUser, fieldDeadline, fieldReceived                 byte = 6, 20, 36
 	codecRaw, codecText, codecJSON                               = 0, 1, 2
 	headerBytes                                                  = 12
 )
@@ -38,6 +59,9 @@ func (r relayMessages) hello(user string) []byte {
 		body["token"] = r.token
 	} else if user != "" {
 		body["user"] = user
+	}
+	if r.books != nil {
+		body["features"] = []string{"resume"}
 	}
 	text, _ := json.Marshal(body)
 	return text
@@ -72,6 +96,9 @@ func (r relayMessages) push(dst []byte, user string, body []byte) []byte {
 }
 
 func (r relayMessages) call(dst []byte, procedure string, seq uint32, body []byte) []byte {
+	if r.books != nil {
+		return appendFrame(dst, kindPull, codecRaw, seq, procedure, deadline, body)
+	}
 	return appendFrame(dst, kindPull, codecRaw, seq, procedure, nil, body)
 }
 
@@ -90,6 +117,12 @@ func (r relayMessages) message(data []byte, ev *event) error {
 	ev.seq = binary.BigEndian.Uint32(data[4:])
 	ev.body = data[at:]
 	kind := data[0]
+	if r.books != nil && kind >= kindPush {
+		r.books.received++
+		if r.books.unreported += len(data); r.books.unreported >= reportBytes {
+			ev.answer, ev.joined = appendFrame(nil, kindPong, codecRaw, 0, "", r.books.report(), nil), true
+		}
+	}
 	switch {
 	case r.bare:
 		ev.kind = response
@@ -104,7 +137,7 @@ func (r relayMessages) message(data []byte, ev *event) error {
 	case kind == kindWelcome:
 		ev.kind = ready
 	case kind == kindPing:
-		ev.answer = appendFrame(nil, kindPong, codecRaw, ev.seq, "", nil, nil)
+		ev.answer = appendFrame(nil, kindPong, codecRaw, ev.seq, "", r.books.report(), nil)
 	case kind == kindGoodbye || kind == kindError:
 		ev.kind = failure
 	}

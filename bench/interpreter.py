@@ -1,0 +1,66 @@
+"""Which build of Python the servers run on: the quickest that can use this installation's packages.
+
+A build with profile-guided optimisation (Debian's, the official images) interprets a fifth faster than one of
+``./configure && make`` (pyenv's default). Not every build says how it was made, so each is timed.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import shutil
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+
+CHOSEN = "RELAY_BENCH_PYTHON"
+"""In the environment: the interpreter to take, without a look at others."""
+QUICKER = 0.95
+"""Another build is taken when it needs less than this part of the time."""
+WORK = """
+import time
+class Thing:
+    def add(self, table, key): table[key & 255] = (self, str(key))
+def once(thing=Thing(), table={}):
+    began = time.process_time()
+    for key in range(100_000): thing.add(table, key)
+    return time.process_time() - began
+print(min(once() for _ in range(7)))
+"""
+
+
+def described() -> str:
+    """This interpreter, for a report."""
+    where = Path(os.path.realpath(sys.executable))
+    if where.parent == Path("/usr/bin"):
+        build = f"{platform.freedesktop_os_release().get('NAME', 'the system')}'s build"
+    elif "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or ""):
+        build = "built with --enable-optimizations"
+    else:
+        build = "built without --enable-optimizations"
+    return f"Python {platform.python_version()} ({build})"
+
+
+def quickest() -> str:
+    """This interpreter, or the system's of the same version."""
+    other = shutil.which("python{}.{}".format(*sys.version_info), path="/usr/bin")
+    if other is None or os.path.samefile(other, sys.executable):
+        return sys.executable
+    seconds = [float(subprocess.check_output([each, "-I", "-c", WORK])) for each in (other, sys.executable) * 2]
+    return other if min(seconds[::2]) < QUICKER * min(seconds[1::2]) else sys.executable
+
+
+def go_on_in_quickest(build: Path) -> None:
+    """Begin this program anew in a better interpreter, if there is one; its environment is made under ``build``."""
+    wanted = os.environ.get(CHOSEN) or quickest()
+    os.environ[CHOSEN] = wanted
+    if os.path.samefile(wanted, sys.executable):
+        return
+    home = build / "python"
+    subprocess.run([wanted, "-m", "venv", "--clear", "--without-pip", str(home)], check=True)
+    packages = Path(sysconfig.get_path("purelib", vars={"base": str(home)}))
+    (packages / "relay-bench.pth").write_text(f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})\n")
+    (home / "bin" / "twistd").symlink_to(Path(sys.executable).with_name("twistd"))
+    python = str(home / "bin" / "python")
+    os.execv(python, [python, *sys.argv])
