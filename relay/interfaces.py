@@ -404,7 +404,7 @@ class IRegistry(Interface):
 
     def start(port: int, found: Callable[[Iterable[str]], object]) -> None:
         """Look, and go on looking. ``found`` takes addresses, ``HOST:PORT``, each time that they are seen, this node's
-        own too. ``port``: where this node takes links, for others to find."""
+        own too. ``port``: where this node takes links, for others to find; 0: it only looks."""
 
     def stop() -> None:
         """Look no more."""

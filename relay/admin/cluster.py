@@ -9,6 +9,7 @@ from typing import Literal, Protocol
 from relay.admin.desk import Caller, Desk
 from relay.admin.table import cluster as table
 from relay.admin.table.cluster import ChangeMember, ClusterShown, HandedOver, HandOver, MembersChanged, ShowCluster
+from relay.admin.table.status import STATUS, AskStatus, ClusterStatus, View
 from relay.errors import Unsupported
 
 Change = Literal["add", "promote", "remove"]
@@ -26,8 +27,8 @@ class Member(Protocol):
     def leader(self) -> int:
         """The number of the node that leads; 0: none is known."""
 
-    def hand_over(self, node: int) -> Awaitable[int]:
-        """Have ``node`` (0: the best of the others) lead; who does then. Raises ``RelayError``."""
+    def hand_over(self, node: int, number: int) -> Awaitable[int]:
+        """Have ``node`` (0: the best of the others) lead the group ``number``; who does then. Raises ``RelayError``."""
 
     def change(self, change: Change, node: int) -> Awaitable[MembersChanged]:
         """Add ``node``, give it a vote, or remove it: on the node that leads. Raises ``RelayError``."""
@@ -39,6 +40,7 @@ class ClusterOperations:
     def __init__(self, desk: Desk, member: Member | None) -> None:
         self._member = member
         desk.take(table.SHOW_CLUSTER, self._show)
+        desk.take(STATUS, self._status)
         desk.take(table.TRANSFER, self._transfer)
         desk.take(table.ADD_MEMBER, partial(self._change, "add"))
         desk.take(table.PROMOTE_MEMBER, partial(self._change, "promote"))
@@ -48,8 +50,11 @@ class ClusterOperations:
         caller.check_of_node()
         return ClusterShown(by="alone") if self._member is None else self._member.seen()
 
+    def _status(self, wanted: AskStatus, caller: Caller) -> ClusterStatus:
+        return ClusterStatus(views=(View(sees=self._show(ShowCluster(), caller)),))
+
     async def _transfer(self, wanted: HandOver, caller: Caller) -> HandedOver:
-        return HandedOver(leader=str(await self._in_cluster(caller).hand_over(wanted.node)))
+        return HandedOver(leader=str(await self._in_cluster(caller).hand_over(wanted.node, wanted.group)))
 
     async def _change(self, change: Change, wanted: ChangeMember, caller: Caller) -> MembersChanged:
         return await self._in_cluster(caller).change(change, wanted.node)

@@ -35,6 +35,7 @@ from relay.admin.table import (
     proxy,
     queues,
     sessions,
+    status,
     tokens,
     traces,
     users,
@@ -46,7 +47,7 @@ PREFIX: Final = "$admin"
 """What the names of their procedures begin with."""
 
 SUBJECTS: Final = (
-    messages, channels, queues, sessions, tokens, users, procedures, webhooks, cluster, node, traces,
+    messages, channels, queues, sessions, tokens, users, procedures, webhooks, cluster, status, node, traces,
     listeners, loggers, drain, proxy,
 )  # fmt: skip
 

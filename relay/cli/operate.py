@@ -15,6 +15,7 @@ from relay.admin.operations import OPERATIONS
 from relay.admin.table.row import Operation
 from relay.admin.table.traces import FOLLOW
 from relay.cli.client import connection
+from relay.cli.cluster import status, token
 from relay.cli.numbers import FiniteRange
 from relay.config.shape import bare, description
 
@@ -100,6 +101,8 @@ def everything(*nouns: click.Group) -> click.Group:
 trace: Final = _command(FOLLOW, "")
 channel: Final = group("channel", "List and inspect channels, and make users members of them.")
 cluster: Final = group("cluster", "Show the nodes that work together, and who leads.")
+cluster.add_command(status)
+cluster.add_command(token)
 drain: Final = group("drain", "Send a node's clients to other nodes, and let them back.")
 listener: Final = group("listener", "Start and stop listeners while a node runs.")
 logger: Final = group("logger", "Change log levels while a node runs.")

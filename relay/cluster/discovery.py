@@ -68,7 +68,8 @@ def _mac(secret: bytes, content: bytes) -> bytes:
 
 @implementer(IRegistry)
 class Multicast(DatagramProtocol):
-    """Nodes of the local network. ``group``: address and port; ``interface``: the address of ours, '' for any."""
+    """Nodes of the local network. ``group``: address and port; ``interface``: the address of ours, '' for any.
+    ``section``: of the configuration, for the log."""
 
     def __init__(
         self,
@@ -78,7 +79,9 @@ class Multicast(DatagramProtocol):
         interface: str,
         look_s: float,
         reactor: Any,  # Any: IReactorMulticast and IReactorTime
+        section: str = "mesh",
     ) -> None:
+        self._section = section
         self._secret = secret
         self._name = name
         self._group = group
@@ -95,7 +98,7 @@ class Multicast(DatagramProtocol):
 
     def start(self, port: int, found: Found) -> None:
         """See the interface."""
-        self._datagram = announcement(self._secret, self._name, port)
+        self._datagram = announcement(self._secret, self._name, port) if port else b""
         self._found = found
         self._port = self._reactor.listenMulticast(self._group[1], self, listenMultiple=True)
 
@@ -125,7 +128,7 @@ class Multicast(DatagramProtocol):
             self._found([written(addr[0], port)])
 
     def _joined(self, _: object) -> None:
-        if self._found is not None:
+        if self._found is not None and self._datagram:
             self._says.start(self._look_s)
 
     def _say(self) -> None:
@@ -144,17 +147,24 @@ class Multicast(DatagramProtocol):
     def _trouble(self, why: str) -> None:
         if self._seldom.due("") is not None:
             log.error(
-                "this node finds no others by multicast: {why}. Set mesh.interface to this machine's address in their "
-                "network, or name them in mesh.find",
-                why=why,
-            )
+                "this node finds no others by multicast: {why}. Set {section}.interface to this machine's address in "
+                "their network, or name them in {section}.find",
+                why=why, section=self._section,
+            )  # fmt: skip
 
 
 @implementer(IRegistry)
 class Names:
-    """Every address of names, asked for again and again: host and port."""
+    """Every address of names, asked for again and again: host and port. An address is a name of itself."""
 
-    def __init__(self, names: Iterable[tuple[str, int]], look_s: float, reactor: Any) -> None:  # Any: with a resolver
+    def __init__(
+        self,
+        names: Iterable[tuple[str, int]],
+        look_s: float,
+        reactor: Any,  # Any: with a resolver
+        section: str = "mesh",
+    ) -> None:
+        self._section = section
         self._names = tuple(names)
         self._look_s = look_s
         self._reactor = reactor
@@ -186,7 +196,7 @@ class Names:
         if self._found is None:
             return
         if not hosts and self._seldom.due(name[0]) is not None:
-            log.warn("mesh.find: {name} has no address", name=name[0])
+            log.warn("{section}.find: {name} has no address", section=self._section, name=name[0])
         self._found([written(host, name[1]) for host in hosts])
 
 

@@ -24,6 +24,7 @@ from twisted.logger import Logger
 from relay.cluster.groups.replica import Replica
 from relay.cluster.links.transport import TcpTransport
 from relay.cluster.raft.confchange import Configuration
+from relay.config.cluster import MEMBERS
 
 log = Logger()
 
@@ -78,7 +79,7 @@ class Membership:
         if changed:
             every = self._seen.values()
             self._members = frozenset().union(*(each.incoming | each.outgoing | each.learners for each in every))
-            self._were |= self._members
+            self._were |= {node for node in self._members if node not in MEMBERS}  # those are for ``comers``
 
     def _is_behind(self) -> bool:
         for number, last in list(self._behind.items()):

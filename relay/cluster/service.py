@@ -17,7 +17,8 @@ sentence for a start that the configuration, the directory or the other nodes do
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable, Mapping
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import attrs
@@ -29,6 +30,8 @@ from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from relay.cluster.comers import Comers
+from relay.cluster.finder import OpenLinks
 from relay.cluster.groups.group_options import GroupOptions, options_for
 from relay.cluster.groups.group_start import mark_log, prepare
 from relay.cluster.groups.groups import Groups
@@ -36,6 +39,7 @@ from relay.cluster.groups.ports import Stores
 from relay.cluster.identity import Identity
 from relay.cluster.links.frames import LANES
 from relay.cluster.links.handshake import (
+    ANYBODY,
     MESSAGES,
     NONCE_BYTES,
     RAFT,
@@ -46,13 +50,14 @@ from relay.cluster.links.handshake import (
     Hello,
     LinkRefused,
 )
-from relay.cluster.links.transport import AcceptFactory, LinkOptions, TcpTransport
+from relay.cluster.links.transport import AcceptFactory, LinkOptions
 from relay.cluster.membership import Membership
 from relay.cluster.messages.neighbour import MessageOptions
-from relay.config.cluster import Cluster
+from relay.cluster.tokens import read_token, ticket_of
+from relay.config.cluster import MEMBERS, Cluster
 from relay.core.turn_end import at_turn_end
 from relay.errors import RelayError
-from relay.interfaces import IStateMachine
+from relay.interfaces import IRegistry, IStateMachine
 
 log = Logger()
 
@@ -90,7 +95,7 @@ def link_options(config: Cluster) -> LinkOptions:
 
 
 class ClusterService(Service):
-    """See the module. ``machines`` are the groups of this node, by number."""
+    """See the module. ``machines`` are the groups of this node, by number; ``registries``: those of ``config.find``."""
 
     def __init__(
         self,
@@ -105,6 +110,7 @@ class ClusterService(Service):
         on_refused: Callable[[str], object],
         on_started: Callable[[Groups], object] | None = None,
         messages: MessageOptions,
+        registries: Sequence[IRegistry] = (),
     ) -> None:
         self.config = config
         self.identity = identity
@@ -122,14 +128,18 @@ class ClusterService(Service):
         self._met: set[int] = set()
         self._port: Any = None  # Any: IListeningPort
         self._looks: LoopingCall | None = None  # at who is a member
+        self._registries = registries
+        self._secret = read_token(str(config.token))[1] if config.token else str(config.secret).encode()
         self.transport = self._links(RAFT, link_options(config))
-        links = LinkOptions(frame_bytes_max=messages.frame_bytes_max, lane_bytes_max=(messages.room,) * LANES)
+        links = LinkOptions(frame_bytes_max=messages.link_frame_bytes_max, lane_bytes_max=(messages.room,) * LANES)
         self.message_links = self.transport.others[MESSAGES] = self._links(MESSAGES, links)
+        self.comers = Comers(config, self.transport, self.message_links, self._random.random, time.time, self.refuse)
 
-    def _links(self, purpose: int, options: LinkOptions) -> TcpTransport:
-        return TcpTransport(
+    def _links(self, purpose: int, options: LinkOptions) -> OpenLinks:
+        return OpenLinks(
+            self.identity.node,
             self._reactor,
-            str(self.config.secret).encode(),
+            self._secret,
             self._hello,
             self._check,
             self._shook_hands,
@@ -138,6 +148,7 @@ class ClusterService(Service):
             self._random_bytes,
             options,
             purpose,
+            self._secret_for,
         )
 
     # --- IService -----------------------------------------------------------------------------------------------------
@@ -156,6 +167,7 @@ class ClusterService(Service):
                     self.message_links.add(peer.node, peer.address)
             self.transport.start()
             self.message_links.start()
+            self.comers.start(self._registries, self._port_number())
             if identity.founders or identity.node not in self.founders or self.founders == (identity.node,):
                 self._begin()
             else:
@@ -176,6 +188,7 @@ class ClusterService(Service):
                 self._looks.stop()
             if self.groups is not None:
                 self.groups.stop()
+            self.comers.stop()
             self.transport.stop()
             self.message_links.stop()
             if self._port is not None:
@@ -203,6 +216,10 @@ class ClusterService(Service):
 
         listening.addCallbacks(listens, failed)
         listening.addErrback(lambda failure: log.failure("listening for other nodes", failure))
+
+    def _port_number(self) -> int:
+        """Where this node listens; 0: not by TCP."""
+        return 0 if self._port is None else int(getattr(self._port.getHost(), "port", 0))
 
     def _write(self, writes: list[Any]) -> None:  # Any: writes of the log
         """Before the log's threads run: make ``writes`` durable in this one."""
@@ -240,6 +257,7 @@ class ClusterService(Service):
         self.kept.start()
         groups.start()
         self.transport.use(groups)
+        self.comers.begin(groups)
         log.info(
             "node {node} of cluster {name} takes part in {count} groups",
             node=identity.node, name=self.config.name, count=len(self._machines),
@@ -255,8 +273,8 @@ class ClusterService(Service):
     # --- the transport's questions ------------------------------------------------------------------------------------
 
     def _hello(self, to: int) -> Hello:
-        own = next(peer.address for peer in self.config.peers if peer.node == self.config.node)
-        identity = self.identity
+        identity, ticket = self.identity, self.comers.ticket
+        own = next((peer.address for peer in self.config.peers if peer.node == identity.node), "")
         return Hello(
             VERSION,
             identity.cluster,
@@ -264,21 +282,29 @@ class ClusterService(Service):
             identity.incarnation,
             self.boot,
             to,
-            own,
+            own or str(self._port_number()),
             identity.founders,
             self._random_bytes(NONCE_BYTES),
+            features=() if ticket is None else (ticket.feature,),
         )
+
+    def _secret_for(self, hello: Hello) -> bytes:
+        ticket = ticket_of(hello)
+        return self._secret if ticket is None else ticket.key(self._secret, self.identity.cluster)
 
     def _check(self, hello: Hello) -> tuple[int, str] | None:
         identity = self.identity
         if hello.cluster != identity.cluster:
             return REFUSED_CLUSTER, f"node {hello.node} is of cluster {hello.cluster!r}, this is {identity.cluster!r}"
-        if hello.to != identity.node or hello.node == identity.node:
+        if hello.to not in (identity.node, ANYBODY) or hello.node == identity.node:
             return REFUSED_NODE, f"node {hello.node} wants node {hello.to}, this is node {identity.node}"
-        reason = identity.refusal(hello.node, hello.incarnation)
-        return (REFUSED_INCARNATION, reason) if reason else None
+        refused = self.comers.check(hello)
+        reason = "" if refused or hello.node in MEMBERS else identity.refusal(hello.node, hello.incarnation)
+        return (REFUSED_INCARNATION, reason) if reason else refused
 
     def _shook_hands(self, hello: Hello) -> None:
+        if hello.node in MEMBERS:
+            return  # it does not come back under this number
         self.identity.meet(hello.node, hello.incarnation)
         self._met.add(hello.node)
         if self.groups is None and hello.founders and hello.founders != self.founders:

@@ -2,13 +2,28 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
 from relay.config.cluster_keys import ClusterKeys
 from relay.config.cluster_messages import ClusterMessages
-from relay.config.types import WHOLE_MAX, Name, Positive, PositiveSeconds, Secret, Section, Text
+from relay.config.types import WHOLE_MAX, Count, Name, Positive, PositiveSeconds, Secret, Section, Text
+
+MEMBERS: Final = range(900_000_000_000, 1_000_000_000_000)
+"""The numbers that members draw."""
+
+
+class ClusterMembers(Section, frozen=True, kw_only=True):
+    """Nodes that join a running cluster by themselves and have no vote."""
+
+    count_max: Annotated[
+        Count, Meta(description="members that this node takes; keep `links_max` above twice the number of all nodes")
+    ] = 48
+    direct_max: Annotated[
+        Positive, Meta(description="a member that finds so many other nodes links only to those in `peers`")
+    ] = 32
+    forget_s: Annotated[PositiveSeconds, Meta(description="the cluster forgets a lost member after this time")] = 30.0
 
 
 class ClusterPeer(Section, frozen=True, kw_only=True):
@@ -29,16 +44,32 @@ class ClusterPeer(Section, frozen=True, kw_only=True):
 class Cluster(Section, frozen=True, kw_only=True):
     """Several nodes that replicate state by Raft; `docs/cluster.md`."""
 
-    name: Annotated[Name, Meta(description="the cluster's name, the same on all nodes")]
-    node: Annotated[int, Meta(ge=1, le=WHOLE_MAX, description="this node's id, one of `peers`")]
+    name: Annotated[Name, Meta(description="the cluster's name, the same on all nodes")] = "relay"
+    node: Annotated[int, Meta(ge=0, le=WHOLE_MAX, description="this node's id, one of `peers`; 0: a member")] = 0
     listen: Annotated[
-        Text,
+        str,
         Meta(
             description="address where this node accepts other nodes, a Twisted endpoint string: "
-            "`tcp:7400:interface=127.0.0.1`"
+            "`tcp:7400:interface=127.0.0.1`. Empty on a member: any free port"
         ),
-    ]
-    peers: Annotated[tuple[ClusterPeer, ...], Meta(min_length=1, description="all nodes, including this one")]
+    ] = ""
+    peers: Annotated[
+        tuple[ClusterPeer, ...],
+        Meta(description="all nodes but members, including this one; none: this node is a member, and needs `find`"),
+    ] = ()
+    find: Annotated[
+        tuple[Text, ...],
+        Meta(
+            description="where a member looks for the cluster, as `mesh.find`. The nodes of `peers` let themselves be "
+            "found in the same places"
+        ),
+    ] = ()
+    group: Annotated[Text, Meta(description="as `mesh.group`")] = "239.255.74.0:7400"
+    interface: Annotated[str, Meta(description="as `mesh.interface`")] = ""
+    look_s: Annotated[PositiveSeconds, Meta(description="as `mesh.look_s`")] = 2.0
+    token: Annotated[
+        Secret, Meta(description="on a member, instead of `secret`: what `relay cluster token` prints")
+    ] = ""
     secret: Annotated[
         Secret,
         Meta(
@@ -59,6 +90,7 @@ class Cluster(Section, frozen=True, kw_only=True):
             "those from this machine over plain TCP or a Unix socket that may call everything, or nobody"
         ),
     ] = "local"
+    members: ClusterMembers = ClusterMembers()
     keys: ClusterKeys = ClusterKeys()
     messages: ClusterMessages = ClusterMessages()
     proposal_bytes_max: Annotated[
@@ -101,6 +133,11 @@ class Cluster(Section, frozen=True, kw_only=True):
         ),
     ] = 64
     links_max: Annotated[Positive, Meta(description="accepted links at once; every other node needs two")] = 128
+
+    @property
+    def is_member(self) -> bool:
+        """Whether this node joins by itself, and no file names it."""
+        return not self.peers
 
     @property
     def alone(self) -> bool:

@@ -41,5 +41,12 @@ class Mesh(Section, frozen=True, kw_only=True):
     ] = ""
     look_s: Annotated[PositiveSeconds, Meta(description="interval for announcing this node, and for looking")] = 2.0
     nodes_max: Annotated[int, Meta(gt=0, le=1024, description="other nodes; further ones are refused")] = 32
+    hub: Annotated[
+        bool, Meta(description="all nodes link to this one, and it passes on messages of those without a direct link")
+    ] = False
+    direct_max: Annotated[
+        int,
+        Meta(gt=0, le=1024, description="a node that finds so many others, and hubs among them, links to hubs only"),
+    ] = 32
     forget_s: Annotated[PositiveSeconds, Meta(description="relay forgets a lost node after this time")] = 30.0
     messages: ClusterMessages = ClusterMessages()

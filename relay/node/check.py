@@ -20,10 +20,9 @@ from twisted.application.reactors import getReactorTypes
 from twisted.internet.endpoints import clientFromString
 
 from relay.config import Config, Http, Listener, Proxies, WebSocket
-from relay.config.addresses import host_and_port, multicast_group
+from relay.config.addresses import host_and_port
 from relay.config.grpc import INSTALLED as GRPC_INSTALLED
 from relay.config.grpc import Grpc
-from relay.config.mesh import MULTICAST
 from relay.config.mistakes import nearest
 from relay.config.proxy import Proxy
 from relay.config.quic import Quic
@@ -33,6 +32,7 @@ from relay.core.queues.registry import WEBHOOKS
 from relay.core.queues.schedules import Times
 from relay.dialects.table import CABLE, GRPC, JANUS, MQTT, PROXY, RELAY, conflicts, on_streams, on_websocket
 from relay.errors import BadName, ConfigError, Denied
+from relay.node.check_nodes import check_cluster, check_mesh
 from relay.node.endpoints import endpoint
 from relay.protocols.kcp_endpoint import cipher_for, options_of
 from relay.protocols.quic_endpoint import check_package
@@ -43,7 +43,6 @@ OWN_PATHS: Final = ("/", "/healthz", "/readyz", "/metrics", "/relay.js", "/relay
 """Paths of the HTTP side that a WebSocket cannot have."""
 
 WEBHOOK_SECRET_BYTES_MIN: Final = 16
-CLUSTER_SECRET_BYTES_MIN: Final = 16
 
 _HTTP_URL: Final = re.compile(r"https?://[A-Za-z0-9._:\[\]-]+([/?][!-~]*)?")
 _PLUGIN: Final = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_][\w.]*")
@@ -57,8 +56,8 @@ def problems(config: Config) -> list[str]:
     """One sentence for each thing that is wrong, the settings of listeners first; none: the node can start."""
     found: list[str] = []
     checks = (
-        _listeners, _anonymous, _certificates, _authentication, _channels, _queues, _schedules, _webhooks, _cluster,
-        _redis, _mesh, _tracing, _numbers, _workers, _proxy, _others,
+        _listeners, _anonymous, _certificates, _authentication, _channels, _queues, _schedules, _webhooks,
+        check_cluster, _redis, check_mesh, _tracing, _numbers, _workers, _proxy, _others,
     )  # fmt: skip
     for check in checks:
         found += check(config)
@@ -383,67 +382,6 @@ def _redis(config: Config) -> Iterator[str]:
             host_and_port(sentinel)
         except ValueError as error:
             yield f"redis.sentinels[{index}]: {error}"
-
-
-def _cluster(config: Config) -> Iterator[str]:
-    """Nodes have one id and one address each; other machines link with a secret only."""
-    cluster = config.cluster
-    if cluster is None:
-        return
-    try:
-        local = endpoint(cluster.listen).local
-    except ConfigError as error:
-        yield f"cluster.listen: {error}"
-        local = True
-    if not local and not cluster.secret:
-        yield (
-            f"cluster.secret: other machines can reach {cluster.listen}, so the nodes need a shared secret; "
-            "listen on 127.0.0.1 if all of them are on this machine"
-        )
-    elif isinstance(cluster.secret, str) and 0 < len(cluster.secret.encode()) < CLUSTER_SECRET_BYTES_MIN:
-        yield (
-            f"cluster.secret: expected at least {CLUSTER_SECRET_BYTES_MIN} bytes, at random: "
-            "whoever sees nodes shake hands can try out what could be guessed"
-        )
-    nodes = [peer.node for peer in cluster.peers]
-    if cluster.node not in nodes:
-        yield f"cluster.peers: this node, {cluster.node}, is missing"
-    if not any(peer.voter for peer in cluster.peers):
-        yield "cluster.peers: at least one voter is needed"
-    for index, peer in enumerate(cluster.peers):
-        first = nodes.index(peer.node)
-        if first != index:
-            yield f"cluster.peers[{index}].node: {peer.node} is the node of cluster.peers[{first}] too"
-        try:
-            clientFromString(cast(Any, None), peer.address)  # only its syntax is looked at: no reactor is needed
-        except (ValueError, TypeError, KeyError, IndexError, OSError) as error:
-            yield f"cluster.peers[{index}].address: expected a client endpoint such as tcp:10.0.0.2:7400: {error}"
-
-
-def _mesh(config: Config) -> Iterator[str]:
-    """Nodes find each other in one way, and prove that they belong."""
-    mesh = config.mesh
-    if mesh is None:
-        return
-    if config.cluster is not None:
-        yield "mesh: this node is a member of a cluster (section cluster); remove one of the two sections"
-    if isinstance(mesh.secret, str) and len(mesh.secret.encode()) < CLUSTER_SECRET_BYTES_MIN:
-        yield (
-            f"mesh.secret: expected at least {CLUSTER_SECRET_BYTES_MIN} bytes, at random, the same on all nodes; "
-            "`openssl rand -hex 32` prints some"
-        )
-    if mesh.listen:
-        try:
-            if endpoint(mesh.listen).kind not in ("tcp", "tcp6"):
-                yield f"mesh.listen: expected a TCP endpoint such as tcp:7400, got {mesh.listen}"
-        except ConfigError as error:
-            yield f"mesh.listen: {error}"
-    wanted = [("find", each, host_and_port) for each in mesh.find if each != MULTICAST]
-    for name, text, parse in (("group", mesh.group, multicast_group), *wanted):
-        try:
-            parse(text)
-        except ValueError as error:
-            yield f"mesh.{name}: {error}"
 
 
 def _numbers(config: Config) -> Iterator[str]:

@@ -5,11 +5,13 @@ from __future__ import annotations
 
 import os
 import secrets
+import shutil
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from msgspec import structs
 from twisted.python.failure import Failure
 from twisted.python.threadpool import ThreadPool
 
@@ -18,9 +20,10 @@ from relay.cluster.groups.ports import Stores
 from relay.cluster.identity import load_identity
 from relay.cluster.messages.neighbour import MessageOptions
 from relay.cluster.service import ClusterService, Kept
-from relay.config.cluster import Cluster
+from relay.config.cluster import MEMBERS, Cluster
 from relay.errors import ConfigError, RelayError
-from relay.interfaces import IStateMachine
+from relay.interfaces import IRegistry, IStateMachine
+from relay.node.check_nodes import ANY_PORT
 from relay.store.files import OsFiles
 from relay.store.snapshots import SnapshotStore
 from relay.store.wal import EXIT_STATUS_FATAL, WriteAheadLog
@@ -29,12 +32,30 @@ from relay.store.wal_thread import LogThreads
 from relay.store.wal_writer import GroupWrite, LogOptions
 
 DIRECTORY: Final = "cluster"
+MEMBER_DIRECTORY: Final = "member"
+"""In it a member has what other nodes have in the data directory. It is emptied at each start."""
 LOG_DIRECTORY: Final = "log"
 SNAPSHOT_DIRECTORY: Final = "snapshots"
 SWITCH_INTERVAL_S: Final = 0.0005
 """How long the log's thread waits for the interpreter's lock behind a busy loop; Python's 5 ms would be in every
 commit."""
 EXIT_STATUS_REFUSED: Final = 1
+
+
+def new_member(config: Cluster, data: Path) -> tuple[Cluster, Path]:
+    """The section of a member with the number of this life, and its directory, emptied. Raises ``ConfigError``."""
+    directory = data / MEMBER_DIRECTORY
+    try:
+        data.mkdir(parents=True, exist_ok=True, mode=0o700)
+        # Held until the process ends: a second one must not empty the directory under this one.
+        OsFiles().lock(f"{directory}.lock")
+        if directory.exists():
+            shutil.rmtree(directory)
+    except BlockingIOError:
+        raise ConfigError(f"data: another member runs with {data}; each node needs a directory of its own") from None
+    except OSError as error:
+        raise ConfigError(f"{error.filename or directory}: {error.strerror or error}") from None
+    return structs.replace(config, node=secrets.choice(MEMBERS), listen=config.listen or ANY_PORT), directory
 
 
 def make_cluster(
@@ -44,6 +65,7 @@ def make_cluster(
     machines: Mapping[int, IStateMachine],
     on_started: Callable[[Groups], object] | None = None,
     messages: MessageOptions | None = None,
+    registries: Sequence[IRegistry] = (),
 ) -> ClusterService:
     """The service, with its directory opened and its log recovered, which blocks. Raises ``ConfigError``."""
     directory = data / DIRECTORY
@@ -60,6 +82,7 @@ def make_cluster(
         on_refused=_end_refused,
         on_started=on_started,
         messages=messages or MessageOptions(),
+        registries=registries,
     )
 
 

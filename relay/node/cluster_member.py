@@ -15,20 +15,24 @@ from relay.admin.table.cluster import ClusterShown, MembersChanged
 from relay.cluster.api import NOT_YET, ClusterApi
 from relay.cluster.groups.groups import Groups
 from relay.cluster.messages.neighbour import options_for
+from relay.cluster.messages.routes import Routes
+from relay.cluster.messages.ways import HUB, LEAF
 from relay.cluster.procedures import told
 from relay.cluster.shared import Shared
+from relay.config.cluster import MEMBERS
 from relay.core.channels.learnt_values import LearntValues
 from relay.core.replicated_sessions import Replicated
-from relay.errors import Unavailable
+from relay.errors import NotFound, Unavailable
 from relay.interfaces import IHistory, IQueueStore, IRaftGroup
 from relay.node.authentication import Authenticators
 from relay.node.capability import Capabilities, Capability
-from relay.node.cluster import log_bytes, make_cluster
+from relay.node.cluster import log_bytes, make_cluster, new_member
 from relay.node.cluster_metrics import collector
 from relay.node.cluster_seen import cluster_seen
 from relay.node.core import Core
 from relay.node.exchange import join
-from relay.node.message_metrics import MessageCollector
+from relay.node.finding import registries
+from relay.node.message_metrics import MessageCollector, RouteCollector
 from relay.node.sharing import Sharing
 from relay.node.slots import SlotStores
 from relay.node.stores import Storage
@@ -48,6 +52,9 @@ class ClusterMember(Capability):
         config, core, reactor = node.config, node[Core], node.reactor
         section = config.cluster
         assert section is not None
+        data = Path(config.data)
+        if section.is_member:
+            section, data = new_member(section, data)
         hub = core.hub
         self._core = core
         self._reactor = reactor
@@ -55,11 +62,15 @@ class ClusterMember(Capability):
         api = self._api = ClusterApi(section, hub, shared)
         told_s = 0.2 if section.profile == "lan" else 1.0
         messages = options_for(section.messages, told_s, config.limits.frame_bytes_max)
-        self._service = make_cluster(section, Path(config.data), reactor, api.machines, self._begun, messages)
+        self._service = make_cluster(
+            section, data, reactor, api.machines, self._begun, messages, registries(node, section)
+        )
         self._stores: SlotStores | None = None
         self._sessions: Replicated | None = None
         if not section.alone:
-            self._stores = SlotStores(config, reactor, hub.wall, core.router.histories.told, self._service.refuse)
+            self._stores = SlotStores(
+                config, reactor, hub.wall, core.router.histories.told, self._service.refuse, str(data)
+            )
             self._stores.slots.on_skipped = core.router.histories.skipped
             values = core.router.last_values
             learnt, own = LearntValues(hub, values), node[Storage].last_values
@@ -67,20 +78,28 @@ class ClusterMember(Capability):
             if own is not None:
                 values.load(self._stores.last_values, section.proposal_bytes_max - ENVELOPE_BYTES)
         service, links = self._service, self._service.message_links
-        self._exchange = join(node, service.identity.node, service.boot, links, messages, shared)
-        links.use(self._exchange.neighbours)
+        routes = self._routes = Routes(
+            section.node, service.boot, links, reactor, address=links.address_of,
+            passed_bytes_max=messages.queue_bytes_max, learnt=service.comers.learn,
+            role=LEAF if section.token else 0 if section.is_member else HUB,
+        )  # fmt: skip
+        self._exchange = join(node, section.node, service.boot, routes, messages, shared)
+        links.use(routes)
         if self._stores is not None:
             self._stores.share_queues(section.node, core, self._exchange)
             self._memory = self._stores.share_memory(core, self._exchange, node[Storage].stores.moving_history)
             self._sessions = self._stores.share_sessions(core, self._exchange, node[Storage].sessions)
             assert hub.moves is not None
             hub.moves.share(self._stores.catch_up)
-        self.collectors = (collector(self._service), MessageCollector(self._exchange, self._core.hub.moves))
+        self.collectors = (
+            collector(service), MessageCollector(self._exchange, hub.moves), RouteCollector(routes),
+        )  # fmt: skip
 
     def startService(self) -> None:
         """Look for the other nodes."""
         super().startService()
         self._exchange.start()
+        self._routes.start(self._exchange.neighbours)
         if self._stores is not None:
             self._stores.start()
         if self._sessions is not None:
@@ -111,22 +130,27 @@ class ClusterMember(Capability):
 
     def seen(self) -> ClusterShown:
         """The cluster as it is now, for operators."""
-        return cluster_seen(self._service, self._api, self._exchange)
+        return cluster_seen(self._service, self._api, self._exchange, self._routes)
 
     def members(self) -> Iterable[int]:
-        """The numbers of the nodes that should be there: members, or those of the configuration before there are."""
+        """The numbers of the nodes that should be there: by the log, or before it by the file. Members come and go."""
         if self._api.keys is None:
             return [each.node for each in self._service.config.peers]
         status = self._api.keys.group.status()
-        return [*status.voters, *status.learners]
+        return [node for node in (*status.voters, *status.learners) if node not in MEMBERS]
 
     def leader(self) -> int:
         """The number of the node that leads; 0: none is known."""
         return 0 if self._api.keys is None else self._api.keys.group.leader
 
-    async def hand_over(self, node: int) -> int:
-        """Have ``node`` (0: the best of the others) lead; who does then."""
-        group = self._group()
+    async def hand_over(self, node: int, number: int) -> int:
+        """Have ``node`` (0: the best of the others) lead the group ``number``; who does then."""
+        groups = self._service.groups
+        if groups is None:
+            raise Unavailable(NOT_YET)
+        if number not in groups.groups:
+            raise NotFound(f"there is no group {number}; cluster.show lists them")
+        group = groups.groups[number]
         await told(lambda done: group.transfer(node, done))
         return group.leader
 
@@ -159,6 +183,7 @@ class ClusterMember(Capability):
         """Say goodbye to the other nodes, and close the log."""
         super().stopService()
         self._exchange.stop()
+        self._routes.stop()
         stores = self._stores
         if stores is None:
             return self._service.stopService()

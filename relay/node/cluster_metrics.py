@@ -25,6 +25,7 @@ from relay.cluster.links.frames import BULK, SNAPSHOT, URGENT
 from relay.cluster.links.transport import TcpTransport
 from relay.cluster.raft.types import LEADER, NONE
 from relay.cluster.service import ClusterService
+from relay.config.cluster import MEMBERS
 from relay.store.wal import WriteAheadLog
 
 LANE_NAMES: Final = {URGENT: "urgent", BULK: "bulk", SNAPSHOT: "snapshots"}
@@ -104,6 +105,7 @@ class ClusterCollector(Collector):
             "member",
             {str(node): entries for node, entries in sorted(behind.items())},
         )
+        yield from _members(groups)
         yield _counters("relay_cluster_proposals", "Finished proposals of this node, by outcome.", "outcome", outcomes)
 
     def _counter_families(self, groups: Groups) -> Iterator[Metric]:
@@ -222,6 +224,20 @@ def collector(service: ClusterService) -> ClusterCollector:
     log = service.kept.stores.log
     assert isinstance(log, WriteAheadLog)
     return ClusterCollector(lambda: service.groups, service.transport, log, service.config.metrics_groups_max)
+
+
+def _members(groups: Groups) -> Iterator[Metric]:
+    configurations = [groups.replicas[number].raw.raft.configuration for number in sorted(groups.replicas)]
+    yield GaugeMetricFamily(
+        "relay_cluster_groups_unsettled",
+        "Groups whose voters are not those of the first group.",
+        value=sum(bool(each.outgoing) or each.incoming != configurations[0].incoming for each in configurations),
+    )
+    yield GaugeMetricFamily(
+        "relay_cluster_members",
+        "Nodes that have joined by themselves.",
+        value=sum(node in MEMBERS for each in configurations[:1] for node in each.learners),
+    )
 
 
 def _behind(replica: Replica) -> Iterator[tuple[int, int]]:

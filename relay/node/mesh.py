@@ -11,20 +11,18 @@ from twisted.internet.error import CannotListenError
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from relay.cluster.discovery import Multicast, Names
 from relay.cluster.links.transport import AcceptFactory
 from relay.cluster.mesh import Mesh, link_options
 from relay.cluster.messages.neighbour import options_for
-from relay.config.addresses import host_and_port, multicast_group
-from relay.config.mesh import MULTICAST
-from relay.config.mesh import Mesh as Section
+from relay.cluster.messages.routes import Routes
+from relay.cluster.messages.ways import HUB
 from relay.errors import ConfigError
-from relay.interfaces import IRegistry
 from relay.node.capability import Capabilities, Capability
 from relay.node.cluster_seen import Linked
 from relay.node.core import Core
 from relay.node.exchange import join
-from relay.node.message_metrics import MessageCollector
+from relay.node.finding import registries
+from relay.node.message_metrics import MessageCollector, RouteCollector
 
 log = Logger(namespace="relay.mesh")
 
@@ -45,26 +43,33 @@ class MeshMember(Capability):
         options = options_for(section.messages, TOLD_S, node.config.limits.frame_bytes_max)
         number = int.from_bytes(os.urandom(NODE_BYTES), "big") + 1
         mesh = self._mesh = Mesh(
-            section.name, str(section.secret).encode(), number, registries(section, node.reactor), node.reactor,
+            section.name, str(section.secret).encode(), number, registries(node, section), node.reactor,
             random.random, os.urandom, nodes_max=section.nodes_max, forget_s=section.forget_s,
-            options=link_options(options.room, options.frame_bytes_max, section.nodes_max),
+            options=link_options(options.room, options.link_frame_bytes_max, section.nodes_max),
+            direct_max=0 if section.hub else section.direct_max,
         )  # fmt: skip
-        self._exchange = join(node, number, number, mesh.links, options)
-        mesh.links.use(self._exchange.neighbours)
-        self.member = Linked("mesh", section.name, self._exchange)
-        self.collectors = (MessageCollector(self._exchange, node[Core].hub.moves),)
+        routes = self._routes = Routes(
+            number, number, mesh.links, node.reactor, address=mesh.links.address_of,
+            passed_bytes_max=options.queue_bytes_max, role=HUB if section.hub else 0, learnt=mesh.finder.learn,
+        )  # fmt: skip
+        self._exchange = join(node, number, number, routes, options)
+        mesh.links.use(routes)
+        self.member = Linked("mesh", section.name, self._exchange, routes)
+        self.collectors = (MessageCollector(self._exchange, node[Core].hub.moves), RouteCollector(routes))
 
     def startService(self) -> None:
         """Take links, and look for others."""
         super().startService()
         self._port = self._listen()
         self._exchange.start()
+        self._routes.start(self._exchange.neighbours)
         self._mesh.start(self._port.getHost().port)
 
     def stopService(self) -> Any:  # Any: Deferred, or None
         """Leave the others."""
         super().stopService()
         self._exchange.stop()
+        self._routes.stop()
         self._mesh.stop()
         return None if self._port is None else self._port.stopListening()
 
@@ -84,15 +89,3 @@ class MeshMember(Capability):
         found: list[Any] = []  # Any: the same; sockets are made at once
         serverFromString(self._reactor, address).listen(AcceptFactory(self._mesh.links)).addBoth(found.append)
         return found[0]
-
-
-def registries(section: Section, reactor: Any) -> list[IRegistry]:  # Any: as there
-    """Where it looks for others."""
-    found: list[IRegistry] = []
-    if MULTICAST in section.find:
-        secret, group = str(section.secret).encode(), multicast_group(section.group)
-        found.append(Multicast(secret, section.name, group, section.interface, section.look_s, reactor))
-    names = [host_and_port(each) for each in section.find if each != MULTICAST]
-    if names:
-        found.append(Names(names, section.look_s, reactor))
-    return found

@@ -10,6 +10,7 @@ from prometheus_client.registry import Collector
 
 from relay.cluster.messages.exchange import Exchange
 from relay.cluster.messages.neighbour import Neighbour
+from relay.cluster.messages.routes import Routes
 from relay.core.moves.moves import Moves
 
 ByPeer = type[CounterMetricFamily] | type[GaugeMetricFamily]
@@ -64,3 +65,33 @@ class MessageCollector(Collector):
             moved.add_metric(["in"], self._moves.came)
             moved.add_metric(["out"], self._moves.went)
             yield moved
+
+
+class RouteCollector(Collector):
+    """Reads one node's routes when asked."""
+
+    def __init__(self, routes: Routes) -> None:
+        self._routes = routes
+
+    def collect(self) -> Iterator[Metric]:
+        """All families."""
+        routes = self._routes
+        trips = GaugeMetricFamily(
+            "relay_cluster_messages_round_trip_seconds", "Shortest recent round trip to a peer.", labels=["peer"]
+        )
+        detours = 0
+        for node in sorted(routes.peers):
+            cost_us, hops = routes.route(node)
+            detours += len(hops) > 1 and bool(routes.address(node))
+            if cost_us:
+                trips.add_metric([str(node)], cost_us / 1e6)
+        yield trips
+        yield GaugeMetricFamily(
+            "relay_cluster_messages_detours", "Peers reached through others, as their link is lost.", value=detours
+        )
+        passed = CounterMetricFamily(
+            "relay_cluster_messages_passed", "Frames of other nodes that came to be passed on.", labels=["outcome"]
+        )
+        passed.add_metric(["passed"], routes.passed)
+        passed.add_metric(["dropped"], routes.not_passed)
+        yield passed

@@ -111,7 +111,7 @@ class RedisParts(Capability):
         """Nobody leads."""
         return 0
 
-    def hand_over(self, node: int) -> Deferred[int]:
+    def hand_over(self, node: int, number: int) -> Deferred[int]:
         """Nobody can."""
         return fail(Unsupported("nodes that share a Redis have no leader"))
 

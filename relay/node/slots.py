@@ -56,8 +56,8 @@ log = Logger()
 
 
 class SlotStores:
-    """``slots`` and ``history`` are for the cluster and the core. ``refuse`` ends a node that cannot begin. Raises
-    ``ConfigError`` when the node has histories of its own."""
+    """``slots`` and ``history`` are for the cluster and the core. ``refuse`` ends a node that cannot begin; ``data``
+    has the cluster's directory. Raises ``ConfigError`` when the node has histories of its own."""
 
     def __init__(
         self,
@@ -66,6 +66,7 @@ class SlotStores:
         now_s: Callable[[], float],
         told: Told,
         refuse: Callable[[str], object],
+        data: str,
     ) -> None:
         section = config.cluster
         assert section is not None
@@ -77,7 +78,7 @@ class SlotStores:
                 f"them. Run `relay store import {config.data}` to hand them over, then start the node again"
             )
         self._reactor = reactor
-        self._directory = str(slots_directory(config.data))
+        self._directory = str(slots_directory(data))
         self._options = config.store
         self._shares = any(each.history is not None and each.history.kind == "durable" for each in config.channels)
         self._in_memory = any(each.history is not None and each.history.kind == "memory" for each in config.channels)
@@ -85,7 +86,7 @@ class SlotStores:
         self._now_ms = lambda: int(now_s() * 1000)
         self._past = Past(self._now_ms, lambda: int(reactor.seconds() * 1000))
         self._views: list[SqliteView] = []
-        self._joining = Joining(self._directory, reactor)
+        self._joining = Joining(str(slots_directory(config.data)), reactor)
         self._ticker = LoopingCall(self._tick)
         self._ticker.clock = reactor
         self._command_bytes_max = section.proposal_bytes_max

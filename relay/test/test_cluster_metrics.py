@@ -20,8 +20,9 @@ from relay.cluster.links.frames import BULK, SNAPSHOT
 from relay.cluster.links.handshake import HELLO_BYTES_MAX, Handshake
 from relay.cluster.links.link import Deframer
 from relay.cluster.links.transport import AcceptFactory, TcpTransport
+from relay.cluster.messages.routes import Routes
 from relay.node.cluster_metrics import ClusterCollector, collector
-from relay.node.message_metrics import MessageCollector
+from relay.node.message_metrics import MessageCollector, RouteCollector
 from relay.store.wal import WriteAheadLog
 from relay.store.wal_times import BOUNDS_S, SyncTimes
 from relay.test.group_cluster import LOG_OPTIONS, GroupCluster, Member, others
@@ -408,6 +409,8 @@ class DocumentTests(SynchronousTestCase):
         text = text_of(ClusterCollector(lambda: member.groups, transport(), member.log, 64))
         messages = MessageCluster(2)
         text += text_of(MessageCollector(messages.messages[1], messages.cores[1].hub.moves))
+        links = messages.transports[1]
+        text += text_of(RouteCollector(Routes(1, 1, links, messages.clock, address=str, passed_bytes_max=1)))
         named = {line.split()[2] for line in text.splitlines() if line.startswith("# TYPE")}
         page = (DOCS / "operating.md").read_text()
         told = set(re.findall(r"`(relay_cluster_\w+)`", page))

@@ -90,6 +90,27 @@ groups:
         annotations:
           summary: "Node {{ $labels.peer }} of the cluster is not reached"
           description: "The others go on, but may not be able to lose another one."
+      - alert: RelayVotersUnsettled
+        expr: relay_cluster_groups_unsettled > 0
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "Groups on {{ $labels.instance }} still count a voter that was replaced"
+          description: "Another lost node may end them: stop none. relay cluster status says which node has to catch up."
+      - alert: RelayLinkLost
+        expr: relay_cluster_messages_detours > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} reaches a node only through others"
+          description: "A firewall or a route between the two; relay cluster status names them."
+      - alert: RelayMessagesDropped
+        expr: rate(relay_cluster_messages_dropped_total[5m]) > 0 or rate(relay_cluster_messages_passed_total{outcome="dropped"}[5m]) > 1
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} drops messages for another node"
+          description: "That node, or the link to it, takes less than is sent: look at its relay_event_loop_lag_seconds."
       - alert: RelayClusterLogFull
         expr: relay_cluster_log_full == 1
         for: 1m

@@ -1,6 +1,6 @@
 /** The nodes that work together. */
 
-/** @import {ClusterShown, NodeSeen} from "./operations.js" */
+/** @import {ClusterShown, GroupSeen, NodeSeen} from "./operations.js" */
 
 import { ask } from "./api.js";
 import { confirm } from "./confirm.js";
@@ -23,26 +23,27 @@ export class Cluster extends Polled {
   }
 
   async look() {
-    const found = await ask("cluster.show", {});
+    const [found, { troubles }] = await Promise.all([ask("cluster.show", {}), ask("cluster.status", {})]);
     if (this.closed) return;
     const up = found.nodes.filter((each) => each.up).length;
     put(this.under, found.by === "alone" ? ALONE : `${found.name && `${found.name} · `}${count(up)} of ${several(found.nodes.length, "node")} there${BY[found.by] ?? ""}`);
-    update(this.body, found, () => (found.by === "alone" ? [] : [this.#nodes(found), found.by === "cluster" && state(found)]));
+    update(this.body, [found, troubles], () => (found.by === "alone" ? [] : [
+      troubles.length > 0 && wrong(troubles), this.#nodes(found), found.groups.length > 0 && this.#groups(found), found.by === "cluster" && state(found)]));
   }
 
   /** @param {ClusterShown} found */
   #nodes(found) {
-    const leads = found.nodes.some((each) => each.here && each.leads);
     const raft = found.by === "cluster";
     /** @type {[string, string, (each: NodeSeen) => import("./dom.js").Child][]} title, classes, and what stands there */
     const columns = [
       ["Address", "wide", (each) => named(each.address)],
       ...(raft ? [/** @type {typeof columns[0]} */ (["Part", "", part])] : []),
+      ["Round trip", "number wide", trip],
       ["Sent to it", "number wide", (each) => (each.here ? "–" : count(each.sent))],
       ["Waiting", "number wide", (each) => (each.here ? "–" : bytes(each.waiting_bytes))],
       ["Left out", "number wide", (each) => (each.here ? "–" : h("span", { class: each.dropped ? "bad" : "none" }, count(each.dropped)))],
       ...(raft ? [/** @type {typeof columns[0]} */ (["Behind", "number", (each) => count(each.behind)])] : []),
-      ...(raft && found.begun ? [/** @type {typeof columns[0]} */ (["", "number acts", (each) => this.#actions(found, each, leads)])] : []),
+      ...(raft && found.begun ? [/** @type {typeof columns[0]} */ (["", "number acts", (each) => this.#actions(found, each)])] : []),
     ];
     return h("section", { class: "card sheet" }, h("table", {},
       h("thead", {}, h("tr", {}, h("th", { scope: "col" }, h("span", { class: "cell" }, "Node")), ...columns.map(([title, kind]) => h("th", { scope: "col", class: kind }, h("span", { class: "cell" }, title))))),
@@ -52,8 +53,8 @@ export class Cluster extends Polled {
         ...columns.map(([, kind, cell]) => h("td", { class: kind }, cell(each))))))));
   }
 
-  /** @param {ClusterShown} found @param {NodeSeen} each @param {boolean} leads whether this node does */
-  #actions(found, each, leads) {
+  /** @param {ClusterShown} found @param {NodeSeen} each */
+  #actions(found, each) {
     /** @param {string} label @param {"add" | "promote" | "remove"} change @param {string} title @param {import("./dom.js").Child[]} happens @param {string} done */
     const change = (label, change, title, happens, done) => action(`${label} …`, async () => {
       if (await confirm(title, happens, label) !== null) await this.change(() => ask(`cluster.${change}`, { node: Number(each.node) }), done);
@@ -63,17 +64,38 @@ export class Cluster extends Polled {
     return h("span", { class: "actions" },
       !each.member && each.up && change("Add", "add", `Add ${node} to the cluster?`, ["It gets a copy of the replicated state and follows it, without a vote. When it has caught up, you can give it one.", "Its number must be new: a node that was removed, or that lost its disk, needs another one."], `Node ${each.node} is a member now.`),
       each.member === "learner" && change("Let it vote", "promote", `Give ${node} a vote?`, [votes(found, each, true), `This is refused while it has not caught up. ${still}`, "Then write voter: true for it into the files of all nodes: a node does not start if its file names other voters."], `Node ${each.node} votes now.`),
-      leads && !each.here && each.member === "voter" && action("Let it lead …", () => this.#handOver(each), { needs: "admin" }),
-      each.member && !each.leads && change("Remove", "remove", `Remove ${node} from the cluster for good?`, [
+      each.member && each.member !== "member" && !each.leads && change("Remove", "remove", `Remove ${node} from the cluster for good?`, [
         each.member === "voter" && votes(found, each, false), "It is cut off from the other nodes, and so are its clients: drain it first, and stop it afterwards.",
         `It cannot come back as ${node}: a new node needs a new number.`, "Then remove it from the files of all nodes."], `Node ${each.node} is no member any more.`));
   }
 
-  /** @param {NodeSeen} node */
-  async #handOver(node) {
-    const sure = await confirm(`Hand the lead to node ${node.node}?`, ["Writes to the replicated state wait for a moment, usually less than a second.", "Clients notice nothing of it."], "Hand over");
+  /** @param {ClusterShown} found */
+  #groups(found) {
+    /** @param {GroupSeen} group */
+    const successors = (group) => found.nodes.filter((each) => each.up && each.node !== group.leader && group.voters.includes(each.node));
+    /** @type {[string, string, (each: GroupSeen) => import("./dom.js").Child][]} */
+    const columns = [
+      ["Holds", "", (each) => (each.slots ? several(each.slots, "slot") : "keys")],
+      ["Leader", "", (each) => each.leader || h("span", { class: "bad" }, "none")],
+      ["Voters", "wide", (each) => each.voters.join(", ")],
+      ["Entries", "number wide", (each) => count(each.committed)],
+      ["Applied here", "number wide", (each) => count(each.applied)],
+      ["Hand over", "number acts", (group) => h("span", { class: "actions" },
+        ...(group.leader ? successors(group) : []).map((each) => action(`To ${each.node} …`, () => this.#handOver(group, each), { needs: "admin" })))],
+    ];
+    return h("section", { class: "card sheet", "data-part": "groups" }, h("table", {},
+      h("thead", {}, h("tr", {}, h("th", { scope: "col" }, h("span", { class: "cell" }, "Group")), ...columns.map(([title, kind]) => h("th", { scope: "col", class: kind }, h("span", { class: "cell" }, title))))),
+      h("tbody", {}, ...found.groups.map((each) => h("tr", { "data-group": String(each.group) },
+        h("th", { scope: "row" }, h("span", { class: "cell" }, String(each.group))),
+        ...columns.map(([, kind, cell]) => h("td", { class: kind }, cell(each))))))));
+  }
+
+  /** @param {GroupSeen} group @param {NodeSeen} node */
+  async #handOver(group, node) {
+    const sure = await confirm(`Hand group ${group.group} to node ${node.node}?`, ["Its writes wait for a moment, usually less than a second. Clients notice nothing of it.",
+      "A node that leads more than its share of the groups passes one on by itself."], "Hand over");
     if (sure === null) return;
-    await this.change(() => ask("cluster.transfer", { node: Number(node.node) }), `Node ${node.node} leads now.`);
+    await this.change(() => ask("cluster.transfer", { node: Number(node.node), group: group.group }), `Node ${node.node} leads group ${group.group} now.`);
   }
 }
 
@@ -90,7 +112,13 @@ function votes(found, node, comes) {
 }
 
 /** @param {NodeSeen} each */
-const part = (each) => (each.leads ? h("strong", {}, "leads") : each.member === "voter" ? "votes" : each.member === "learner" ? "learns" : "–");
+const part = (each) => (each.leads ? h("strong", {}, "leads") : each.member === "voter" ? "votes" : each.member === "learner" ? "learns" : each.member || "–");
+
+/** @param {NodeSeen} each */
+const trip = (each) => (each.round_trip_us ? `${(each.round_trip_us / 1000).toFixed(1)} ms${each.via.length ? ` via ${each.via.join(", ")}` : ""}` : "–");
+
+/** @param {readonly string[]} troubles */
+const wrong = (troubles) => h("section", { class: "card", "data-part": "troubles" }, h("h2", {}, "Not well"), ...troubles.map((each) => h("p", { class: "bad" }, each)));
 
 /** @param {ClusterShown} found */
 function state(found) {

@@ -21,6 +21,7 @@ from relay.cluster.raft.types import (
     ROLE_NAMES,
     ConfChange,
 )
+from relay.config.cluster import MEMBERS
 from relay.errors import BadBody, Conflict, Full, RelayError, Unavailable
 from relay.interfaces import IRaftGroup
 
@@ -191,6 +192,8 @@ class Group:
         lacking = raft.log.last_index - pr.match if pr is not None else 0
         if pr is None or not pr.is_learner:
             self._tell(done, Conflict(f"node {node} is not a learner"))
+        elif node in MEMBERS:
+            self._tell(done, Conflict(f"node {node} is a member that forgets its log at each start: it cannot vote"))
         elif raft.role == LEADER and (
             pr.state != REPLICATE or not pr.recent_active or lacking > replica.host.options.catch_up_entries_max
         ):

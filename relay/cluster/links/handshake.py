@@ -139,12 +139,13 @@ class Handshake:
 
     ``version``: in which a dialler begins. ``ephemeral``: 32 fresh random bytes, b'' without a secret. ``hello(to)``
     gives this node's; ``check(hello)`` says (code, reason) for one that is not let in, or None; it is asked again when
-    the other side has proved, just before ``done``.
+    the other side has proved, just before ``done``. ``secret_for(hello)`` gives the secret that is shared with who
+    says so, where that is not ``secret`` for everybody.
     """
 
     __slots__ = (
-        "_check", "_dialled", "_ephemeral", "_heard", "_keys", "_make", "_purpose", "_said", "_secret", "done",
-        "peer", "version",
+        "_check", "_dialled", "_ephemeral", "_heard", "_keys", "_make", "_purpose", "_said", "_secret",
+        "_secret_for", "done", "peer", "version",
     )  # fmt: skip
 
     def __init__(
@@ -156,11 +157,13 @@ class Handshake:
         dialled: int = 0,
         purpose: int = RAFT,
         version: int = VERSION,
+        secret_for: Callable[[Hello], bytes] | None = None,
     ) -> None:
         assert len(ephemeral) == (KEY_BYTES if secret else 0)
         self.peer: Hello | None = None
         self.done = False
         self._secret = secret
+        self._secret_for = secret_for
         self._ephemeral = ephemeral
         self._make = make
         self._check = check
@@ -215,6 +218,8 @@ class Handshake:
             raise LinkRefused(*refused)
         self.peer = hello
         self._heard = frame
+        if self._secret and self._secret_for is not None:
+            self._secret = self._secret_for(hello)
         if self._dialled:
             return _encode(Proof(self._mac(b"dialler")))
         self._purpose = hello.purpose

@@ -92,6 +92,7 @@ class TcpTransport:
         random_bytes: Callable[[int], bytes],
         options: LinkOptions | None = None,
         purpose: int = RAFT,
+        secret_for: Callable[[Hello], bytes] | None = None,
     ) -> None:
         self.reactor = reactor
         self.purpose = purpose
@@ -105,6 +106,7 @@ class TcpTransport:
         self.dropped: dict[int, str] = {}  # nodes that were removed, and where they were dialled
         self.refusals = 0  # links that did not come to be, or ended by what came on them
         self._secret = secret
+        self._secret_for = secret_for
         self._hello = hello
         self._check = check
         self._met = met
@@ -241,7 +243,8 @@ class TcpTransport:
     def handshake(self, node: int = 0, version: int = VERSION) -> Handshake:
         """For a link to ``node``; 0: for one that is accepted."""
         ephemeral = self._random_bytes(KEY_BYTES) if self._secret else b""
-        return Handshake(self._secret, ephemeral, self._hello, self._check, node, self.purpose, version)
+        secret_for = self._secret_for
+        return Handshake(self._secret, ephemeral, self._hello, self._check, node, self.purpose, version, secret_for)
 
     def linked(self, node: int, hello: Hello) -> None:
         """The link to ``node`` stands."""

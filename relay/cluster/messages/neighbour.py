@@ -9,6 +9,7 @@ import attrs
 from relay.cluster.messages.batches import BATCH_BYTES_MAX, About, Heard
 from relay.cluster.messages.directory import Known
 from relay.cluster.messages.interest import Telling
+from relay.cluster.messages.ways import PASSED_BYTES_MAX
 from relay.config.cluster_messages import ClusterMessages
 
 LANE: Final = 0
@@ -28,6 +29,11 @@ class MessageOptions:
     forget_s: float = 10.0
     frame_bytes_max: int = 4 << 20
     members_max: int = 100_000  # of channels on other nodes that are watched here, known by name
+
+    @property
+    def link_frame_bytes_max(self) -> int:
+        """The longest frame on a link: one that is passed on has its path in front."""
+        return self.frame_bytes_max + PASSED_BYTES_MAX
 
     @property
     def room(self) -> int:

@@ -1,0 +1,52 @@
+"""What ``relay cluster`` has beside the operations: its status with a verdict, and tokens for members."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from typing import Any, Final
+
+import click
+
+from relay.cli.client import connection
+from relay.cli.numbers import FiniteRange
+from relay.config.types import SECONDS_MAX
+from relay.errors import ConfigError
+
+UNITS_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}
+
+
+@click.command()
+@click.option("--wait", "wait_s", type=FiniteRange(0, SECONDS_MAX), default=0.0, metavar="SECONDS",
+              help="Ask again until all is well, for so long at most.")  # fmt: skip
+@connection
+def status(wait_s: float, **options: Any) -> None:  # Any: click's parameters
+    """Show nodes, links and groups as all nodes see them; fails unless all is well."""
+    from relay.cli.cluster_status import run
+
+    raise SystemExit(run(wait_s, options))
+
+
+def _seconds(context: click.Context, parameter: click.Parameter, text: str) -> int:
+    found = re.fullmatch(r"([0-9]{1,9})([smhd]?)", text)
+    if found is None or not 0 < (seconds := int(found[1]) * UNITS_S[found[2]]) <= SECONDS_MAX:
+        raise click.BadParameter("expected a time of at most 366 days, such as 90s, 30m, 12h or 7d")
+    return seconds
+
+
+@click.command()
+@click.option("--config", "file", type=click.Path(), default="relay.yaml", show_default=True,
+              help="The configuration of a node that has the cluster's secret.")  # fmt: skip
+@click.option("--expires", "lifetime_s", required=True, callback=_seconds, metavar="TIME",
+              help="When members with this token have to leave: 12h, 30d.")  # fmt: skip
+def token(file: str, lifetime_s: int) -> None:
+    """Print a token with which nodes join as members, without the cluster's secret."""
+    from relay.cluster.tokens import ID_BYTES, make_token
+    from relay.config.load import load
+
+    section = load(file, os.environ).cluster
+    if section is None or not section.secret:
+        raise ConfigError(f"{file}: cluster.secret is not set; tokens are made from it")
+    ends_s = int(time.time()) + lifetime_s
+    click.echo(make_token(str(section.secret).encode(), section.name, ends_s, os.urandom(ID_BYTES)))

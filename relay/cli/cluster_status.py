@@ -1,0 +1,108 @@
+"""``relay cluster status``: the views of all nodes as three tables, and a verdict that scripts can wait for."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Iterator
+
+import msgspec
+
+from relay.admin.operations import PREFIX
+from relay.admin.table.cluster import ClusterShown, NodeSeen
+from relay.admin.table.status import STATUS, ClusterStatus
+from relay.cli.client_run import Options, run_command
+from relay.cli.exits import FAILED
+from relay.cli.operate_run import table
+from relay.client.aio import Client
+
+AGAIN_S = 0.5
+GRID_NODES_MAX = 8
+"""Of more nodes the links are not shown one by one."""
+
+
+def run(wait_s: float, options: Options) -> int:
+    """Ask until all is well, or ``wait_s`` are over; the exit status."""
+
+    async def command(client: Client, options: Options) -> int:
+        now = asyncio.get_running_loop().time
+        until = now() + wait_s
+        while True:
+            reply = (await client.pull(f"{PREFIX}.{STATUS.name}", {})).value
+            status = msgspec.convert(reply, ClusterStatus)
+            if status.well or now() >= until:
+                break
+            await asyncio.sleep(AGAIN_S)
+        print(json.dumps(reply, ensure_ascii=False) if options["as_json"] else "\n".join(lines(status)))
+        return 0 if status.well else FAILED
+
+    return run_command(command, {**options, "operates": True})
+
+
+def lines(status: ClusterStatus) -> Iterator[str]:
+    """For people."""
+    views = {each.node: each.sees for each in sorted(status.views, key=lambda each: (len(each.node), each.node))}
+    if all(each.by == "alone" for each in views.values()):
+        yield "this node works on its own"
+        return
+    silent = [each.node for each in status.missing]
+    links = _links(views, [*views, *silent]) if len(views) + len(silent) <= GRID_NODES_MAX else []
+    for rows in (_nodes(views, silent), links, _groups(views)):
+        if rows:
+            yield from table(rows)
+            yield ""
+    yield from table([{"not well": each} for each in status.troubles]) or ["all is well"]
+
+
+def _nodes(views: dict[str, ClusterShown], silent: list[str]) -> list[dict[str, object]]:
+    rows: list[dict[str, object]] = []
+    for node in (*views, *silent):
+        seen = [each for shown in views.values() for each in shown.nodes if each.node == node]
+        own = views.get(node, ClusterShown(by="alone"))
+        others = [each for each in own.nodes if each.up and not each.here]
+        rows.append({
+            "node": node,
+            "answers": node in views,
+            "part": next((each.member for each in seen if each.member), ""),
+            "address": next((each.address for each in seen if each.address), ""),
+            "reaches": f"{len(others)} of {len(views) + len(silent) - 1}" if node in views else "",
+            "through others": sum(bool(each.via) for each in others),
+            "leads": [str(each.group) for each in own.groups if each.leader == node],
+        })  # fmt: skip
+    return rows
+
+
+def _links(views: dict[str, ClusterShown], nodes: list[str]) -> list[dict[str, object]]:
+    rows: list[dict[str, object]] = []
+    for node, shown in views.items():
+        seen = {each.node: each for each in shown.nodes}
+        rows.append({"round trip from": node} | {f"to {each}": _link(seen.get(each)) for each in nodes})
+    return rows if len(nodes) > 1 else []
+
+
+def _link(seen: NodeSeen | None) -> str:
+    if seen is None or not seen.up:
+        return "no link"
+    if seen.here:
+        return "-"
+    took = f"{seen.round_trip_us / 1000:.1f} ms" if seen.round_trip_us else "linked"
+    return f"{took} via {', '.join(seen.via)}" if seen.via else took
+
+
+def _groups(views: dict[str, ClusterShown]) -> list[dict[str, object]]:
+    rows: list[dict[str, object]] = []
+    for number in sorted({each.group for shown in views.values() for each in shown.groups}):
+        copies = {node: each for node, shown in views.items() for each in shown.groups if each.group == number}
+        newest = max(copies.values(), key=lambda each: (each.term, each.committed))
+        lacks = {node: newest.committed - each.applied for node, each in copies.items()}
+        rows.append({
+            "group": number,
+            "holds": f"{newest.slots} slots" if newest.slots else "keys",
+            "leader": newest.leader or "none",
+            "term": newest.term,
+            "entries": newest.committed,
+            "voters": list(newest.voters),
+            "learners": len(newest.learners),
+            "who lacks entries": [f"node {node}: {count}" for node, count in lacks.items() if count > 0],
+        })  # fmt: skip
+    return rows

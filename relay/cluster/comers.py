@@ -1,0 +1,184 @@
+"""Members: nodes that join a running cluster by themselves, have no vote, and are forgotten when they go.
+
+::
+
+    member                                          the nodes that files name (hubs)
+    draws a number, begins with an empty directory
+    finds one of them (``finder``) ── link ───────▶ dials back; tells whom it has links to
+    links to all of them, and to other members ───▶ the leader of group 1 adds it as a learner; the slots follow
+    ends, or stays away for ``forget_s``            the leader removes it; nobody dials it any more
+
+A member's number says that it is one (``MEMBERS``), so that any leader knows whom it may remove, and nobody remembers
+its incarnation. One that was removed while it lived is added again when it is back: it never had a vote to forget.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final
+
+from twisted.internet.task import LoopingCall
+from twisted.logger import Logger
+
+from relay.cluster.finder import Absences, Finder, FinderOptions, OpenLinks
+from relay.cluster.groups.group import Group
+from relay.cluster.groups.groups import Groups
+from relay.cluster.links.handshake import REFUSED_NODE, REFUSED_PROTOCOL, Hello
+from relay.cluster.messages.ways import LEAF, Path
+from relay.cluster.tokens import Ticket, read_token, ticket_of
+from relay.config.cluster import MEMBERS, Cluster
+from relay.errors import RelayError
+from relay.interfaces import IRegistry
+
+log = Logger()
+
+LOOK_S: Final = 1.0
+FIRST: Final = 1
+ENDED: Final = "the token (cluster.token) has ended: make another one with `relay cluster token`"
+
+
+class Admission:
+    """Makes learners of members that are there, and removes those that stay away: on the node that leads ``group``."""
+
+    def __init__(self, group: Group, there: Callable[[], set[int]], absences: Absences) -> None:
+        self._group = group
+        self._there = there
+        self._absences = absences
+        self._asked = False
+
+    def look(self) -> None:
+        """Take the next step, and each further one when that is done."""
+        group, there = self._group, self._there()
+        learners = {node for node in group.status().learners if node in MEMBERS} if group.leading else set()
+        gone = self._absences.overdue(learners - there)
+        if self._asked or not group.leading:
+            return
+        if there - learners:
+            self._change(group.add_learner, min(there - learners), "member {node} has joined the cluster")
+        elif gone:
+            self._change(group.remove, gone[0], "member {node} has stayed away, and is forgotten")
+
+    def _change(self, ask: Callable[..., object], node: int, line: str) -> None:
+        def done(members: object, error: RelayError | None) -> None:
+            self._asked = False
+            if error is None:  # else it is tried again at the next look
+                log.info(line, node=node)
+                self.look()
+
+        self._asked = True
+        ask(node, done)
+
+
+class Comers:
+    """What every node of a cluster does about members, also one that is a member itself. ``config.node`` is its number.
+    ``raft``, ``messages``: its links. ``wall_s``: Unix time. ``refuse`` ends the node."""
+
+    def __init__(
+        self,
+        config: Cluster,
+        raft: OpenLinks,
+        messages: OpenLinks,
+        random: Callable[[], float],
+        wall_s: Callable[[], float],
+        refuse: Callable[[str], object],
+    ) -> None:
+        self.ticket: Ticket | None = read_token(str(config.token))[0] if config.token else None
+        """Of this node's token."""
+        self._config = config
+        self._raft = raft
+        self._messages = messages
+        self._wall_s = wall_s
+        self._refuse = refuse
+        own = config.members
+        options = FinderOptions(nodes_max=config.links_max, direct_max=own.direct_max, forget_s=own.forget_s)
+        self._finders = [Finder(config.node, each, random, options, self._stays) for each in (messages, raft)]
+        self._registries: Sequence[IRegistry] = ()
+        self._groups: Groups | None = None
+        self._admission: Admission | None = None
+        self._looks = LoopingCall(self._look)
+        self._looks.clock = raft.reactor
+
+    def start(self, registries: Sequence[IRegistry], port: int) -> None:
+        """A member looks for the others; those let themselves be found, at ``port``."""
+        self._registries = registries
+        self._looks.start(LOOK_S).addErrback(lambda failure: log.failure("looking after members", failure))
+        for each in registries:
+            each.start(0 if self._config.is_member else port, self._found)
+
+    def begin(self, groups: Groups) -> None:
+        """The groups are there."""
+        self._groups = groups
+        absences = Absences(self._raft.reactor.seconds, self._config.members.forget_s)
+        if FIRST in groups.groups:
+            self._admission = Admission(groups.groups[FIRST], self.there, absences)
+
+    def stop(self) -> None:
+        """The opposite of both."""
+        if self._looks.running:
+            self._looks.stop()
+        for each in self._registries:
+            each.stop()
+        self._finders[0].stop()
+
+    def there(self) -> set[int]:
+        """The members to which this node has a link for Raft."""
+        return {node for node in self._raft.dialers if node in MEMBERS and self._raft.stands(node)}
+
+    def check(self, hello: Hello) -> tuple[int, str] | None:
+        """Why a link is refused, as far as members and tokens are concerned."""
+        config, ticket = self._config, ticket_of(hello)
+        if hello.node not in MEMBERS:
+            return None if ticket is None else (REFUSED_NODE, f"node {hello.node} has a token: that is for members")
+        if not hello.address.isdecimal():
+            return REFUSED_PROTOCOL, f"member {hello.node} names no port"
+        if ticket is not None and self.ticket is not None:
+            return REFUSED_PROTOCOL, "members with tokens have no links to one another"
+        if ticket is not None and ticket.ends_s <= self._wall_s():
+            return REFUSED_PROTOCOL, ENDED
+        if config.alone:
+            return REFUSED_PROTOCOL, "a cluster of one node takes no members: name more nodes in cluster.peers"
+        there = {node for node in self._messages.dialers if node in MEMBERS and self._messages.stands(node)}
+        if not config.is_member and len(there - {hello.node}) >= config.members.count_max:
+            return REFUSED_PROTOCOL, f"the cluster has {len(there)} members, the limit (cluster.members.count_max)"
+        return None
+
+    def learn(self, known: Mapping[int, Path]) -> None:
+        """Who there is, by what the linked nodes say."""
+        if not self._config.is_member:
+            if self._admission is not None:
+                self._admission.look()
+            return
+        finder = self._finders[0]
+        finder.learn(known)
+        for node, dialer in self._messages.dialers.items():
+            if node not in MEMBERS and node not in self._raft.dropped:
+                self._raft.add(node, dialer.address)
+        if self.ticket is None and not finder.crowded:
+            for path in known.values():
+                if path.role != LEAF:
+                    finder.dial(path)
+
+    def _found(self, addresses: Iterable[str]) -> None:
+        links = self._messages
+        if self._config.is_member and not any(links.stands(node) for node in links.dialers if node not in MEMBERS):
+            self._finders[0].found(addresses)
+
+    def _stays(self, node: int) -> bool:
+        return node not in MEMBERS and not self._config.is_member
+
+    def _look(self) -> None:
+        now_s = self._wall_s()
+        if self.ticket is not None and self.ticket.ends_s <= now_s:
+            self._refuse(ENDED)
+        dialled = [each.link for links in (self._raft, self._messages) for each in links.dialers.values()]
+        for link in (*self._raft.incoming, *filter(None, dialled)):
+            ticket = ticket_of(link.handshake.peer)
+            if ticket is not None and ticket.ends_s <= now_s:
+                link.end()
+        for finder in self._finders:
+            finder.look()
+        if self._groups is not None and self._admission is not None:
+            self._admission.look()
+            known = self._groups.turn.out.nodes
+            for node in [node for node in known if node in MEMBERS and node not in self._raft.dialers]:
+                del known[node]

@@ -1,0 +1,23 @@
+"""The registries that a section ``mesh`` or ``cluster`` names in ``find``."""
+
+from __future__ import annotations
+
+from relay.cluster.discovery import Multicast, Names
+from relay.config.addresses import host_and_port, multicast_group
+from relay.config.cluster import Cluster
+from relay.config.mesh import MULTICAST, Mesh
+from relay.interfaces import IRegistry
+from relay.node.capability import Capabilities
+
+
+def registries(node: Capabilities, section: Mesh | Cluster) -> list[IRegistry]:
+    """Where ``node`` looks for others, and lets itself be found."""
+    found: list[IRegistry] = []
+    key = type(section).__name__.lower()
+    if MULTICAST in section.find:
+        secret, group = str(section.secret).encode(), multicast_group(section.group)
+        found.append(Multicast(secret, section.name, group, section.interface, section.look_s, node.reactor, key))
+    names = [host_and_port(each) for each in section.find if each != MULTICAST]
+    if names:
+        found.append(Names(names, section.look_s, node.reactor, key))
+    return found
