@@ -76,7 +76,7 @@ def _links(views: dict[str, ClusterShown], nodes: list[str]) -> list[dict[str, o
     rows: list[dict[str, object]] = []
     for node, shown in views.items():
         seen = {each.node: each for each in shown.nodes}
-        rows.append({"round trip from": node} | {f"to {each}": _link(seen.get(each)) for each in nodes})
+        rows.append({"round trip from": node, **{f"to {each}": _link(seen.get(each)) for each in nodes}})
     return rows if len(nodes) > 1 else []
 
 

@@ -246,7 +246,7 @@ def endpoint_of(address: str) -> str:
 def _is_tcp(address: str) -> bool:
     """Whether it is an endpoint that another node may have this one dial."""
     try:
-        clientFromString(None, address)  # type: ignore[arg-type]  # only its syntax is looked at
+        clientFromString(None, address)  # only its syntax is looked at
     except (ValueError, TypeError, KeyError, IndexError, OSError):
         return False
     return address.startswith(("tcp:", "tcp6:"))

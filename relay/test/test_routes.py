@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import random
 from collections import defaultdict, deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 from twisted.internet.task import Clock
@@ -241,10 +241,11 @@ class Ways(SynchronousTestCase):
             pairs = list(itertools.permutations(world.nodes, 2))
             for _ in range(200):
                 pair = dice.choice(pairs)
-                dice.choice([
+                faults: list[Callable[[Pair], object]] = [
                     world.cut, world.link, world.link, world.held.add, world.held.discard, world.held.discard,
                     world.full.add, world.full.discard, partial(_delay, world, dice.random() / 4),
-                ])(pair)  # fmt: skip
+                ]  # fmt: skip
+                dice.choice(faults)(pair)
                 for source, target in pairs:
                     world.nodes[source].say(target)
                 world.run(0.4, 0.1)

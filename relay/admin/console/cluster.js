@@ -37,16 +37,14 @@ export class Cluster extends Polled {
     /** @type {[string, string, (each: NodeSeen) => import("./dom.js").Child][]} title, classes, and what stands there */
     const columns = [
       ["Address", "wide", (each) => named(each.address)],
-      ...(raft ? [/** @type {typeof columns[0]} */ (["Part", "", part])] : []),
+      ...(raft ? [/** @type {typeof columns[0]} */ (["Part", "node", part])] : []),
       ["Round trip", "number wide", trip],
-      ["Sent to it", "number wide", (each) => (each.here ? "–" : count(each.sent))],
-      ["Waiting", "number wide", (each) => (each.here ? "–" : bytes(each.waiting_bytes))],
-      ["Left out", "number wide", (each) => (each.here ? "–" : h("span", { class: each.dropped ? "bad" : "none" }, count(each.dropped)))],
-      ...(raft ? [/** @type {typeof columns[0]} */ (["Behind", "number", (each) => count(each.behind)])] : []),
+      ["Sent to it", "number wide extra", (each) => (each.here ? "–" : count(each.sent))],
+      ["Left out", "number wide", (each) => (each.here ? "–" : h("span", { class: each.dropped ? "bad" : "none", title: `${bytes(each.waiting_bytes)} wait for the link` }, count(each.dropped)))],
       ...(raft && found.begun ? [/** @type {typeof columns[0]} */ (["", "number acts", (each) => this.#actions(found, each)])] : []),
     ];
     return h("section", { class: "card sheet" }, h("table", {},
-      h("thead", {}, h("tr", {}, h("th", { scope: "col" }, h("span", { class: "cell" }, "Node")), ...columns.map(([title, kind]) => h("th", { scope: "col", class: kind }, h("span", { class: "cell" }, title))))),
+      h("thead", {}, h("tr", {}, h("th", { scope: "col", class: "short" }, h("span", { class: "cell" }, "Node")), ...columns.map(([title, kind]) => h("th", { scope: "col", class: kind }, h("span", { class: "cell" }, title))))),
       h("tbody", {}, ...found.nodes.map((each) => h("tr", {},
         h("th", { scope: "row" }, h("a", { href: `#/overview?node=${each.node}`, "data-row": each.node }, h("span", { class: "who" },
           h("span", { class: each.up ? "dot" : "dot bad", title: each.up ? "there" : "not reached" }), each.node, each.here && h("small", {}, "this one")))),
@@ -80,6 +78,7 @@ export class Cluster extends Polled {
       ["Voters", "wide", (each) => each.voters.join(", ")],
       ["Entries", "number wide", (each) => count(each.committed)],
       ["Applied here", "number wide", (each) => count(each.applied)],
+      ["Behind", "wide", (each) => each.behind.map(({ of, entries }) => `${of}: ${count(entries)}`).join(", ") || "–"],
       ["Hand over", "number acts", (group) => h("span", { class: "actions" },
         ...(group.leader ? successors(group) : []).map((each) => action(`To ${each.node} …`, () => this.#handOver(group, each), { needs: "admin" })))],
     ];
