@@ -7,13 +7,13 @@ Several local listeners of one name share one entry here and one subscription on
     known    the merged options that the server has confirmed in this session, or None
 
 and moves ``known`` to ``wanted``, one request at a time. A new session sets ``known`` to None for all entries and asks
-again; the listeners notice only when that is refused.
+again; the listeners notice only when that is refused. A node that cannot answer yet is asked again.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
 
@@ -21,12 +21,14 @@ from relay.client.deadlines import Deadline, Deadlines
 from relay.client.effects import Effect, Ended, Reject, Renewed, Resolve
 from relay.client.options import ClientOptions
 from relay.client.requests import Request, Requests
-from relay.errors import ConnectionClosed, DeadlineExceeded, NotFound, RelayError
+from relay.errors import ConnectionClosed, DeadlineExceeded, NotFound, RelayError, Unavailable
 from relay.wire import handshake, kinds
 from relay.wire.message import Message
 from relay.wire.names import GROUP_PREFIX, PatternTable
 
 Options = TypeVar("Options", handshake.SubscribeOptions, handshake.RegisterOptions)
+AGAIN_S: Final = 0.25
+"""Until a renewal is asked for again: the nodes of a cluster elect a leader in less."""
 
 
 class _Wanted(msgspec.Struct, Generic[Options], eq=False):
@@ -248,6 +250,9 @@ class Interests(Generic[Options]):
                     self._confirm(each, result)
                 else:
                     self._effects.append(Renewed(each.listener, result))
+        elif isinstance(result, Unavailable) and result.temporary and any(each.pending is None for each in here):
+            self._deadlines.add(now + AGAIN_S, lambda now: None if self._requests.closed else self._pursue(entry, now))
+            return
         else:
             for each in here:
                 self._refuse(entry, each, result)

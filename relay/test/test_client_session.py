@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from relay.client import effects
-from relay.errors import ConnectionClosed, DeadlineExceeded, Denied
+from relay.errors import ConnectionClosed, DeadlineExceeded, Denied, Unavailable
 from relay.test.client_fixture import Bench, event
 from relay.wire import handshake, kinds
 from relay.wire.message import Message
@@ -351,6 +351,21 @@ class SubscriptionTests(unittest.TestCase):
         self.assertEqual(bench.result("on c").kind, kinds.REPLY)
         bench.say(event("a"), event("b"))
         self.assertEqual([listeners for listeners, _ in bench.delivered()], [("on a",), ()])
+
+    def test_a_node_that_cannot_yet(self) -> None:
+        """A subscription outlives the moment in which the nodes of a cluster have no leader."""
+        bench = Bench().start()
+        bench.join("a", "on a")
+        bench.reply(bench.last(kinds.SUBSCRIBE))
+        bench.lose()
+        bench.come_back()
+        first = bench.last(kinds.SUBSCRIBE)
+        bench.refuse(first, Unavailable("no leader is known"))
+        bench.wait(1.0)
+        self.assertNotEqual(bench.last(kinds.SUBSCRIBE).seq, first.seq)
+        bench.reply(bench.last(kinds.SUBSCRIBE))
+        bench.say(event("a"))
+        self.assertEqual((bench.of(effects.Ended), [each for each, _ in bench.delivered()]), ([], [("on a",)]))
 
     def test_a_resumed_session_does_not(self) -> None:
         """resumed: true: the server knows."""

@@ -47,6 +47,7 @@ const PAGE_LEFT = { reason: 8, name: "idle", reconnect: false, text: "its page w
 /** So long the answer to a ping may take when the machine wakes up, or the network changed: the connection is mostly
  * gone then. */
 const WAKE_MS = 3000;
+const AGAIN_MS = 250; // the nodes of a cluster elect a leader in less
 
 /** Where something came every second for ten, and then nothing for two, the server is asked, and has five to answer: over a
  * path that was dead for a while a connection stays silent for as long again. A lost one is begun once more every 2.5
@@ -499,7 +500,7 @@ export class Client extends EventTarget {
     };
     for (const [name, entry] of this.subscriptions) {
       if (fresh.some((message) => message.kind === "subscribe" && message.name === name)) continue;
-      this._subscribe(name, entry).catch((error) => this._complain({ kind: "subscribe", name }, error));
+      this._subscribeAgain(name, entry, this.positions.session);
     }
     for (const [name, { options }] of this.procedures) again("register", name, options);
     if (this.will && !fresh.some(({ kind }) => kind === "will")) {
@@ -887,6 +888,15 @@ export class Client extends EventTarget {
       outcome: known ? error.outcome : "unknown",
       ...(known && error.data !== undefined ? { body: { message: error.message, data: error.data } }
                                             : { text: String(error?.message ?? error) }),
+    });
+  }
+
+  /** In a new session; a node that cannot answer yet is asked again. */
+  _subscribeAgain(name, entry, session) {
+    if (session !== this.positions.session || this.subscriptions.get(name) !== entry || this.state === "closed") return;
+    this._subscribe(name, entry).catch((error) => {
+      if (error.code === 43 && error.temporary) setTimeout(() => this._subscribeAgain(name, entry, session), AGAIN_MS);
+      else this._complain({ kind: "subscribe", name }, error);
     });
   }
 
