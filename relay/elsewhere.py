@@ -18,6 +18,15 @@ if TYPE_CHECKING:
     from relay.wire.remote import Done, Other, Question, QueueAsk, Source, Target
 
 
+class IMeeting(Interface):
+    """The first moments of a node, in which it does not know the others yet."""
+
+    over: bool = Attribute("Whether clients may be served.")
+
+    def after(function: Callable[[], object]) -> None:
+        """``function()`` when it is over, which it is not yet."""
+
+
 class IElsewhere(Interface):
     """The other nodes, as the core sees them; ``Hub.elsewhere`` is None on a node on its own.
 
@@ -27,6 +36,7 @@ class IElsewhere(Interface):
 
     node: int = Attribute("This node's number on its links.")
     reports: bool = Attribute("Whether this node reports what concerns all, such as occupied channels: one does.")
+    meeting: IMeeting = Attribute("Whether they are known yet.")
     grouped: bool = Attribute("Whether another node has members of a group.")
 
     def publish(realm: str, event: Message, sender: Any, done: Done | None, mark: str = "") -> int:

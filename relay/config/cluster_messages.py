@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from relay.config.types import WHOLE_MAX, Positive, PositiveSeconds, Section
+from relay.config.types import WHOLE_MAX, Positive, PositiveSeconds, Seconds, Section
 
 
 class ClusterMessages(Section, frozen=True, kw_only=True):
@@ -28,6 +28,13 @@ class ClusterMessages(Section, frozen=True, kw_only=True):
             "are reported as `unsure`"
         ),
     ] = 2.0
+    meeting_s: Annotated[
+        Seconds,
+        Meta(
+            description="a node of a `cluster` that starts lets clients wait until it has links to the other nodes "
+            "that run, at most for this long"
+        ),
+    ] = 3.0
     members_max: Annotated[
         Positive,
         Meta(

@@ -87,7 +87,7 @@ class Connection(Timed):
         self._pace: Pace | None = None
         self._waiting: Deferred[None] | None = None
         self.asked = False
-        """A plugin looks at the peer: frames wait, they may have come with the first bytes."""
+        """A plugin looks at the peer, or the node starts: frames wait, they may have come with the first bytes."""
 
     # --- IConnection ----------------------------------------------------------------------------------------------
 
@@ -245,6 +245,8 @@ class Connection(Timed):
             session = self._gate.sessions.resumable(hello.resume, self.peer)
             if session is not None:
                 self._gate.sessions.resume(session, self, hello)
+                if self._gate.hub.moves is not None:
+                    self._gate.hub.moves.resumes.note(session)
                 self._opened(session, hello)
                 return
             if _fetches(self, hello, hello.resume):
@@ -426,7 +428,7 @@ def _fetches(connection: Connection, hello: Hello, wanted: Resume) -> bool:
             gate.sessions.resume(session, connection, hello)
             connection._opened(session, hello)
 
-    if not gate.hub.moves.fetch(Take(wanted.session, hash_of(wanted.secret), wanted.received), done):
+    if not gate.hub.moves.fetch(Take(wanted.session, hash_of(wanted.secret), wanted.received), done, connection):
         return False
     peer.pause("cluster")
     return True
@@ -453,7 +455,7 @@ def _goes_on_here(connection: Connection, identity: Identity, hello: Hello) -> b
     if replicated is not None:
         if not replicated.find(wanted, goes_on, done):
             return False
-    elif not goes_on or not gate.hub.moves.fetch(Take(device=wanted), done):
+    elif not goes_on or not gate.hub.moves.fetch(Take(device=wanted), done, connection):
         return False
     peer.pause("cluster")
     return True

@@ -117,4 +117,4 @@ class Drain:
             raise Unavailable(ELSEWHERE)
 
     def _staying(self) -> list[Connection]:
-        return [each for each in self._gate.connections if each.session is not None and each not in self.spared]
+        return [each for each in self._gate.greeted() if each not in self.spared]

@@ -83,7 +83,7 @@ class FarPull(Pending):
             return
         if (
             not self._begun and reply.kind == kinds.ERROR and reply.get(kinds.OUTCOME) == "not_done"
-            and reply.get(kinds.ERROR_CODE) == errors.NoProvider.code
+            and reply.get(kinds.ERROR_CODE) in (errors.NoProvider.code, errors.NoReceiver.code)
         ):  # fmt: skip
             if self._another(node):
                 return
@@ -183,10 +183,35 @@ class FarPulls:
         if target.what == remote.USER and targets(session, fields, "call"):
             return False
         nodes = elsewhere.find(session.realm.name, target)
-        if nodes:
-            target = msgspec.structs.replace(target, deadline_ms=int(deadline_s * 1000))
-            self._begin(session, message, target, deadline_s, lambda node: False).ask(nodes)
-        return bool(nodes)
+        if not nodes:
+            return False
+        target = msgspec.structs.replace(target, deadline_ms=int(deadline_s * 1000))
+        passed = 0
+
+        def another(node: int) -> bool:
+            """Its session may have just moved."""
+            nonlocal passed
+            passed |= node
+            if self._is_here(session, target):
+                pull.finish()
+                try:
+                    self._procedures.pull_session(session, message, deadline_s)
+                except errors.RelayError as error:
+                    self._hub.refuse(session, message, error)
+                return True
+            nodes = elsewhere.find(session.realm.name, target) & ~passed
+            if nodes:
+                pull.ask(nodes & -nodes)
+            return bool(nodes)
+
+        pull = self._begin(session, message, target, deadline_s, another)
+        pull.ask(nodes & -nodes)
+        return True
+
+    def _is_here(self, caller: Session, target: Target) -> bool:
+        if target.what == remote.SESSION:
+            return target.name in self._hub.sessions
+        return bool(addressed(self._hub, caller.realm, target))
 
     def _pull_here(self, session: Session, message: Message, wanted: str, deadline_s: float, passed: int) -> None:
         """No other node has a provider after all."""

@@ -6,6 +6,7 @@ Also what concerns all connections at once: counting them, revoking, draining.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -16,7 +17,7 @@ from zope.interface import implementer
 
 from relay import errors
 from relay.core.channels.permits import permit_of
-from relay.core.connection import Connection, LossyConnection
+from relay.core.connection import CHECKING, CLOSED, OPEN, Connection, LossyConnection
 from relay.core.drain import Drain, Farewell
 from relay.core.identity import Identity
 from relay.core.lane.routes import lane_of
@@ -97,9 +98,23 @@ class Gate:
         if self._stopping:
             # It was admitted before, and was still being greeted.
             self.hub.clock.callLater(0, connection.close, kinds.DRAIN, "the node is stopping")
+        elif self.hub.elsewhere is not None and not self.hub.elsewhere.meeting.over:
+            connection.asked = True
+            peer.pause("meeting")
+            self.hub.elsewhere.meeting.after(partial(self._met, connection))
         elif self.hub.hooks.accept is not None:
             self._ask_hook(connection, self.hub.hooks.accept)
         return connection
+
+    def _met(self, connection: Connection) -> None:
+        """This node knows the others now: it is the turn of a connection that came before."""
+        if connection.state == CLOSED:
+            return
+        connection.peer.resume("meeting")
+        if self.hub.hooks.accept is None:
+            connection.go_on()
+        else:
+            self._ask_hook(connection, self.hub.hooks.accept)
 
     def _ask_hook(self, connection: Connection, accept: Callable[[IPeer], Awaitable[None] | None]) -> None:
         """A plugin looks at the peer: an error refuses it, until then nothing is read."""
@@ -109,6 +124,7 @@ class Gate:
             connection.refuse(error)
             return
         if result is None:
+            connection.go_on()
             return
         connection.asked = True
         connection.peer.pause("accept")
@@ -222,6 +238,10 @@ class Gate:
             self.hub.elsewhere.when_told(lambda: session.send(reply))
 
     # --- the end --------------------------------------------------------------------------------------------------
+
+    def greeted(self) -> list[Connection]:
+        """Those that have a session, or have said hello and wait for one."""
+        return [each for each in self.connections if each.state in (CHECKING, OPEN)]
 
     def send_away(self, connection: Connection, text: str, to: str = "", after_s: float = 0.0) -> None:
         """Ask a client to connect again: ``to`` an address that it shall prefer, at some time within ``after_s``."""

@@ -18,7 +18,7 @@ from relay.interfaces import IHere
 from relay.wire import kinds, remote
 from relay.wire.handshake import Members
 from relay.wire.message import Message
-from relay.wire.remote import Question, Source, Target
+from relay.wire.remote import Question, Source, Tally, Target
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -26,11 +26,11 @@ if TYPE_CHECKING:
     from relay.core.router import Router
     from relay.core.sessions import Sessions
 
-ALONE: Final = frozenset((
-    remote.SESSION, remote.GROUP, remote.PROCEDURE, remote.OPERATE, remote.COMMANDS, remote.DEVICE, remote.OLDER,
-))  # fmt: skip
-"""What is for one session, or has this node do something: what follows from it comes from here, no other node has it,
-too."""
+ALONE: Final = frozenset((remote.GROUP, remote.PROCEDURE, remote.OPERATE, remote.COMMANDS, remote.DEVICE, remote.OLDER))
+"""What is for whoever is chosen here, or has this node do something: what follows from it comes from here, no other
+node has it, too."""
+PASSED: Final = "passed"
+"""The text of a target that another node than the sender's has chosen."""
 MOVES: Final = frozenset((remote.MARK, remote.MARKED, remote.FRAME_OF, remote.OFFER))
 
 
@@ -66,8 +66,14 @@ class Here:
             chosen = self.publish(realm, message)
             return chosen, chosen
         if what == remote.GROUP:
-            reached = self._router.channels.groups.arrived(realm, target.name, message)
-            return reached, reached
+            if self._router.channels.groups.arrived(realm, target.name, message):
+                return 1, 1
+            nodes = self.moves.elsewhere.groups(realm, message.name).get(target.name, (0,))
+            return self._pass_on(realm, target, message, nodes[0]) or (0, 0)
+        if what == remote.PROCEDURE:
+            return self._push_procedure(realm, target, message)
+        if what in (remote.BEHIND, remote.ARRIVED):
+            return (self.moves.departures if what == remote.BEHIND else self.moves.arrivals).over()
         if what == remote.KEPT:
             stored = self._router.channels.send(realm, message, arrived=True)
             return (stored, stored) if isinstance(stored, int) else stored
@@ -89,15 +95,39 @@ class Here:
             return 0, 0
         if what == remote.ALL:
             return len(place.sessions), self._hub.deliver(message, list(place.sessions))
-        if what == remote.PROCEDURE:
-            _, registration = self._router.procedures.find(place, target.name, message)
-            if registration is None:
-                raise errors.NoProvider(f"no provider is registered for procedure {target.name}")
-            return 1, self._hub.deliver(message, (registration.session,))
         if what in (remote.DEVICE, remote.OLDER):
             return self._replace(place, target)
         there = addressed(self._hub, place, target)
         return len(there), self._hub.deliver(message, there)
+
+    def _push_procedure(self, realm: str, target: Target, message: Message) -> tuple[int, int] | Deferred[int]:
+        place = self._hub.realms.get(realm)
+        registration = None if place is None else self._router.procedures.find(place, target.name, message)[1]
+        if registration is not None:
+            return 1, self._hub.deliver(message, (registration.session,))
+        node = self.moves.elsewhere.choose(realm, target.name, None, message, 0)
+        passed = self._pass_on(realm, target, message, node)
+        if passed is None:
+            raise errors.NoProvider(f"no provider is registered for procedure {target.name}")
+        return passed
+
+    def _pass_on(self, realm: str, target: Target, message: Message, node: int) -> Deferred[int] | None:
+        """Whom this node was chosen for has just left it: ``node`` gets the message instead, once. How many it reaches;
+        None: there is no such node."""
+        if not node or target.text == PASSED:
+            return None
+        reached: Deferred[int] = Deferred()
+
+        def counted(tally: Tally) -> None:
+            if tally.error is not None:
+                reached.errback(tally.error)
+            elif tally.unsure:
+                reached.errback(errors.ProviderLost("the node that the provider has moved to was lost"))
+            else:
+                reached.callback(tally.reached)
+
+        further = msgspec.structs.replace(target, node=node, text=PASSED)
+        return reached if self.moves.elsewhere.tell(realm, further, message, None, counted) else None
 
     def _is_here(self, message: Message) -> bool:
         """Whether a member that has left another node is on this one: its session has moved."""

@@ -111,7 +111,7 @@ class Procedures:
             if kinds.DEADLINE_MS in fields:
                 deadline_s = min(fields[kinds.DEADLINE_MS] / 1000, limits.deadline_s_max)
             if kinds.USER in fields or kinds.SESSION in fields:
-                self._pull_session(session, message, deadline_s)
+                self.pull_session(session, message, deadline_s)
                 return
             wanted = fields.get(kinds.PROCEDURE, wanted)
             hub.rule(wanted)
@@ -186,7 +186,8 @@ class Procedures:
                 return procedure.key, share(procedure.policy, here), sum(each.pending for each in here)
         return None
 
-    def _pull_session(self, session: Session, message: Message, deadline_s: float) -> None:
+    def pull_session(self, session: Session, message: Message, deadline_s: float) -> None:
+        """Ask the user or session that ``message`` names. Raises ``RelayError``."""
         if self._hub.elsewhere is not None and self.far.pull_session(session, message, deadline_s):
             return
         there = targets(session, message.fields or {}, "call")

@@ -3,7 +3,7 @@
     router, channels, presence ── ``Hub.elsewhere`` (``IElsewhere``) ──▶ other nodes
     other nodes ── ``relay.core.here`` (``IHere``) ──▶ the sessions, channels and users of this node
 
-What came from another node is never sent to a third one.
+What came from another node is sent on only when the one session that it is for has just moved.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from relay.core.identity import Identity
-from relay.core.moves.moves import FETCH_S
+from relay.core.moves.fetching import FETCH_S
 from relay.core.moves.records import Take
 from relay.core.permissions import permissions_for
 from relay.core.stored_sessions import CORE, CoreState, Stored, core_state

@@ -105,6 +105,10 @@ class ClusterMember(Capability):
         if self._sessions is not None:
             self._sessions.start()
         self._service.startService()
+        dialers = self._service.message_links.dialers
+        self._exchange.delivery.meeting.begin(
+            lambda: [node for node, each in dialers.items() if not each.absent], self._service.config.messages.meeting_s
+        )
 
     def _begun(self, groups: Groups) -> None:
         """The replicated state is there."""

@@ -162,7 +162,8 @@ class Listeners(Capability, MultiService):
     def _ready(self) -> tuple[int, object]:
         if self._node.draining or self._node[Clients].gate.draining.on:
             return 503, {"status": "draining", "node": self._core.node_id}
-        if self._node.place is not None and not self._node.place.complete:
+        place, elsewhere = self._node.place, self._core.hub.elsewhere
+        if (place is not None and not place.complete) or (elsewhere is not None and not elsewhere.meeting.over):
             return 503, {"status": "starting", "node": self._core.node_id}
         sessions = len(self._core.hub.sessions)
         return 200, {"status": "ready", "node": self._core.node_id, "sessions": sessions}

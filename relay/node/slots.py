@@ -32,7 +32,7 @@ from relay.core.queues.clients import QueueClients
 from relay.core.queues.host import QueueHost
 from relay.core.queues.leadership import Leadership
 from relay.core.replicated_sessions import Replicated
-from relay.errors import ConfigError
+from relay.errors import ConfigError, RelayError
 from relay.interfaces import IHistory
 from relay.lasting import ISessionStore
 from relay.node.cluster import DIRECTORY
@@ -47,7 +47,7 @@ from relay.store.sqlite_view import SqliteView
 SLOTS_DIRECTORY: Final = "slots"
 LIFE_BITS: Final = 63
 CATCH_UP_S: Final = 1.0
-"""A session that moves waits no longer for histories: without a majority nothing is stored."""
+"""A session that moves waits no longer for histories; then it begins again."""
 HAND_OVER_S: Final = 0.05
 KEYS_S_MIN: Final = 120.0
 """Nodes ask again for a put that was not answered, by a key of their own."""
@@ -159,34 +159,29 @@ class SlotStores:
                     group.transfer(0, lambda result, error: None)
             await deferLater(self._reactor, HAND_OVER_S)
 
-    def catch_up(self, then: Callable[[], object]) -> None:
-        """Call when the clients here have been told of all that was stored anywhere before; soon, whatever happens."""
+    def catch_up(self, then: Callable[[bool], object]) -> None:
+        """Call with True when the clients here have been told of all that was stored anywhere before; with False when
+        that is not so soon."""
         if self._memory is not None and self._in_memory:
             self._memory.settle(lambda: self._catch_up(then))
         else:
             self._catch_up(then)
 
-    def _catch_up(self, then: Callable[[], object]) -> None:
-        groups = list(self.slots) if self._shares else []
-        if not groups:
-            then()
+    def _catch_up(self, then: Callable[[bool], object]) -> None:
+        groups = list(self.slots)
+        if not (self._shares and groups):
+            then(not self._shares)
             return
         left = len(groups)
 
-        def done(_: object = None) -> None:
+        def done(error: RelayError | None) -> None:
             nonlocal left
             left -= 1
-            if not left:
+            if late.active() and (error is not None or not left):
                 late.cancel()
-                then()
+                then(error is None)
 
-        def give_up() -> None:
-            nonlocal left
-            if left > 0:
-                left = 0
-                then()
-
-        late = self._reactor.callLater(CATCH_UP_S, give_up)
+        late = self._reactor.callLater(CATCH_UP_S, then, False)
         for each in groups:
             each.catch_up(done)
 

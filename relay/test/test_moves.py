@@ -399,7 +399,7 @@ class MoveTests(MessageTestCase):
         for node in self.all.cores.values():
             limits = node.config.limits.__class__(moving_sessions_max=2)
             node.hub.reconfigure(node.config.__class__(limits=limits))
-        arriving = moves(self.all.cores[2])._arriving
+        arriving = moves(self.all.cores[2]).arriving
         most: list[int] = []
         for number in range(100):
             self.all.clock.callLater(number / 1000, lambda: most.append(len(arriving)))
@@ -424,7 +424,7 @@ class MoveTests(MessageTestCase):
         self.assertTrue(self.ann.come(2).resumed)
         self.all.settle(0.4)
         self.assertEqual(self.sessions(), [4, 2, 1])
-        self.all.settle(0.6)
+        self.all.settle(0.9)
         self.assertEqual(self.successResultOf(left), 0)
         self.assertEqual(self.sessions(), [0, 4, 3])
         self.all.kill(1)
@@ -554,11 +554,11 @@ class MqttTests(MessageTestCase):
         self.nodes = {node: MqttNode(self.disks[node], core=core) for node, core in self.all.cores.items()}
         self.bob = self.connected(2, "bob")
 
-    def connected(self, node: int, name: str, **more: Any) -> MqttClient:
+    def connected(self, node: int, name: str, within_s: float = 0.2, **more: Any) -> MqttClient:
         """A client, with all that came with its welcome in ``got``."""
         client = self.nodes[node].client(name, **more)
         client.raw(b"")
-        self.all.settle(0.2)
+        self.all.settle(within_s)
         client.welcome, *client.got = client.heard()
         return client
 
@@ -610,7 +610,7 @@ class MqttTests(MessageTestCase):
         ann.lose()
         self.said(self.bob, publish("t", b"1", 1, 1))
         (before,) = self.disks[1].take()
-        self.patch(Arriving, "_arrive", lambda arriving, leaving: None)
+        self.patch(Arriving, "_arrive", lambda *arguments: None)
         self.nodes[2].client("ann", clean=False).raw(b"")  # it waits
         self.all.settle(1.0)
         (found,) = self.disks[1].take()
@@ -631,7 +631,7 @@ class MqttTests(MessageTestCase):
         ann = self.connected(1, "ann", clean=False)
         self.assertEqual(self.said(ann, publish("disk/t", b"x", 2, 7)), [])
         ann.lose()
-        ann = self.connected(2, "ann", clean=False)
+        ann = self.connected(2, "ann", 3.0, clean=False)  # for so long the store is waited for
         self.assertEqual((ann.welcome[1], self.said(ann, publish("disk/t", b"x", 2, 7, again=True))), (1, []))
         self.store()
         self.assertEqual(ann.heard(), [(0x50, 7, 0)])

@@ -27,6 +27,8 @@ MARK: Final = 14
 MARKED: Final = 15
 FRAME_OF: Final = 16
 OFFER: Final = 17
+BEHIND: Final = 18
+ARRIVED: Final = 19
 DIRECT: Final = 24
 TO_NODES: Final = frozenset((PROCEDURE, GROUP, TAKE, MARK, MARKED, FRAME_OF, OFFER, DIRECT))
 """Their targets name the nodes, as bits."""
@@ -60,11 +62,13 @@ class Target(msgspec.Struct, array_like=True, frozen=True):
     offer      no message: take the session ``name`` over, its node is about to stop; without a name only say whether
                yours goes on
     direct     a pull: a step of a call between two clients, for the session ``text`` (``relay.nat.signaling``)
+    behind     no message: answer when the sessions have left that are about to (``relay.core.moves.order``)
+    arrived    no message: answer when those have arrived that are about to
     =========  ====================================================================================================
 
     ``deadline_ms``: of a pull. ``node``: to which nodes, as bits; only the speaker needs it. ``audience``: of ``kept``,
     too. ``watchers`` with a ``text``: the member has moved, who knows that is not told. ``way``: somebody follows the
-    message, and knows it by that on all nodes.
+    message, and knows it by that on all nodes. ``move``: which move of the session is meant.
     """
 
     what: int
@@ -77,6 +81,7 @@ class Target(msgspec.Struct, array_like=True, frozen=True):
     node: int = 0
     audience: Audience | None = None
     way: str = ""
+    move: str = ""
 
 
 ERRANDS: Final = "errands"
@@ -89,6 +94,8 @@ SESSIONS: Final = "sessions"
 """Likewise when its groups of slots keep stored sessions."""
 LED: Final = "led"
 """Likewise when histories in memory are on the leaders of groups."""
+ORDER: Final = "order"
+"""Likewise when it knows the targets ``behind`` and ``arrived``, and names of moves."""
 
 
 class Other(NamedTuple):

@@ -349,6 +349,11 @@ class Dialer:
         self._call: IDelayedCall | None = None
         self._connecting: Deferred[Any] | None = None
 
+    @property
+    def absent(self) -> bool:
+        """Whether the node was dialled in vain, and has not answered since."""
+        return self._attempts > 0 and self.link is None
+
     def dial(self) -> None:
         """Try to have the link."""
         self._call = None

@@ -12,6 +12,7 @@
 ``work``                             what workers and leaders are asked beside messages
 ``far_history``, ``telling``         a history that one of them has for the others; who hears of what is stored
 ``routes``, ``paths``, ``ways``      through other nodes where there is no direct link; the cheapest path; the bytes
+``meeting``                          a node that starts serves clients when it knows them
 ``post``, ``crowding``, ``batches``  one frame a turn; a node that does not take it; the bytes
 ===================================  ===================================================================================
 """

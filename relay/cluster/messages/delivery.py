@@ -24,6 +24,7 @@ from relay.cluster.messages.claims import Claims, Over
 from relay.cluster.messages.crowding import Crowding
 from relay.cluster.messages.directory import Directory
 from relay.cluster.messages.interest import CHANNEL, HERE, OCCUPIED, SESSION, WATCHED
+from relay.cluster.messages.meeting import Meeting
 from relay.cluster.messages.mirror import Mirror
 from relay.cluster.messages.neighbour import Neighbour
 from relay.cluster.messages.neighbours import Neighbours
@@ -60,6 +61,7 @@ class Delivery:
         self.others = partial(_others, neighbours)
         self.members = mirror.members
         self.when_told = announcements.when_told
+        self.meeting = Meeting(neighbours, wheel.clock, partial(self.tell, "-", Target(remote.ARRIVED), NOTHING, None))
         self.providers = Providers(node, directory, neighbours, random)
         self.choose = self.providers.choose
         self.policy = self.providers.policy
@@ -92,6 +94,10 @@ class Delivery:
         """``message`` to whom ``target`` says."""
         if target.what == remote.WATCHERS:
             nodes = self._directory.watchers(realm, message.name) & self._neighbours.usable
+        elif target.what == remote.SESSION:
+            # Also to the node that its id names: a session that moves is on both, and each takes its part.
+            nodes = self._directory.sessions.get(target.name, 0) & self._neighbours.usable
+            nodes |= self._neighbours.owner(target.name)
         else:
             nodes = self.find(realm, target)
         return self._send(nodes, realm, message, encode(target), sender, done) if nodes else 0

@@ -25,7 +25,7 @@ from relay.wire import remote
 from relay.wire.message import Message
 from relay.wire.remote import Target
 
-KNOWS: Final = ("moves", remote.ERRANDS, remote.PARTS, remote.CALLS, remote.SESSIONS, remote.LED)
+KNOWS: Final = ("moves", remote.ERRANDS, remote.PARTS, remote.CALLS, remote.SESSIONS, remote.LED, remote.ORDER)
 """What nodes of earlier versions do not."""
 WATCHERS: Final = Target(remote.WATCHERS)
 
@@ -84,6 +84,7 @@ class Exchange:
     def stop(self) -> None:
         """The opposite."""
         self.neighbours.stop()
+        self.delivery.meeting.stop()
 
     def _about(self, link: int) -> About:
         return About(self._boot, link, self._prefix, self._options.frame_bytes_max, KNOWS, self._reports())

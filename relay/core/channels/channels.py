@@ -207,7 +207,6 @@ class Channels:
         prefix: str,
     ) -> None:  # fmt: skip
         """A member from now on; the answer comes when the other nodes know it, and have said who is there."""
-        first = name not in session.realm.channels
         channel = self.join(session, name, options, prefix)
         others: list[Others] = []
 
@@ -249,9 +248,8 @@ class Channels:
 
         if self._hub.elsewhere is not None:
             self.answering[session] = self.answering.get(session, 0) + 1
-        if first and self._hub.elsewhere is not None:
-            # Who knows that it is a member may tell others, and is reached from every node. What is published to a
-            # channel with history comes to all nodes anyway.
+            # Who knows that it is a member may tell others, and is reached from every node: also the second one, right
+            # behind the first. What is published to a channel with history comes to all nodes anyway.
             self._hub.elsewhere.when_told(partial(with_others, reply))
         else:
             with_others(reply)

@@ -15,9 +15,11 @@ between the session and the pulls that were under way until they are over.
 
 =============  =====================================================================================================
 ``moves``      one per node: what clients, and other nodes, ask for
+``fetching``   the search for a session that a client asks for
 ``leaving``    a session of this node that another one takes, and what comes for it later
 ``arriving``   one that this node takes
 ``stopping``   the sessions of a node that is about to stop
+``order``      what it said before it moved is not overtaken
 ``pulls``      pulls that the node before is still between
 ``watching``   its list of a channel's members, where nodes know different ones
 ``records``    what the nodes say to each other

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
+from itertools import accumulate
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -32,11 +34,14 @@ from relay.wire.remote import MARK, MARKED, OLDER, TAKE, Target
 
 if TYPE_CHECKING:
     from relay.core.moves.moves import Moves
+    from relay.core.router import Router
 
 log = Logger()
 
 ARRIVE_S: Final = 5.0
 """So long a session may take to arrive."""
+SEQ_GAP: Final = 1 << 20
+"""Pulls are numbered here so far behind those that its old node goes on to give; no round is full within some moves."""
 NOTHING: Final = Message(0)
 """Goes with a target that says all."""
 
@@ -47,7 +52,10 @@ class Arriving:
     """``node``: where it is, as a bit. ``done`` hears once what became of it."""
 
     def __init__(self, moves: Moves, node: int, wanted: records.Take, done: Done) -> None:
+        self.name = wanted.move
         self._moves = moves
+        self._ticket = moves.arrivals.begin()
+        self._mark: Target | None = None
         self._hub = moves.hub
         self._node = node
         self._done: Done | None = done
@@ -55,19 +63,20 @@ class Arriving:
         self._marked = 0
         self._kept: list[Message] = []
         self._leaving: records.Leaving | None = None
-        self._whole = False
+        self._whole = self._cleared = False
         self._dialect = ""
         self._until_s = self._hub.clock.seconds() + ARRIVE_S
-        elsewhere = self._hub.elsewhere
-        assert elsewhere is not None
-        self._elsewhere = elsewhere
+        self._patient_until_s = self._until_s - ARRIVE_S / 2
+        self._exact = wanted.exact
+        elsewhere = self._elsewhere = moves.elsewhere
         self._steps: dict[int, Callable[[Message], object]] = {
             records.ENTER: self._told, records.KEPT: self._more, records.LEFT: self._left,
-            records.LATE: lambda reply: self._origin.late(reply), records.CLOSE: self._close,
+            records.LATE: lambda reply: self._origin.late(reply), records.CLEAR: self._clear,
+            records.CLOSE: lambda reply: _close(moves, self._session, reply),
         }  # fmt: skip
         ask = Message(kinds.PULL, body=msgspec.json.encode(wanted))
         stop = elsewhere.pull(node, "-", Target(TAKE, node=node), ask, None, self._heard)
-        self._origin = Origin(moves.router, elsewhere, node, stop)
+        self._origin = Origin(moves.router, elsewhere, node, self.name, stop)
         self._look()
 
     # --- what comes for it meanwhile --------------------------------------------------------------------------------
@@ -107,14 +116,16 @@ class Arriving:
     def _told(self, reply: Message) -> None:
         """Who it is. What was stored before now comes to the other node, or is known there."""
         entering = records.read(reply, records.Entering)
-        self._moves.catch_up(lambda: self._enter(entering))
+        self._moves.catch_up((each.name for each in entering.subscriptions), partial(self._enter, entering))
 
-    def _enter(self, entering: records.Entering) -> None:
+    def _enter(self, entering: records.Entering, caught_up: bool) -> None:
+        if self._exact and not caught_up:
+            self.fail(errors.Unavailable("this node lags behind the histories"))
         if self._done is None:
             return
         try:
             session = self._session = self._origin.session = self._made(entering)
-            self._join(session, entering)
+            _join(self._moves.router, session, entering)
         except errors.RelayError as error:
             log.warn("session {id} cannot move here: {error}", id=entering.id, error=str(error))
             error.temporary = False
@@ -125,16 +136,25 @@ class Arriving:
         if entering.node != self._moves.prefix and not self._moves.own(session.id):
             self._elsewhere.moved(session.id, True)
         # What this node has sent until now goes there.
-        marked = Target(MARKED, session.id, text=watching.linked(self._moves), node=self._node)
+        self._say_marked(session, watching.NOT_YET if self.name else watching.linked(self._moves))
+
+        def prepared() -> None:
+            if self._done is not None and self.name:
+                self._say_marked(session, watching.linked(self._moves))
+            self._mark = Target(MARK, session.id, text=f"{entering.node}-", move=self.name)
+            self._elsewhere.when_told(self._ask_for_marks)
+
+        watching.prepare(self._moves, session, prepared)
+
+    def _say_marked(self, session: Session, text: str) -> None:
+        """To its old node; ``text``: as ``Leaving.marked`` takes it."""
+        marked = Target(MARKED, session.id, text=text, node=self._node, move=self.name)
         self._elsewhere.tell("-", marked, NOTHING, None, None)
 
-        def ask() -> None:
-            others = self._moves.others() & ~self._node
-            if others and self._done is not None:
-                mark = Target(MARK, session.id, text=f"{entering.node}-", node=others)
-                self._elsewhere.tell("-", mark, NOTHING, None, None)
-
-        self._elsewhere.when_told(ask)
+    def _ask_for_marks(self) -> None:
+        others = self._moves.others() & ~self._node & ~self._marked
+        if others and self._mark is not None and self._done is not None:
+            self._elsewhere.tell("-", msgspec.structs.replace(self._mark, node=others), NOTHING, None, None)
 
     def _made(self, entering: records.Entering) -> Session:
         hub, identity = self._hub, entering.proved.identity()
@@ -150,32 +170,13 @@ class Arriving:
         session.awaited = entering.awaited
         session.secret_hash = entering.secret
         session.unacked = deque()
-        # Far from the numbers that its node goes on to give.
         self._dialect = entering.dialect
-        session.next_seq = (entering.next_seq + (1 << 31)) % (1 << 32)
+        session.next_seq = (entering.next_seq + SEQ_GAP) % (1 << 32)
         session.moving = self
         hub.sessions[session.id] = session
         realm.enter(session)
         self._moves.sessions.proofs.watch(session)
         return session
-
-    def _join(self, session: Session, entering: records.Entering) -> None:
-        router = self._moves.router
-        for each in entering.subscriptions:
-            options = each.options
-            if options.info is not None:
-                options = msgspec.structs.replace(options, info=msgspec.Raw(msgspec.json.encode(options.info)))
-            router.channels.join(session, each.name, options)
-            subscription = session.subscriptions[each.name]
-            subscription.since, subscription.id = each.since, each.id
-            if each.ends_at is not None:
-                permit = Permit(session.identity.permissions, each.ends_at)
-                router.channels.permits.set(session, each.name, permit)
-        for name in entering.groups:
-            router.channels.groups.join(session, name)
-        for found in entering.registrations:
-            offer = RegisterOptions(found.policy, found.weight, found.concurrency)
-            router.procedures.provide(session, found.name, found.prefix, offer, found.since_ms)
 
     def _more(self, reply: Message) -> None:
         self._kept.extend(records.unpack(reply.body, self._hub.clock.seconds()))
@@ -186,25 +187,26 @@ class Arriving:
         self._marked |= self._node
         self._go_on()
 
-    def _close(self, reply: Message) -> None:
-        closed = records.read(reply, records.Closed)
-        if self._session is not None:
-            self._moves.sessions.close(self._session, closed.reason, closed.text)
+    def _clear(self, reply: Message) -> None:
+        self._cleared = True
+        self._go_on()
 
     # --- on its way -------------------------------------------------------------------------------------------------
 
-    def marked(self, node: int) -> None:
+    def marked(self, node: int, text: str) -> None:
         """What follows from ``node`` comes here."""
         self._marked |= node
         self._go_on()
 
     def _look(self) -> None:
-        """Nodes may be lost, and say nothing any more."""
+        """Nodes may be lost, and say nothing any more; others come, and were not asked."""
         if self._done is None:
             return
         if self._hub.clock.seconds() >= self._until_s:
             self.fail(errors.Unavailable("it takes too long", temporary=False))
             return
+        if self._mark is not None:
+            self._elsewhere.when_told(self._ask_for_marks)
         self._go_on()
         self._hub.wheel.after(LOOK_S, self._look)
 
@@ -213,24 +215,29 @@ class Arriving:
         leaving = self._leaving
         if self._whole or self._done is None or leaving is None or len(self._kept) < leaving.kept:
             return
-        if self._moves.others() & ~self._marked and self._hub.clock.seconds() < self._until_s - ARRIVE_S / 2:
+        unclear = leaving.clears and not (self._cleared or self._origin.lost)
+        if (unclear or self._moves.others() & ~self._marked) and self._hub.clock.seconds() < self._patient_until_s:
             return
-        self._whole = True
-        self._moves.catch_up(lambda: self._arrive(leaving))
+        if self._session is not None:
+            self._whole = True
+            self._moves.catch_up(self._session.subscriptions, partial(self._arrive, leaving))
 
-    def _arrive(self, leaving: records.Leaving) -> None:
+    def _arrive(self, leaving: records.Leaving, caught_up: bool) -> None:
         session, done = self._session, self._done
-        if session is None or done is None:
+        lags = self._exact and not caught_up and self._hub.clock.seconds() < self._patient_until_s
+        if session is None or done is None or lags:
+            self._whole = False  # again at the next look: what it has got there would come here, too
             return
         own = session.unacked
         if own is None or session.sent != len(own):
             self.fail(errors.LimitExceeded("too much came for it", temporary=False))
             return
         known = set(filter(None, map(_place, self._kept)))
+        places = list(accumulate(_place(each) not in known for each in own))
         own = deque(each for each in own if _place(each) not in known)
         for pending in session.pending.values():
             assert isinstance(pending, RoutedPull)
-            pending.index += leaving.sent
+            pending.index = leaving.sent + places[pending.index - 1]
         session.sent, session.handed, session.received = leaving.sent + len(own), leaving.handed, leaving.received
         session.unacked = deque([*self._kept, *own])
         session.unacked_bytes = sum(map(kept_bytes, session.unacked))
@@ -249,13 +256,14 @@ class Arriving:
         clients = self._moves.router.queues.clients
         if clients is not None:
             take_over(clients, session, leaving.consumed)
-        self._elsewhere.tell("-", Target(MARKED, session.id, node=self._node), NOTHING, None, None)
+        self._say_marked(session, "")
         if session.device:
             # Its device may have begun another session meanwhile, on a node that was not there to be told.
             older = Target(OLDER, session.user, session.device, text=age_of(session))
             self._elsewhere.tell(session.realm.name, older, NOTHING, None, None)
         watching.compare(self._moves, session, watching.known(leaving.seen, own))
         self._hub.wheel.after(LINGER_S, self._origin.rest)
+        self._moves.arrivals.end(self._ticket)
         done(session, None)
 
     def fail(self, error: errors.RelayError) -> None:
@@ -269,7 +277,33 @@ class Arriving:
             leaves(self._moves, session)
             session.ended = True
         self._origin.leave()
+        self._moves.arrivals.end(self._ticket)
         done(None, error)
+
+
+def _join(router: Router, session: Session, entering: records.Entering) -> None:
+    """It is in all that it was in."""
+    for each in entering.subscriptions:
+        options = each.options
+        if options.info is not None:
+            options = msgspec.structs.replace(options, info=msgspec.Raw(msgspec.json.encode(options.info)))
+        router.channels.join(session, each.name, options)
+        subscription = session.subscriptions[each.name]
+        subscription.since, subscription.id = each.since, each.id
+        if each.ends_at is not None:
+            permit = Permit(session.identity.permissions, each.ends_at)
+            router.channels.permits.set(session, each.name, permit)
+    for name in entering.groups:
+        router.channels.groups.join(session, name)
+    for found in entering.registrations:
+        offer = RegisterOptions(found.policy, found.weight, found.concurrency)
+        router.procedures.provide(session, found.name, found.prefix, offer, found.since_ms)
+
+
+def _close(moves: Moves, session: Session | None, reply: Message) -> None:
+    closed = records.read(reply, records.Closed)
+    if session is not None:
+        moves.sessions.close(session, closed.reason, closed.text)
 
 
 def _place(message: Message) -> tuple[object, ...] | None:

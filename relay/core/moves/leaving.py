@@ -17,14 +17,15 @@ from relay.core.moves import records, watching
 from relay.core.moves.members import leaves, waits
 from relay.core.moves.pulls import LINGER_S
 from relay.core.queues.moving import hand_over
+from relay.core.session import Session, kept_bytes
 from relay.dialects.machine import Lasting
 from relay.wire import kinds
 from relay.wire.message import Message
+from relay.wire.remote import BEHIND, ORDER, Target
 
 if TYPE_CHECKING:
     from relay.core.moves.moves import Moves
     from relay.core.realm import Subscription
-    from relay.core.session import Session
     from relay.wire.handshake import Member
 
 LOOK_S: Final = 0.02
@@ -38,22 +39,28 @@ Reply = Callable[[Message], object]
 
 
 class Leaving:
-    """``node``: the one that takes it, as a bit; ``reply`` tells it."""
+    """``node``: the one that takes it, as a bit; ``reply`` tells it. ``name``: of the move."""
 
-    def __init__(self, moves: Moves, session: Session, node: int, reply: Reply) -> None:
+    def __init__(self, moves: Moves, session: Session, node: int, wanted: records.Take, reply: Reply) -> None:
         self.session = session
+        self.name = wanted.move
+        self._exact = wanted.exact
         self.gone = False
         """It is on the other node from now on."""
+        self.arrived = False
+        """That node has all of it."""
         self._moves = moves
         self._node = node
         self._reply = reply
         self._marked = 0
         self._told = False
-        self._missed = False
-        self._arrived = False
+        self._missed: list[Message] = []
+        """What came behind the marks, in case that it stays after all."""
+        self._missed_bytes = 0
+        self._ticket = 0
         self._over = False
-        self.linked = ""
-        """The nodes that the new one has links to, if it said so (``watching.linked``)."""
+        self._linked = watching.NOT_YET
+        """The nodes that the new one has links to (``watching.linked``)."""
         self._members: list[tuple[Subscription, Member]] = []
         """What others know of it, until it has arrived."""
         self._until_s = moves.hub.clock.seconds() + LEAVE_S
@@ -79,7 +86,9 @@ class Leaving:
         if self.gone:
             return self.sends(message)
         if self._moves.source.node & self._marked:
-            self._missed = True
+            self._missed_bytes += kept_bytes(message)
+            if self._missed_bytes <= self._moves.hub.config.timing.resume_bytes_max:
+                self._missed.append(message)
             return False
         return None
 
@@ -91,13 +100,15 @@ class Leaving:
 
     # --- on its way -------------------------------------------------------------------------------------------------
 
-    def marked(self, node: int) -> None:
-        """What follows from ``node`` goes to the new one; when it has left, that has it."""
-        if self.gone:
+    def marked(self, node: int, text: str) -> None:
+        """What follows from ``node`` goes to the new one. That one itself says by a ``text`` whom it has links to, and
+        without one that the session has arrived."""
+        if text:
+            self._linked = text
+        elif self.gone and node & self._node and not self.arrived:
+            self.arrived = True
             self._members = []
-            if node & self._node and not self._arrived:
-                self._arrived = True
-                self._moves.hub.wheel.after(OVER_S, self._unstore)
+            self._moves.hub.wheel.after(OVER_S, self._unstore)
         self._marked |= node
         self._go_on()
 
@@ -108,25 +119,29 @@ class Leaving:
         self._over = True
         session, sessions, procedures = self.session, self._moves.sessions, self._moves.router.procedures
         if self.gone:
-            self._moves.left(session)
+            self._moves.left(self)
             for subscription, member in self._members:  # it never arrived
                 self._moves.router.presence.tell_left(subscription.channel.name, session, member, session.sender)
             procedures.lost(session)
             procedures.forget(session)
-            if not self._arrived:
+            if not self.arrived:
                 self._unstore()
         elif not session.ended:
             session.moving = None
-            if self._missed:
+            if self._missed_bytes > self._moves.hub.config.timing.resume_bytes_max:
                 sessions.end(session, "the node that was to take it is lost")
             else:
                 waits(self._moves, session, self._window_s)
+                for message in self._missed:
+                    session.missed(message, True)
+        self._moves.departures.end(self._ticket)
 
     def ended(self) -> None:
         """It has ended here."""
         if not self._over:
             self._over = True
             self._reply(error_message(errors.NoReceiver("the session has ended", temporary=False), 0))
+            self._moves.departures.end(self._ticket)
 
     def _look(self) -> None:
         """Wait until all that its client sent is done, and what it missed is read."""
@@ -149,6 +164,7 @@ class Leaving:
                 self._refuse("what its client has sent takes too long")
             return
         self._told = True
+        self._ticket = self._moves.departures.begin()
         self._reply(records.step(records.ENTER, self._entering()))
         self._until_s = self._moves.hub.clock.seconds() + LEAVE_S
         self._wait()
@@ -171,14 +187,17 @@ class Leaving:
         if not self._marked & self._node:
             if late:
                 self._refuse("the other node does not take it")
-        elif late or not self._moves.others() & ~self._marked:
+        elif late or not (self._moves.others() & ~self._marked or self._linked == watching.NOT_YET):
             self._told = False  # once
-            self._moves.catch_up(self._leave)
+            self._moves.catch_up(self.session.subscriptions, self._leave)
 
-    def _leave(self) -> None:
+    def _leave(self, caught_up: bool) -> None:
         """Say all that is left; it is not here any more."""
         session, moves = self.session, self._moves
         if self._over or session.ended:
+            return
+        if self._exact and not caught_up:
+            self._refuse("its node lags behind the histories")
             return
         for each in session.subscriptions.values():
             if each.selector is not None:
@@ -189,24 +208,44 @@ class Leaving:
         # Until it has arrived, the disk has it as it was.
         stored, session.stored = session.stored, None
         will, waiting = moves.sessions.wills.hand_over(session)
-        apart = self.linked not in ("", watching.linked(moves)) or moves.others() & ~self._marked
+        apart = watching.apart(moves, self._linked) or moves.others() & ~self._marked
         leaving = records.Leaving(
             session.sent, session.handed, session.received, len(kept), tuple(session.calls),
             tuple((seq, getattr(each, "index", 0)) for seq, each in session.pending.items()),
             () if clients is None else hand_over(clients, session),
             None if will is None else records.Will.of(will), tuple(map(records.Will.of, waiting)),
             self._window_s, dict(session.memory.hand_over()) if isinstance(session.memory, Lasting) else None,
-            watching.seen(moves, session) if apart else {},
+            watching.seen(moves, session) if apart else {}, moves.elsewhere.knows(ORDER),
         )  # fmt: skip
         self._members = moves.router.presence.told(session)
         self.gone = True
+        session.handed = session.sent  # what it was asked may be done there
+        self._missed = []
         self._until_s = moves.hub.clock.seconds() + LINGER_S
         leaves(moves, session)
         session.stored = stored
-        moves.gone[session.id] = self
+        moves.gone.setdefault(session.id, {})[self.name] = self
         self._reply(records.step(records.LEFT, leaving))
         self._send(records.pack(kept, moves.hub.clock.seconds()))
+        moves.departures.end(self._ticket)
+        if leaving.clears:
+            self._clear()
         self._rest()
+
+    def _clear(self) -> None:
+        """Say when every node has what it said here (``order``)."""
+        moves = self._moves
+        if self._over or self.arrived:
+            return
+        if self.session in moves.router.behind.lines:
+            moves.hub.wheel.after(LOOK_S, self._clear)
+            return
+
+        def answered(tally: object = None) -> None:
+            moves.departures.over().addCallback(lambda _: self._over or self._reply(records.step(records.CLEAR, b"")))
+
+        if not moves.elsewhere.tell("-", Target(BEHIND), Message(0), None, answered):
+            answered()
 
     def _unstore(self) -> None:
         """It is on the other node's disk by now, or will not arrive."""
@@ -217,7 +256,7 @@ class Leaving:
         """What waits for its client, as fast as the link takes it."""
         for part in parts:
             self._reply(records.step(records.KEPT, part))
-            if self._moves.crowded(self._node):
+            if self._moves.elsewhere.crowded(self._node):
                 self._moves.hub.wheel.after(LOOK_S, partial(self._send, parts))
                 return
 
@@ -236,9 +275,9 @@ class Leaving:
             self._moves.hub.wheel.after(OVER_S, self._rest)
             return
         self._over = True
-        self._moves.left(session)
+        self._moves.left(self)
         session.ended = True
-        if not self._arrived:
+        if not self.arrived:
             self._unstore()
         self._reply(Message(kinds.REPLY))
 

@@ -4,36 +4,36 @@ from __future__ import annotations
 
 import hmac
 from collections import Counter
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable
+from itertools import count
+from typing import TYPE_CHECKING
 
 from twisted.internet.defer import Deferred
-from twisted.logger import Logger
 
 from relay import errors
 from relay.core.moves import records
 from relay.core.moves.arriving import Arriving
-from relay.core.moves.leaving import LOOK_S, Leaving, Reply
+from relay.core.moves.fetching import OVERTAKEN, Fetch, Fetched, Resumes
+from relay.core.moves.leaving import Leaving, Reply
+from relay.core.moves.order import UnderWay
 from relay.core.moves.stopping import HandingOver
 from relay.core.sessions import can_resume
 from relay.dialects.table import ROWS
 from relay.wire import kinds, remote
 from relay.wire.message import Message
+from relay.wire.names import is_pattern
 from relay.wire.remote import Target
 
 if TYPE_CHECKING:
+    from relay.core.connection import Connection
     from relay.core.hub import Hub
     from relay.core.router import Router
     from relay.core.session import Session
     from relay.core.sessions import Sessions
+    from relay.interfaces import IElsewhere
     from relay.wire.remote import Source
 
-log = Logger()
-
-FETCH_S: Final = 5.0
-"""So long a client waits for its session."""
-
-Fetched = Callable[["Session | None"], object]
+CaughtUp = Callable[[bool], object]
 
 
 class Moves:
@@ -46,83 +46,62 @@ class Moves:
         self.sessions = sessions
         self.source = source
         self.prefix = prefix
-        self.gone: dict[str, Leaving] = {}
-        """Those that have left, while pulls of theirs are under way."""
+        self.gone: dict[str, dict[str, Leaving]] = {}
+        """Those that have left, by their ids and the names of their moves, while pulls of theirs are under way."""
         self.dialects: dict[Session, str] = {}
         """The protocols of the sessions that can move by their devices."""
         self.comparing: Counter[Session] = Counter()
         """Those that came, with the channels whose members they are about to be told of (``watching``)."""
+        self.listing: dict[tuple[str, str], list[Callable[[], object]]] = {}
+        """Who waits until the members of a channel are known here, by realm and name (``watching``)."""
         self.came = self.went = 0
-        self._arriving: dict[str, Arriving] = {}
+        self.departures, self.arrivals = UnderWay(), UnderWay()
+        self.resumes = Resumes(hub.wheel)
+        self._numbers = count(1)
+        self.arriving: dict[str, Arriving] = {}
         self._handing_over: HandingOver | None = None
-        self._catch_up: Callable[[Callable[[], object]], object] = _at_once
+        self._catch_up: Callable[[CaughtUp], object] | None = None
 
-    def share(self, catch_up: Callable[[Callable[[], object]], object]) -> None:
+    @property
+    def elsewhere(self) -> IElsewhere:
+        """The other nodes."""
+        assert self.hub.elsewhere is not None
+        return self.hub.elsewhere
+
+    def share(self, catch_up: Callable[[CaughtUp], object]) -> None:
         """Nodes have histories in common: ``catch_up`` calls when this one has told its sessions of all that any of
-        them had told before."""
+        them had told before; with False when that cannot be known soon."""
         self._catch_up = catch_up
 
     # --- for clients here -------------------------------------------------------------------------------------------
 
-    def fetch(self, wanted: records.Take, done: Fetched) -> bool:
-        """Have a session come here; False: no other node has it, and ``done`` is not called."""
-        elsewhere = self.hub.elsewhere
-        if elsewhere is None or not self._where(wanted) or not elsewhere.knows("moves"):
+    def fetch(self, wanted: records.Take, done: Fetched, connection: Connection | None = None) -> bool:
+        """Have a session come here, for the hello of ``connection``; False: no other node has it, and ``done`` is not
+        called."""
+        fetch = Fetch(self, wanted, done, connection)
+        if not fetch.where() or not self.elsewhere.knows("moves"):
             return False
-        self._fetch(wanted, done, self.hub.clock.seconds() + FETCH_S)
+        fetch.go_on()
         return True
 
-    def _here(self, wanted: records.Take) -> Session | None:
+    def here(self, wanted: records.Take) -> Session | None:
+        """The session, if this node has it."""
         if wanted.device is None:
             return self.hub.sessions.get(wanted.session)
         realm, user, device = wanted.device
         place = self.hub.realms.get(realm)
         return None if place is None else place.devices.get((user, device))
 
-    def _where(self, wanted: records.Take) -> int:
-        """The node that has it, as a bit; this one, while it leaves."""
-        here = self._here(wanted)
-        if here is not None:
-            return -1 if here.moving is not None else 0
-        assert self.hub.elsewhere is not None
-        return self.hub.elsewhere.find("-", Target(remote.SESSION, wanted.name))
-
-    def _fetch(self, wanted: records.Take, done: Fetched, until_s: float) -> None:
-        here = self._here(wanted)
-        if here is not None and here.moving is None:
-            done(here)
-            return
-
-        def again() -> None:
-            self._fetch(wanted, done, until_s)
-
-        def came(session: Session | None, error: errors.RelayError | None) -> None:
-            del self._arriving[wanted.name]
-            if session is not None:
-                self.came += 1
-                took_s = self.hub.clock.seconds() - until_s + FETCH_S
-                log.info("session {id} of {user!r} has moved here in {ms:.0f} ms", id=session.id, user=session.user,
-                         ms=took_s * 1000)  # fmt: skip
-                done(session)
-            elif error is not None and error.temporary:
-                self.hub.wheel.after(LOOK_S, again)
-            else:
-                done(None)
-
-        node, most = self._where(wanted), self.hub.config.limits.moving_sessions_max
-        if not node or self.hub.clock.seconds() >= until_s:
-            done(None)
-        elif node < 0 or wanted.name in self._arriving or len(self._arriving) >= most:
-            self.hub.wheel.after(LOOK_S, again)
-        else:
-            self._arriving[wanted.name] = Arriving(self, node, wanted, came)
+    def name_a_move(self) -> str:
+        """A name that no other move has: what nodes say about one is not taken for the session's next."""
+        return f"{self.prefix}.{next(self._numbers)}" if self.elsewhere.knows(remote.ORDER) else ""
 
     # --- for other nodes --------------------------------------------------------------------------------------------
 
     def asked(self, node: int, message: Message, reply: Reply) -> Callable[[], None]:
         """Another ``node`` takes a session; what it is told goes to ``reply``. Raises ``RelayError``."""
         wanted = records.read(message, records.Take)
-        session = self._here(wanted)
+        session = self.here(wanted)
         if session is None:
             moved = wanted.session in self.gone
             raise errors.NoReceiver("the session is not here", temporary=moved)
@@ -130,15 +109,22 @@ class Moves:
         trusted = wanted.device is not None or (offered and not wanted.secret)
         if not trusted and not hmac.compare_digest(session.secret_hash, wanted.secret):
             raise errors.Denied("the secret is wrong")
+        if self.resumes.overtaken(session, wanted.waited_s):
+            raise errors.Conflict(OVERTAKEN)
+        if wanted.given_up:
+            self.sessions.close(session, kinds.REPLACED, "it could not move; a new session replaces it")
+            raise errors.NoReceiver("the session has ended", temporary=False)
         if session.moving is not None:
             raise errors.Unavailable("the session moves already")
+        if self.resumes.unsettled(session):
+            raise errors.Unavailable("the session has just been resumed")
         if not self.movable(session):
             raise errors.Unsupported("the session cannot move")
         if wanted.received is not None and not can_resume(session, wanted.received):
             if wanted.received <= session.sent:
                 self.sessions.close(session, kinds.REPLACED, "it cannot be resumed; a new session replaces it")
             raise errors.NoReceiver("the session lacks what its client has not received", temporary=False)
-        leaving = Leaving(self, session, node, reply)
+        leaving = Leaving(self, session, node, wanted, reply)
         return leaving.stop
 
     def movable(self, session: Session) -> bool:
@@ -152,28 +138,24 @@ class Moves:
         """What other nodes say about a session that moves; 0: it is not for this one."""
         node, what = self.source.node, target.what
         self.source.node = 0  # what follows from it comes from here
-        session = self.hub.sessions.get(target.name)
+        gone = self.gone.get(target.name, {}).get(target.move)
         if what == remote.MARK:
-            assert self.hub.elsewhere is not None
-            old = self.hub.elsewhere.find("-", Target(remote.SESSION, target.text))
+            old = self.elsewhere.find("-", Target(remote.SESSION, target.text))
             if old:  # else the new one would take what the old one gets, too, when the link to that is back
-                both = Target(remote.MARKED, target.name, node=node | old)
-                self.hub.elsewhere.tell("-", both, message, None, None)
+                both = Target(remote.MARKED, target.name, node=node | old, move=target.move)
+                self.elsewhere.tell("-", both, message, None, None)
         elif what == remote.MARKED:
-            moving = self.gone.get(target.name) if session is None else session.moving
-            if isinstance(moving, Leaving) and target.text:
-                moving.linked = target.text
-            if isinstance(moving, Leaving | Arriving):
-                moving.marked(node)
+            session = self.hub.sessions.get(target.name)
+            moving = gone if session is None or session.moving is None or (gone and target.move) else session.moving
+            if isinstance(moving, Leaving | Arriving) and moving.name == target.move:
+                moving.marked(node, target.text)
         elif what == remote.OFFER:
             if self._handing_over is not None:
                 return 0
             if target.name:
                 self.fetch(records.Take(target.name), _nothing)
-        elif what == remote.FRAME_OF:
-            gone = self.gone.get(target.name)
-            if gone is not None:
-                self.router.table[message.kind](gone.session, message)
+        elif what == remote.FRAME_OF and gone is not None:
+            self.router.table[message.kind](gone.session, message)
         return 1
 
     def hand_over(self, within_s: float) -> Deferred[int]:
@@ -184,43 +166,43 @@ class Moves:
 
     # --- what becomes of them ---------------------------------------------------------------------------------------
 
-    def catch_up(self, then: Callable[[], object]) -> None:
-        """As ``share`` says."""
-        self._catch_up(then)
+    def catch_up(self, channels: Iterable[str], then: CaughtUp) -> None:
+        """As ``share`` says, for who has subscribed to these; at once where none of them may have a history."""
+        kept = (is_pattern(name) or (name[0] != "$" and self.hub.rule(name).history is not None) for name in channels)
+        if self._catch_up is not None and any(kept):
+            self._catch_up(then)
+        else:
+            then(True)
 
     def others(self) -> int:
         """The other nodes, as bits."""
-        assert self.hub.elsewhere is not None
-        return self.hub.elsewhere.find("-", Target(remote.ALL))
-
-    def crowded(self, node: int) -> bool:
-        """Whether so much waits for ``node`` that a session's messages should wait."""
-        return self.hub.elsewhere is not None and self.hub.elsewhere.crowded(node)
+        return self.elsewhere.find("-", Target(remote.ALL))
 
     def own(self, session: str) -> bool:
         """Whether its id names this node."""
         return session.rpartition("-")[0] == self.prefix
 
-    def left(self, session: Session) -> None:
+    def left(self, leaving: Leaving) -> None:
         """Nothing of a session that has moved is under way here any more."""
-        self.gone.pop(session.id, None)
+        known = self.gone.get(leaving.session.id, {})
+        known.pop(leaving.name, None)
+        if not known:
+            self.gone.pop(leaving.session.id, None)
         self.went += 1
 
     def lasts(self, session: Session, dialect: str) -> None:
         """``dialect`` has a memory of the session: its client finds it by its device, at every node."""
         row = ROWS.get(dialect)
         if session not in self.dialects and session.device and row is not None and row.restored is not None:
-            assert self.hub.elsewhere is not None
             self.dialects[session] = dialect
-            self.hub.elsewhere.moved(records.name_of(session.realm.name, session.user, session.device), True)
+            self.elsewhere.moved(records.name_of(session.realm.name, session.user, session.device), True)
 
     def forgotten(self, session: Session) -> None:
         """A session is here no more: it has ended, or left."""
-        assert self.hub.elsewhere is not None
         if not self.own(session.id):
-            self.hub.elsewhere.moved(session.id, False)
+            self.elsewhere.moved(session.id, False)
         if self.dialects.pop(session, None) is not None:
-            self.hub.elsewhere.moved(records.name_of(session.realm.name, session.user, session.device), False)
+            self.elsewhere.moved(records.name_of(session.realm.name, session.user, session.device), False)
         moving = session.moving
         if isinstance(moving, Arriving):
             moving.fail(errors.NoReceiver("it has ended", temporary=False))
@@ -230,8 +212,3 @@ class Moves:
 
 def _nothing(session: Session | None) -> None:
     """It waits for its client."""
-
-
-def _at_once(then: Callable[[], object]) -> None:
-    """Histories are each node's own."""
-    then()

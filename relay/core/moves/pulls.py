@@ -62,15 +62,16 @@ class FarAnswer(RoutedPull):
 
 
 class Origin:
-    """The node where a session was, as a bit; ``stop`` lets it forget the session."""
+    """The node where a session was, as a bit; ``stop`` lets it forget the session. ``move``: its name."""
 
-    def __init__(self, router: Router, elsewhere: IElsewhere, node: int, stop: Callable[[], None]) -> None:
+    def __init__(self, router: Router, elsewhere: IElsewhere, node: int, move: str, stop: Callable[[], None]) -> None:
         self.session: Session | None = None
         self.lost = False
         """It is gone, or has nothing of the session any more."""
         self._router = router
         self._elsewhere = elsewhere
         self._node = node
+        self._move = move
         self._stop = stop
         self._answered: set[int] = set()
 
@@ -109,7 +110,7 @@ class Origin:
     def _tell(self, message: Message) -> None:
         """The session's client has something about one of them."""
         if self.session is not None and not self.lost:
-            target = Target(FRAME_OF, self.session.id, node=self._node)
+            target = Target(FRAME_OF, self.session.id, node=self._node, move=self._move)
             self._elsewhere.tell("-", target, message, None, None)
 
     def _left(self) -> list[FarCall | FarAnswer]:

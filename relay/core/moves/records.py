@@ -21,6 +21,8 @@ from relay.wire.message import Message
 
 CHUNK_BYTES: Final = 131_072
 """Messages of a session are sent in parts of about this."""
+EXACT_S: Final = 2.0
+"""Longer than an election. After this a gap in a history, which its offsets show, is better than a session lost."""
 LENGTH_BYTES: Final = 4
 FIELDS: Final = tuple(each.name for each in attrs.fields(Identity))
 
@@ -29,19 +31,29 @@ KEPT: Final = 2
 LEFT: Final = 3
 LATE: Final = 4
 CLOSE: Final = 5
+CLEAR: Final = 6
 """Steps, as ``seq`` of the answers to ``take``: who it is; messages that wait for its client; all that is left; what
-came for it later; and that it is to be closed."""
+came for it later; that it is to be closed; and that every node has what it said here."""
 
 
 class Take(msgspec.Struct, frozen=True):
     """Which session: by its id and the hash of the client's secret (none: its node has offered it), or that of a
     ``device``, with realm and user, which has proved who it is to the node that asks. ``received``: how many of its
-    frames the client has."""
+    frames the client has. ``move``: the name of this attempt; ``waited_s``: the age of the client's hello;
+    ``given_up``: it is not taken but ended, as its client begins another."""
 
     session: str = ""
     secret: bytes = b""
     received: int | None = None
     device: tuple[str, str, str] | None = None
+    move: str = ""
+    waited_s: float = 0.0
+    given_up: bool = False
+
+    @property
+    def exact(self) -> bool:
+        """Whether it does not move from or to a node that lags behind the histories."""
+        return self.waited_s < EXACT_S
 
     @property
     def name(self) -> str:
@@ -129,7 +141,8 @@ class Leaving(msgspec.Struct, frozen=True):
     """What is left to say when the session is here no more. ``kept``: how many messages wait for its client; ``calls``:
     pulls of its own that are not answered; ``pending``: those that it answers, with their places among the frames
     sent; ``window_s``: how long it waits for its client yet; ``memory``: what its dialect keeps; ``seen``: whom it was
-    told of in the channels that it watches, where the new node may know of others."""
+    told of in the channels that it watches, where the new node may know of others; ``clears``: the step ``CLEAR``
+    follows."""
 
     sent: int
     handed: int
@@ -143,6 +156,7 @@ class Leaving(msgspec.Struct, frozen=True):
     window_s: float
     memory: dict[str, bytes] | None = None
     seen: dict[str, Members] = {}
+    clears: bool = False
 
 
 class Closed(msgspec.Struct, frozen=True):

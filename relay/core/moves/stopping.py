@@ -29,6 +29,9 @@ OFFERED_MAX: Final = 200
 """Sessions that are offered and not taken yet."""
 AGAIN_S: Final = 1.0
 """One that was not taken is offered to the next node after this."""
+IDLE_ROUNDS: Final = 2
+"""When nothing is left the others are asked so often: behind the first answer nothing comes for its sessions any more,
+with the second they have what was passed on. What is on a link when it ends is lost."""
 
 
 class HandingOver:
@@ -46,6 +49,8 @@ class HandingOver:
         self._turns: deque[int] = deque()
         self._alone = False
         """The others stop, too."""
+        self._idle = 0
+        """Answers of theirs that were asked for when nothing was left."""
         self._look()
 
     def _look(self) -> None:
@@ -53,8 +58,10 @@ class HandingOver:
         waiting = [each for each in moves.hub.sessions.values() if moves.movable(each)]
         if len(waiting) < self._left:
             self._left, self._quiet_s = len(waiting), now_s
-        over = self._alone or not (waiting or any(each.busy for each in moves.gone.values()))
-        if over or now_s >= self._until_s or not self._ask():
+        gone = (each for known in moves.gone.values() for each in known.values())
+        busy = waiting or moves.arriving or any(each.busy or not each.arrived for each in gone)
+        self._idle = 0 if busy else self._idle
+        if self._alone or self._idle >= IDLE_ROUNDS or now_s >= self._until_s or not self._ask(not busy):
             if waiting:
                 log.warn("{count} sessions could not be handed over: their clients begin new ones", count=len(waiting))
             self.done.callback(len(waiting))
@@ -63,15 +70,14 @@ class HandingOver:
             self._offer(waiting, now_s)
         self._moves.hub.wheel.after(LOOK_S, self._look)
 
-    def _ask(self) -> bool:
+    def _ask(self, idle: bool) -> bool:
         """Have the other nodes say whether they go on; False: there are none."""
-        elsewhere = self._moves.hub.elsewhere
-        assert elsewhere is not None
 
         def heard(tally: Tally) -> None:
             self._alone = not (tally.reached or tally.unsure)
+            self._idle += idle
 
-        return elsewhere.tell("-", Target(OFFER, node=self._moves.others()), Message(0), None, heard) > 0
+        return self._moves.elsewhere.tell("-", Target(OFFER, node=self._moves.others()), Message(0), None, heard) > 0
 
     def _offer(self, waiting: list[Session], now_s: float) -> None:
         """The next ones, each to another node."""
@@ -83,9 +89,7 @@ class HandingOver:
             if isinstance(session.moving, Leaving) or now_s - self.offered.get(session.id, -AGAIN_S) < AGAIN_S:
                 continue
             self.offered[session.id] = now_s
-            elsewhere = self._moves.hub.elsewhere
-            assert elsewhere is not None
-            elsewhere.tell("-", Target(OFFER, session.id, node=self._next()), Message(0), None, None)
+            self._moves.elsewhere.tell("-", Target(OFFER, session.id, node=self._next()), Message(0), None, None)
 
     def _next(self) -> int:
         """The node whose turn it is, as a bit."""

@@ -4,12 +4,13 @@
     who is there, as the new node knows it ───┴─▶ ``joined`` and ``left`` for what differs
 
 Mostly nothing differs: what nodes tell meanwhile comes to it on its way. A node that has no link to one of both places
-is why.
+is why, or one that has died. The new node learns who is there before any node marks the moment (``prepare``): so it
+knows who only moves, and can tell who has left when a node dies.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -27,21 +28,56 @@ if TYPE_CHECKING:
 
 Known = dict[str, Member]
 """Members by what lists, ``joined`` and ``left`` call them."""
+NOT_YET: Final = "not yet"
+"""What the new node says instead of ``linked`` until it is prepared."""
 SEEN_BYTES_MAX: Final = 131_072
 """Lists that take more are not told to the new node."""
 
 
 def linked(moves: Moves) -> str:
     """This node and those that it has links to; on another node the same text, where both see the same."""
-    elsewhere = moves.hub.elsewhere
-    assert elsewhere is not None
+    elsewhere = moves.elsewhere
     return " ".join(map(str, sorted((elsewhere.node, *(each.node for each in elsewhere.others() if each.bit)))))
+
+
+def apart(moves: Moves, theirs: str) -> bool:
+    """Whether a node that is ``linked`` as it says may know of other members than this one."""
+    return theirs != linked(moves) or not all(each.bit for each in moves.elsewhere.others())
+
+
+def prepare(moves: Moves, session: Session, then: Callable[[], object]) -> None:
+    """``then()`` when this node knows who is in the channels that a session watches which is about to come."""
+    realm, listing = session.realm, moves.listing
+    missing: set[str] = set()
+
+    def known(name: str) -> None:
+        missing.remove(name)
+        if not missing:
+            then()
+
+    def heard(name: str, others: Others, unsure: int) -> None:
+        for each in listing.pop((realm.name, name)):
+            each()
+
+    asked = []
+    for name in _watched(session):
+        if (realm.name, name) not in listing:
+            if len(session.subscriptions[name].channel.watchers or ()) > 1:
+                continue
+            listing[realm.name, name] = []
+            asked.append(name)
+        missing.add(name)
+        listing[realm.name, name].append(partial(known, name))
+    if not missing:
+        then()
+    for name in asked:
+        ask = partial(moves.router.presence.ask_others, realm, name, True, partial(heard, name), watch=True)
+        moves.elsewhere.when_told(ask)
 
 
 def seen(moves: Moves, session: Session) -> dict[str, Members]:
     """The members that a session which is about to leave was told of, by channel."""
-    elsewhere, presence = moves.hub.elsewhere, moves.router.presence
-    assert elsewhere is not None
+    elsewhere, presence = moves.elsewhere, moves.router.presence
     found: dict[str, Members] = {}
     room = SEEN_BYTES_MAX
     for name in _watched(session):
@@ -67,22 +103,19 @@ def known(seen: dict[str, Members], own: Iterable[Message]) -> dict[str, Known]:
 
 
 def compare(moves: Moves, session: Session, before: dict[str, Known]) -> None:
-    """Ask the other nodes who is in the channels that a session watches which has come; tell it what it does not know
-    of those that it was told of ``before``."""
-    for name in _watched(session):
-        watchers = session.subscriptions[name].channel.watchers
-        if name in before or (watchers is not None and len(watchers) == 1):  # else this node knows already
-            moves.comparing[session] += 1
-            heard = partial(_heard, moves, session, name, before.get(name))
-            moves.router.presence.ask_others(session.realm, name, True, heard, watch=True)
+    """Tell a session which has come what it does not know of the channels that it was told of ``before``."""
+    for name, members in before.items():
+        moves.comparing[session] += 1
+        heard = partial(_heard, moves, session, name, members)
+        moves.router.presence.ask_others(session.realm, name, True, heard, watch=True)
 
 
-def _heard(moves: Moves, session: Session, name: str, before: Known | None, others: Others, unsure: int) -> None:
+def _heard(moves: Moves, session: Session, name: str, before: Known, others: Others, unsure: int) -> None:
     moves.comparing[session] -= 1
     if not moves.comparing[session]:
         del moves.comparing[session]
     subscription = session.subscriptions.get(name)
-    if before is None or subscription is None or not subscription.options.presence:
+    if subscription is None or not subscription.options.presence:
         return
     now = moves.router.presence.members(session.realm, name, True, others())
     if now.count != len(now.members):

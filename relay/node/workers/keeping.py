@@ -83,12 +83,12 @@ class Keeping(Capability):
         """One for all workers."""
         return self._histories[kind]
 
-    def _catch_up(self, then: Callable[[], object]) -> None:
-        """``then()`` when the clients here have been told of all that was stored before: the answer comes behind it."""
+    def _catch_up(self, then: Callable[[bool], object]) -> None:
+        """``then(True)`` when the clients here were told of all that was stored before: the answer comes behind it."""
         if self._number:
-            self._work.ask(0, "told", None, None, lambda found, error: then())
+            self._work.ask(0, "told", None, None, lambda found, error: then(error is None))
         else:
-            then()
+            then(True)
 
     # --- queues -------------------------------------------------------------------------------------------------------
 

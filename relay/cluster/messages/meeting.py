@@ -1,0 +1,77 @@
+"""A node that has just started meets the others before it serves clients.
+
+Until then it would not find the session that a client wants to go on with, and what its clients say would reach nobody
+on other nodes.
+
+    start ─▶ messages go to and from each node ─▶ the sessions that were moving meanwhile have arrived ─▶ over
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.logger import Logger
+from zope.interface import implementer
+
+from relay.cluster.messages.neighbours import Neighbours
+from relay.elsewhere import IMeeting
+from relay.wire.remote import Done
+
+log = Logger()
+
+LOOK_S: Final = 0.01
+
+
+@implementer(IMeeting)
+class Meeting:
+    """One per node. ``over``: clients are served; so they are on a node that never began one. ``ask(done)`` asks the
+    other nodes for the sessions that are on their way there; 0: there are no nodes."""
+
+    def __init__(self, neighbours: Neighbours, clock: IReactorTime, ask: Callable[[Done], int]) -> None:
+        self.over = True
+        self._neighbours = neighbours
+        self._clock = clock
+        self._ask = ask
+        self._asked = False
+        self._waiting: list[Callable[[], object]] = []
+        self._next: IDelayedCall | None = None
+
+    def begin(self, expected: Callable[[], Iterable[int]], within_s: float) -> None:
+        """It lasts until this node knows each that ``expected()`` gives, ``within_s`` at most."""
+        self.over = False
+        self._look(expected, self._clock.seconds() + within_s)
+
+    def after(self, function: Callable[[], object]) -> None:
+        """``function()`` when it is over, which it is not yet."""
+        self._waiting.append(function)
+
+    def stop(self) -> None:
+        """No further looks."""
+        if self._next is not None and self._next.active():
+            self._next.cancel()
+
+    def _look(self, expected: Callable[[], Iterable[int]], until_s: float) -> None:
+        known = self._neighbours.by_node
+        missing = [node for node in expected() if node not in known or known[node].away]
+        if self._clock.seconds() >= until_s:
+            if missing:
+                log.warn(
+                    "serving clients without nodes that do not answer (cluster.messages.meeting_s): {nodes}",
+                    nodes=", ".join(map(str, missing)),
+                )
+            self._end()
+            return
+        self._next = self._clock.callLater(LOOK_S, self._look, expected, until_s)
+        if not missing and not self._asked:
+            self._asked = True
+            if not self._ask(self._end):
+                self._end()
+
+    def _end(self, answers: object = None) -> None:
+        self.stop()
+        self.over = True
+        waiting, self._waiting = self._waiting, []
+        for function in waiting:
+            self._clock.callLater(0, function)

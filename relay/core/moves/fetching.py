@@ -1,0 +1,142 @@
+"""A session is looked for, and asked for again while it is on its way between other nodes.
+
+A client may give up a connection whose hello waits here, and go on with its session over the next one. This node does
+not always hear of that in time. So a hello never takes a session from the connection of a later one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from twisted.logger import Logger
+
+from relay import errors
+from relay.core.connection import CHECKING, Connection
+from relay.core.moves import records
+from relay.core.moves.arriving import Arriving
+from relay.core.moves.leaving import LOOK_S
+from relay.wire import kinds
+from relay.wire.message import Message
+from relay.wire.remote import ORDER, SESSION, TAKE, Target
+
+if TYPE_CHECKING:
+    from relay.core.moves.moves import Moves
+    from relay.core.session import Session
+    from relay.core.wheel import Timed, Wheel
+
+log = Logger()
+
+FETCH_S: Final = 5.0
+"""So long a client waits for its session."""
+SETTLE_S: Final = 0.25
+"""A session that was resumed stays with its connection for so long: a hello whose age is judged wrongly, as its node's
+question was slow, is not asked for again when that node has noticed that its connection is gone."""
+OVERTAKEN: Final = "the session has gone on over a later connection"
+
+Fetched = Callable[["Session | None"], object]
+
+
+class Resumes:
+    """The sessions that were resumed here a moment ago: when their hellos came, and their welcomes."""
+
+    def __init__(self, wheel: Wheel) -> None:
+        self._wheel = wheel
+        self._known: dict[Session, tuple[float, float, Timed]] = {}
+
+    def note(self, session: Session, waited_s: float = 0.0) -> None:
+        """It is resumed now, by a hello that has waited for so long."""
+        before, now_s = self._known.get(session), self._wheel.clock.seconds()
+        if before is not None:
+            before[2].cancel()
+        self._known[session] = now_s - waited_s, now_s, self._wheel.after(FETCH_S, lambda: self._known.pop(session))
+
+    def overtaken(self, session: Session, waited_s: float) -> bool:
+        """Whether it is connected by a later hello than one that has waited for so long."""
+        known = self._known.get(session)
+        return known is not None and session.peer is not None and self._wheel.clock.seconds() - waited_s < known[0]
+
+    def unsettled(self, session: Session) -> bool:
+        """Whether it is connected, and has been for less than ``SETTLE_S``."""
+        known = self._known.get(session)
+        return known is not None and session.peer is not None and self._wheel.clock.seconds() < known[1] + SETTLE_S
+
+
+class Fetch:
+    """One search. ``done`` hears once what came of it, unless the hello of ``connection`` is over before."""
+
+    def __init__(self, moves: Moves, wanted: records.Take, done: Fetched, connection: Connection | None) -> None:
+        self._moves = moves
+        self._wanted = wanted
+        self._done = done
+        self._connection = connection
+        self._began_s = moves.hub.clock.seconds()
+        self._node = 0
+
+    def where(self) -> int:
+        """The node that has it, as a bit; -1: this one, while it comes or leaves; 0: no other."""
+        here = self._moves.here(self._wanted)
+        if here is not None:
+            return -1 if here.moving is not None else 0
+        return self._moves.elsewhere.find("-", Target(SESSION, self._wanted.name))
+
+    def go_on(self) -> None:
+        """Ask for it, or wait until that can be done."""
+        moves, name = self._moves, self._wanted.name
+        if self._connection is not None and self._connection.state != CHECKING:
+            return
+        here = moves.here(self._wanted)
+        node = self._node = self.where()
+        if here is not None and not node:
+            self._found(here)
+        elif not node or self._waited_s() >= FETCH_S:
+            self._give_up(node)
+        elif node < 0 or name in moves.arriving or len(moves.arriving) >= moves.hub.config.limits.moving_sessions_max:
+            moves.hub.wheel.after(LOOK_S, self.go_on)
+        else:
+            wanted = msgspec.structs.replace(self._wanted, move=moves.name_a_move(), waited_s=self._waited_s())
+            moves.arriving[name] = Arriving(moves, node, wanted, self._came)
+
+    def _give_up(self, node: int) -> None:
+        """Its client begins a new session: the old one must not hold its registrations against that."""
+        elsewhere = self._moves.elsewhere
+        if node > 0 and self._connection is not None and elsewhere.knows(ORDER):
+            wanted = msgspec.structs.replace(self._wanted, waited_s=self._waited_s(), given_up=True)
+            ask = Message(kinds.PULL, body=msgspec.json.encode(wanted))
+            elsewhere.pull(node, "-", Target(TAKE, node=node), ask, None, lambda reply: None)
+        self._done(None)
+
+    def _waited_s(self) -> float:
+        return self._moves.hub.clock.seconds() - self._began_s
+
+    def _came(self, session: Session | None, error: errors.RelayError | None) -> None:
+        moves = self._moves
+        del moves.arriving[self._wanted.name]
+        if session is not None:
+            moves.came += 1
+            log.info("session {id} of {user!r} has moved here in {ms:.0f} ms", id=session.id, user=session.user,
+                     ms=self._waited_s() * 1000)  # fmt: skip
+            self._found(session)
+        elif isinstance(error, errors.Conflict) and str(error) == OVERTAKEN:
+            self._overtaken()
+        elif (error is not None and error.temporary) or self.where() not in (0, self._node):
+            moves.hub.wheel.after(LOOK_S, self.go_on)
+        else:
+            self._done(None)
+
+    def _found(self, session: Session) -> None:
+        resumes, connection, waited_s = self._moves.resumes, self._connection, self._waited_s()
+        if resumes.overtaken(session, waited_s):
+            self._overtaken()
+            return
+        self._done(session)
+        if connection is not None and connection.session is session:
+            resumes.note(session, waited_s)
+
+    def _overtaken(self) -> None:
+        """A client that does wait on this connection makes another."""
+        if self._connection is None:
+            self._done(None)
+        elif self._connection.state == CHECKING:
+            self._connection.refuse(errors.Unavailable(OVERTAKEN))
