@@ -102,7 +102,7 @@ class MessageCluster:
         self.boots += 1
         core = self.made.pop(0) if self.made else Core(self.config, clock=self.clock, prefix=f"s{self.boots}")
         core.rng.seed(self.seed * 1000 + self.boots)
-        transport = MemoryTransport(self, node)
+        transport = self.transport(node)
         here = Here(core.hub, core.router, core.sessions, f"s{self.boots}")
         messages = Exchange(
             node, self.boots, f"s{self.boots}", here, transport, core.clock, core.hub.wheel,
@@ -113,6 +113,10 @@ class MessageCluster:
         core.hub.join(messages.announcements, messages.delivery, moves=here.moves)
         self.cores[node], self.messages[node], self.transports[node] = core, messages, transport
         messages.start()
+
+    def transport(self, node: int) -> MemoryTransport:
+        """The links of a new life of ``node``."""
+        return MemoryTransport(self, node)
 
     def kill(self, node: int) -> None:
         """The process of ``node`` is gone: its links break, and it does nothing more."""

@@ -38,7 +38,7 @@ from twisted.scripts.trial import run
 run()
 """
 
-APART: Final = ("mutants.py", "command.py", "messages.py")
+APART: Final = ("mutants.py", "command.py", "messages.py", "moves.py", "slow_links.py", "travellers.py")
 """Modules beside the simulator that plants are judged by: what they do changes no verdict."""
 
 SIMULATED: Final = ("caught", "seconds", "simulator")

@@ -1,0 +1,389 @@
+"""Clients that move from node to node while they talk, over links of different speeds, and nodes that are restarted.
+
+::
+
+    dice ─┬─▶ clients   publish, push to users, sessions and procedures, call, share a group, watch who is there;
+          │             their connections break, noticed or not, and they come back at whatever node
+          └─▶ nodes     a link becomes slower or faster; one node is restarted; in every third seed one is killed
+    SlowCluster: the production code of cores and exchanges on one fake clock
+
+No link breaks between nodes that run, so nothing may be lost (``relay.test.sim.messages`` breaks them, and asks for
+less): each session is resumed; what is sent arrives once, in its sender's order; a call is carried out once, and fails
+only while its provider's connection is broken; nobody is seen to leave who has only moved. A node that is killed takes
+its sessions with it, and what was on its links. In the end no node remembers anything of a move.
+
+``python -m relay.test.sim.moves --seeds 1-200`` runs seeds; one that fails is told, and replayed with ``--seeds N``.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections import Counter
+from random import Random
+from typing import Any, Final
+
+import attrs
+import msgspec
+
+from relay.config import Config, Limits, Timing
+from relay.core.moves.arriving import Arriving
+from relay.test.core_fixture import Core, Guest
+from relay.test.sim.seeds import main
+from relay.test.sim.slow_links import SlowCluster
+from relay.test.sim.travellers import Traveller
+from relay.wire import kinds
+from relay.wire.message import Message
+
+STEPS: Final = 400
+CLIENTS: Final = 6
+CHANNELS: Final = ("a", "b", "c.1")
+PATTERN: Final = "c.*"
+GROUP: Final = "$group.all.jobs"
+TICK_S: Final = 0.005
+SETTLE_S: Final = 4.0
+QUIET_S: Final = 22.0
+"""Longer than a session waits for its client, and a dead node is remembered behind that."""
+NEWS_S: Final = 0.5
+"""Until all nodes have heard of something, and nothing of before is on a link."""
+CONFIG: Final = Config(timing=Timing(resume_window_s=8.0, drain_s=0.1), limits=Limits(provider_grace_s=8.0))
+
+
+@attrs.define(eq=False)
+class Said:
+    """One message. ``due``: who has to get it, and by which subscription; ``one``: exactly one has to, ``to`` or a
+    member of the group; ``excused``: a node was killed while it was under way."""
+
+    sender: Client
+    number: int
+    what: str
+    at_s: float
+    due: set[tuple[Client, str]] = attrs.Factory(set)
+    to: Client | None = None
+    one: bool = False
+    got: list[Client] = attrs.Factory(list)
+    refused: bool = False
+    excused: bool = False
+
+    def __repr__(self) -> str:
+        return f"{self.what} {self.number} of {self.sender.user} at {self.at_s:.3f} s"
+
+
+class Client(Traveller):
+    """What it may expect, and what it got."""
+
+    def __init__(self, world: World, user: str) -> None:
+        super().__init__(user, world.any_core)
+        self.world = world
+        self.sure: set[str] = set()  # subscribed, and answered; "": it provides
+        self.wanted: set[str] = set()
+        self.left: set[str] = set()  # channels that it has ever left
+        self.open: dict[int, Said | tuple[int, str]] = {}
+        self.heard: dict[str, int] = {}  # the last number of each sender
+        self.watched: dict[str, set[str]] = {}
+        self.away_until_s = -math.inf  # when it was last back after a broken connection
+        self.retired = False
+
+    def come_back(self) -> None:
+        """Unless it has died with a node meanwhile."""
+        if not self.retired:
+            self.connect()
+
+    def request(self, kind: int, name: str, body: object = None) -> None:
+        """One about itself."""
+        self.open[self.ask(kind, name, body)] = kind, name
+
+    def take(self) -> None:
+        """What came: checked, and pulls answered."""
+        world = self.world
+        for message in self.read():
+            if message.kind == kinds.GOODBYE:
+                world.check(b'"drain"' in message.body, f"{self.user} is sent away: {message.body!r}")
+                world.reconnect(self, noticed=True)
+            elif message.kind in (kinds.REPLY, kinds.ERROR) and message.seq:
+                self._answered(message)
+            elif message.kind in (kinds.JOINED, kinds.LEFT):
+                self._member(message)
+            elif message.kind in (kinds.EVENT, kinds.PUSH, kinds.PULL):
+                self._message(message)
+        if self.here and self.away_until_s == math.inf:
+            self.away_until_s = world.now_s
+
+    def _message(self, message: Message) -> None:
+        world = self.world
+        said = world.said[int(message.body)]
+        world.check(self not in said.got, f"{self.user} got {said} twice")
+        said.got.append(self)
+        if message.kind == kinds.PULL:
+            world.cluster.clock.callLater(world.dice.choice((0, 0.05, 0.4)), self._reply, message)
+        elif not said.one:
+            last = self.heard.get(said.sender.user, -1)
+            world.check(said.number > last or said.excused, f"{self.user} got {said} behind {last}")
+            self.heard[said.sender.user] = said.number
+
+    def _reply(self, pull: Message) -> None:
+        if not self.retired:
+            self.send(kinds.REPLY, "", pull.body, seq=pull.seq)
+
+    def _answered(self, answer: Message) -> None:
+        world, asked = self.world, self.open.pop(answer.seq, None)
+        if asked is None:
+            world.check(False, f"{self.user}: a second answer to {answer.seq}: {answer.body!r}")
+        elif not isinstance(asked, Said):
+            kind, name = asked
+            world.check(answer.kind == kinds.REPLY, f"{self.user}: {kinds.KINDS[kind]} {name}: {answer.body!r}")
+            if kind != kinds.UNSUBSCRIBE:
+                self.sure.add(name)
+            if b'"presence"' in answer.body:
+                self.watched[name] = {each["session"] for each in msgspec.json.decode(answer.body)["presence"]}
+        elif answer.kind == kinds.ERROR:
+            away = asked.one and asked.to is not None and asked.to.away_until_s + NEWS_S >= asked.at_s
+            asked.excused |= asked.to is not None and asked.to.retired
+            asked.refused = answer.get(kinds.OUTCOME) == "not_done"
+            world.counts["refused"] += 1
+            world.check((away and asked.refused) or asked.excused, f"{asked} failed: {answer.body!r}")
+        elif asked.what.startswith("call"):
+            world.check(answer.body == b"%d" % asked.number, f"{asked} was answered {answer.body!r}")
+        elif any(not each.retired for each, _ in asked.due):
+            reached = answer.get(kinds.REACHED) or answer.get(kinds.UNSURE)
+            world.check(reached or asked.excused, f"{asked} is said to have reached nobody")
+
+    def _member(self, message: Message) -> None:
+        seen, member = self.watched.get(message.name), msgspec.json.decode(message.body)
+        if seen is None:
+            return
+        if message.kind == kinds.JOINED:
+            seen.add(member["session"])
+            return
+        seen.discard(member["session"])
+        who = next(each for each in self.world.everybody if each.user == member["user"])
+        right = who.retired or message.name in who.left or self.world.counts["killed"]
+        self.world.check(right, f"{self.user} sees {who.user} leave {message.name}")
+
+
+class World:
+    """One seed."""
+
+    def __init__(self, seed: int) -> None:
+        self.dice = Random(seed)
+        self.kills = seed % 3 == 0
+        self.violations: list[str] = []
+        self.counts: Counter[str] = Counter()
+        self.cluster = SlowCluster(3 + seed % 2, CONFIG, seed)
+        self.everybody: list[Client] = []
+        self.clients: list[Client] = []
+        self.said: list[Said] = []
+        self.killed_s = -math.inf
+
+    @property
+    def now_s(self) -> float:
+        """Since the beginning."""
+        return float(self.cluster.clock.seconds())
+
+    def check(self, true: object, otherwise: str) -> None:
+        """A promise."""
+        if not true:
+            self.violations.append(f"{self.now_s:.3f} s: {otherwise}")
+
+    def run(self) -> list[str]:
+        """All of it; what did not hold."""
+        for _ in range(CLIENTS):
+            self.come()
+        steps, weights = zip(*STEPS_BY_WEIGHT, strict=True)
+        for step in self.dice.choices(steps, weights, k=STEPS):
+            step(self, self.dice.choice(self.clients))
+            self.pass_time(self.dice.choice((0, 0, 1, 1, 2, 10)))
+        self.pass_time(round(SETTLE_S / TICK_S / 4), 4 * TICK_S)
+        self.pass_time(round(QUIET_S / 0.25), 0.25)
+        self.counts["resumed"] = sum(each.resumed for each in self.everybody)
+        self.counts["messages"] = len(self.said)
+        judge(self)
+        return self.violations
+
+    def pass_time(self, ticks: int, tick_s: float = TICK_S) -> None:
+        """Clients look after each."""
+        for _ in range(ticks):
+            self.cluster.clock.advance(tick_s)
+            for client in self.clients:
+                client.take()
+
+    def any_core(self) -> Core:
+        """Whichever a balancer takes; it does not ask whether that is ready."""
+        return self.cluster.cores[self.dice.choice(self.cluster.running)]
+
+    # --- clients --------------------------------------------------------------------------------------------------
+
+    def come(self) -> None:
+        """One more, with a procedure of its own, and in the group."""
+        client = Client(self, f"u{len(self.everybody)}")
+        self.everybody.append(client)
+        self.clients.append(client)
+        client.connect()
+        client.request(kinds.REGISTER, f"ask.{client.user}")
+        if len(self.everybody) % 3 == 0:
+            client.request(kinds.SUBSCRIBE, GROUP)
+        for _ in range(2):
+            self.subscribe(client)
+
+    def subscribe(self, client: Client) -> None:
+        """To a channel that it has not, perhaps watching who is there."""
+        name = self.dice.choice((*CHANNELS[:2], PATTERN))
+        if name not in client.wanted:
+            client.wanted.add(name)
+            client.request(kinds.SUBSCRIBE, name, {"presence": name != PATTERN and self.dice.random() < 0.5})
+
+    def unsubscribe(self, client: Client) -> None:
+        """It may miss what is on its way."""
+        name = self.dice.choice((*CHANNELS[:2], PATTERN))
+        if name in client.sure:
+            client.sure.remove(name)
+            client.wanted.remove(name)
+            client.left.add(name)
+            client.watched.pop(name, None)
+            client.request(kinds.UNSUBSCRIBE, name)
+            for said in self.said:
+                said.due.discard((client, name))
+
+    def say(self, client: Client, kind: int, name: str, said: dict[str, Any], **more: Any) -> None:  # Any: fields
+        """The next message; an answer is wanted, or not."""
+        excused = self.now_s < self.killed_s + NEWS_S
+        made = Said(client, len(self.said), at_s=self.now_s, excused=excused, **said)
+        self.said.append(made)
+        if (made.one and made.to is not None) or self.dice.random() < 0.3:
+            client.open[client.ask(kind, name, b"%d" % made.number, **more)] = made
+        else:
+            client.send(kind, name, b"%d" % made.number, **more)
+
+    def publish(self, client: Client) -> None:
+        """To a channel, or to the group's."""
+        name = self.dice.choice((*CHANNELS, "jobs"))
+        if name != "jobs":
+            by = name if name in CHANNELS[:2] else PATTERN
+            due = {(each, by) for each in self.clients if by in each.sure}
+            self.say(client, kinds.PUBLISH, name, {"what": f"event in {name}", "due": due})
+        elif any(GROUP in each.sure for each in self.clients):
+            self.say(client, kinds.PUBLISH, name, {"what": "job", "one": True})
+
+    def address(self, client: Client) -> None:
+        """A push or a call to somebody: by its user, its session or its procedure."""
+        to = self.dice.choice(self.clients)
+        name = f"ask.{to.user}"
+        if name not in to.sure:
+            return
+        by, value = self.dice.choice((("user", to.user), ("session", to.session), ("procedure", name)))
+        if self.dice.random() < 0.4:
+            said = {"what": f"call of {to.user} by {by}", "to": to, "one": True}
+            self.say(client, kinds.PULL, name, said, **{by: value})
+        else:
+            due = set() if by == "procedure" else {(to, "")}
+            said = {"what": f"push to {to.user} by {by}", "to": to, "one": not due, "due": due}
+            self.say(client, kinds.PUSH, name, said, **{by: value})
+
+    def move(self, client: Client) -> None:
+        """Its connection breaks, also one that waits for its welcome."""
+        if client.guest is not None and client.welcome is not None and (client.here or self.dice.random() < 0.2):
+            client.away_until_s = math.inf
+            self.reconnect(client, noticed=self.dice.random() < 0.5)
+
+    def reconnect(self, client: Client, *, noticed: bool) -> None:
+        """It comes back in a moment. A connection that its node takes for alive ends some time later."""
+        # Of two hellos that follow at once nobody can tell the later one, while both connections seem to stand.
+        pauses_s = (0, 0, 0.02, 0.2, 0.9) if noticed or client.here else (0.2, 0.9)
+        guest, later = client.drop(), self.cluster.clock.callLater
+        later(0 if noticed else self.dice.choice((0.1, 1.0)), self._vanish, guest)
+        later(self.dice.choice(pauses_s), client.come_back)
+
+    def _vanish(self, guest: Guest) -> None:
+        alive = [core for node, core in self.cluster.cores.items() if node not in self.cluster.down]
+        if guest.core in alive:
+            guest.vanish()
+
+    # --- nodes ----------------------------------------------------------------------------------------------------
+
+    def slow_down(self, client: Client) -> None:
+        """A link has another delay."""
+        self.cluster.slow_down()
+
+    def restart(self, client: Client) -> None:
+        """One node, if all are there."""
+        if self.cluster.whole:
+            self.counts["restarted"] += 1
+            self.cluster.restart(self.dice.choice(self.cluster.running))
+
+    def kill(self, client: Client) -> None:
+        """The node that ``client`` has connected to, which may be about to take its session."""
+        cores = self.cluster.cores
+        if not (self.kills and self.cluster.whole and client.guest is not None):
+            return
+        node = next(node for node, core in cores.items() if core is client.guest.core)
+        self.counts["killed"] += 1
+        self.killed_s = self.now_s
+        self.cluster.crash(node)
+        for each in list(self.clients):
+            # A session changes hands at its old node: it lives on only where one has it whole.
+            whole = [core.hub.sessions.get(each.session) for core in cores.values()]
+            if not any(found is not None and not isinstance(found.moving, Arriving) for found in whole):
+                self._retire(each)
+            elif each.guest is not None and each.guest.core is cores[node]:
+                self.counts["outlived its new node"] += 1
+                each.away_until_s = math.inf
+                self.reconnect(each, noticed=True)
+        excuse(self, cores[node])
+        while len(self.clients) < CLIENTS:
+            self.come()
+
+    def _retire(self, client: Client) -> None:
+        client.retired = True
+        self.clients.remove(client)
+        if client.guest is not None:
+            self._vanish(client.drop())
+
+
+STEPS_BY_WEIGHT: Final = (
+    (World.publish, 100), (World.address, 80), (World.move, 16), (World.subscribe, 6), (World.unsubscribe, 3),
+    (World.slow_down, 12), (World.restart, 1), (World.kill, 1),
+)  # fmt: skip
+
+
+def excuse(world: World, dead: Core) -> None:
+    """What may have been on the links of a node that was killed, or waits for somebody who died with it."""
+    for said in world.said:
+        if said.one:
+            said.excused |= not said.got or said in said.sender.open.values()
+        else:
+            said.excused |= said.sender.retired or dead in said.sender.cores[-3:]
+
+
+def judge(world: World) -> None:
+    """What must hold when all is quiet."""
+    check, cluster = world.check, world.cluster
+    for client in world.clients:
+        check(client.here, f"{client.user} has {'lost its session' if client.lost else 'no welcome'}")
+        check(not client.open, f"{client.user} waits for {list(client.open.values())}")
+        for name, seen in client.watched.items():
+            there = {each.session for each in world.clients if name in each.sure}
+            check(seen == there, f"{client.user} sees {sorted(seen)} in {name}, {sorted(there)} are there")
+    for said in world.said:
+        if said.one:
+            least = not (said.refused or said.excused or (said.to is None and world.counts["killed"]))
+            check(least <= len(said.got) <= (not said.refused), f"{said} arrived {len(said.got)} times")
+        elif not said.excused:
+            missing = [each.user for each, _ in said.due if not each.retired and each not in said.got]
+            check(not missing, f"{said} is missing at {missing}")
+    sessions = sorted(each for core in cluster.cores.values() for each in core.hub.sessions)
+    check(sessions == sorted(each.session for each in world.clients), f"the sessions are {sessions}")
+    for node, core in cluster.cores.items():
+        moves, messages = core.hub.moves, cluster.messages[node]
+        assert moves is not None
+        delivery = messages.delivery
+        left = [len(each) for each in (moves.gone, moves.arriving, moves.comparing, moves.listing)]
+        left += [len(delivery.questions), len(delivery.calls), len(delivery.claims)]
+        check(not any(left), f"node {node} is not done: {left}")
+        check(not core.sessions.detached, f"node {node} counts {core.sessions.detached} sessions without a client")
+        for neighbour in messages.neighbours.all:
+            theirs = cluster.messages[neighbour.node].interest.bits
+            check(neighbour.known.bits == theirs, f"node {node} knows {neighbour.node} wrongly")
+
+
+if __name__ == "__main__":
+    sys.exit(main("moves", __doc__, "1-200", World))

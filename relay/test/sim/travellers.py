@@ -1,0 +1,88 @@
+"""A client for simulations that resumes its session as an SDK does: both sides repeat what the other lacks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from relay.test.core_fixture import Core, Guest
+from relay.wire import kinds
+from relay.wire.handshake import Resume, Welcome, read
+from relay.wire.message import Message
+
+
+class Traveller:
+    """``core()`` gives the node of its next connection. ``welcome``: the first one; ``lost``: a later one said that
+    its session is gone."""
+
+    def __init__(self, user: str, core: Callable[[], Core]) -> None:
+        self.user = user
+        self.welcome: Welcome | None = None
+        self.lost = False
+        self.resumed = 0
+        self.here = False
+        """It was welcomed on its connection, which carries."""
+        self.guest: Guest | None = None
+        self.cores: list[Core] = []
+        """Those that it has connected to."""
+        self._core = core
+        self._seq = self._received = 0
+        self._sent: list[tuple[int, str, object, dict[str, Any]]] = []  # Any: fields
+
+    @property
+    def session(self) -> str:
+        """Its id."""
+        return "" if self.welcome is None else self.welcome.session
+
+    def connect(self) -> None:
+        """Say hello on a new connection."""
+        said: dict[str, object] = {"user": self.user, "device": "phone", "features": ["resume"]}
+        if self.welcome is not None:
+            said["resume"] = Resume(self.welcome.session, self.welcome.secret, self._received)
+        self.cores.append(self._core())
+        self.guest = Guest(self.cores[-1])
+        self.guest.send(kinds.HELLO, "", said, seq=0)
+
+    def drop(self) -> Guest:
+        """The connection carries nothing any more, and what was on its way is lost. Its node does not know yet."""
+        guest = self.guest
+        assert guest is not None
+        guest.peer.broken = True
+        self.guest, self.here = None, False
+        return guest
+
+    def send(self, kind: int, name: str = "", body: object = None, **more: Any) -> None:  # Any: fields
+        """A frame of the session: now, or when it is back."""
+        self._sent.append((kind, name, body, {"seq": 0, **more}))
+        if self.here and self.guest is not None and self.guest.peer.closed is None:
+            self.guest.send(kind, name, body, **self._sent[-1][3])
+
+    def ask(self, kind: int, name: str = "", body: object = None, **more: Any) -> int:  # Any: fields
+        """One that wants an answer; its ``seq``."""
+        self._seq += 1
+        self.send(kind, name, body, seq=self._seq, **more)
+        return self._seq
+
+    def read(self) -> Iterator[Message]:
+        """The frames of the session that have come, and a goodbye."""
+        guest = self.guest
+        while guest is not None and guest is self.guest and guest.got and not self.lost:
+            message = guest.got.pop(0)
+            self._received += message.kind >= kinds.SESSION_KIND_MIN or message.get(kinds.SKIPPED, 0)
+            if message.kind == kinds.WELCOME:
+                self._welcomed(guest, read(message, Welcome))
+            elif message.kind == kinds.PING:
+                guest.send(kinds.PONG, seq=message.seq, received=self._received)
+            else:
+                yield message
+
+    def _welcomed(self, guest: Guest, welcome: Welcome) -> None:
+        if self.welcome is not None and not welcome.resumed:
+            self.lost = True
+            return
+        self.resumed += welcome.resumed
+        self.welcome = self.welcome or welcome
+        self.here = True
+        for kind, name, body, more in self._sent[welcome.received :]:
+            if guest.peer.closed is None:
+                guest.send(kind, name, body, **more)
