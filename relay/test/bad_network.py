@@ -7,8 +7,10 @@ up to some bytes in each direction (the sender believes them sent: they are lost
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 import struct
+from collections.abc import Callable, Iterable
 from typing import Final
 
 READ_BYTES: Final = 65_536
@@ -80,6 +82,10 @@ class BadNetwork:
         await asyncio.sleep(seconds)
         self.down = False
 
+    async def dial(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """The far end of a new connection. Raises ``OSError``."""
+        return await asyncio.open_connection(*self.target)
+
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
@@ -89,7 +95,7 @@ class BadNetwork:
             writer.transport.abort()
             return
         try:
-            far_reader, far_writer = await asyncio.open_connection(*self.target)
+            far_reader, far_writer = await self.dial()
         except OSError:
             writer.transport.abort()
             return
@@ -121,3 +127,18 @@ class BadNetwork:
                 writer.write_eof()
         except OSError:
             link.reset()
+
+
+class Balancer(BadNetwork):
+    """Connects to the first that listens of the loopback ports that ``ports()`` gives, anew for each connection."""
+
+    def __init__(self, ports: Callable[[], Iterable[int]]) -> None:
+        super().__init__(("127.0.0.1", 0))
+        self._ports = ports
+
+    async def dial(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """As ``BadNetwork``."""
+        for port in self._ports():
+            with contextlib.suppress(OSError):
+                return await asyncio.open_connection("127.0.0.1", port)
+        raise ConnectionRefusedError("no node listens")

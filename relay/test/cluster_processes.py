@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import sys
+import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
 from relay.cli.raft_run import Answer, ask
-from relay.client.aio import connect
-from relay.errors import RelayError
-from relay.test.node_process import NodeProcess, free_port
+from relay.client.aio import Client, connect
+from relay.errors import RelayError, Unavailable
+from relay.test.node_process import NodeProcess, free_port, merged
 
 LEADER_S = 60.0
 
@@ -30,7 +34,7 @@ class ClusterProcesses:
         """One node's own settings."""
         listen = f"tcp:{port}:interface=127.0.0.1"
         cluster = {"name": "test", "node": node, "listen": listen, "peers": peers}
-        return {"cluster": cluster | {"secret": "the secret of the tests"}, **self._settings}
+        return merged({"cluster": cluster | {"secret": "the secret of the tests"}}, self._settings)
 
     def url(self, node: int) -> str:
         """Where clients reach that node."""
@@ -57,10 +61,29 @@ class ClusterProcesses:
             if time.monotonic() > deadline:
                 raise RuntimeError(f"no leader: {found}\n" + "\n".join(each.log for each in self.nodes.values()))
 
+    async def founded(self, *channels: str) -> None:
+        """Until each node takes publications for these durable channels: it has their groups, and they have leaders."""
+        deadline = time.monotonic() + LEADER_S
+        for node in self.nodes:
+            async with await connect(self.url(node)) as client:
+                for channel in channels:
+                    while not await _is_led(client, channel):
+                        assert time.monotonic() < deadline, self.nodes[node].log
+                        await asyncio.sleep(0.05)
+
     def close(self) -> None:
         """Stop all and remove what they left."""
         for each in self.nodes.values():
             each.close()
+
+
+async def _is_led(client: Client, channel: str) -> bool:
+    """A node that is asked for what it has not got answers only behind its leader."""
+    try:
+        await client.history(channel, after=1 << 40)
+    except Unavailable:
+        return False
+    return True
 
 
 @contextlib.contextmanager
@@ -77,3 +100,11 @@ def cluster(
         yield found
     finally:
         found.close()
+
+
+def keep_logs(campaign: str, logs: Mapping[int, str]) -> None:
+    """Leave what the nodes wrote for who looks into a campaign that failed, and say where."""
+    kept = Path(tempfile.mkdtemp(prefix=f"relay-{campaign}-logs-"))
+    for node, log in logs.items():
+        (kept / f"n{node}.log").write_text(log)
+    print(f"what the nodes wrote is in {kept}", file=sys.stderr)

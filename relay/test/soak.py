@@ -1,6 +1,7 @@
 """Many sessions over a bad network: nothing lost, nothing twice, order kept, memory flat.
 
     python -m relay.test.soak --seconds 60 [--sessions 2000] [--seed 1] [--json] [--transports all] [--processes 4]
+    python -m relay.test.soak --nodes 3 --seconds 600 [--restart-seconds 60]
 
 A real node, and sessions of the Python SDK over TCP and WebSocket, with ``--transports`` over others of
 ``relay.test.transports`` too, through proxies: those for streams swallow up to 200 KB in each direction and then reset,
@@ -10,6 +11,10 @@ of its own. At the end each receiver must have every number of every other membe
 must have been carried out once, no other one more than once. The resident memory of the node over the
 last third must be within 2 % of the middle third.
 
+With ``--nodes`` they are a cluster. Each connection goes to a node that is drawn, so most that break go on at another
+one; half of the groups have durable histories; each minute a node is stopped by SIGTERM and started again. No session
+may be lost, either.
+
 Sessions and proxies have processes of their own. ``lag_s`` is how late they were at most, ``dropped`` what the kernel
 lost in the proxies: with too much of either the machine is too slow for the campaign (``overloaded``), and what went
 wrong says little of the node.
@@ -18,17 +23,22 @@ wrong says little of the node.
 from __future__ import annotations
 
 import argparse
+import asyncio
 import statistics
 import sys
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
+import attrs
+
+from relay.test.cluster_processes import ClusterProcesses, cluster, keep_logs
 from relay.test.helper_process import Helper
-from relay.test.node_process import NodeProcess, run_campaign
+from relay.test.node_process import NodeProcess, report, run_campaign
 from relay.test.soak_clients import GROUP
-from relay.test.transports import Way, chosen
+from relay.test.transports import Way, chosen, plain_ways
 
 PUBLISH_PER_S: Final = 500
 PULLS_PER_S: Final = 150
@@ -43,45 +53,22 @@ CONFIG: Final[dict[str, Any]] = {  # Any: a configuration as JSON
     "limits": {"provider_grace_s": 60},
     "log": {"level": "warn"},
 }
+CLUSTER_CONFIG: Final[dict[str, Any]] = {  # Any: as above
+    **CONFIG,
+    # Histories that are full early: what grows until then is no leak.
+    "channels": [{"pattern": "kept.*", "history": {"kind": "durable", "messages_max": 200}}],
+}
+FIRST_CHANNELS: Final = 20
+"""Enough for each group to have one."""
+MOVED: Final = 'relay_cluster_sessions_moved_total{way="in"}'
+WRONG: Final = (
+    "lost", "twice", "out_of_order", "wrong_in_all", "pulls_done_twice", "answered_but_not_done_once",
+    "under_way_at_the_end",
+)  # fmt: skip
+"""The figures that have to be 0."""
 
-
-def soak(
-    node: NodeProcess, ways: Sequence[Way], sessions: int, seconds: float, seed: int, processes: int = 4
-) -> dict[str, Any]:  # Any: numbers and lists for printing
-    """Load a node that has started, through a bad network; what came of it."""
-    network = Helper(
-        "relay.test.soak_network",
-        {"ports": [(way.port, way.datagrams) for way in ways], "breaks_per_s": BREAKS_PER_S, "seed": seed},
-    )
-    clients: list[Helper] = []
-    try:
-        doors = [
-            {"name": way.name, "url": way.url(port), "body_bytes_max": way.body_bytes_max}
-            for way, port in zip(ways, network.hear(), strict=True)
-        ]
-        groups = sessions // GROUP
-        for number in range(processes):
-            first, end = groups * number // processes, groups * (number + 1) // processes
-            share = {
-                "doors": doors, "first": first * GROUP, "sessions": (end - first) * GROUP, "seed": seed + number,
-                "publish_per_s": PUBLISH_PER_S / processes, "pulls_per_s": PULLS_PER_S / processes,
-                "certificate": str(node.folder / "certificate.pem"),
-            }  # fmt: skip
-            clients.append(Helper("relay.test.soak_clients", share))
-        for each in clients:
-            each.hear()
-        for each in (network, *clients):
-            each.order(seconds)
-        rss = _watch(node, seconds)
-        network.order(0)
-        found = [each.hear() for each in clients]
-        for each in clients:
-            each.finish()
-        broken = network.end()
-    finally:
-        for each in (network, *clients):
-            each.kill()
-    return _verdict(ways, seconds, found, broken, rss)
+Figures = dict[str, Any]  # Any: numbers and lists for printing
+Meanwhile = Callable[[NodeProcess, float], list[int]]
 
 
 def _watch(node: NodeProcess, seconds: float) -> list[int]:
@@ -92,6 +79,88 @@ def _watch(node: NodeProcess, seconds: float) -> list[int]:
         rss.append(node.rss())
         time.sleep(RSS_EVERY_S)
     return rss
+
+
+@attrs.frozen
+class Load:
+    """What the sessions do. ``channels``: as in ``relay.test.soak_clients``."""
+
+    sessions: int
+    seconds: float
+    seed: int
+    processes: int = 4
+    channels: tuple[str, ...] = ("group",)
+
+
+def soak(node: NodeProcess, ways: Sequence[Sequence[Way]], load: Load, meanwhile: Meanwhile = _watch) -> Figures:
+    """Load nodes that have started, through a bad network; what came of it. ``ways``: the same to each node;
+    ``node``: the one whose memory is watched."""
+    ports = [([way.port for way in each], each[0].datagrams) for each in zip(*ways, strict=True)]
+    network = Helper("relay.test.soak_network", {"ports": ports, "breaks_per_s": BREAKS_PER_S, "seed": load.seed})
+    clients: list[Helper] = []
+    try:
+        doors = [
+            {"name": way.name, "url": way.url(port), "body_bytes_max": way.body_bytes_max}
+            for way, port in zip(ways[0], network.hear(), strict=True)
+        ]
+        groups, processes = load.sessions // GROUP, load.processes
+        for number in range(processes):
+            first, end = groups * number // processes, groups * (number + 1) // processes
+            share = {
+                "doors": doors, "first": first * GROUP, "sessions": (end - first) * GROUP, "seed": load.seed + number,
+                "publish_per_s": PUBLISH_PER_S / processes, "pulls_per_s": PULLS_PER_S / processes,
+                "certificate": str(node.folder / "certificate.pem"), "channels": load.channels,
+            }  # fmt: skip
+            clients.append(Helper("relay.test.soak_clients", share))
+        for each in clients:
+            each.hear()
+        for each in (network, *clients):
+            each.order(load.seconds)
+        rss = meanwhile(node, load.seconds)
+        network.order(0)
+        found = [each.hear() for each in clients]
+        for each in clients:
+            each.finish()
+        broken = network.end()
+    finally:
+        for each in (network, *clients):
+            each.kill()
+    return _verdict(ways[0], load.seconds, found, broken, rss)
+
+
+def soak_cluster(nodes: ClusterProcesses, load: Load, restart_s: float) -> Figures:
+    """The same of a cluster that runs. Its nodes but the first are restarted in turn, one each ``restart_s``: only a
+    process that lives all the time shows whether memory is flat."""
+    first, *others = processes = list(nodes.nodes.values())
+    statuses: list[int] = []
+
+    def restart(end_s: float) -> None:
+        due_s = time.monotonic() + restart_s / 2
+        while due_s < end_s:
+            time.sleep(max(0.0, due_s - time.monotonic()))
+            node = others[len(statuses) % len(others)]
+            statuses.append(node.stop())
+            node.start()
+            due_s = max(due_s + restart_s, time.monotonic())
+
+    def meanwhile(node: NodeProcess, seconds: float) -> list[int]:
+        with ThreadPoolExecutor(1) as thread:
+            restarting = thread.submit(restart, time.monotonic() + seconds)
+            rss = _watch(node, seconds)
+            restarting.result()
+        return rss
+
+    asyncio.run(nodes.founded(*(f"kept.{number}" for number in range(FIRST_CHANNELS))))
+    ways = [plain_ways(each) for each in processes]
+    figures = soak(first, ways, attrs.evolve(load, channels=("group", "kept")), meanwhile)
+    ok, errors = figures.pop("ok"), sum(each.log.count("Traceback") for each in processes)
+    return figures | {
+        "restarts": len(statuses),
+        "exit_statuses": sorted(set(statuses)),
+        "moved_to_the_first_node": int(first.metrics()[MOVED]),
+        "node_errors": errors,
+        "ok": ok and not (errors or any(statuses) or figures["sessions_lost"]),
+    }
 
 
 def _verdict(
@@ -111,12 +180,7 @@ def _verdict(
     growth = last / middle - 1
     lag_s = max(figures["lag_s"], broken["lag_s"])
     step = max(1, len(rss) // RSS_ROWS)
-    right = not any(
-        figures[name]
-        for name in (
-            "lost", "twice_or_out_of_order", "pulls_done_twice", "answered_but_not_done_once", "under_way_at_the_end"
-        )
-    )  # fmt: skip
+    right = not any(figures[name] for name in WRONG)
     return {
         **figures,
         **broken,
@@ -129,6 +193,14 @@ def _verdict(
     }
 
 
+def _cluster(count: int, load: Load, restart_s: float, profile: str, as_json: bool) -> int:
+    with cluster(count, cluster={"profile": profile}, **CLUSTER_CONFIG) as nodes:
+        figures = soak_cluster(nodes, load, restart_s)
+        if not figures["ok"]:
+            keep_logs("soak", {node: each.log for node, each in nodes.nodes.items()})
+    return report(figures, as_json)
+
+
 def main() -> int:
     """The command."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -138,12 +210,20 @@ def main() -> int:
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--transports", default="tcp,ws", help="some of them, with commas, or all")
     parser.add_argument("--processes", type=int, default=4, help="of sessions")
+    parser.add_argument("--nodes", type=int, default=1, help="3 or more: a cluster, over tcp and ws")
+    parser.add_argument("--restart-seconds", type=float, default=60, help="between two restarts in a cluster")
+    parser.add_argument("--profile", choices=("lan", "wan"), default="lan", help="of a cluster; wan on a busy machine")
     options = parser.parse_args()
+    load = Load(options.sessions, options.seconds, options.seed, options.processes)
+    if options.nodes > 1:
+        if options.nodes < 3 or options.transports != parser.get_default("transports"):
+            parser.error("a cluster that goes on without one node has at least 3, and its balancer carries tcp and ws")
+        return _cluster(options.nodes, load, options.restart_seconds, options.profile, options.json)
     node = NodeProcess(CONFIG)
     ways = chosen(options.transports, node, parser)
 
     def campaign() -> dict[str, Any]:  # Any: as ``soak``
-        figures = soak(node, ways, options.sessions, options.seconds, options.seed, options.processes)
+        figures = soak(node, [ways], load)
         figures["node_errors"] = node.log.count("Traceback")
         figures["ok"] = figures["ok"] and not figures["node_errors"]
         return figures

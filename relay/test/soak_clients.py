@@ -37,7 +37,8 @@ class Door(msgspec.Struct, frozen=True):
 
 
 class Share(msgspec.Struct, frozen=True):
-    """What one process does. ``first``: the number of its first session."""
+    """What one process does. ``first``: the number of its first session; ``channels``: how the names of the groups'
+    channels begin, in turn."""
 
     doors: list[Door]
     first: int
@@ -46,6 +47,7 @@ class Share(msgspec.Struct, frozen=True):
     pulls_per_s: float
     seed: int
     certificate: str
+    channels: list[str]
 
 
 class Member:
@@ -57,6 +59,9 @@ class Member:
         self.client: Client | None = None
         self.sent = 0
         self.got: dict[int, int] = {}
+        self.skipped: set[tuple[int, int]] = set()
+        """Senders and numbers that others have overtaken, and that have not come since."""
+        self.late = self.twice = 0
         self.wrong: list[str] = []
         self.done: Counter[int] = Counter()
         self.resumed = 0
@@ -67,8 +72,15 @@ class Member:
         sender, number, _ = event.value
         expected = self.got.get(sender, 0) + 1
         if number != expected:
-            self.wrong.append(f"{self.number} got {number} of {sender}, expected {expected}")
-        self.got[sender] = number
+            self.wrong.append(f"{_now()} {self.number} got {number} of {sender} in {event.name}, expected {expected}")
+        if number >= expected:
+            self.skipped.update((sender, each) for each in range(expected, number))
+            self.got[sender] = number
+        elif (sender, number) in self.skipped:
+            self.skipped.remove((sender, number))
+            self.late += 1
+        else:
+            self.twice += 1
 
     def asked(self, call: Any) -> int:  # Any: the SDK's pull
         """A neighbour's question."""
@@ -125,7 +137,7 @@ class Soak:
             client = member.client = await connect(
                 self._door(member).url, user=f"u{member.number}", options=options, on_state=member.changed
             )
-            await client.subscribe(f"group.{member.group}", member.event)
+            await client.subscribe(self._channel(member), member.event)
             await client.register(f"ask.{member.number}", member.asked)
             member.reset = 0
 
@@ -135,6 +147,11 @@ class Soak:
     def _door(self, member: Member) -> Door:
         """Of a member: a group has one, so that what its members publish fits all of them."""
         return self.share.doors[member.group % len(self.share.doors)]
+
+    def _channel(self, member: Member) -> str:
+        """Of its group; each kind of channel meets each door."""
+        kinds = self.share.channels
+        return f"{kinds[member.group // len(self.share.doors) % len(kinds)]}.{member.group}"
 
     async def _paced(self, per_s: float, end: float, act: Any) -> None:  # Any: a method without arguments
         due = time.monotonic()
@@ -162,7 +179,7 @@ class Soak:
             room = self._door(member).body_bytes_max - HEAD_BYTES
             padding = "x" * min(self.rng.choice(PADDING), room)
             value = [member.number, number, padding]
-            await member.client.publish(f"group.{member.group}", value, flags=("no_echo",))
+            await member.client.publish(self._channel(member), value, flags=("no_echo",))
         except RelayError as error:
             member.wrong.append(f"publish {number} of {member.number}: {error}")
 
@@ -221,8 +238,10 @@ class Soak:
             "sessions": len(self.members),
             "published": sum(member.sent for member in self.members),
             "delivered": sum(sum(member.got.values()) for member in self.members),
-            "lost": self.missing(),
-            "twice_or_out_of_order": len(wrong),
+            "lost": self.missing() + sum(len(member.skipped) for member in self.members),
+            "twice": sum(member.twice for member in self.members),
+            "out_of_order": sum(member.late for member in self.members),
+            "wrong_in_all": len(wrong),
             "pulls": dict(self.pulls),
             "unknown": self.unknown[:10],
             "pulls_done_twice": sum(
@@ -234,6 +253,11 @@ class Soak:
             "sessions_lost": sum(member.reset for member in self.members),
             "wrong": wrong[:10],
         }  # fmt: skip
+
+
+def _now() -> str:
+    """To be looked up in the nodes' logs."""
+    return time.strftime("%H:%M:%S")
 
 
 if __name__ == "__main__":

@@ -7,21 +7,23 @@ from __future__ import annotations
 
 import asyncio
 import random
+from functools import partial
 from typing import Any, Final
 
 import msgspec
 
 from relay.test.bad_datagrams import BadDatagrams
-from relay.test.bad_network import BadNetwork
+from relay.test.bad_network import Balancer
 from relay.test.helper_process import Lag, on_order, run, say, task
 
 SWALLOW_BYTES_MAX: Final = 200_000
 
 
 class Ways(msgspec.Struct, frozen=True):
-    """``ports`` of the node, each with whether datagrams go there."""
+    """``ports``: for each transport those of all nodes, and whether datagrams go there. Each stream goes to a node
+    that is drawn."""
 
-    ports: list[tuple[int, bool]]
+    ports: list[tuple[list[int], bool]]
     breaks_per_s: float
     seed: int
 
@@ -31,9 +33,10 @@ async def main(ways: Ways) -> None:
     lag = Lag()
     rng = random.Random(ways.seed)
     networks: list[Any] = [  # Any: both have the same methods, the links are their own
-        BadDatagrams(("127.0.0.1", port), rng.randrange(1000)) if datagrams else BadNetwork(("127.0.0.1", port))
-        for port, datagrams in ways.ports
-    ]
+        BadDatagrams(("127.0.0.1", ports[0]), rng.randrange(1000)) if datagrams
+        else Balancer(partial(rng.sample, ports, len(ports)))
+        for ports, datagrams in ways.ports
+    ]  # fmt: skip
     for network in networks:
         await network.start()
     breaking, over = asyncio.Event(), asyncio.Event()

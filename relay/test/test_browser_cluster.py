@@ -2,36 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 import signal
 
 from twisted.trial.unittest import SkipTest, SynchronousTestCase
 
 from relay.test import browsers
-from relay.test.bad_network import BadNetwork
+from relay.test.bad_network import Balancer
 from relay.test.browsers import Loop, Tab
 from relay.test.cluster_processes import ClusterProcesses, cluster
 
 USERS = {1: "ann", 2: "bob", 3: "eve"}
-
-
-class Balancer(BadNetwork):
-    """Connects to the first of ``targets`` that listens."""
-
-    def __init__(self, targets: list[tuple[str, int]]) -> None:
-        super().__init__(targets[0])
-        self.targets = targets
-
-    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        for target in self.targets:
-            try:
-                _, probe = await asyncio.open_connection(*target)
-            except OSError:
-                continue
-            probe.close()
-            self.target = target
-            break
-        await super()._accept(reader, writer)
+LOBBY = {"pattern": "lobby", "history": {"kind": "durable"}}
 
 
 class Chat(SynchronousTestCase):
@@ -42,10 +23,13 @@ class Chat(SynchronousTestCase):
             raise SkipTest(f"not installed: {browsers.missing()}")
 
     def test_three_pages_on_three_nodes(self):
-        """Everybody reads everybody, sees who is there, and goes on when a node dies, also who was on that one."""
-        with cluster() as nodes:
+        """Everybody reads everybody, sees who is there, and goes on when a node dies, also who was on that one:
+        nobody misses a message."""
+        with cluster(channels=[LOBBY]) as nodes:
+            self.balancers: dict[int, Balancer] = {}
             self.loop = Loop()
             self.addCleanup(self.loop.close)
+            self.loop.run(nodes.founded("lobby"))
             tabs = {user: self.page(nodes, node, user) for node, user in USERS.items()}
             for user, tab in tabs.items():
                 self.wait_for_people(tab, set(USERS.values()) - {user})
@@ -57,20 +41,21 @@ class Chat(SynchronousTestCase):
                 self.assertEqual((set(tab.said()), len(tab.said())), (expected, len(expected)))
 
             ann, bob, eve = tabs.values()
+            self.balancers[2].down = True  # so bob is away while it is said
             nodes.nodes[2].signal(signal.SIGKILL)
             ann.say("who is still there?")
             self.wait_for(eve, "who is still there?")
-            bob.wait(lambda: any("back again" in note for note in bob.texts("#messages li.note .text")))
-            ann.say("welcome back")
-            self.wait_for(bob, "welcome back")
+            self.balancers[2].down = False
+            self.wait_for(bob, "who is still there?")
             bob.say("on another node")
-            for tab in (ann, eve):
+            for tab in tabs.values():
                 self.wait_for(tab, "on another node")
+            self.assertEqual((bob.said(), eve.said(), len(ann.said())), (ann.said(), ann.said(), len(tabs) + 2))
 
     def page(self, nodes: ClusterProcesses, node: int, user: str) -> Tab:
         """A page that a balancer leads to ``node``, and to the others when that is gone."""
         order = [node, *(each for each in nodes.nodes if each != node)]
-        balancer = Balancer([("127.0.0.1", nodes.nodes[each].web) for each in order])
+        balancer = self.balancers[node] = Balancer(lambda: [nodes.nodes[each].web for each in order])
         self.loop.run(balancer.start())
         self.addCleanup(self.loop.run, balancer.stop())
         tab = Tab()

@@ -15,7 +15,7 @@ from relay.test import clock, overload
 from relay.test.garbage import CONFIG as GARBAGE_CONFIG
 from relay.test.garbage import campaign
 from relay.test.node_process import NodeProcess, running
-from relay.test.soak import CONFIG, soak
+from relay.test.soak import CONFIG, WRONG, Load, soak
 from relay.test.transports import every_transport
 
 
@@ -28,11 +28,10 @@ class Campaigns(SynchronousTestCase):
         self.addCleanup(node.close)
         ways = list(every_transport(node).values())
         node.start()
-        figures = soak(node, ways, sessions=70, seconds=4, seed=3, processes=1)
+        figures = soak(node, [ways], Load(sessions=70, seconds=4, seed=3, processes=1))
         # What SQLite's version means is no matter of this test.
         self.assertEqual([line for line in node.log.splitlines() if "SQLite" not in line], [])
-        wrong = ("lost", "twice_or_out_of_order", "pulls_done_twice", "answered_but_not_done_once", "sessions_lost")
-        for name in wrong:
+        for name in (*WRONG, "sessions_lost"):
             self.assertEqual(figures[name], 0, figures)
         self.assertGreater(figures["resumed"], 10)
         self.assertGreater(figures["delivered"], 500)

@@ -58,6 +58,11 @@ def free_datagram_port() -> int:
         return int(probe.getsockname()[1])
 
 
+def plain_ways(node: NodeProcess) -> list[Way]:
+    """Those that every node has."""
+    return [Way("tcp", node.stream, "tcp://127.0.0.1:{}"), Way("ws", node.web, "ws://127.0.0.1:{}/ws")]
+
+
 def every_transport(node: NodeProcess, **limits: Any) -> dict[str, Way]:  # Any: keys of the section ``kcp``
     """Add the listeners to ``node``, which has not started; the ways to it by name."""
     secure = free_port()
@@ -77,7 +82,7 @@ def every_transport(node: NodeProcess, **limits: Any) -> dict[str, Way]:  # Any:
         },
     ]  # fmt: skip
     ways = (
-        Way("tcp", node.stream, "tcp://127.0.0.1:{}"), Way("ws", node.web, "ws://127.0.0.1:{}/ws"),
+        *plain_ways(node),
         Way("secure", secure, f"tcp://127.0.0.1:{{}}?key={FIRST_USE}"), Way("udp", udp, "udp://127.0.0.1:{}", 1000),
         Way("udps", udps, f"udp://127.0.0.1:{{}}?key={FIRST_USE}", 1000), Way("kcp", kcp, "kcp://127.0.0.1:{}"),
         Way("quic", quic, "quic://127.0.0.1:{}"),
