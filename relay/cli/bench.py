@@ -25,7 +25,7 @@ TRANSPORTS = ("tcp", "unix", "ws", "tls", "secure", "udp", "udps", "kcp", "quic"
 SCHEMES = ("tcp", "unix", "ws", "wss", "tls", "udp", "kcp", "quic")
 DIALECTS = {"binary": "relay", "json": "relay-json"}
 RAFT = "raft"
-FIGURES = ("history", "recovery", "queues", "api", "proxy")
+FIGURES = ("history", "recovery", "queues", "api", "proxy", "turn")
 """Measured in this process, not by a load generator; so is ``durable`` when it starts its own node."""
 
 
@@ -68,6 +68,8 @@ def bench(
     queues           a start with 100 000 queues of one message each
     api              publish over HTTP, and in batches, beside the protocol
     proxy            the reverse proxy beside HAProxy and nginx; needs wrk
+    turn             datagrams through TURN, memory of --connections allocations;
+                     beside coturn, if it is installed
     mixed            echo, fan-out-paced and one-to-one at once
     raft             writes to a cluster of three, 1, 100 and 1000 (or --window)
                      outstanding, with fsync, beside etcd's
@@ -148,6 +150,10 @@ def _figures(
         found = history.measure(seconds)
     elif workload == "queues":
         found = stored.queues(reactor)
+    elif workload == "turn":
+        from relay.bench import turn
+
+        found = turn.measure(reactor, seconds, given["payload"], given["connections"])
     elif workload == "api":
         found = api.measure(reactor, seconds)
     elif workload == "proxy":

@@ -61,6 +61,7 @@ COMMANDS: Final = {
     "webhook": ("relay.cli.operate:webhook", "List webhooks, and send again what waits for them."),
     "token": ("relay.cli.tokens:token", "Make tokens with a configuration's secret, and revoke tokens."),
     "status": ("relay.cli.client:status", "Show a node's health and main metrics."),
+    "nat": ("relay.cli.nat:nat", "Say what this network means for direct paths to other clients."),
     "config": ("relay.cli.config:config", "Check and print configurations."),
     "key": ("relay.cli.key:key", "Show and make keys for the secure channel and the HTTP API."),
     "raft": ("relay.cli.raft:raft", "Manage a cluster, and read and write its keys."),

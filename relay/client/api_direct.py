@@ -8,11 +8,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from relay.client.api_channels import ChannelCalls
 from relay.client.events import Event, compose
-from relay.wire import kinds
+from relay.wire import handshake, kinds
 
 if TYPE_CHECKING:
     from relay.client.direct.conversation import Direct
     from relay.client.direct.conversations import Conversations
+    from relay.client.direct.network import Network
     from relay.wire.rings import Ring
 
 RING_S: Final = 120.0
@@ -39,6 +40,14 @@ class DirectCalls(ChannelCalls):
         """Take conversations: ``handler(direct)`` for each for which ``accept(ring)`` does not give False. Returns a
         function that stops it."""
         return self._conversations.take(handler, accept)
+
+    async def network(self) -> Network:
+        """What this client's network is like, as the node's STUN servers see it."""
+        from relay.client.direct.guide import node_host
+        from relay.client.direct.network import Servers, examine
+
+        servers = handshake.read((await self._pull_node("$direct.servers", {})).message, Servers)
+        return await examine(self._driver.runtime, node_host(self._driver), servers)
 
     @cached_property
     def _conversations(self) -> Conversations:

@@ -1,12 +1,55 @@
-"""The configuration of direct paths between clients."""
+"""The configuration of direct paths between clients, and of TURN."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+from functools import partial
+from ipaddress import IPv4Address, ip_address, ip_network
 from typing import Annotated
 
 from msgspec import Meta
 
-from relay.config.types import Positive, PositiveSeconds, Section, Text
+from relay.config.types import Count, Positive, PositiveSeconds, Secret, Section, Text
+
+Port = Annotated[int, Meta(ge=1024, le=65_535)]
+
+
+class Turn(Section, frozen=True, kw_only=True):
+    """TURN on all listeners with `transport: stun`: the node relays datagrams for browsers that find no direct path."""
+
+    addresses: Annotated[
+        tuple[Text, ...],
+        Meta(min_length=1, max_length=2, description="this machine's addresses to relay from: IPv4, IPv6 or both"),
+    ]
+    public_address: Annotated[
+        str, Meta(description="IPv4 address at which peers reach the relayed ports, if the node is behind a NAT")
+    ] = ""
+    port_min: Annotated[Port, Meta(description="lowest UDP port to relay from")] = 49_152
+    port_max: Annotated[Port, Meta(description="highest UDP port to relay from")] = 65_535
+    secret: Annotated[
+        Secret, Meta(description="signs credentials, so that other programs can issue them; empty: the node's own key")
+    ] = ""
+    credentials_s: Annotated[PositiveSeconds, Meta(description="time in which credentials can make allocations")] = (
+        3600.0
+    )
+    allocation_s_max: Annotated[
+        PositiveSeconds, Meta(description="longest life of an allocation that is refreshed")
+    ] = 86_400.0
+    allocations_max: Annotated[Positive, Meta(description="allocations on this node; each takes a port")] = 10_000
+    allocations_per_realm_max: Annotated[Positive, Meta(description="allocations of all users of a realm")] = 10_000
+    allocations_per_user_max: Annotated[Positive, Meta(description="allocations of one user")] = 32
+    bytes_per_s_per_realm_max: Annotated[
+        Count, Meta(description="relayed for all users of a realm, both directions together; 0: no limit")
+    ] = 0
+    bytes_per_s_per_user_max: Annotated[
+        Count, Meta(description="relayed for one user, both directions together; 0: no limit")
+    ] = 4_000_000
+    peers_max: Annotated[Positive, Meta(description="permissions of one allocation; also its channels")] = 64
+    allow: Annotated[
+        tuple[Text, ...],
+        Meta(description="loopback, link-local or private networks (CIDR) in which peers may be, too"),
+    ] = ()
+    deny: Annotated[tuple[Text, ...], Meta(description="networks (CIDR) in which no peer may be")] = ()
 
 
 class Direct(Section, frozen=True, kw_only=True):
@@ -26,3 +69,27 @@ class Direct(Section, frozen=True, kw_only=True):
     calls_per_session_max: Annotated[
         Positive, Meta(description="calls at once per session, including those that still ring")
     ] = 16
+    turn: Annotated[Turn | None, Meta(description="TURN; without this section, the node relays no datagrams")] = None
+
+
+def turn_problems(turn: Turn) -> Iterator[str]:
+    """A sentence for each thing that is wrong in the section."""
+    try:
+        found = [ip_address(each) for each in turn.addresses]
+        if len({each.version for each in found}) < len(found) or any(each.is_unspecified for each in found):
+            yield "direct.turn.addresses: expected one of IPv4, one of IPv6, or both, and neither 0.0.0.0 nor ::"
+    except ValueError as error:
+        yield f"direct.turn.addresses: {error}"
+    network = partial(ip_network, strict=False)
+    named: list[tuple[str, str, Callable[[str], object]]] = [
+        *(("public_address", each, IPv4Address) for each in (turn.public_address,) if each),
+        *((name, each, network) for name in ("allow", "deny") for each in getattr(turn, name)),
+    ]
+    for name, text, read in named:
+        try:
+            read(text)
+        except ValueError:
+            wanted = "an address of IPv4" if name == "public_address" else "a network such as 10.0.0.0/8"
+            yield f"direct.turn.{name}: expected {wanted}, got {text!r}"
+    if turn.port_min > turn.port_max:
+        yield "direct.turn.port_min: is above port_max"

@@ -159,8 +159,8 @@ class Listener(Section, frozen=True, kw_only=True):
     transport: Annotated[
         Literal["stream", "kcp", "udp", "quic", "stun"],
         Meta(
-            description="transport below the protocols; all but `stream` need a `udp:` address. `stun` carries no "
-            "protocol: it only tells clients their public address, as `udp` also does"
+            description="transport below the protocols; `kcp`, `udp` and `quic` need a `udp:` address, which they may "
+            "share. `stun`, on UDP, TCP or TLS, tells clients their public address and carries TURN (`direct.turn`)"
         ),
     ] = "stream"
     protocols: Annotated[

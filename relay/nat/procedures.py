@@ -1,16 +1,22 @@
-"""``$direct.…``, as clients call them. Source: ``docs/nat.md``, "Signaling"."""
+"""``$direct.…`` and ``$turn.credentials``, as clients call them. Source: ``docs/nat.md``, "Signaling"."""
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from msgspec import Meta
 
 from relay import app
+from relay.errors import Denied
 from relay.nat.ice.methods import Experience, Method
 from relay.nat.ice.survey import Kind
 from relay.nat.signaling import PREFIX, Calls
-from relay.wire.rings import Ring, Ways
+from relay.wire.rings import Credentials, Ring, Ways
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.session import Session
 
 RESULTS_MAX: Final = 4
 
@@ -66,3 +72,24 @@ class Procedures:
         """Where the client may ask what its network is like, and its address as the node sees it."""
         ring = self._calls.describe(ctx.session)
         return {"stun": ring.stun, "turn": ring.turn, "address": ring.address}
+
+
+@app.route("$turn")
+class TurnProcedures:
+    """``issue(realm, user)`` makes credentials, or raises ``Unsupported``."""
+
+    def __init__(self, hub: Hub, issue: Callable[[str, str], Credentials]) -> None:
+        self._issue = issue
+        hub.doors["$turn"] = _may_relay
+
+    @app.pull
+    def credentials(self, ctx: app.Context) -> Credentials:
+        """For the node's TURN server. Sessions without a user share the quotas of their address."""
+        session = ctx.session
+        address = "" if session.peer is None else session.peer.address
+        return self._issue(session.realm.name, session.user or f"@{address}")
+
+
+def _may_relay(session: Session, name: str) -> None:
+    if not session.identity.permissions.permit.direct:
+        raise Denied(f"{name} needs the permission `direct` for at least one user")

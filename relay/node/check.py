@@ -21,6 +21,7 @@ from twisted.internet.endpoints import clientFromString
 
 from relay.config import Config, Http, Listener, Proxies, WebSocket
 from relay.config.addresses import host_and_port
+from relay.config.direct import turn_problems
 from relay.config.grpc import INSTALLED as GRPC_INSTALLED
 from relay.config.grpc import Grpc
 from relay.config.mistakes import nearest
@@ -58,6 +59,7 @@ def problems(config: Config) -> list[str]:
     checks = (
         _listeners, _anonymous, _certificates, _authentication, _channels, _queues, _schedules, _webhooks,
         check_cluster, _redis, check_mesh, _tracing, _numbers, _workers, _proxy, _others,
+        _turn,
     )  # fmt: skip
     for check in checks:
         found += check(config)
@@ -86,13 +88,15 @@ def _listeners(config: Config) -> Iterator[str]:
         if found.kind in ("tcp", "tcp6", "udp") and found.options["port"] != "0":
             place = (found.kind, found.options["port"], found.interface)
             first = places.setdefault(place, index)
-            if first != index:
+            if first != index and found.kind == "udp":
+                yield from _shared(config, index, first)
+            elif first != index:
                 yield f"{path}.address: {listener.address} is the address of listeners[{first}] too"
             elif not listener.reuse_port:
                 yield from _covered(path, listener.address, place, places)
         if listener.reuse_port and found.kind not in ("tcp", "tcp6", "udp"):
             yield f"{path}.reuse_port: needs a tcp, tcp6 or udp address, not {listener.address}"
-        if (listener.transport == "stream") is (found.kind == "udp"):
+        if listener.transport != "stun" and (listener.transport == "stream") is (found.kind == "udp"):
             wanted = "udp:HOST:PORT" if found.kind != "udp" else "one for streams, such as tcp:8000"
             yield f"{path}.address: transport {listener.transport} needs {wanted}, the address is {listener.address}"
         yield from _spoken(listener, path)
@@ -123,6 +127,19 @@ def _covered(path: str, address: str, mine: Place, places: dict[Place, int]) -> 
             )
         elif kind == other and not (its_interface and interface):
             yield f"{path}.address: {address} and listeners[{index}] are one port: one of them is on all addresses"
+
+
+def _shared(config: Config, index: int, first: int) -> Iterator[str]:
+    """Listeners of different transports may have one UDP address, in a node of one process."""
+    listener, before = config.listeners[index], config.listeners[:index]
+    same = [each for each in before if each.address == listener.address]
+    taken = f"listeners[{index}].address: {listener.address} is the address of listeners[{first}] too"
+    if not same or any(each.transport == listener.transport for each in same):
+        yield taken
+    elif config.workers != 1:
+        yield f"{taken}; transports can share a port only with workers: 1"
+    elif any(each.label == listener.label for each in same):
+        yield f"{taken}; give each of them a name"
 
 
 def _is_own(path: str) -> bool:
@@ -196,7 +213,7 @@ def _carried(listener: Listener, path: str) -> Iterator[str]:
         yield f"{path}.udp: has no effect without {path}.transport: udp"
     if carrier != "quic" and listener.quic != Quic():
         yield f"{path}.quic: has no effect without {path}.transport: quic"
-    if carrier == "stream":
+    if carrier == "stream" or (carrier == "stun" and not listener.address.startswith("udp:")):
         return
     if carrier == "kcp":
         yield from _kcp(listener, path)
@@ -236,6 +253,13 @@ def _quic(listener: Listener, path: str) -> Iterator[str]:
         yield f"{path}.tls.plain: QUIC always uses TLS; remove this setting"
 
 
+def _turn(config: Config) -> Iterator[str]:
+    if config.direct.turn is not None:
+        yield from turn_problems(config.direct.turn)
+        if all(each.transport != "stun" for each in config.listeners):
+            yield "direct.turn: has no effect without a listener with transport: stun"
+
+
 def _anonymous(config: Config) -> Iterator[str]:
     """Safe by default."""
     auth = config.auth
@@ -246,7 +270,7 @@ def _anonymous(config: Config) -> Iterator[str]:
             found = endpoint(listener.address)
         except ConfigError:
             continue  # _listeners tells it
-        if not found.local and listener.protocols != (PROXY,):
+        if not found.local and listener.protocols != (PROXY,) and listener.transport != "stun":
             yield (
                 f"listeners[{index}].address: other machines can reach {listener.address}, and anonymous sessions are "
                 "allowed. Listen on 127.0.0.1, set auth.anonymous.enabled: false, or confirm it with "

@@ -23,6 +23,7 @@ from relay.node.capability import Capabilities, Capability
 from relay.node.clients import Clients
 from relay.node.core import Core
 from relay.node.descriptors import Watch
+from relay.node.direct import DirectPaths
 from relay.node.endpoints import endpoint
 from relay.node.grpc import Answering
 from relay.node.keys import load_identity
@@ -137,9 +138,11 @@ class Listeners(Capability, MultiService):
                 api += cable.routes(core.desk, administration.api.keys, limit, lambda: self._ready()[0] == 200)
             path = listener.websocket.path
             root = site(listener.http.page, metrics, self._healthy, self._ready, api, path)
+        direct = self._node[DirectPaths]
         service = ListenerService(
             listener, self._node.reactor, gate, core.flusher, core.hub.wheel,
             config.limits, config.timing, config.slow, root, gate.addresses, self._given, self._answers,
+            doors=direct.doors, turn=lambda: direct.turn,
         )  # fmt: skip
         if PROXY in listener.protocols:
             service.entrance.pages = self._node[ReverseProxy].make(config).door(service.entrance, service.contexts)

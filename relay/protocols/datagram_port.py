@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from socket import socket
 from typing import Any, Protocol
 
 from twisted.internet.address import IPv4Address, IPv6Address
@@ -12,6 +13,7 @@ from zope.interface import implementer
 
 from relay.core.turn_end import at_turn_end
 from relay.protocols.datagrams import Address, Batch, DatagramSocket, address_of
+from relay.protocols.doors import Door
 from relay.protocols.greeting import GreetingFactory
 
 
@@ -38,6 +40,8 @@ class DatagramPort:
         self.factory = factory
         self.closing = False
         """No new connections are taken."""
+        self.place: tuple[str, int] = ("", 0)
+        self._door: Door | None = None
         self._passed = False
         self._reactor = reactor
         self._socket: DatagramSocket | None = None
@@ -47,6 +51,10 @@ class DatagramPort:
         """Datagrams have come."""
         raise NotImplementedError
 
+    def claims(self, datagram: bytes, place: Address) -> bool:
+        """On an address that it shares: see ``relay.protocols.doors``."""
+        return False
+
     def _busy(self) -> bool:
         """Whether there are connections."""
         raise NotImplementedError
@@ -54,6 +62,15 @@ class DatagramPort:
     def _stop_timers(self) -> None:
         """The socket is about to be closed."""
         raise NotImplementedError
+
+    def listen_at(self, address: str, reuse_port: bool, given: socket | None) -> Deferred[IListeningPort]:
+        """Get a socket, unless one is ``given``, and read. Raises ``ConfigError`` or ``OSError``."""
+        entrance = self.factory.entrance
+        made, self._door = entrance.doors.join(self, entrance.listener.transport, address, reuse_port, given)
+        self.place = made.getsockname()[:2]
+        self.open(DatagramSocket(made, self._reactor, self._door.receive))
+        self.startListening()
+        return succeed(self)
 
     def open(self, opened: DatagramSocket) -> None:
         """Send by this socket from now on."""
@@ -115,5 +132,7 @@ class DatagramPort:
         self._stop_timers()
         opened, self._socket = self._socket, None
         if opened is not None:
+            if self._door is not None:
+                self.factory.entrance.doors.leave(self, self._door)
             opened.close()
             self.factory.doStop()

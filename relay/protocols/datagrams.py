@@ -91,44 +91,22 @@ def address_of(place: Address) -> IPv4Address | IPv6Address:
     return IPv6Address("UDP", *place)
 
 
-@implementer(IReadDescriptor)
-class DatagramSocket:
-    """``receive(batch)`` is called once per wake-up. ``dropped``: datagrams that the kernel did not take."""
+class Sending:
+    """The half of a socket that sends. ``dropped``: datagrams that the kernel did not take."""
 
-    def __init__(self, made: socket.socket, reactor: IReactorFDSet, receive: Callable[[Batch], None]) -> None:
+    __slots__ = ("_segmented", "_socket", "dropped")
+
+    def __init__(self, made: socket.socket) -> None:
         self.dropped = 0
         self._socket = made
-        self._reactor = reactor
-        self._receive = receive
-        self._buffer = bytearray(DATAGRAM_BYTES_MAX)
-        self._view = memoryview(self._buffer)
-        for forced, plain in ((_SO_RCVBUFFORCE, socket.SO_RCVBUF), (_SO_SNDBUFFORCE, socket.SO_SNDBUF)):
-            try:
-                made.setsockopt(socket.SOL_SOCKET, forced, BUFFER_BYTES)
-            except OSError:
-                with suppress(OSError):
-                    made.setsockopt(socket.SOL_SOCKET, plain, BUFFER_BYTES)
         self._segmented = _can(made, _UDP_SEGMENT, 0)
-        _can(made, _UDP_GRO, 1)
-
-    @property
-    def place(self) -> Address:
-        """The address that it is bound to."""
-        found: Address = self._socket.getsockname()
-        return found
-
-    def start(self) -> None:
-        """Read."""
-        self._reactor.addReader(self)
-
-    def close(self) -> None:
-        """Read and send no more."""
-        self._reactor.removeReader(self)
-        self._socket.close()
 
     def send(self, datagrams: Sequence[bytes], place: Address) -> None:
         """Send all to one address, runs of one size in one call each."""
         count = len(datagrams)
+        if count == 1:
+            self._send_one(datagrams[0], place)
+            return
         at = 0
         while at < count:
             size = len(datagrams[at])
@@ -162,6 +140,40 @@ class DatagramSocket:
             # An interface that cannot: a path MTU below the size, or no checksums in hardware.
             for datagram in run:
                 self._send_one(datagram, place)
+
+
+@implementer(IReadDescriptor)
+class DatagramSocket(Sending):
+    """``receive(batch)`` is called once per wake-up."""
+
+    def __init__(self, made: socket.socket, reactor: IReactorFDSet, receive: Callable[[Batch], None]) -> None:
+        super().__init__(made)
+        self._reactor = reactor
+        self._receive = receive
+        self._buffer = bytearray(DATAGRAM_BYTES_MAX)
+        self._view = memoryview(self._buffer)
+        for forced, plain in ((_SO_RCVBUFFORCE, socket.SO_RCVBUF), (_SO_SNDBUFFORCE, socket.SO_SNDBUF)):
+            try:
+                made.setsockopt(socket.SOL_SOCKET, forced, BUFFER_BYTES)
+            except OSError:
+                with suppress(OSError):
+                    made.setsockopt(socket.SOL_SOCKET, plain, BUFFER_BYTES)
+        _can(made, _UDP_GRO, 1)
+
+    @property
+    def place(self) -> Address:
+        """The address that it is bound to."""
+        found: Address = self._socket.getsockname()
+        return found
+
+    def start(self) -> None:
+        """Read."""
+        self._reactor.addReader(self)
+
+    def close(self) -> None:
+        """Read and send no more."""
+        self._reactor.removeReader(self)
+        self._socket.close()
 
     # --- IReadDescriptor --------------------------------------------------------------------------------------------
 

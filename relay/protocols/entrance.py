@@ -36,11 +36,13 @@ from relay.core.wheel import Wheel
 from relay.dialects import table
 from relay.interfaces import IGate
 from relay.protocols import sniff
+from relay.protocols.doors import Doors
 
 if TYPE_CHECKING:
     from twisted.protocols.tls import TLSMemoryBIOFactory
 
     from relay.core.wheel import Call
+    from relay.nat.ice.turn import TurnServer
     from relay.protocols.datagram_port import Workers
     from relay.protocols.websocket import OpeningFactory
 
@@ -127,7 +129,7 @@ class Entrance:
     connections that come later use the new ones. ``on_refused`` is told of pages that may not open a WebSocket: the
     client's address, the page's origin, and why. ``workers``: the other processes that listen on a port for datagrams;
     ``sharers``: processes among which the connections of a port are spread; ``passage``: to one that serves
-    some. ``calls``: what serves gRPC, or None.
+    some. ``calls``: what serves gRPC, or None. ``doors``: the node's UDP addresses. ``turn()``: its TURN server.
     """
 
     listener: Listener
@@ -147,6 +149,8 @@ class Entrance:
     calls: Called | None = None
     web: Web | None = None
     workers: Workers | None = None
+    doors: Doors = attrs.field(factory=Doors)
+    turn: Callable[[], TurnServer | None] = lambda: None
     sharers: int = 1
     passage: Passing | None = None
     open: int = 0
@@ -178,6 +182,8 @@ class Entrance:
         names += tuple(each for each in (table.GRPC, table.PROXY) if each in listener.protocols)
         self.spoken = (*names, *(row.name for row in rows if row.first == table.ANY))
         self.quiet = not names and all(row.quiet for row in rows)
+        if listener.transport == "stun":
+            self.spoken = (sniff.STUN,)
         self.locality = Locality(listener.proxies, listener.websocket.origins)
 
     def has_proxy(self, host: str) -> bool:

@@ -24,6 +24,7 @@ from relay.protocols.peer import Peer
 from relay.protocols.proxy import ProxyHeader
 from relay.protocols.secure import SecureGreeting
 from relay.protocols.stream import MachineStream, Stream
+from relay.protocols.stun_stream import StunStream
 from relay.protocols.tls import common_name
 from relay.protocols.turned_away import TOLD_MAX, TurnedAway, directions, help_for
 from relay.wire import kinds
@@ -93,6 +94,8 @@ class Greeting(Step):
         elif found == GRPC:
             assert arrival.entrance.calls is not None
             arrival.entrance.calls.take(arrival, self.transport, data)
+        elif found == sniff.STUN:
+            pass_on(self.transport, StunStream(arrival), data)
         elif found == sniff.TLS:
             self._encrypted(data)
         elif found == sniff.RELAY_SECURE:

@@ -8,13 +8,12 @@ from socket import socket
 from typing import Any
 
 import msgspec
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IListeningPort, IProtocolFactory, IStreamServerEndpoint
 from zope.interface import implementer
 
 from relay.config.kcp import Kcp
 from relay.errors import ConfigError
-from relay.protocols.datagrams import DatagramSocket, bound_socket
 from relay.protocols.greeting import GreetingFactory
 from relay.protocols.kcp import KcpPort
 from relay.wire.kcp.ciphers import KEYLESS, DatagramCipher, cipher_of, key_of
@@ -60,10 +59,7 @@ class KcpEndpoint:
     def listen(self, factory: IProtocolFactory) -> Deferred[IListeningPort]:
         """A port that is listened on; ``factory`` gives a protocol for each session, or each stream of smux."""
         assert isinstance(factory, GreetingFactory)
-        made = self._given or bound_socket(self._address, self._reuse_port)
         port = KcpPort(
             factory, self._settings, self._options, self._cipher, self._reactor, time.monotonic, os.urandom
         )
-        port.open(DatagramSocket(made, self._reactor, port.receive))
-        port.startListening()
-        return succeed(port)
+        return port.listen_at(self._address, self._reuse_port, self._given)

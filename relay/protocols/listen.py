@@ -37,6 +37,7 @@ from relay.dialects.table import CABLE, GRPC
 from relay.errors import ConfigError
 from relay.http.site import Finder
 from relay.interfaces import IGate
+from relay.protocols.doors import Doors
 from relay.protocols.entrance import Entrance
 from relay.protocols.greeting import GreetingFactory
 from relay.protocols.http import Pages
@@ -49,6 +50,7 @@ from relay.protocols.udp_endpoint import UdpEndpoint
 from relay.protocols.websocket import OpeningFactory
 
 if TYPE_CHECKING:
+    from relay.nat.ice.turn import TurnServer
     from relay.protocols.grpc import Answers
 
 log = Logger()
@@ -169,6 +171,8 @@ class ListenerService(Service):
         addresses: Addresses | None = None,
         given: Callable[[Listener], socket.socket | None] = lambda _: None,
         answers: Callable[[], Deferred[Answers]] | None = None,
+        doors: Doors | None = None,
+        turn: Callable[[], TurnServer | None] = lambda: None,
     ) -> None:
         """Reads the certificates; nothing listens yet. Raises ``ConfigError``."""
         self.setName(listener.name or listener.address)  # type: ignore[no-untyped-call]  # Service has no types
@@ -177,7 +181,8 @@ class ListenerService(Service):
         self._port: IListeningPort | None = None
         self._listening: Deferred[None] | None = None
         self.entrance = Entrance(
-            listener, gate, flusher, wheel, reactor, limits, timing, slow, addresses or Addresses()
+            listener, gate, flusher, wheel, reactor, limits, timing, slow, addresses or Addresses(),
+            doors=doors or Doors(), turn=turn,
         )  # fmt: skip
         self.factory = GreetingFactory(self.entrance)
         self.contexts: TlsContexts | None = None
@@ -310,7 +315,7 @@ class ListenerService(Service):
             return UdpEndpoint(
                 self._reactor, listener.udp, listener.address, listener.reuse_port, given and given.dup()
             )
-        if listener.transport == "stun":
+        if listener.transport == "stun" and listener.address.startswith("udp:"):
             return StunEndpoint(self._reactor, listener.address, listener.reuse_port)
         if listener.transport == "quic":
             assert self.contexts is not None

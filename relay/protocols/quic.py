@@ -34,6 +34,8 @@ log = Logger()
 AMPLIFICATION_MAX: Final = 3
 SWEEP_S: Final = 5.0
 """Deadlines that are further away (an idle connection has no other) are looked at so often."""
+VERSIONS: Final = (b"\x00\x00\x00\x01", b"\x6b\x33\x43\xcf")
+"""1 and 2, as a long header has them."""
 
 
 class QuicPort(DatagramPort):
@@ -100,6 +102,12 @@ class QuicPort(DatagramPort):
             transport.link.connection.acknowledge_now()
             self._take(transport)
             self.mark(transport)
+
+    def claims(self, datagram: bytes, place: Address) -> bool:
+        """See ``relay.protocols.doors``."""
+        if datagram[0] & LONG_HEADER:
+            return datagram[1:5] in VERSIONS
+        return datagram[1 : 1 + CONNECTION_ID_BYTES] in self.connections
 
     def give(self, transport: QuicTransport, datagram: bytes, place: Address, now: float) -> bool:
         """Let a connection have a datagram; False: that was its end."""

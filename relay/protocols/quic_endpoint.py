@@ -13,7 +13,7 @@ from socket import socket
 from typing import TYPE_CHECKING, Any, TextIO
 
 from cryptography.x509 import load_pem_x509_certificates
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IListeningPort, IProtocolFactory, IStreamServerEndpoint
 from twisted.logger import Logger
 from zope.interface import implementer
@@ -22,7 +22,6 @@ from relay import config
 from relay.config.quic import Quic
 from relay.dialects.table import MQTT, RELAY
 from relay.errors import ConfigError
-from relay.protocols.datagrams import DatagramSocket, bound_socket
 from relay.protocols.greeting import GreetingFactory
 from relay.protocols.tls import TlsContexts, context_of
 
@@ -94,11 +93,8 @@ class QuicEndpoint:
         from relay.protocols.quic import QuicPort
 
         self._keys = key_log(self._settings.key_log)
-        made = self._given or bound_socket(self._address, self._reuse_port)
         port = QuicPort(factory, self._settings, self.configuration, self._reactor, time.monotonic, os.urandom)
-        port.open(DatagramSocket(made, self._reactor, port.receive))
-        port.startListening()
-        return succeed(port)
+        return port.listen_at(self._address, self._reuse_port, self._given)
 
     def configuration(self) -> QuicConfiguration:
         """For a new connection: with the certificate as it is now."""

@@ -11,6 +11,7 @@ name                  first bytes                            source
 ``mqtt``              10                                     CONNECT (MQTT 5 section 3.1)
 ``http``              an HTTP method and a space             RFC 9110 section 9.1
 ``proxy``             a capital letter                       any method of HTTP
+``stun``              00                                     a request (RFC 8489 section 5)
 ``grpc``              ``PRI * HTTP/2.0``                     RFC 9113 section 3.4
 ====================  =====================================  ===================================================
 
@@ -30,6 +31,7 @@ from relay.wire import secure
 TLS: Final = "tls"
 RELAY_SECURE: Final = "relay.secure"
 HTTP: Final = "http"
+STUN: Final = "stun"
 UNKNOWN: Final = ""
 
 SNIFF_BYTES_MAX: Final = 16
@@ -39,6 +41,7 @@ PREFIXES: Final[dict[str, tuple[bytes, ...]]] = {
     TLS: (b"\x16\x03",),
     RELAY_SECURE: (secure.PREFACE,),
     HTTP: HTTP_METHODS,
+    STUN: (b"\x00",),
     GRPC: (GRPC_FIRST,),
 }
 _ALL: Final = {**PREFIXES, PROXY: PROXY_FIRST}

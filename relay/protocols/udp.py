@@ -20,7 +20,8 @@ from twisted.python.failure import Failure
 
 from relay.config.udp import Udp
 from relay.errors import RemoteProtocolError
-from relay.nat.ice.stun import answer, is_stun
+from relay.nat.ice.binding import answer
+from relay.nat.ice.stun import is_stun
 from relay.protocols.datagram_port import DatagramPort
 from relay.protocols.datagrams import Address, Batch
 from relay.protocols.deadlines import GRAIN_S, Deadlines
@@ -31,6 +32,7 @@ from relay.wire import udp_packets as packets
 from relay.wire.udp_link import TOKEN_BYTES, is_lost
 
 AMPLIFICATION_MAX: Final = 3
+HELLO: Final = bytes((packets.HELLO, packets.VERSION))
 GIVEN_UP: Final = Failure(error.ConnectionLost("the client does not answer"))
 ENDED: Final = Failure(error.ConnectionDone())
 
@@ -84,6 +86,12 @@ class UdpPort(DatagramPort):
                     self.send([told], place)
             elif not datagram or not self._openings.receive(datagram, place, now):
                 self.ignored += 1
+
+    def claims(self, datagram: bytes, place: Address) -> bool:
+        """See ``relay.protocols.doors``."""
+        if datagram[0] in (packets.PACKET, packets.FINISH):
+            return datagram[1 : packets.HEAD_BYTES] in self.connections
+        return is_stun(datagram) or (datagram.startswith(HELLO) and len(datagram) >= packets.HELLO_BYTES_MIN)
 
     def _packet(self, transport: UdpTransport, datagram: bytes, place: Address, now: float) -> None:
         content = None if transport.protocol is None else transport.open(datagram)

@@ -7,12 +7,11 @@ import time
 from socket import socket
 from typing import Any
 
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IListeningPort, IProtocolFactory, IStreamServerEndpoint
 from zope.interface import implementer
 
 from relay.config.udp import Udp
-from relay.protocols.datagrams import DatagramSocket, bound_socket
 from relay.protocols.greeting import GreetingFactory
 from relay.protocols.udp import UdpPort
 
@@ -34,8 +33,5 @@ class UdpEndpoint:
     def listen(self, factory: IProtocolFactory) -> Deferred[IListeningPort]:
         """A port that is listened on; ``factory`` says who may come in."""
         assert isinstance(factory, GreetingFactory)
-        made = self._given or bound_socket(self._address, self._reuse_port)
         port = UdpPort(factory, self._settings, self._reactor, time.monotonic, os.urandom)
-        port.open(DatagramSocket(made, self._reactor, port.receive))
-        port.startListening()
-        return succeed(port)
+        return port.listen_at(self._address, self._reuse_port, self._given)

@@ -85,6 +85,11 @@ class Network:
         """Where the others reach ``node``."""
         return f"{NETWORK}.{node}"
 
+    @property
+    def switch(self) -> str:
+        """The name of the namespace of the bridge."""
+        return self._switch
+
     def space(self, node: int) -> str:
         """The name of the namespace of ``node``."""
         return self._spaces[node]

@@ -8,6 +8,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.errors import RemoteProtocolError
 from relay.nat.ice import stun
+from relay.nat.ice.binding import answer
 from relay.test.strategies import runs
 
 TRANSACTION = bytes.fromhex("b7e7a701bc34d686fa87dfae")
@@ -106,7 +107,7 @@ class CodecTests(SynchronousTestCase):
             try:
                 stun.decode(datagram)
             except RemoteProtocolError:
-                self.assertIsNone(stun.answer(datagram, ("192.0.2.1", 1)))
+                self.assertIsNone(answer(datagram, ("192.0.2.1", 1)))
 
 
 class AnswerTests(SynchronousTestCase):
@@ -116,7 +117,7 @@ class AnswerTests(SynchronousTestCase):
         """The asker's own address, also to a question without attributes, and never over three times its size."""
         for place in (("192.0.2.7", 4000), ("2001:db8::7", 4000)):
             question = stun.encode(stun.Stun(stun.BINDING, stun.REQUEST, TRANSACTION), fingerprint=False)
-            said = stun.answer(question, place)
+            said = answer(question, place)
             assert said is not None
             self.assertEqual(stun.decode(said).attributes, {stun.XOR_MAPPED_ADDRESS: place})
             self.assertLessEqual(len(said), 3 * len(question))
@@ -124,7 +125,7 @@ class AnswerTests(SynchronousTestCase):
     def test_unknown_attribute(self):
         """A question that must not be misunderstood is refused, with the numbers of what is unknown."""
         question = stun.encode(stun.Stun(stun.BINDING, stun.REQUEST, TRANSACTION, {0x7FFF: b"", 0x8FFF: b""}))
-        said = stun.answer(question, ("192.0.2.7", 4000))
+        said = answer(question, ("192.0.2.7", 4000))
         assert said is not None
         found = stun.decode(said)
         self.assertEqual((found.kind, found.attributes[stun.ERROR_CODE][0]), (stun.ERROR, stun.UNKNOWN_ATTRIBUTE))
@@ -133,4 +134,4 @@ class AnswerTests(SynchronousTestCase):
     def test_silence(self):
         """Answers, indications and other methods get nothing."""
         for message in (stun.Stun(stun.BINDING, stun.SUCCESS, TRANSACTION), stun.Stun(3, stun.REQUEST, TRANSACTION)):
-            self.assertIsNone(stun.answer(stun.encode(message), ("192.0.2.7", 4000)))
+            self.assertIsNone(answer(stun.encode(message), ("192.0.2.7", 4000)))

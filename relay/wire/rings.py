@@ -33,3 +33,12 @@ class Accepted(msgspec.Struct, omit_defaults=True):
     """The answer to a ring."""
 
     ways: Ways = ()
+
+
+class Credentials(msgspec.Struct, frozen=True):
+    """The answer of ``$turn.credentials``: an ``RTCIceServer`` but that ``urls`` have no host, which is the node's."""
+
+    urls: tuple[str, ...]
+    username: str
+    credential: str
+    expires_in_s: float

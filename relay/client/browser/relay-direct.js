@@ -37,7 +37,8 @@ export class Direct extends EventTarget {
     this.closed = false;
     this.path = "node";
     this.connection = null; // the RTCPeerConnection
-    this._servers = (ring.stun ?? []).map((url) => ({ urls: url.replace("stun::", `stun:${hostOf(client)}:`) }));
+    this._stun = (ring.stun ?? []).map((url) => ({ urls: atNode(url, client) }));
+    this._turn = ring.turn ?? false;
     this._counted = new Counted({ write: (line) => this._write(line), deliver: (text) => this._frame(text) });
     this._channel = null;
     this._generation = 0;
@@ -51,7 +52,7 @@ export class Direct extends EventTarget {
     this._procedures = new Map();
     this._againMs = AGAIN_MS_MIN;
     this.relayed = true; // whether the node still knows the call
-    if (calling) this._connect(1);
+    if (calling) this._attempt(1);
   }
 
   /** Tells the other side; resolves when it has it. */
@@ -175,11 +176,23 @@ export class Direct extends EventTarget {
 
   // --- the direct path -----------------------------------------------------------------------------------------------
 
-  /** Makes a connection. Both sides make the same: the caller's number tells which signals belong to it. */
-  _connect(generation) {
-    this.connection?.close();
+  /** Begins anew. Both sides do the same: the caller's number tells which signals belong to it. */
+  _attempt(generation) {
     this._generation = generation;
-    const connection = (this.connection = new RTCPeerConnection({ iceServers: this._servers }));
+    if (!this._turn) {
+      this._connect(generation, this._stun);
+      return;
+    }
+    this._connecting = this.client
+      .pull("$turn.credentials")
+      .then(({ urls, username, credential }) => urls.map((url) => ({ urls: atNode(url, this.client), username, credential })))
+      .catch(() => []) // many networks need none
+      .then((turn) => generation === this._generation && !this.closed && this._connect(generation, [...this._stun, ...turn]));
+  }
+
+  _connect(generation, iceServers) {
+    this.connection?.close();
+    const connection = (this.connection = new RTCPeerConnection({ iceServers }));
     const signal = (what) => {
       if (this.connection !== connection || this.closed) return;
       this.client.pull("$direct.signal", `${this.call} ${JSON.stringify({ generation, ...what })}`).catch(() => {
@@ -211,8 +224,9 @@ export class Direct extends EventTarget {
   }
 
   async _signalled({ generation, description, candidate }) {
-    if (generation > this._generation) this._connect(generation);
-    if (generation !== this._generation) return;
+    if (generation > this._generation) this._attempt(generation);
+    await this._connecting;
+    if (generation !== this._generation || this.closed) return;
     const connection = this.connection;
     if (candidate) {
       if (connection.remoteDescription) await connection.addIceCandidate(candidate);
@@ -258,7 +272,7 @@ export class Direct extends EventTarget {
     if (!this.calling || this._retrying) return;
     this._retrying = setTimeout(() => {
       this._retrying = undefined;
-      if (!this.closed) this._connect(this._generation + 1);
+      if (!this.closed) this._attempt(this._generation + 1);
     }, this._againMs);
     this._againMs = Math.min(this._againMs * 2, AGAIN_MS_MAX);
   }
@@ -337,9 +351,10 @@ export class Direct extends EventTarget {
   }
 }
 
-function hostOf(client) {
+/** `SCHEME::PORT` stands for the host under which the client reaches the node. */
+function atNode(url, client) {
   const { hostname } = new URL(client.socket?.url ?? client.urls[0]);
-  return hostname;
+  return url.replace(/^(\w+)::/, `$1:${hostname}:`);
 }
 
 /** The conversations of one client: it makes them, and takes what the node says of them. */

@@ -6,6 +6,7 @@ import inspect
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, Final
 
 from relay.client.calls import Route
@@ -14,6 +15,7 @@ from relay.client.direct.counted import BinaryForm, Form, TextForm
 from relay.client.direct.guide import NodeGuide
 from relay.client.direct.punched import Punched
 from relay.client.direct.way import Owner, Way
+from relay.client.direct.webrtc import WebRtc
 from relay.client.driver import Driver
 from relay.client.events import Event, Pull
 from relay.client.inbox import Registration
@@ -134,9 +136,10 @@ class Conversations:
         driver = self._driver
         if not driver.core.options.direct.attempts:
             return None
+        guide = NodeGuide(driver, self._pull, ring, calling)
         if PUNCH in ring.ways:
-            return partial(Punched, driver.runtime, NodeGuide(driver, self._pull, ring, calling))
-        return None
+            return partial(Punched, driver.runtime, guide)
+        return partial(WebRtc, driver.runtime, calling, guide.ice_servers) if find_spec("aiortc") else None
 
     async def _forget(self, call: str, direct: Direct) -> None:
         await direct.wait_closed()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from relay.client.direct.by_node import ask
 from relay.client.direct.sockets import stun_servers
@@ -11,8 +11,8 @@ from relay.client.events import compose
 from relay.nat.ice.methods import Method, methods_for
 from relay.nat.ice.stun import Place
 from relay.nat.ice.survey import Kind
-from relay.wire import kinds
-from relay.wire.rings import Ring
+from relay.wire import handshake, kinds
+from relay.wire.rings import Credentials, Ring
 
 if TYPE_CHECKING:
     from relay.client.api_direct import Pulling
@@ -42,6 +42,17 @@ class NodeGuide:
         hosts = await self._driver.runtime.resolve(node_host(self._driver))
         return hosts, await stun_servers(self._driver.runtime, self._ring.stun, hosts)
 
+    async def ice_servers(self) -> list[dict[str, Any]]:  # Any: the fields of an RTCIceServer
+        """The same for WebRTC, and the node's TURN server."""
+        host = node_host(self._driver)
+        host = f"[{host}]" if ":" in host else host
+        servers: list[dict[str, Any]] = [{"urls": _at(url, host)} for url in self._ring.stun]
+        if self._ring.turn:
+            turn = handshake.read((await self._pull("$turn.credentials", {})).message, Credentials)
+            urls = [_at(url, host) for url in sorted(turn.urls, key=lambda url: "udp" not in url)]
+            servers.append({"urls": urls, "username": turn.username, "credential": turn.credential})
+        return servers
+
     async def method(self, caller: Kind, callee: Kind) -> Method:
         """The first in the node's order of those that have missed least often since a way stood."""
         methods = methods_for(caller, callee) if self.seen else ("dial",)
@@ -55,3 +66,9 @@ class NodeGuide:
         self._missed = [] if opened else [*self._missed[-8:], method]
         told = {"call": self._ring.call, "caller": caller, "callee": callee, "method": method, "opened": opened}
         ask(self._driver, compose(kinds.PULL, "$direct.result", told, {}))
+
+
+def _at(url: str, host: str) -> str:
+    """``SCHEME::PORT`` stands for the node's host."""
+    scheme, _, rest = url.partition(":")
+    return f"{scheme}:{host}{rest}" if rest.startswith(":") else url

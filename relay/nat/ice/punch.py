@@ -120,8 +120,8 @@ class Puncher:
         named, outside = named_places(own, other), other.profile.outside
         self._guessed = outside if outside is not None and outside in named and outside[0] == plan.seen else None
         # Predicted ports first: with each new peer a stepping NAT on this side takes its next port.
-        self._targets = {**dict.fromkeys(self._predicted(), "predict"), **dict.fromkeys(named, "dial")}
-        self._asked: dict[bytes, Found] = {}
+        self._targets = list(dict.fromkeys((*self._predicted(), *named)))
+        self._asked: dict[bytes, int] = {}
         self._heard: dict[tuple[int, Place], None] = {}
         self._said: set[Word] = set()
         self._told: set[Word] = set()
@@ -136,8 +136,8 @@ class Puncher:
 
     def start(self) -> None:
         """Open this side's NAT."""
-        for place, how in self._targets.items():
-            self._probe(0, place, how, self._plan.life)
+        for place in self._targets:
+            self._probe(0, place, self._plan.life)
         self._say("opened")
 
     def told(self, word: Word) -> None:
@@ -156,11 +156,11 @@ class Puncher:
         if self._heard:
             if not ticks % BACK_TICKS:
                 for socket, place in self._heard:
-                    self._probe_back(socket, place)
+                    self._probe(socket, place)
             return
         if ticks in ROUND_TICKS:
-            for place, how in self._targets.items():
-                self._probe(0, place, how)
+            for place in self._targets:
+                self._probe(0, place)
         if ticks >= BIRTHDAY_TICK and self._birthday() and ticks >= ROUND_TICKS[-1]:
             self._say("done")
         if "done" in self._said and "done" in self._told:
@@ -179,11 +179,11 @@ class Puncher:
             self._outlet.send(socket, stun.encode(answer, self._own.key), source, 0)
             if (socket, source) not in self._heard and len(self._heard) < HEARD_MAX:
                 self._heard[socket, source] = None
-                self._probe_back(socket, source)
+                self._probe(socket, source)
         elif message.kind == stun.SUCCESS and self.found is None:
-            asked = self._asked.get(message.transaction)
-            if asked is not None and asked.socket == socket and stun.is_signed(datagram, message, self._other.key):
-                self.found = Found(socket, source, asked.how)
+            if self._asked.get(message.transaction) == socket and stun.is_signed(datagram, message, self._other.key):
+                how = "predict" if self._plan.method == "predict" else "dial"
+                self.found = Found(socket, source, "birthday" if socket or source[1] in self._tried else how)
 
     def _predicted(self) -> Iterator[Place]:
         """The next ports of a stepping NAT. Between two of them one side takes every second: its probe number i meets
@@ -204,7 +204,7 @@ class Puncher:
             if "many" not in self._said:
                 if self._guessed is not None:
                     for socket in self._outlet.more(SOCKETS):
-                        self._probe(socket, self._guessed, "birthday", self._plan.life)
+                        self._probe(socket, self._guessed, self._plan.life)
                 self._say("many")
             return True
         if self._guessed is None:
@@ -215,15 +215,12 @@ class Puncher:
                 port = int.from_bytes(self._random(2))
                 if port >= PORT_MIN and port not in self._tried:
                     self._tried.add(port)
-                    self._probe(0, (self._guessed[0], port), "birthday")
+                    self._probe(0, (self._guessed[0], port))
         return len(self._tried) >= PROBES_MAX
 
-    def _probe_back(self, socket: int, place: Place) -> None:
-        self._probe(socket, place, "birthday" if socket else self._targets.get(place, "dial"))
-
-    def _probe(self, socket: int, place: Place, how: str, life: int = 0) -> None:
+    def _probe(self, socket: int, place: Place, life: int = 0) -> None:
         transaction = self._random(stun.TRANSACTION_BYTES)
-        self._asked[transaction] = Found(socket, place, how)
+        self._asked[transaction] = socket
         role = stun.ICE_CONTROLLING if self._plan.calling else stun.ICE_CONTROLLED
         attributes = {stun.USERNAME: f"{self._other.name}:{self._own.name}", stun.PRIORITY: PRIORITY, role: 0}
         probe = stun.encode(Stun(stun.BINDING, stun.REQUEST, transaction, attributes), self._other.key)

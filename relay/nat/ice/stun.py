@@ -1,4 +1,4 @@
-"""STUN messages (RFC 8489): a codec, the integrity of a message, and the answer to a binding request.
+"""STUN messages (RFC 8489): a codec, with the attributes of TURN and ICE, and the integrity of a message.
 
 ::
 
@@ -34,10 +34,16 @@ HEADER: Final = struct.Struct(">HH4s12s")
 ATTRIBUTE: Final = struct.Struct(">HH")
 TRANSACTION_BYTES: Final = 12
 MESSAGE_BYTES_MAX: Final = 1280
-"""Longer ones are not read: no message that is understood here needs as much, and no path may lose it for its size."""
+"""Longer ones are not read unless they carry TURN's data: no path may lose one for its size."""
 FINGERPRINT_XOR: Final = 0x5354554E
 
 BINDING: Final = 0x001
+ALLOCATE: Final = 0x003
+REFRESH: Final = 0x004
+SEND: Final = 0x006
+DATA_METHOD: Final = 0x007
+CREATE_PERMISSION: Final = 0x008
+CHANNEL_BIND: Final = 0x009
 
 REQUEST: Final = 0
 INDICATION: Final = 1
@@ -50,11 +56,21 @@ USERNAME: Final = 0x0006
 MESSAGE_INTEGRITY: Final = 0x0008
 ERROR_CODE: Final = 0x0009
 UNKNOWN_ATTRIBUTES: Final = 0x000A
+CHANNEL_NUMBER: Final = 0x000C
+LIFETIME: Final = 0x000D
+XOR_PEER_ADDRESS: Final = 0x0012
+DATA: Final = 0x0013
 REALM: Final = 0x0014
 NONCE: Final = 0x0015
+XOR_RELAYED_ADDRESS: Final = 0x0016
+REQUESTED_ADDRESS_FAMILY: Final = 0x0017
+EVEN_PORT: Final = 0x0018
+REQUESTED_TRANSPORT: Final = 0x0019
 XOR_MAPPED_ADDRESS: Final = 0x0020
+RESERVATION_TOKEN: Final = 0x0022
 PRIORITY: Final = 0x0024
 USE_CANDIDATE: Final = 0x0025
+RESPONSE_PORT: Final = 0x0027
 SOFTWARE: Final = 0x8022
 FINGERPRINT: Final = 0x8028
 ICE_CONTROLLED: Final = 0x8029
@@ -71,9 +87,10 @@ UNKNOWN_ATTRIBUTE: Final = 420
 
 @attrs.frozen
 class Stun:
-    """One message. ``attributes``: by number; the first counts where one stands twice. Their values: a ``Place`` for
-    addresses, text, int, ``(code, reason)`` for an error, a tuple of numbers, True for a flag, and bytes for what this
-    module does not know. ``signed``: how many bytes MESSAGE-INTEGRITY is about, 0 without one.
+    """One message. ``attributes``: by number; the first counts where one stands twice, but XOR-PEER-ADDRESS is a list
+    of all. Their values: a ``Place`` for addresses, text, int, ``(code, reason)`` for an error, a tuple of numbers,
+    True for a flag, and bytes for what this module does not know. ``signed``: how many bytes MESSAGE-INTEGRITY is
+    about, 0 without one.
     """
 
     method: int
@@ -160,6 +177,16 @@ CODECS: Final[dict[int, tuple[Write, Read]]] = {
     ICE_CONTROLLING: _numbers("Q"),
     RESPONSE_ORIGIN: PLACE,
     OTHER_ADDRESS: PLACE,
+    RESPONSE_PORT: _numbers("Hxx"),
+    CHANNEL_NUMBER: _numbers("Hxx"),
+    LIFETIME: _numbers("I"),
+    XOR_PEER_ADDRESS: MIXED_PLACE,
+    DATA: BYTES,
+    XOR_RELAYED_ADDRESS: MIXED_PLACE,
+    REQUESTED_ADDRESS_FAMILY: _numbers("Bxxx"),
+    EVEN_PORT: _numbers("B"),
+    REQUESTED_TRANSPORT: _numbers("Bxxx"),
+    RESERVATION_TOKEN: BYTES,
 }
 """What is understood. One more attribute is one more line."""
 
@@ -174,7 +201,11 @@ def is_stun(datagram: bytes) -> bool:
 
 def encode(message: Stun, key: bytes = b"", fingerprint: bool = True) -> bytes:
     """``message`` as bytes; with ``key`` signed by MESSAGE-INTEGRITY."""
-    body = b"".join(_attribute(number, value, message.transaction) for number, value in message.attributes.items())
+    body = b"".join(
+        _attribute(number, each, message.transaction)
+        for number, value in message.attributes.items()
+        for each in (value if number == XOR_PEER_ADDRESS else (value,))
+    )
     if key:
         head = _head(message, len(body) + ATTRIBUTE.size + hashlib.sha1().digest_size)
         body += _attribute(MESSAGE_INTEGRITY, _integrity(head + body, key), b"")
@@ -184,9 +215,9 @@ def encode(message: Stun, key: bytes = b"", fingerprint: bool = True) -> bytes:
     return _head(message, len(body)) + body
 
 
-def decode(datagram: bytes) -> Stun:
+def decode(datagram: bytes, bytes_max: int = MESSAGE_BYTES_MAX) -> Stun:
     """The message in ``datagram``. Raises ``RemoteProtocolError`` for everything else."""
-    if not is_stun(datagram) or len(datagram) > MESSAGE_BYTES_MAX:
+    if not is_stun(datagram) or len(datagram) > bytes_max:
         raise RemoteProtocolError("not a STUN message")
     type_, length, _, transaction = HEADER.unpack_from(datagram)
     if length != len(datagram) - HEADER.size or length % 4:
@@ -203,7 +234,9 @@ def decode(datagram: bytes) -> Stun:
             raise RemoteProtocolError(f"STUN attribute {number:#06x} is cut off")
         if number == FINGERPRINT and zlib.crc32(datagram[:at]) ^ FINGERPRINT_XOR != int.from_bytes(value, "big"):
             raise RemoteProtocolError("a STUN fingerprint is wrong")
-        if number not in attributes and (not signed or number == FINGERPRINT):
+        if number == XOR_PEER_ADDRESS and not signed:
+            attributes.setdefault(number, []).append(_value(number, value, transaction))
+        elif number not in attributes and (not signed or number == FINGERPRINT):
             attributes[number] = _value(number, value, transaction)
             if number == MESSAGE_INTEGRITY:
                 signed = at
@@ -220,23 +253,26 @@ def is_signed(datagram: bytes, message: Stun, key: bytes) -> bool:
     return hmac.compare_digest(expected, message.attributes[MESSAGE_INTEGRITY])
 
 
-def answer(datagram: bytes, source: Place) -> bytes | None:
-    """What a STUN server says to ``datagram`` from ``source``; None: nothing.
+def unknown_in(message: Stun) -> tuple[int, ...]:
+    """The attributes for which a request has to be refused."""
+    return tuple(number for number in message.attributes if number < OPTIONAL and number not in CODECS)
 
-    Never more than three times the question, so that a forged source is worth nothing.
-    """
-    try:
-        asked = decode(datagram)
-    except RemoteProtocolError:
-        return None
-    if asked.kind != REQUEST or asked.method != BINDING:
-        return None
-    unknown = tuple(number for number in asked.attributes if number < OPTIONAL and number not in CODECS)
-    fingerprint = FINGERPRINT in asked.attributes
-    if unknown:
-        told = {ERROR_CODE: (UNKNOWN_ATTRIBUTE, ""), UNKNOWN_ATTRIBUTES: unknown}
-        return encode(Stun(BINDING, ERROR, asked.transaction, told), fingerprint=fingerprint)
-    return encode(Stun(BINDING, SUCCESS, asked.transaction, {XOR_MAPPED_ADDRESS: source}), fingerprint=fingerprint)
+
+def reply(asked: Stun, attributes: dict[int, Any], key: bytes = b"") -> bytes:  # Any: as in Stun
+    """The answer to a request: an error if it has such a code; with a fingerprint if the request has one."""
+    kind = ERROR if ERROR_CODE in attributes else SUCCESS
+    return encode(Stun(asked.method, kind, asked.transaction, attributes), key, FINGERPRINT in asked.attributes)
+
+
+def plain(source: tuple[Any, ...]) -> Place:  # Any: host and port, and for IPv6 two numbers more
+    """An address as a socket gives it, with one of IPv4 written as such."""
+    host = source[0].partition("%")[0]
+    return host.removeprefix("::ffff:") if "." in host else host, source[1]
+
+
+def written(host: str) -> str:
+    """``host`` as it is written in decoded messages."""
+    return str(ip_address(host))
 
 
 def _head(message: Stun, length: int) -> bytes:

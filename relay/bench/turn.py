@@ -1,0 +1,173 @@
+"""``relay bench turn``: datagrams through a TURN server and back, and what an allocation costs; beside coturn's.
+
+::
+
+    100 visitors ── ChannelData ──▶ server, on one core ──▶ one peer, which echoes ──▶ server ──▶ the visitors
+
+Each datagram is a system call of its own on all sides. The load is Python's and about as busy as the server, so the
+figure that is judged is packets for each second of the server's processor time.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import resource
+import selectors
+import shutil
+import socket
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any, Final
+
+from relay.bench.server import Server, cores, cpu_s, folder, free_port, pin, resident_bytes
+from relay.bench.target import Figure
+from relay.errors import Unavailable
+from relay.nat.ice import stun
+from relay.nat.ice.stun import Place, Stun
+from relay.nat.ice.turn_accounts import credentials
+from relay.nat.ice.turn_allocation import CHANNEL
+
+HOST: Final = "127.0.0.1"
+SECRET: Final = "bench-secret"
+PACKETS_PER_S_LEAST: Final = 100_000
+ALLOCATION_BYTES_MOST: Final = 4096
+VISITORS: Final = 100
+ALLOCATIONS: Final = 2000
+IN_FLIGHT: Final = 4
+"""Of each visitor: a burst, as a frame of video is. With one at a time, as sound has it, nothing can be joined."""
+PAYLOAD_BYTES: Final = 160
+NUMBER: Final = 0x4000
+TRIES: Final = 30
+QUIET_S: Final = 0.3
+
+
+class Visitor:
+    """A blocking TURN client with one channel. Its socket stays open until the end: to a port that comes again while
+    its allocation lives, a server says 437."""
+
+    def __init__(self, server: Place, username: str, password: str) -> None:
+        self.socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        self.socket.connect(server)
+        self.socket.settimeout(1.0)
+        self._user = username, password
+        self._proof: dict[int, Any] = {}  # Any: as in Stun
+        self._key = b""
+
+    def join(self, peer: Place) -> None:
+        """Allocate, and bind the channel. Raises ``Unavailable``."""
+        wanted = {stun.REQUESTED_TRANSPORT: 17}
+        told = self._ask(stun.ALLOCATE, wanted).attributes
+        self._proof = {stun.USERNAME: self._user[0], stun.REALM: told[stun.REALM], stun.NONCE: told[stun.NONCE]}
+        self._key = hashlib.md5(f"{self._user[0]}:{told[stun.REALM]}:{self._user[1]}".encode()).digest()
+        channel = {stun.CHANNEL_NUMBER: NUMBER, stun.XOR_PEER_ADDRESS: [peer]}
+        for method, wishes in ((stun.ALLOCATE, wanted), (stun.CHANNEL_BIND, channel)):
+            answer = self._ask(method, wishes)
+            if answer.kind != stun.SUCCESS:
+                raise Unavailable(f"the TURN server says {answer.attributes.get(stun.ERROR_CODE)}")
+
+    def _ask(self, method: int, wishes: dict[int, Any]) -> Stun:  # Any: as in Stun
+        asked = Stun(method, stun.REQUEST, os.urandom(stun.TRANSACTION_BYTES), wishes | self._proof)
+        for _ in range(TRIES):
+            self.socket.send(stun.encode(asked, self._key))
+            try:
+                while (answer := stun.decode(self.socket.recv(2048))).transaction != asked.transaction:
+                    pass
+            except TimeoutError:
+                continue
+            return answer
+        raise Unavailable("the TURN server does not answer")
+
+
+@contextmanager
+def _server(name: str, reactor: str) -> Iterator[tuple[Server, Place]]:
+    port = free_port()
+    with folder() as at:
+        if name == "relay":
+            turn = {"addresses": [HOST], "allow": [HOST], "secret": SECRET, "bytes_per_s_per_user_max": 0}
+            listeners = [
+                {"address": address, "transport": "stun"}
+                for address in (f"udp:{HOST}:{port}", f"tcp:{port}:interface={HOST}")
+            ]
+            config = {"data": str(at / "data"), "reactor": reactor, "listeners": listeners, "direct": {"turn": turn}}
+            (at / "relay.json").write_text(json.dumps(config))
+            twistd = shutil.which("twistd", path=os.path.dirname(sys.executable)) or "twistd"
+            argv = [twistd, "--nodaemon", "--pidfile=", "relay", "--config=relay.json"]
+        else:
+            argv = [
+                "turnserver", "-n", "--no-cli", "--no-tls", "--no-dtls", f"--listening-ip={HOST}", f"--relay-ip={HOST}",
+                f"--listening-port={port}", "--allow-loopback-peers", "--use-auth-secret", "--realm=relay",
+                f"--static-auth-secret={SECRET}", "--relay-threads=0", "--log-file=stdout", f"--pidfile={at}/pid",
+                f"--db={at}/db",
+            ]  # fmt: skip
+        with Server(argv, {"tcp": f"tcp://{HOST}:{port}"}, at) as server:
+            yield server, (HOST, port)
+
+
+def _echo(visitors: list[Visitor], peer: socket.socket, payload: int, seconds: float, burst: int) -> int:
+    """Keep ``burst`` datagrams of each visitor under way; how many the server has relayed."""
+    datagram, relayed = CHANNEL.pack(NUMBER, payload) + bytes(payload), 0
+    with selectors.DefaultSelector() as selector:
+        for each in (peer, *(visitor.socket for visitor in visitors)):
+            each.setblocking(False)
+            selector.register(each, selectors.EVENT_READ, each)
+        for visitor in visitors * burst:
+            visitor.socket.send(datagram)
+        end = time.monotonic() + seconds
+        while (ready := selector.select(QUIET_S)) or time.monotonic() < end:
+            going = time.monotonic() < end  # after the end what is under way is taken, and not sent again
+            for key, _ in ready:
+                made = key.data
+                try:
+                    for _ in range(burst * (len(visitors) if made is peer else 1)):
+                        got = made.recvfrom(2048)
+                        if going:
+                            made.sendto(*got)
+                        relayed += 1
+                except BlockingIOError:
+                    pass
+    return relayed
+
+
+def _measure(name: str, reactor: str, seconds: float, payload: int, allocations: int) -> Iterator[Figure]:
+    """One server's figures; only relay's have bounds."""
+    least, most = (PACKETS_PER_S_LEAST / 1000, ALLOCATION_BYTES_MOST) if name == "relay" else (None, None)
+    with ExitStack() as stack:
+        server, place = stack.enter_context(_server(name, reactor))
+        peer = stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
+        peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_194_304)
+        peer.bind((HOST, 0))
+        visitors: list[Visitor] = []
+
+        def add(count: int) -> None:
+            for _ in range(count):
+                visitor = Visitor(
+                    place, *credentials(SECRET.encode(), "default", f"u{len(visitors)}", time.time() + 600)
+                )
+                stack.callback(visitor.socket.close)
+                visitors.append(visitor)
+                visitor.join(peer.getsockname())
+
+        add(VISITORS)
+        before = resident_bytes(server.pid)
+        add(allocations)
+        yield Figure(f"{name}: an allocation", (resident_bytes(server.pid) - before) / allocations, "bytes", most)
+        for burst, how in ((1, "one at a time"), (IN_FLIGHT, f"{IN_FLIGHT} in flight")):
+            used = cpu_s(server.pid)
+            relayed = _echo(visitors[:VISITORS], peer, payload, seconds, burst) / 1000
+            per_core = relayed / max(0.01, cpu_s(server.pid) - used)
+            yield Figure(f"{name}, {how}: relayed", relayed / seconds, "k packets/s")
+            yield Figure(f"{name}, {how}: for a second of its core", per_core, "k packets/s", least=least)
+
+
+def measure(reactor: str, seconds: float, payload: int | None, allocations: int | None) -> list[Figure]:
+    """relay's figures, and coturn's where it is installed."""
+    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 65_536), hard))
+    pin(cores()[1])
+    names = ["relay", "coturn"] if shutil.which("turnserver") else ["relay"]
+    sizes = payload or PAYLOAD_BYTES, allocations or ALLOCATIONS
+    return [figure for name in names for figure in _measure(name, reactor, seconds, *sizes)]

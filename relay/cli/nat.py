@@ -1,0 +1,72 @@
+"""``relay nat``: what this machine's network is like for direct paths, in words."""
+
+from __future__ import annotations
+
+import textwrap
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from relay.cli.client import connection
+
+if TYPE_CHECKING:
+    from relay.client.api import Client
+    from relay.client.direct.network import Network
+
+PORTS: Final = {
+    "easy": "Your NAT shows every peer the same port.",
+    "stepping": "Your NAT takes the next port for each new peer.",
+    "random": "Your NAT takes a random port for each new peer, as mobile carriers and many offices do.",
+    "unknown": "You are behind a NAT. To tell how it chooses ports, the node needs a second listener for STUN.",
+}
+PATHS: Final = {
+    "open": "Direct paths open at once with everybody who has UDP.",
+    "easy": "Direct paths open at once with most clients; with those behind random ports it takes a second or two.",
+    "stepping": "Python clients predict that port: direct paths open with all but those behind random ports.",
+    "random": "Python clients open direct paths to most homes in a second or two, but not to networks like this one.",
+    "unknown": "Direct paths open with most clients, perhaps at the second or third attempt.",
+}
+
+
+@click.command()
+@connection
+def nat(**options: Any) -> None:  # Any: click's parameters
+    """Say what this machine's network is like, and what that means for direct paths to other clients."""
+    from relay.cli.client_run import run_command
+
+    raise SystemExit(run_command(_tell, options))
+
+
+async def _tell(client: Client, options: dict[str, Any]) -> int:  # Any: as above
+    from msgspec import to_builtins
+
+    from relay.cli.output import show_result
+
+    network = await client.network()
+    lines = "\n".join(textwrap.fill(sentence, 100) for sentence in in_words(network))
+    show_result(options["as_json"], to_builtins(network), lines)
+    return 0
+
+
+def in_words(network: Network) -> list[str]:
+    """Sentences: what was seen, and what follows."""
+    if not network.servers:
+        return [
+            "The node names no STUN server, so only clients in one network find a direct path.",
+            "Its operator can add a listener with `transport: stun`.",
+        ]
+    browsers = "the node's TURN server" if network.turn else "the node, which has no TURN server for sound and video"
+    if network.kind == "silent":
+        return [
+            "No answer came over UDP: this network blocks it, or a firewall hides the node's STUN ports.",
+            f"Conversations work all the same, through the node. Browsers use {browsers}.",
+        ]
+    said = [f"The node sees you as {network.outside}; your machine has {' and '.join(network.local)}."]
+    said.append(PORTS[network.kind] if network.translated else "There is no NAT between you and the node.")
+    if network.admits != "unknown":
+        whom = network.admits.removeprefix("known ")
+        said.append(f"Datagrams come in from {whom}{'' if whom == 'everybody' else ' that you have sent to'}.")
+    said.append(PATHS["open" if network.admits in ("everybody", "known addresses") else network.kind])
+    if network.kind in ("stepping", "random"):
+        said.append(f"Browsers in this network mostly use {browsers}.")
+    return said

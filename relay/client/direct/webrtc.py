@@ -1,0 +1,240 @@
+"""One attempt at a direct way to a browser: ICE and a data channel by aiortc, with the signals of ``relay-direct.js``.
+
+aiortc needs asyncio, and much of the processor. So each attempt has a thread with an event loop of its own (``Peer``),
+whatever the client runs on; what happens there comes back through a pair of sockets.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import threading
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from relay.client.direct.counted import Line, TextForm
+from relay.client.direct.timers import Timers
+from relay.client.direct.way import BEAT_S, SILENT_BEATS, Attempt, Owner
+from relay.client.runtime import Runtime
+from relay.errors import RelayError, RemoteProtocolError
+from relay.nat.ice.reach import scope_of
+
+LINE_BYTES_MAX: Final = 60_000
+"""Longer lines go through the node: not every browser takes them in one message."""
+ATTEMPT_BEATS_MAX: Final = 60
+SIGNALS_MAX: Final = 256
+"""Of one attempt; a browser has some dozen candidates at most."""
+
+Json = dict[str, Any]
+Servers = Callable[[], Awaitable[list[Json]]]
+"""Gives ``RTCIceServer``s."""
+
+
+def may_probe(candidate: str) -> bool:
+    """Whether a candidate, as SDP has it, names an address that may be sent to: as for the own puncher."""
+    words = candidate.split()
+    return len(words) >= 8 and (words[4].endswith(".local") or scope_of(words[4]) in ("public", "private"))
+
+
+class Peer:
+    """The ``RTCPeerConnection`` in its thread. ``back(what, value)`` is called there: signal, message or failed."""
+
+    def __init__(self, calling: bool, back: Callable[[str, Any], None]) -> None:  # Any: by ``what``
+        self._calling = calling
+        self._back = back
+        self._loop = asyncio.SelectorEventLoop()
+        self._signals: asyncio.Queue[Json | None] = asyncio.Queue()
+        self._channel: Any = None  # Any: aiortc's, which is imported in the thread
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self, servers: list[Json]) -> None:
+        """Begin."""
+        self._task = self._loop.create_task(self._run(servers))
+        threading.Thread(target=self._main, name="relay webrtc", daemon=True).start()
+
+    def signal(self, signal: Json | None) -> None:
+        """One of the browser; None: close."""
+        self._call(self._signals.put_nowait, signal)
+        if signal is None and self._task is None:
+            self._loop.close()
+
+    def send(self, texts: list[str]) -> None:
+        """Messages for the channel, if it is open."""
+        self._call(self._send, texts)
+
+    def _call(self, function: Callable[[Any], object], argument: object) -> None:  # Any: as the function says
+        with suppress(RuntimeError):  # the loop is closed: the attempt has failed, and says so
+            self._loop.call_soon_threadsafe(function, argument)
+
+    def _main(self) -> None:
+        assert self._task is not None
+        with asyncio.Runner(loop_factory=lambda: self._loop):
+            self._loop.run_until_complete(self._task)
+
+    def _send(self, texts: list[str]) -> None:
+        for text in texts:
+            if self._channel is not None and self._channel.readyState == "open":
+                self._channel.send(text)
+
+    async def _run(self, servers: list[Json]) -> None:
+        connection = None
+        try:
+            from aiortc import RTCConfiguration, RTCIceServer, RTCPeerConnection
+
+            # Without a list, even an empty one, aiortc asks a public server.
+            connection = RTCPeerConnection(RTCConfiguration([RTCIceServer(**each) for each in servers]))
+            self._channel = channel = connection.createDataChannel("relay", negotiated=True, id=0)
+            channel.on("open", lambda: self._send(["?"]))
+            channel.on("message", lambda data: self._send(["!"]) if data == "?" else self._back("message", data))
+            channel.on("close", lambda: self._back("failed", None))
+            if self._calling:
+                await self._describe(connection, await connection.createOffer())
+            await self._follow(connection)
+        except Exception as error:  # noqa: BLE001 - aiortc raises anything for signals that it dislikes; it is reported
+            self._back("failed", error)
+        finally:
+            if connection is not None:
+                await connection.close()
+
+    async def _follow(self, connection: Any) -> None:  # Any: as ``_channel``
+        from aiortc import RTCSessionDescription
+        from aiortc.sdp import candidate_from_sdp
+
+        candidates: list[Json] = []
+        while (signal := await self._signals.get()) is not None:
+            if description := signal.get("description"):
+                lines = description["sdp"].splitlines(keepends=True)
+                sdp = "".join(each for each in lines if not each.startswith("a=candidate:") or may_probe(each))
+                await connection.setRemoteDescription(RTCSessionDescription(sdp, description["type"]))
+                if description["type"] == "offer":
+                    await self._describe(connection, await connection.createAnswer())
+            elif signal.get("candidate") and may_probe(signal["candidate"]["candidate"]):
+                candidates.append(signal["candidate"])
+            while candidates and connection.remoteDescription is not None:
+                said = candidates.pop()
+                candidate = candidate_from_sdp(said["candidate"].removeprefix("candidate:"))
+                candidate.sdpMid, candidate.sdpMLineIndex = said.get("sdpMid"), said.get("sdpMLineIndex")
+                await connection.addIceCandidate(candidate)
+
+    async def _describe(self, connection: Any, description: Any) -> None:  # Any: as ``_channel``
+        await connection.setLocalDescription(description)
+        own = connection.localDescription
+        self._back("signal", {"description": {"type": own.type, "sdp": own.sdp}})
+
+
+class WebRtc:
+    """``relay.client.direct.way.Way``."""
+
+    def __init__(self, runtime: Runtime, calling: bool, servers: Servers, owner: Owner) -> None:
+        self._runtime = runtime
+        self._servers = servers
+        self._owner = owner
+        self._peer = Peer(calling, self._back)
+        self._timers = Timers(runtime)
+        self._form = TextForm()
+        self._bell, self._rope = socket.socketpair()
+        self._happened: deque[tuple[str, Any]] = deque()  # Any: as in Peer
+        self._texts: list[str] = []
+        self._began = runtime.now()
+        self._signals = 0
+        self._silent = 0
+        self._stands = False
+        self._closed = False
+
+    def start(self) -> None:
+        """Begin."""
+        self._bell.setblocking(False)
+        self._rope.setblocking(False)
+        self._timers.keep("bell", self._runtime.watch(self._bell.fileno(), self._rung))
+        self._timers.after("beat", BEAT_S, self._beat)
+        self._timers.keep("begin", self._runtime.spawn(self._begin()))
+
+    def signalled(self, signal: Json) -> None:
+        """The browser says so."""
+        self._signals += 1
+        if self._signals > SIGNALS_MAX:
+            raise RemoteProtocolError(f"more than {SIGNALS_MAX} signals in one attempt")
+        self._peer.signal(signal)
+
+    def write(self, line: Line) -> bool:
+        """Send it with the next ``flush``, unless it is too long."""
+        if len(line[2]) > LINE_BYTES_MAX:
+            return False
+        self._texts.append(self._form.join([line]).decode())
+        return True
+
+    def flush(self) -> None:
+        """Send what waits."""
+        if self._texts:
+            self._peer.send(self._texts)
+            self._texts = []
+
+    def close(self) -> None:
+        """End it."""
+        if not self._closed:
+            self._closed = True
+            self._timers.stop()
+            self._peer.signal(None)
+            self._bell.close()
+            self._rope.close()
+
+    async def _begin(self) -> None:
+        try:
+            servers = await self._servers()
+        except RelayError:  # the node is away: the next attempt asks again
+            self._timers.after("beat", 0, self._fail)
+        else:
+            self._peer.start(servers)
+
+    def _back(self, what: str, value: Any) -> None:  # Any: as in Peer
+        """In the peer's thread."""
+        self._happened.append((what, value))
+        with suppress(OSError):  # it has been rung often enough, or is closed
+            self._rope.send(b"!")
+
+    def _rung(self) -> None:
+        with suppress(BlockingIOError):
+            self._bell.recv(65_536)
+        for _ in range(len(self._happened)):
+            what, value = self._happened.popleft()
+            if self._closed:
+                return
+            if what == "signal":
+                self._owner.signal(value)
+            elif what == "message":
+                self._message(value)
+            else:
+                if value is not None:
+                    self._runtime.report("the direct path to a browser", value)
+                self._fail()
+
+    def _message(self, data: str | bytes) -> None:
+        if data == "!":
+            self._silent = 0
+            if not self._stands:
+                self._stands = True
+                self._owner.tried(Attempt(True, "webrtc", self._runtime.now() - self._began))
+            return
+        try:
+            lines = self._form.split(data.encode() if isinstance(data, str) else data)
+        except RemoteProtocolError:
+            self._fail()
+        else:
+            self._owner.heard(lines)
+
+    def _beat(self) -> None:
+        self._silent += 1
+        if self._silent > (SILENT_BEATS if self._stands else ATTEMPT_BEATS_MAX):
+            self._fail()
+        else:
+            self._peer.send(["?"])
+            self._timers.after("beat", BEAT_S, self._beat)
+
+    def _fail(self) -> None:
+        self.close()
+        if self._stands:
+            self._owner.broken()
+        else:
+            self._owner.tried(Attempt(False, "webrtc", self._runtime.now() - self._began))

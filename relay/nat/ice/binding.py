@@ -1,0 +1,70 @@
+"""What a STUN server says to a binding request (RFC 8489 section 6.3), with two addresses also after RFC 5780.
+
+No answer is more than three times its question, so that a forged source is worth nothing: of the attributes that a
+client can do without, those are left out that do not fit.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final, NamedTuple
+
+from relay.errors import RemoteProtocolError
+from relay.nat.ice import stun
+from relay.nat.ice.stun import Place, Stun
+
+AMPLIFICATION_MAX: Final = 3
+CHANGE_HOST: Final = 4
+CHANGE_PORT: Final = 2
+
+
+class Corners(NamedTuple):
+    """Of a server with two addresses and two ports: where a question came, and the place that differs in both."""
+
+    own: Place
+    other: Place
+
+
+class Told(NamedTuple):
+    """An answer, to where it goes, and from where; None: from where the question came."""
+
+    datagram: bytes
+    to: Place
+    origin: Place | None = None
+
+
+def answer(datagram: bytes, source: Place) -> bytes | None:
+    """What a server with one address says to ``datagram`` from ``source``; None: nothing."""
+    told = answer_at(datagram, source, None)
+    return None if told is None else told.datagram
+
+
+def answer_at(datagram: bytes, source: Place, corners: Corners | None) -> Told | None:
+    """The same for a server that may have two."""
+    try:
+        asked = stun.decode(datagram)
+    except RemoteProtocolError:
+        return None
+    if asked.kind != stun.REQUEST or asked.method != stun.BINDING:
+        return None
+    wishes = asked.attributes
+    change = wishes.get(stun.CHANGE_REQUEST, 0) & (CHANGE_HOST | CHANGE_PORT)
+    unknown = stun.unknown_in(asked)
+    if corners is None:
+        unknown += (stun.CHANGE_REQUEST,) * bool(change) + (stun.RESPONSE_PORT,) * (stun.RESPONSE_PORT in wishes)
+    if unknown:
+        refusal = {stun.ERROR_CODE: (stun.UNKNOWN_ATTRIBUTE, ""), stun.UNKNOWN_ATTRIBUTES: unknown}
+        return Told(stun.reply(asked, refusal), source)
+    seen = stun.plain(source)
+    said: dict[int, Any] = {stun.XOR_MAPPED_ADDRESS: seen}  # Any: as in Stun
+    if corners is None:
+        return Told(stun.reply(asked, said), source)
+    own, other = corners
+    origin = (other if change & CHANGE_HOST else own)[0], (other if change & CHANGE_PORT else own)[1]
+    said |= {stun.OTHER_ADDRESS: other, stun.RESPONSE_ORIGIN: origin, stun.MAPPED_ADDRESS: seen}
+    return Told(_fitting(asked, said, len(datagram)), (source[0], wishes.get(stun.RESPONSE_PORT) or source[1]), origin)
+
+
+def _fitting(asked: Stun, said: dict[int, Any], size: int) -> bytes:  # Any: as in Stun
+    while len(found := stun.reply(asked, said)) > AMPLIFICATION_MAX * size:
+        said.popitem()
+    return found
