@@ -38,6 +38,7 @@ from relay.admin.table import (
     status,
     tokens,
     traces,
+    tunnels,
     users,
     webhooks,
 )
@@ -48,7 +49,7 @@ PREFIX: Final = "$admin"
 
 SUBJECTS: Final = (
     messages, channels, queues, sessions, tokens, users, procedures, webhooks, cluster, status, node, traces,
-    listeners, loggers, drain, proxy,
+    listeners, loggers, drain, proxy, tunnels,
 )  # fmt: skip
 
 OPERATIONS: Final[dict[str, Operation[Any, Any]]] = {  # Any: each has its own request and reply

@@ -36,6 +36,7 @@ COMMAND_FAILED: Final = 1000
 
 Options = dict[str, Any]  # Any: click's parameters, each command's own
 Command = Callable[[Client, Options], Awaitable[int]]
+Loop = Callable[[], asyncio.AbstractEventLoop]
 
 
 def run(name: str, options: Options) -> int:
@@ -43,12 +44,13 @@ def run(name: str, options: Options) -> int:
     return run_command(_COMMANDS[name], options, endless=name in ("sub", "serve"))
 
 
-def run_command(command: Command, options: Options, endless: bool = False) -> int:
+def run_command(command: Command, options: Options, endless: bool = False, loop: Loop | None = None) -> int:
     """Connect, run ``command`` and disconnect; the exit status. ``endless``: to be interrupted is no failure."""
     # The command says itself why a subscription has ended.
     logging.getLogger("relay.client").addFilter(lambda record: "has ended" not in record.getMessage())
     try:
-        return asyncio.run(_guarded(command, options, endless))
+        with asyncio.Runner(loop_factory=loop) as runner:
+            return runner.run(_guarded(command, options, endless))
     except BrokenPipeError:
         abandon()
         return 0
@@ -84,7 +86,7 @@ async def _connected(command: Command, options: Options) -> int:
         connect_timeout_s=timeout_s, request_timeout_s=timeout_s, tls=TlsFiles(ca=options["ca"]),
         secure=_secure(options), kcp=KcpSettings(key=options["kcp_key"]),
         close_timeout_s=min(timeout_s, 5.0), operates=options.get("operates", False),
-        tracing=traced.tracing(os.environ),
+        tracing=traced.tracing(os.environ), heartbeat_s=options.get("heartbeat_s", 0.0),
     )  # fmt: skip
     client = await connect(
         *options["urls"], prefer=options["prefer"],

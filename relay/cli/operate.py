@@ -110,6 +110,9 @@ node: Final = group("node", "Show a node's facts, log, refusals and configuratio
 procedure: Final = group("procedure", "List the procedures that clients provide.")
 proxy: Final = group("proxy", "Change the reverse proxy's table, and see how its backends are.")
 session: Final = group("session", "List sessions, end them, or ask them for new tokens.")
+tunnel: Final = group("tunnel", "List tunnels, and open and close them on clients.")
 user: Final = group("user", "List users who are here, or look for one.")
 webhook: Final = group("webhook", "List webhooks, and send again what waits for them.")
-admin: Final = everything(channel, cluster, drain, listener, logger, node, procedure, proxy, session, user, webhook)
+admin: Final = everything(
+    channel, cluster, drain, listener, logger, node, procedure, proxy, session, tunnel, user, webhook
+)

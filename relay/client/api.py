@@ -21,7 +21,7 @@ from relay.client.driver import Driver, TokenSource
 from relay.client.events import Event, Pushed, Targets, compose
 from relay.client.inbox import Callback, Handler, Pushes, Registration, Replies
 from relay.client.options import ClientOptions, Identity
-from relay.client.plan import parse, preferred
+from relay.client.plan import Address, parse, preferred
 from relay.client.queues import QueueCalls
 from relay.client.runtime import Runtime
 from relay.client.times import set_due
@@ -208,6 +208,17 @@ class Client(DirectCalls, QueueCalls):
         if self._driver.closed is not None:
             return "closed"
         return "connecting" if self._driver.state is None else self._driver.state.state
+
+    @property
+    def options(self) -> ClientOptions:
+        """Its limits and time-outs."""
+        return self._core.options
+
+    @property
+    def address(self) -> Address:
+        """Where it is connected, or tries to be."""
+        assert self._driver.state is not None
+        return self._driver.state.address
 
     async def close(self) -> None:
         """Close gracefully, see ``ClientOptions.close_timeout_s``; a second call closes at once."""

@@ -35,6 +35,7 @@ class Permit(Section, frozen=True, kw_only=True):
     direct: Annotated[
         tuple[Name, ...], Meta(description="users to open direct paths to; each side learns the other's address")
     ] = ()
+    expose: Annotated[tuple[Name, ...], Meta(description="names of tunnels to open, on a node that has `tunnels`")] = ()
 
 
 EVERYTHING = Permit(
@@ -48,6 +49,7 @@ EVERYTHING = Permit(
     consume=("**",),
     manage=("**",),
     direct=("**",),
+    expose=("**",),
 )
 
 

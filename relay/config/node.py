@@ -33,6 +33,7 @@ from relay.config.teleport import Teleport
 from relay.config.timing import Timing
 from relay.config.tls import Tls
 from relay.config.tracing import Tracing
+from relay.config.tunnels import Tunnels
 from relay.config.types import (
     NAME_BYTES_MAX,
     Count,
@@ -415,6 +416,7 @@ class Config(Section, frozen=True, kw_only=True):
     handlers: Handlers = Handlers()
     direct: Direct = Direct()
     proxy: Proxy = Proxy()
+    tunnels: Annotated[Tunnels | None, Meta(description="let clients make their services reachable here")] = None
     cluster: Annotated[Cluster | None, Meta(description="makes this node a member of a cluster")] = None
     mesh: Annotated[Mesh | None, Meta(description="find other nodes and serve clients together, without a cluster")] = (
         None

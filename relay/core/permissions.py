@@ -27,8 +27,9 @@ from relay.errors import Denied
 from relay.wire.names import to_segment
 
 Action = Literal[
-    "publish", "subscribe", "push", "call", "register", "broadcast", "presence", "bind", "consume", "manage", "direct"
-]
+    "publish", "subscribe", "push", "call", "register", "broadcast", "presence", "bind", "consume", "manage", "direct",
+    "expose",
+]  # fmt: skip
 ACTIONS: Final[tuple[Action, ...]] = get_args(Action)
 
 # Verdicts kept per action. A session seldom uses more names than this; when it does, the table starts again.

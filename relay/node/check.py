@@ -59,7 +59,7 @@ def problems(config: Config) -> list[str]:
     checks = (
         _listeners, _anonymous, _certificates, _authentication, _channels, _queues, _schedules, _webhooks,
         check_cluster, _redis, check_mesh, _tracing, _numbers, _workers, _proxy, _others,
-        _turn,
+        _turn, _tunnels,
     )  # fmt: skip
     for check in checks:
         found += check(config)
@@ -433,6 +433,13 @@ def _proxy(config: Config) -> Iterator[str]:
         from relay.nat.proxy import table
 
         yield from (f"proxy.{each}" for each in table.of_section(config.proxy))
+
+
+def _tunnels(config: Config) -> Iterator[str]:
+    if config.tunnels is not None:
+        from relay.node.tunnels import check
+
+        yield from check.problems(config, config.tunnels)
 
 
 def _others(config: Config) -> Iterator[str]:

@@ -29,6 +29,7 @@ from relay.node.grpc import Answering
 from relay.node.keys import load_identity
 from relay.node.proxy import ReverseProxy
 from relay.node.run_time import RunTime
+from relay.node.tunnels.capability import Tunneling
 from relay.protocols.entrance import Web
 from relay.protocols.events import Events
 from relay.protocols.listen import ListenerService
@@ -150,6 +151,8 @@ class Listeners(Capability, MultiService):
             from relay.node.workers.datagrams import equip
 
             equip(service.entrance, self._node)
+        if not {"relay", "websocket"}.isdisjoint(listener.protocols) and listener.transport == "stream":
+            service.entrance.carriers = self._node[Tunneling].greeting
         service.entrance.on_refused = administration.refusals.page(listener.label)
         if listener.secure is not None:
             service.entrance.identity = load_identity(Path(config.data))

@@ -17,6 +17,7 @@ from relay.node.listeners import Listeners
 from relay.node.proxy import ReverseProxy
 from relay.node.stores import Storage
 from relay.node.tracing import TracingSpans
+from relay.node.tunnels.capability import Tunneling
 from relay.node.webhooks import WebhookCalls
 
 if TYPE_CHECKING:
@@ -56,6 +57,7 @@ def capabilities(config: Config, place: Place | None = None) -> Iterator[type[Ca
     yield Handlers
     yield DirectPaths
     yield ReverseProxy
+    yield Tunneling
     yield Clients
     if place is not None:
         from relay.node.workers.counts import Counts

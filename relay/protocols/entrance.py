@@ -130,6 +130,7 @@ class Entrance:
     client's address, the page's origin, and why. ``workers``: the other processes that listen on a port for datagrams;
     ``sharers``: processes among which the connections of a port are spread; ``passage``: to one that serves
     some. ``calls``: what serves gRPC, or None. ``doors``: the node's UDP addresses. ``turn()``: its TURN server.
+    ``carriers``: makes the first step of a tunnel client's connection.
     """
 
     listener: Listener
@@ -147,6 +148,7 @@ class Entrance:
     pages: Served | None = None
     websockets: OpeningFactory | None = None
     calls: Called | None = None
+    carriers: Callable[[Arrival], Step] | None = None
     web: Web | None = None
     workers: Workers | None = None
     doors: Doors = attrs.field(factory=Doors)
@@ -231,9 +233,10 @@ class Entrance:
     def sniffed(self, secure: bool) -> tuple[str, ...]:
         """What first bytes a connection may have; ``secure``: those inside of TLS or of the channel."""
         outer = sniff.TLS if self.tls is not None else sniff.RELAY_SECURE if self.identity else ""
+        inner = self.spoken if self.carriers is None else (*self.spoken, sniff.RELAY_TUNNEL)
         if not outer or secure:
-            return self.spoken
-        return (outer, *self.spoken) if self.plain else (outer,)
+            return inner
+        return (outer, *inner) if self.plain else (outer,)
 
 
 @attrs.define(eq=False)

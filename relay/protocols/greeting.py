@@ -98,6 +98,9 @@ class Greeting(Step):
             pass_on(self.transport, StunStream(arrival), data)
         elif found == sniff.TLS:
             self._encrypted(data)
+        elif found == sniff.RELAY_TUNNEL:
+            assert arrival.entrance.carriers is not None
+            pass_on(self.transport, arrival.entrance.carriers(arrival), data)
         elif found == sniff.RELAY_SECURE:
             pass_on(self.transport, SecureGreeting(arrival, arrival.entrance.identity, Greeting), data)
         else:

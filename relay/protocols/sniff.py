@@ -6,6 +6,7 @@ name                  first bytes                            source
 ``tls``               16 03                                  a TLS handshake record (RFC 8446 section 5.1)
 ``relay.binary``      D2 52 4C 59 (``D2 'RLY'``)             docs/protocol.md section 1
 ``relay.secure``      D2 52 4C 53 (``D2 'RLS'``)             docs/secure.md
+``relay.tunnel``      D2 52 4C 54 (``D2 'RLT'``)             docs/tunnels.md
 ``relay.json``        7B (``{``)                             docs/protocol.md section 1
 ``wamp.raw…``         7F and a byte of limit and form        RawSocket (https://wamp-proto.org)
 ``mqtt``              10                                     CONNECT (MQTT 5 section 3.1)
@@ -27,9 +28,11 @@ from typing import Final
 
 from relay.dialects.table import GRPC, GRPC_FIRST, HTTP_METHODS, PROXY, PROXY_FIRST, ROWS
 from relay.wire import secure
+from relay.wire.tunnels import frames
 
 TLS: Final = "tls"
 RELAY_SECURE: Final = "relay.secure"
+RELAY_TUNNEL: Final = "relay.tunnel"
 HTTP: Final = "http"
 STUN: Final = "stun"
 UNKNOWN: Final = ""
@@ -40,6 +43,7 @@ SNIFF_BYTES_MAX: Final = 16
 PREFIXES: Final[dict[str, tuple[bytes, ...]]] = {
     TLS: (b"\x16\x03",),
     RELAY_SECURE: (secure.PREFACE,),
+    RELAY_TUNNEL: (frames.PREFACE,),
     HTTP: HTTP_METHODS,
     STUN: (b"\x00",),
     GRPC: (GRPC_FIRST,),

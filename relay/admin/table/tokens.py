@@ -10,8 +10,9 @@ from relay.admin.table.row import PATTERN_PATTERN, Operation, Reply, Request, fi
 from relay.config.types import NAME_BYTES_MAX, SECONDS_MAX
 
 Action = Literal[
-    "publish", "subscribe", "push", "call", "register", "broadcast", "presence", "bind", "consume", "manage", "direct"
-]
+    "publish", "subscribe", "push", "call", "register", "broadcast", "presence", "bind", "consume", "manage", "direct",
+    "expose",
+]  # fmt: skip
 Pattern = Annotated[str, field(0, "a name or pattern", pattern=PATTERN_PATTERN, max_length=NAME_BYTES_MAX)]
 PATTERNS_MAX: Final = 100
 

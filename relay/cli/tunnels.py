@@ -1,0 +1,76 @@
+"""``relay expose`` and ``relay forward``. Only the options stand here; ``tunnels_run`` does it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from relay.cli.client import connection
+from relay.cli.numbers import FiniteRange
+
+_drain = click.option(
+    "--drain", "drain_s", type=FiniteRange(min=0), default=30.0, show_default=True,
+    help="After Ctrl-C or SIGTERM, open connections have this many seconds to end; a second signal cuts them off.",
+)  # fmt: skip
+_quiet = click.option("--quiet", "-q", is_flag=True, help="Print no QR code, and no line for each request.")
+
+
+@click.command()
+@click.argument("kind", required=False, type=click.Choice(["http", "tcp", "udp"]))
+@click.argument("target", required=False)
+@click.option("--name", default="", help="Name of the tunnel; for http its subdomain. Default: a random one.")
+@click.option("--port", type=click.IntRange(1, 65_535), help="tcp, udp: the port at the node. Default: any free one.")
+@click.option("--host", default="", help="http: this host instead of NAME.DOMAIN.")
+@click.option("--path", default="", help="http: only this path and all below it.")
+@click.option("--to", multiple=True, metavar="USER", help="tcp: no public port; only USER may `relay forward` to it.")
+@click.option("--balance", type=click.Choice(["round_robin", "weighted", "sticky"]),
+              help="Share the name with your other clients that say the same, instead of taking it over.")  # fmt: skip
+@click.option("--weight", type=click.IntRange(1, 256), help="This client's share, for weighted and sticky.")
+@click.option("--from", "allow", multiple=True, metavar="NETWORK", help="Admit only visitors from here (CIDR).")
+@click.option("--not-from", "deny", multiple=True, metavar="NETWORK", help="Admit no visitors from here.")
+@click.option("--rate", "bytes_per_s_max", type=click.IntRange(min=1), help="Bytes per second in each direction.")
+@click.option("--proxy-protocol", type=click.IntRange(1, 2), help="Tell the service who visits, in this version.")
+@click.option("--health", "health_s", type=FiniteRange(min=0.01), help="Check the service every so many seconds.")
+@click.option("--health-path", default="", help="Check it by a GET of this path instead of a connection.")
+@click.option("--allow", "targets", multiple=True, metavar="TARGET",
+              help="Let the node's operators open tunnels to TARGET (relay tunnel open).")  # fmt: skip
+@click.option("--config", "file", type=click.Path(dir_okay=False), help="Tunnels and forwards from a file.")
+@_drain
+@_quiet
+@connection
+def expose(**options: Any) -> None:  # Any: click's parameters
+    """Make the service at TARGET (PORT, HOST:PORT or unix:PATH) reachable through a node.
+
+    \b
+    relay expose http 3000 --name demo
+    relay expose tcp 22
+    relay expose udp 27015
+    """
+    if not options["target"] and (options["kind"] or not (options["file"] or options["targets"])):
+        raise click.UsageError("give a kind and a target, as in: relay expose http 3000")
+    from relay.cli.tunnels_run import run_expose
+
+    raise SystemExit(run_expose(options))
+
+
+@click.command()
+@click.argument("listen")
+@click.argument("service", metavar="USER:NAME")
+@_drain
+@_quiet
+@connection
+def forward(**options: Any) -> None:  # Any: click's parameters
+    """Forward connections to LISTEN (PORT, HOST:PORT or unix:PATH) to a service of another client, directly where
+    the networks allow it.
+
+    \b
+    bob:  relay expose tcp 22 --to ann
+    ann:  relay forward 2222 bob:22
+    """
+    user, _, name = options["service"].rpartition(":")
+    if not user or not name:
+        raise click.UsageError("name a user and a service, as in: relay forward 2222 bob:22")
+    from relay.cli.tunnels_run import run_forward
+
+    raise SystemExit(run_forward(user, name, options))

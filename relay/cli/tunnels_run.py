@@ -1,0 +1,165 @@
+"""What ``relay expose`` and ``relay forward`` do, on the asyncio client."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from relay.cli.client_run import Options, run_command
+from relay.cli.output import show_result
+from relay.client.api import Client
+from relay.client.tunnels.forward import Forwards
+from relay.client.tunnels.options import Exposure, Forward, TunnelsFile, mistake, target_of
+from relay.client.tunnels.service import Visit
+from relay.client.tunnels.tunnels import Tunnel, Tunnels
+from relay.errors import ConfigError, Gone, RelayError
+
+HEARTBEAT_S: Final = 5.0
+"""A dead connection is noticed well within the time that the node keeps the tunnels."""
+LOOK_S: Final = 0.1
+
+
+def fast_loop() -> asyncio.AbstractEventLoop:
+    """uvloop's where it is installed: for commands that move many bytes."""
+    try:
+        import uvloop
+    except ImportError:
+        return asyncio.new_event_loop()
+    loop: asyncio.AbstractEventLoop = uvloop.new_event_loop()
+    return loop
+
+
+def run_expose(options: Options) -> int:
+    """``relay expose``; its exit status. Raises ``ConfigError``."""
+    plan = _read(options["file"]) if options["file"] else TunnelsFile()
+    given = {name: options[name] for name in Exposure.__struct_fields__ if options.get(name)}
+    try:
+        own = (msgspec.convert(given, Exposure),) if options["kind"] else ()
+    except msgspec.ValidationError as error:
+        raise mistake(error, given) from None
+    return _run(
+        msgspec.structs.replace(plan, expose=(*plan.expose, *own), allow=(*plan.allow, *options["targets"])), options
+    )
+
+
+def run_forward(user: str, name: str, options: Options) -> int:
+    """``relay forward``; its exit status. Raises ``ConfigError``."""
+    return _run(TunnelsFile(forward=(Forward(listen=options["listen"], user=user, name=name),)), options)
+
+
+def _read(path: str) -> TunnelsFile:
+    from relay.config.files import read_file
+
+    try:
+        return msgspec.convert(read_file(path)[0], TunnelsFile)
+    except msgspec.ValidationError as error:
+        raise ConfigError(f"{path}: {error}") from None
+
+
+def _run(plan: TunnelsFile, options: Options) -> int:
+    for each in plan.expose:
+        each.wanted()
+    return run_command(partial(_serve, plan), options | {"heartbeat_s": HEARTBEAT_S}, endless=True, loop=fast_loop)
+
+
+async def _serve(plan: TunnelsFile, client: Client, options: Options) -> int:
+    lines = _Lines(options["as_json"], options["quiet"])
+    public = [each for each in plan.expose if not each.to]
+    lasts = bool(plan.allow or plan.forward or len(public) < len(plan.expose))
+    on_visit = None if options["quiet"] else lambda tunnel, visit: lines.visit(tunnel.wanted.name, visit)
+    tunnels = Tunnels(client, plan.allow, on_visit, lines.change)
+    async with AsyncExitStack() as stack:
+        forwards = await stack.enter_async_context(Forwards(client, lines.visit, lines.path))
+        if public or plan.allow:
+            await stack.enter_async_context(tunnels)
+        opened = [await tunnels.expose(each) for each in public]
+        await _between_clients(plan, forwards, client.welcome.user, lines)
+        if plan.allow:
+            lines.say({"event": "waiting"}, f"operators may open tunnels to {', '.join(map(str, plan.allow))}")
+        try:
+            await _until(lambda: client.state == "closed" or not (lasts or tunnels.tunnels or tunnels.streams))
+        except asyncio.CancelledError:
+            forwards.stop_accepting()
+            with suppress(TimeoutError, RelayError):
+                async with asyncio.timeout(options["timeout_s"] if client.state == "ready" else 0):
+                    for tunnel in list(tunnels.tunnels.values()):
+                        await tunnels.withdraw(tunnel)
+            await _drain(lambda: tunnels.streams + forwards.streams, options["drain_s"])
+            return 0
+    errors = [each.error for each in opened if not isinstance(each.error, Gone)]
+    for error in filter(None, [await client.wait_closed()] if client.state == "closed" else errors):
+        raise error
+    return 0
+
+
+async def _between_clients(plan: TunnelsFile, forwards: Forwards, user: str, lines: _Lines) -> None:
+    for exposure in (each for each in plan.expose if each.to):
+        name = forwards.offer(exposure)
+        words = f"{target_of(exposure.target)} is for {', '.join(exposure.to)}: relay forward PORT {user}:{name}"
+        lines.say({"event": "offered", "name": name, "to": exposure.to}, words)
+    for forward in plan.forward:
+        await forwards.forward(forward)
+        listen, service = str(target_of(forward.listen)), f"{forward.user}:{forward.name}"
+        lines.say({"event": "forwarding", "listen": listen, "service": service}, f"{listen} -> {service}")
+
+
+async def _drain(streams: Callable[[], int], drain_s: float) -> None:
+    await asyncio.sleep(LOOK_S)  # for streams that were on their way, and unused ones that the node closes
+    if streams() and drain_s:
+        print(f"relay: {streams()} open; waiting up to {drain_s:g} s, Ctrl-C cuts them off", file=sys.stderr)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(_until(lambda: not streams()), drain_s)
+
+
+async def _until(condition: Callable[[], bool]) -> None:
+    while not condition():  # noqa: ASYNC110 - it is made of many things, none of which has an event
+        await asyncio.sleep(LOOK_S)
+
+
+class _Lines:
+    """What is printed. Nobody who reads it may end a tunnel by going away."""
+
+    def __init__(self, as_json: bool, quiet: bool) -> None:
+        self._as_json = as_json
+        self._quiet = quiet
+        self._code = not (as_json or quiet) and sys.stdout.isatty()
+
+    def say(self, facts: dict[str, object], line: str) -> None:
+        with suppress(BrokenPipeError, RelayError):
+            show_result(self._as_json, facts, line)
+
+    def change(self, tunnel: Tunnel) -> None:
+        name, target = tunnel.wanted.name, tunnel.service.target
+        facts = {"name": name, "url": tunnel.url, "target": str(target)}
+        if tunnel.closed.is_set():
+            why = str(tunnel.error or "")
+            self.say({"event": "closed", **facts, "why": why}, f"{tunnel.url} is closed{why and ': '}{why}")
+        elif not tunnel.told_healthy:
+            self.say({"event": "down", **facts}, f"{target} does not answer; {tunnel.url} sends it no visitors")
+        else:
+            self.say({"event": "open", **facts}, f"{tunnel.url} -> {target}")
+            if self._code and tunnel.wanted.kind == "http":
+                import segno
+
+                self._code = False
+                segno.make_qr(tunnel.url, error="L").terminal(compact=True, border=2)
+
+    def path(self, forward: Forward, path: str) -> None:
+        how = "directly" if path == "direct" else "through the node"
+        self.say({"event": "path", "user": forward.user, "path": path}, f"to {forward.user} {how}")
+
+    def visit(self, name: str, visit: Visit) -> None:
+        if self._quiet:
+            return
+        what = visit.error or "connected"
+        if visit.what:
+            what = f"{visit.status}  {visit.seconds * 1000:5.0f} ms  {visit.what}"
+        facts = {"event": "visit", "name": name, **visit._asdict()}
+        self.say(facts, f"{time.strftime('%H:%M:%S')}  {visit.visitor:<15}  {what}")

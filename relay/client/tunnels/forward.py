@@ -1,0 +1,261 @@
+"""Ports forwarded from client to client: the streams of a carrier, inside of a conversation (``docs/nat.md``).
+
+The conversation begins through the node and takes a direct path where there is one, and loses nothing when the path
+changes; so the multiplexer has one connection for its whole life. The caller names the service in the call's ``info``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TYPE_CHECKING, Final, Self, cast
+
+from relay import errors
+from relay.client.api import Client
+from relay.client.events import Event
+from relay.client.tunnels.local import Local
+from relay.client.tunnels.options import Exposure, Forward, target_of
+from relay.client.tunnels.service import Service, Tasks, Visit, reason_of
+from relay.errors import RelayError
+from relay.wire.tunnels.frames import Opening
+from relay.wire.tunnels.mux import Mux
+from relay.wire.tunnels.stream import NOBODY, Stream
+from relay.wire.tunnels.terms import Windows
+
+if TYPE_CHECKING:
+    from relay.client.direct.conversation import Direct
+    from relay.wire.rings import Ring
+
+PUSH: Final = "tunnel"
+"""The name of the pushes that have the carrier's bytes, and the key in ``info``."""
+ENVELOPE_BYTES: Final = 64
+
+
+class Joined:
+    """A carrier in ``direct``. ``service``: where streams of the other side go; None: it may open none."""
+
+    def __init__(self, direct: Direct, service: Service | None, tasks: Tasks) -> None:
+        self.direct = direct
+        self.mux = Mux(self, Windows(), time.monotonic, asyncio.get_running_loop().call_soon)
+        self._service = service
+        self._tasks = tasks
+        self._cramped = False
+        direct.on_push(PUSH, self._received)
+        self.mux.attach(self._write, 0)
+        tasks.spawn(self._watch())
+
+    async def close(self) -> None:
+        """End it for both sides."""
+        self.mux.close("the other client has stopped")
+        await self.direct.close()
+
+    # --- Listening --------------------------------------------------------------------------------------------------
+
+    def opened(self, stream: Stream, opening: Opening) -> None:
+        """What the other side says of its visitor is not believed."""
+        if self._service is None:
+            raise errors.RemoteProtocolError("only the caller opens streams")
+        self._service.take(stream, Opening(0), self.direct.user)
+
+    def datagram(self, number: int, flow: int, data: bytes) -> None:
+        """There are none."""
+
+    def left(self, why: str) -> None:
+        """The conversation ends, too."""
+        self.direct.abort()
+
+    def _received(self, event: Event) -> None:
+        try:
+            self.mux.receive(event.body)
+        except RelayError as error:
+            self._broken(error)
+
+    def _write(self, data: bytes) -> None:
+        step = self.direct.message_bytes_max - ENVELOPE_BYTES
+        try:
+            roomy = all([self.direct.tell(PUSH, data[at : at + step]) for at in range(0, len(data), step)])  # noqa: C419
+        except RelayError as error:
+            self.mux.pipe.detach()
+            asyncio.get_running_loop().call_soon(self._broken, error)
+            return
+        if not roomy and not self._cramped:
+            self._cramped = True
+            self.mux.writable(False)
+            self._tasks.spawn(self._wait_for_room())
+
+    async def _wait_for_room(self) -> None:
+        try:
+            await self.direct.room()
+        except RelayError as error:
+            self._broken(error)
+        else:
+            self._cramped = False
+            self.mux.writable(True)
+
+    async def _watch(self) -> None:
+        self.mux.close(str(await self.direct.wait_closed() or "the conversation has ended"), tell=False)
+
+    def _broken(self, error: RelayError) -> None:
+        self.mux.close(str(error), tell=False)
+        self.direct.abort()
+
+
+class Forwards:
+    """To be used with ``async with``. ``on_visit(name, visit)``: see ``Visit``. ``on_path(forward, path)``: its bytes
+    go by ``node`` or ``direct`` from now on."""
+
+    def __init__(
+        self,
+        client: Client,
+        on_visit: Callable[[str, Visit], object] = lambda name, visit: None,
+        on_path: Callable[[Forward, str], object] = lambda forward, path: None,
+    ) -> None:
+        self._client = client
+        self._on_visit = on_visit
+        self._on_path = on_path
+        self._tasks = Tasks()
+        self._services: dict[str, Service] = {}
+        self._joined: list[Joined] = []
+        self._stops: list[Callable[[], object]] = []
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.stop_accepting()
+        await asyncio.gather(*(each.close() for each in self._joined))
+        self._tasks.cancel()
+
+    @property
+    def streams(self) -> int:
+        """Connections that are open."""
+        return sum(len(each.mux.streams) for each in self._joined)
+
+    def offer(self, exposure: Exposure) -> str:
+        """Let the users ``exposure.to`` (``**``: all) forward to a service; its name. Raises ``ConfigError``."""
+        name = exposure.wanted().name or str(target_of(exposure.target).port)
+        if name in self._services:
+            raise errors.ConfigError(f"two services have the name {name}")
+        if not self._services:
+            self._stops.append(self._client.on_direct(self._called, accept=self._accepts))
+        self._services[name] = Service(exposure, self._tasks.spawn, lambda visit: self._on_visit(name, visit))
+        return name
+
+    async def forward(self, forward: Forward, port: int | None = None) -> int:
+        """Listen, once the other side has agreed; the port. ``port``: instead of that of ``forward.listen``, 0 for any.
+        Raises ``RelayError``."""
+        loop, (host, given) = asyncio.get_running_loop(), target_of(forward.listen)
+        caller = _Caller(lambda: self._call(forward), lambda visit: self._on_visit(str(forward.name), visit))
+        await caller.joined()
+
+        def accept() -> asyncio.Protocol:
+            return _Accepted(caller, self._tasks)
+
+        try:
+            if given:
+                server = await loop.create_server(accept, host, given if port is None else port)
+            else:
+                server = await loop.create_unix_server(accept, host)
+        except OSError as error:
+            raise errors.ConfigError(f"cannot listen on {target_of(forward.listen)}: {reason_of(error)}") from None
+        self._stops.append(server.close)
+        return int(server.sockets[0].getsockname()[1]) if given else 0
+
+    def stop_accepting(self) -> None:
+        """Take no more calls and connections; open ones go on."""
+        stops, self._stops, self._services = self._stops, [], {}
+        for stop in stops:
+            stop()
+
+    async def _call(self, forward: Forward) -> Joined:
+        try:
+            direct = await self._client.direct(forward.user, info={PUSH: str(forward.name)})
+        except errors.Refused:
+            user = self._client.welcome.user or "USER"
+            cure = f"{forward.user} must run: relay expose tcp {forward.name} --to {user}"
+            raise errors.Refused(f"{forward.user} offers this user no service {forward.name}; {cure}") from None
+        direct.on_path(lambda path: self._on_path(forward, path))
+        return self._join(direct, None)
+
+    def _service(self, user: str, info: object) -> Service | None:
+        name = info.get(PUSH) if isinstance(info, dict) else None
+        service = self._services.get(name) if isinstance(name, str) else None
+        return service if service is not None and _among(user, service.exposure.to) else None
+
+    def _accepts(self, ring: Ring) -> bool:
+        return self._service(ring.user, ring.info) is not None
+
+    def _called(self, direct: Direct) -> None:
+        service = self._service(direct.user, direct.info)
+        if service is None:
+            direct.abort()
+        else:
+            self._join(direct, service)
+
+    def _join(self, direct: Direct, service: Service | None) -> Joined:
+        joined = Joined(direct, service, self._tasks)
+        self._joined = [*(each for each in self._joined if not each.mux.over), joined]
+        return joined
+
+
+class _Caller:
+    """The conversation of one forwarded port; a new one is called for when the last has ended."""
+
+    def __init__(self, call: Callable[[], Awaitable[Joined]], seen: Callable[[Visit], object]) -> None:
+        self.seen = seen
+        self._call = call
+        self._joined: Joined | None = None
+        self._calling = asyncio.Lock()
+
+    async def joined(self) -> Joined:
+        async with self._calling:
+            if self._joined is None or self._joined.mux.over:
+                self._joined = await self._call()
+            return self._joined
+
+
+class _Accepted(asyncio.Protocol):
+    """A connection to a forwarded port, until it has a stream. The loop may read once more after it was paused."""
+
+    def __init__(self, caller: _Caller, tasks: Tasks) -> None:
+        self._caller = caller
+        self._tasks = tasks
+        self._early: list[bytes] = []
+        self._eof = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        self._tasks.spawn(self._join())
+
+    def data_received(self, data: bytes) -> None:
+        self._early.append(data)
+        self._transport.pause_reading()
+
+    def eof_received(self) -> bool:
+        self._eof = True
+        return True
+
+    async def _join(self) -> None:
+        transport = self._transport
+        try:
+            stream = (await self._caller.joined()).mux.open(Opening(0), NOBODY)
+        except RelayError as error:
+            transport.abort()
+            self._caller.seen(Visit("", error=str(error)))
+            return
+        if transport.is_closing():
+            stream.reset("the connection at the client has broken")
+            return
+        local = Local(stream)
+        transport.set_protocol(local)
+        local.connection_made(transport)
+        if not self._eof:
+            transport.resume_reading()
+        local.data_received(b"".join(self._early))
+        if self._eof:
+            local.eof_received()
+
+
+def _among(user: str, users: Iterable[str]) -> bool:
+    return "**" in users or (bool(user) and user in users)

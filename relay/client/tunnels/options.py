@@ -1,0 +1,92 @@
+"""What a client exposes and forwards, as the command line, a file and programs say it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Final, Literal, NamedTuple
+
+import msgspec
+from msgspec import Meta
+
+from relay.config.addresses import PORT_MAX
+from relay.errors import ConfigError
+from relay.wire.tunnels.terms import Wanted
+
+LOOPBACK: Final = "127.0.0.1"
+UNIX: Final = "unix:"
+_NAME: Final = "small letters, digits, - and ."
+_PATH: Final = "a path such as /api"
+
+
+class Target(NamedTuple):
+    """A host and a port, or with port 0 the path of a Unix socket."""
+
+    host: str
+    port: int
+
+    def __str__(self) -> str:
+        if not self.port:
+            return UNIX + self.host
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+def target_of(text: str | int) -> Target:
+    """Of ``PORT``, ``HOST:PORT`` or ``unix:PATH``. Raises ``ConfigError``."""
+    text = str(text)
+    if text.startswith(UNIX) and text != UNIX:
+        return Target(text.removeprefix(UNIX), 0)
+    host, _, port = text.rpartition(":")
+    if not (port.isascii() and port.isdecimal() and len(port) <= 5 and 0 < int(port) <= PORT_MAX):
+        raise ConfigError(f"expected PORT, HOST:PORT or unix:PATH, got {text!r}")
+    return Target(host.removeprefix("[").removesuffix("]") or LOOPBACK, int(port))
+
+
+class Exposure(Wanted, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A service and its tunnel; the fields of ``Wanted`` are for the node.
+
+    ``proxy_protocol``: version of the header that the service gets first on each connection; 0: none. ``health_s``: how
+    often the service is checked, by a connection or a GET of ``health_path``; 0: never. ``to``: the tunnel has no
+    public door; these users may forward a port to it.
+    """
+
+    target: str | int  # type: ignore[assignment]  # a file may give a port as a number; ``wanted`` has text
+    proxy_protocol: Literal[0, 1, 2] = 0
+    health_s: Annotated[float, Meta(ge=0, le=3600)] = 0.0
+    health_path: Annotated[str, Meta(pattern=r"^(/[!-~]*)?\Z")] = ""
+    to: tuple[str, ...] = ()
+
+    def wanted(self) -> Wanted:
+        """What the node is asked for. Raises ``ConfigError`` for what makes no sense."""
+        target = target_of(self.target)
+        if self.kind == "udp" and (self.proxy_protocol or self.health_s or self.health_path or not target.port):
+            raise ConfigError("udp has no PROXY protocol, no health checks and no Unix sockets")
+        if self.to and self.kind != "tcp":
+            raise ConfigError("only tcp can be forwarded between clients")
+        fields = {name: getattr(self, name) for name in Wanted.__struct_fields__}
+        try:
+            return msgspec.convert(fields | {"target": str(target), "announced": bool(self.proxy_protocol)}, Wanted)
+        except msgspec.ValidationError as error:
+            raise mistake(error, fields) from None
+
+
+def mistake(error: msgspec.ValidationError, fields: Mapping[str, object]) -> ConfigError:
+    """``error`` in the fields of an ``Exposure``, for a person: without the regular expression."""
+    field = str(error).rpartition("$.")[2].rstrip("`")
+    expected = {"name": _NAME, "host": _NAME, "path": _PATH, "health_path": _PATH}.get(field)
+    return ConfigError(str(error) if expected is None else f"{field}: expected {expected}, got {fields[field]!r}")
+
+
+class Forward(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Connections to ``listen`` here go to the service that ``user`` has exposed under ``name``."""
+
+    listen: str | int
+    user: str
+    name: str | int
+
+
+class TunnelsFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """All of one client. ``allow``: targets to which the node's operators may open tunnels."""
+
+    expose: tuple[Exposure, ...] = ()
+    forward: tuple[Forward, ...] = ()
+    allow: tuple[str | int, ...] = ()

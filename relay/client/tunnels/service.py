@@ -1,0 +1,141 @@
+"""The service behind a tunnel: connections to it, checks of its health, and the requests that it gets."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import time
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, NamedTuple
+
+from relay.client.tunnels.local import Local
+from relay.client.tunnels.options import Exposure, target_of
+from relay.wire.tunnels import announce
+from relay.wire.tunnels.frames import Opening
+from relay.wire.tunnels.stream import Stream
+
+CONNECT_S: Final = 10.0
+CHECK_S: Final = 2.0
+_REQUEST: Final = re.compile(rb"([A-Z]{3,16}) ([!-~]{1,2048}) HTTP/1\.[01]\r\n")
+_ANSWER: Final = re.compile(rb"HTTP/1\.[01] ([0-9]{3})")
+_FORWARDED: Final = re.compile(rb"\r\nx-forwarded-for: *([0-9a-f.:]{1,45})[,\r]", re.IGNORECASE)
+
+
+class Visit(NamedTuple):
+    """Something that a tunnel was used for. ``what``: method and path of a request, '' for a connection. ``status`` and
+    ``seconds``: of the head of the answer. ``error``: why the service could not be reached."""
+
+    visitor: str
+    what: str = ""
+    status: int = 0
+    seconds: float = 0.0
+    error: str = ""
+
+
+Spawn = Callable[[Coroutine[Any, Any, None]], object]  # Any: the event loop's
+
+
+class Tasks:
+    """What runs in the background for one object, which the event loop alone would not keep."""
+
+    def __init__(self) -> None:
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:  # Any: the event loop's
+        """Run it."""
+        task = asyncio.create_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    def cancel(self) -> None:
+        """End all."""
+        for task in self._tasks:
+            task.cancel()
+
+
+class Service:
+    """``seen`` hears of each request of HTTP, each connection otherwise, and each failure. Raises ``ConfigError``."""
+
+    def __init__(self, exposure: Exposure, spawn: Spawn, seen: Callable[[Visit], object] | None) -> None:
+        self.exposure = exposure
+        self.target = target_of(exposure.target)
+        self._spawn = spawn
+        self._seen = seen
+
+    def take(self, stream: Stream, opening: Opening, visitor: str = "") -> None:
+        """Join a new stream to a new connection. ``visitor``: who it is from, if not from an address."""
+        exposure, watcher = self.exposure, None
+        if self._seen is not None and exposure.kind == "http":
+            watcher = _Requests(self._seen, opening.host)
+        first = announce.header(exposure.proxy_protocol, opening) if exposure.proxy_protocol else b""
+        self._spawn(self._join(stream, Local(stream, first, watcher), visitor or opening.host))
+
+    async def answers(self) -> bool:
+        """One check of its health."""
+        exposure, (host, port) = self.exposure, self.target
+        writer = None
+        try:
+            async with asyncio.timeout(CHECK_S):
+                opening = asyncio.open_connection(host, port) if port else asyncio.open_unix_connection(host)
+                reader, writer = await opening
+                if exposure.proxy_protocol:
+                    writer.write(announce.header(exposure.proxy_protocol, Opening(0)))
+                if not exposure.health_path:
+                    return True
+                writer.write(f"GET {exposure.health_path} HTTP/1.0\r\nHost: localhost\r\n\r\n".encode())
+                found = _ANSWER.match(await reader.readexactly(len("HTTP/1.1 200")))
+                return found is not None and 200 <= int(found[1]) < 400
+        except (OSError, EOFError):
+            return False
+        finally:
+            if writer is not None:
+                writer.close()
+
+    async def _join(self, stream: Stream, local: Local, visitor: str) -> None:
+        loop, (host, port) = asyncio.get_running_loop(), self.target
+        try:
+            async with asyncio.timeout(CONNECT_S):
+                if port:
+                    await loop.create_connection(lambda: local, host, port)
+                else:
+                    await loop.create_unix_connection(lambda: local, host)
+        except OSError as error:
+            why = f"{self.target}: {reason_of(error)}"
+            stream.reset(why)
+            if self._seen is not None:
+                self._seen(Visit(visitor, error=why))
+        else:
+            if self._seen is not None and self.exposure.kind != "http":
+                self._seen(Visit(visitor))
+
+
+class _Requests:
+    """Tells of the requests on one connection, for people to see; nothing depends on it. The proxy sends the next one
+    only behind an answer, and heads in one piece, so it is enough to look at where the direction changes."""
+
+    def __init__(self, seen: Callable[[Visit], object], visitor: str) -> None:
+        self._seen = seen
+        self._visitor = visitor
+        self._asked: Visit | None = None
+        self._upgraded = False
+
+    def inwards(self, data: bytes) -> None:
+        found = None if self._asked or self._upgraded else _REQUEST.match(data)
+        if found is not None:
+            forwarded = _FORWARDED.search(data, 0, data.find(b"\r\n\r\n") + 2)
+            visitor = forwarded[1].decode() if forwarded else self._visitor
+            self._asked = Visit(visitor, b" ".join(found.groups()).decode(), seconds=time.monotonic())
+
+    def outwards(self, data: bytes) -> None:
+        found = _ANSWER.match(data) if self._asked else None
+        if found is not None and self._asked is not None and (found[1] == b"101" or not found[1].startswith(b"1")):
+            asked, self._asked, self._upgraded = self._asked, None, found[1] == b"101"
+            self._seen(asked._replace(status=int(found[1]), seconds=time.monotonic() - asked.seconds))
+
+
+def reason_of(error: OSError) -> str:
+    """The system's words for it."""
+    if error.errno and error.errno > 0 and isinstance(error, ConnectionError | TimeoutError):
+        return os.strerror(error.errno)
+    return error.strerror or str(error) or "no answer in time"

@@ -1,0 +1,321 @@
+"""The tunnels of one client, kept open whatever happens to its connections and to the node.
+
+One task does it (``_keep``): it compares what is with what should be, and takes the next step. A lost connection is
+replaced and no stream notices. A node that knows nothing of the client gets all tunnels again, under their names and
+ports; streams on the carrier to the former one go on until they end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from typing import Final, Self, TypeVar
+
+import msgspec
+
+from relay import errors
+from relay.client.api import Client
+from relay.client.events import Event
+from relay.client.tunnels.carrier import Carrier
+from relay.client.tunnels.flows import Flows, place_of
+from relay.client.tunnels.options import LOOPBACK, Exposure, target_of
+from relay.client.tunnels.service import Service, Tasks, Visit, reason_of
+from relay.errors import RelayError
+from relay.wire.tunnels.frames import Opening
+from relay.wire.tunnels.stream import Stream
+from relay.wire.tunnels.terms import PREFIX, Asked, Closed, Granted, Lease, Wanted
+
+log = logging.getLogger("relay.client")
+
+T = TypeVar("T")
+
+LOOK_S: Final = 0.1
+AGAIN_S_MAX: Final = 2.0
+"""After a failure the next step waits twice as long as the one before, up to this."""
+HEALTH_S: Final = 5.0
+FAILED_CHECKS: Final = 2
+"""So many in a row, and a service is down."""
+
+
+class Tunnel:
+    """One that a client wants open. ``url``: where visitors go. ``healthy``: by the last checks."""
+
+    def __init__(self, number: int, wanted: Wanted, service: Service) -> None:
+        self.number = number
+        self.wanted = wanted
+        self.service = service
+        self.url = ""
+        self.healthy = self.told_healthy = True
+        self.flows: Flows | None = None
+        self.carrier: Carrier | None = None
+        """The one on which it is open."""
+        self.error: RelayError | None = None
+        self.opened = asyncio.Event()
+        self.closed = asyncio.Event()
+
+    async def wait_closed(self) -> RelayError | None:
+        """Wait until it takes no more visitors; why, unless the client has closed it."""
+        await self.closed.wait()
+        return self.error
+
+
+class Tunnels:
+    """To be used with ``async with``. ``allow``: targets to which the node's operators may open tunnels.
+    ``on_visit(tunnel, visit)``: see ``Visit``. ``on_change(tunnel)``: it was opened, again too, or closed, or its
+    health has changed. Raises ``ConfigError``."""
+
+    def __init__(
+        self,
+        client: Client,
+        allow: Iterable[str | int] = (),
+        on_visit: Callable[[Tunnel, Visit], object] | None = None,
+        on_change: Callable[[Tunnel], object] = lambda tunnel: None,
+    ) -> None:
+        self.tunnels: dict[int, Tunnel] = {}
+        self._client = client
+        self._allow = [target_of(each) for each in allow]
+        self._on_visit = on_visit
+        self._on_change = on_change
+        self._numbers = count(1)
+        self._services = _Services()
+        self._carrier: Carrier | None = None
+        self._former: list[Carrier] = []
+        self._leased_in: object = None
+        """The session that answers for the carrier."""
+        self._tasks = Tasks()
+        self._stepping = asyncio.Lock()
+        self._stops: list[Callable[[], object]] = []
+
+    async def __aenter__(self) -> Self:
+        await self._step()
+        self._stops = [
+            self._client.on_push(f"{PREFIX}.closed", self._closed_by_node).stop,
+            self._client.on_pull(f"{PREFIX}.asked", self._asked),
+        ]
+        self._tasks.spawn(self._keep())
+        self._tasks.spawn(self._tick())
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self._tasks.cancel()
+        for stop in self._stops:
+            stop()
+        for tunnel in list(self.tunnels.values()):
+            self._end(tunnel, None)
+        await asyncio.gather(*(each.close("the client has stopped") for each in self._carriers()))
+
+    @property
+    def streams(self) -> int:
+        """Connections that are open."""
+        return sum(len(each.mux.streams) for each in self._carriers())
+
+    async def expose(self, exposure: Exposure) -> Tunnel:
+        """Open a tunnel, and keep it open. Raises ``RelayError``."""
+        if exposure.to:
+            raise errors.ConfigError("a service for certain users has no tunnel: Forwards.offer takes it")
+        number = next(self._numbers)
+        on_visit = self._on_visit
+        seen = None if on_visit is None else lambda visit: on_visit(tunnel, visit)
+        tunnel: Tunnel = Tunnel(number, exposure.wanted(), Service(exposure, self._tasks.spawn, seen))
+        self.tunnels[number] = self._services.tunnels[number] = tunnel
+        try:
+            await asyncio.wait_for(tunnel.opened.wait(), self._client.options.request_timeout_s)
+        except TimeoutError:
+            self._end(tunnel, errors.DeadlineExceeded(f"the tunnel is not open in time: {tunnel.error or 'no answer'}"))
+        if tunnel.closed.is_set() and tunnel.error is not None:
+            raise tunnel.error
+        if exposure.health_s or exposure.health_path:
+            self._tasks.spawn(self._check(tunnel))
+        return tunnel
+
+    async def withdraw(self, tunnel: Tunnel) -> None:
+        """Take no more visitors for it; open connections go on. Raises ``RelayError``."""
+        async with self._stepping:
+            self.tunnels.pop(tunnel.number, None)
+            try:
+                await self._client.pull(f"{PREFIX}.close", tunnel.number)
+            finally:
+                self._end(tunnel, None)
+
+    # --- keeping it up ----------------------------------------------------------------------------------------------
+
+    async def _keep(self) -> None:
+        wait_s = LOOK_S
+        while self._client.state != "closed":
+            try:
+                async with self._stepping:
+                    await self._step()
+                wait_s = LOOK_S
+            except RelayError as error:
+                log.info("tunnels: %s", error)
+                wait_s = min(2 * wait_s, AGAIN_S_MAX)
+            await asyncio.sleep(wait_s)
+        why = await self._client.wait_closed()
+        for tunnel in list(self.tunnels.values()):
+            self._end(tunnel, why or errors.ConnectionClosed("the client is closed"))
+
+    async def _step(self) -> None:
+        client, carrier = self._client, self._carrier
+        session = client.welcome.session, client.welcome.node
+        if carrier is None or carrier.mux.over or session != self._leased_in:
+            carrier = await self._lease()
+            self._leased_in = session
+        if not carrier.attached:
+            try:
+                await carrier.connect(client.address)
+            except errors.Gone:
+                self._leased_in = None
+                raise
+        for tunnel in list(self.tunnels.values()):
+            if tunnel.carrier is not carrier:
+                await self._open(tunnel, carrier)
+            elif tunnel.healthy != tunnel.told_healthy:
+                healthy = tunnel.healthy
+                await client.pull(f"{PREFIX}.health", {"number": tunnel.number, "healthy": healthy})
+                tunnel.told_healthy = healthy
+                self._on_change(tunnel)
+        failed = [each.error for each in self.tunnels.values() if each.error is not None]
+        if failed:
+            raise failed[0]
+
+    async def _lease(self) -> Carrier:
+        before = self._carrier
+        ticket = "" if before is None or before.mux.over else before.lease.ticket
+        try:
+            lease = _read(await self._client.pull(f"{PREFIX}.carrier", ticket), Lease)
+        except (errors.Denied, errors.Unsupported) as error:
+            for tunnel in list(self.tunnels.values()):
+                self._end(tunnel, error)
+            raise
+        if before is not None and lease.ticket == ticket:
+            for tunnel in [each for each in self.tunnels.values() if each.carrier is before]:
+                if tunnel.number not in lease.tunnels:
+                    self._end(tunnel, errors.Gone("the node has closed it while the client was away"))
+            return before
+        if before is not None:
+            self._former.append(before)
+        self._carrier = Carrier(lease, self._services, self._client.options)
+        return self._carrier
+
+    async def _open(self, tunnel: Tunnel, carrier: Carrier) -> None:
+        try:
+            asked = {"number": tunnel.number, "wanted": tunnel.wanted}
+            granted = _read(await self._client.pull(f"{PREFIX}.open", asked), Granted)
+            host = self._client.address.host or LOOPBACK
+            if granted.secret:
+                await self._flow(tunnel, carrier, host, granted)
+        except RelayError as error:
+            tunnel.error = error
+            if isinstance(error, errors.NotFound):
+                self._leased_in = None
+            # What it had before may still be held by a node that is stopping.
+            held = tunnel.url and isinstance(error, errors.Conflict)
+            if not (held or error.temporary or error.outcome == "unknown"):
+                self._end(tunnel, error)
+            return
+        if tunnel.closed.is_set():
+            self._end(tunnel, tunnel.error)
+            await self._client.pull(f"{PREFIX}.close", tunnel.number)
+            return
+        tunnel.wanted = msgspec.structs.replace(tunnel.wanted, name=granted.name, port=granted.port)
+        tunnel.url = granted.url.replace("://:", f"://[{host}]:" if ":" in host else f"://{host}:")
+        tunnel.carrier, tunnel.error, tunnel.told_healthy = carrier, None, True
+        tunnel.opened.set()
+        self._on_change(tunnel)
+
+    async def _flow(self, tunnel: Tunnel, carrier: Carrier, host: str, granted: Granted) -> None:
+        try:
+            places = await place_of(*tunnel.service.target), await place_of(host, granted.port)
+        except OSError as error:
+            raise errors.Unavailable(f"{tunnel.service.target}: {reason_of(error)}") from None
+        if tunnel.flows is not None:
+            tunnel.flows.close()
+        tunnel.flows = Flows(*places, granted.secret, partial(carrier.mux.datagram, tunnel.number))
+
+    async def _tick(self) -> None:
+        while True:
+            await asyncio.sleep(LOOK_S)
+            for carrier in self._carriers():
+                carrier.tick()
+            for carrier in [each for each in self._former if not (each.attached and each.mux.streams)]:
+                self._former.remove(carrier)
+                self._tasks.spawn(carrier.close("the client has gone to another node"))
+            for tunnel in self.tunnels.values():
+                if tunnel.flows is not None:
+                    tunnel.flows.tick()
+
+    async def _check(self, tunnel: Tunnel) -> None:
+        failed = FAILED_CHECKS - 1  # the first check counts at once
+        while not tunnel.closed.is_set():
+            failed = 0 if await tunnel.service.answers() else failed + 1
+            tunnel.healthy = failed < FAILED_CHECKS
+            with suppress(TimeoutError):
+                await asyncio.wait_for(tunnel.closed.wait(), tunnel.service.exposure.health_s or HEALTH_S)
+
+    # --- what the node says -----------------------------------------------------------------------------------------
+
+    def _closed_by_node(self, event: Event) -> None:
+        if event.sender_session:
+            return
+        closed = _read(event, Closed)
+        if closed.number in self.tunnels:
+            self._end(self.tunnels[closed.number], errors.Gone(closed.why))
+
+    async def _asked(self, event: Event) -> str:
+        asked = _read(event, Asked)
+        if event.sender_session or target_of(asked.target) not in self._allow:
+            allowed = ", ".join(map(str, self._allow)) or "nothing"
+            raise errors.Denied(f"the client does not allow tunnels to {asked.target}; it allows {allowed}")
+        exposure = Exposure(kind=asked.wanted.kind, name=asked.wanted.name, port=asked.wanted.port, target=asked.target)
+        return (await self.expose(exposure)).url
+
+    def _end(self, tunnel: Tunnel, error: RelayError | None) -> None:
+        self.tunnels.pop(tunnel.number, None)
+        if tunnel.flows is not None:
+            tunnel.flows.close()
+            tunnel.flows = None
+        if tunnel.closed.is_set():
+            return
+        # Streams that the node has opened before may still be on their way.
+        asyncio.get_running_loop().call_later(AGAIN_S_MAX, self._services.tunnels.pop, tunnel.number, None)
+        tunnel.error = error
+        tunnel.closed.set()
+        tunnel.opened.set()
+        if tunnel.url:
+            self._on_change(tunnel)
+
+    def _carriers(self) -> list[Carrier]:
+        return self._former if self._carrier is None else [self._carrier, *self._former]
+
+
+class _Services:
+    """What the node begins on a carrier goes to the tunnel that it names, and nowhere else."""
+
+    def __init__(self) -> None:
+        self.tunnels: dict[int, Tunnel] = {}
+
+    def opened(self, stream: Stream, opening: Opening) -> None:
+        tunnel = self.tunnels.get(opening.number)
+        if tunnel is None or tunnel.wanted.kind == "udp":
+            stream.reset("the client has no such tunnel")
+        else:
+            tunnel.service.take(stream, opening)
+
+    def datagram(self, number: int, flow: int, data: bytes) -> None:
+        tunnel = self.tunnels.get(number)
+        if tunnel is not None and tunnel.flows is not None:
+            tunnel.flows.receive(flow, data)
+
+    def left(self, why: str) -> None:
+        log.info("tunnels: %s", why)
+
+
+def _read(event: Event, kind: type[T]) -> T:
+    try:
+        return msgspec.json.decode(event.body, type=kind)
+    except msgspec.DecodeError as error:
+        raise errors.RemoteProtocolError(f"what the node says of tunnels cannot be read: {error}") from None

@@ -1,0 +1,40 @@
+"""``$tunnel.…``, as clients call them. Source: ``docs/tunnels.md``."""
+
+from __future__ import annotations
+
+from relay import app
+from relay.nat.tunnels.registry import Registry
+from relay.wire.tunnels.terms import PREFIX, Granted, Lease, Number, Short, Wanted
+
+
+@app.route(PREFIX)
+class Procedures:
+    """Each is about the carrier of the session that calls."""
+
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+
+    @app.pull
+    def carrier(self, ctx: app.Context, ticket: Short = "") -> Lease:
+        """Go on with the carrier that has this ticket; if there is none, a new one, without tunnels."""
+        return self._registry.lease(ctx.session, ticket)
+
+    @app.pull
+    def open(self, ctx: app.Context, number: Number, wanted: Wanted) -> Granted:
+        """Open a tunnel under a number that the client chooses."""
+        return self._registry.open(ctx.session, number, wanted)
+
+    @app.pull
+    def close(self, ctx: app.Context, number: Number) -> None:
+        """Take no more visitors for a tunnel; its open streams go on."""
+        tunnel = self._registry.carrier_of(ctx.session).tunnels.get(number)
+        if tunnel is not None:
+            self._registry.close(tunnel)
+
+    @app.pull
+    def health(self, ctx: app.Context, number: Number, healthy: bool) -> None:
+        """Say whether the service behind a tunnel answers."""
+        tunnel = self._registry.carrier_of(ctx.session).tunnels.get(number)
+        if tunnel is not None and tunnel.healthy != healthy:
+            tunnel.healthy = healthy
+            tunnel.name.door.changed()

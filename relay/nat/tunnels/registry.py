@@ -1,0 +1,235 @@
+"""Which tunnels are open, and who may open which.
+
+A name, and a host of HTTP, belong to one user as long as one of that user's tunnels has them. Another client of the
+same user takes a name over, or with ``balance`` joins it; streams that are open stay where they are.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from relay import errors
+from relay.config.tunnels import Tunnels
+from relay.nat.tunnels.accounts import Account, Accounts
+from relay.nat.tunnels.carrier import Carrier
+from relay.nat.tunnels.names import Door, Name, Tunnel
+from relay.wire import kinds
+from relay.wire.message import Message
+from relay.wire.tunnels.frames import TICKET_BYTES
+from relay.wire.tunnels.pipe import Soon
+from relay.wire.tunnels.terms import PREFIX, Closed, Granted, Lease, Wanted, Windows
+
+if TYPE_CHECKING:
+    from relay.core.session import Session
+    from relay.core.wheel import Wheel
+    from relay.interfaces import INode
+
+NAME_BYTES: Final = 5
+"""Of a name that the node chooses: not to be guessed by trying."""
+
+MakeDoor = Callable[[Name, Iterable[int]], Door]
+"""Opens the door of a name, on the first of these ports that is free if it needs one. Raises ``RelayError``."""
+
+
+class Registry:
+    """As a plugin it hears of sessions that end. ``stopping()``: whether the node sends its clients away."""
+
+    name = "tunnels"
+
+    def __init__(
+        self,
+        config: Tunnels,
+        node: INode,
+        wheel: Wheel,
+        soon: Soon,
+        make_door: MakeDoor,
+        random_bytes: Callable[[int], bytes],
+        stopping: Callable[[], bool],
+    ) -> None:
+        self.accounts = Accounts(config)
+        self.names: dict[str, Name] = {}
+        self.carriers: dict[str, Carrier] = {}
+        self._node = node
+        self._wheel = wheel
+        self._soon = soon
+        self._make_door = make_door
+        self._random_bytes = random_bytes
+        self._stopping = stopping
+        self._of: dict[Session, Carrier] = {}
+
+    def lease(self, session: Session, ticket: str) -> Lease:
+        """The carrier with that ticket, if it is this user's; else a new one. Raises ``RelayError``."""
+        if session.identity.permissions.rule("expose").none:
+            raise errors.Denied("no permission `expose`")
+        if self._stopping():
+            raise errors.Unavailable("the node takes no tunnels: it is sending its clients away")
+        config, carrier, before = self.accounts.config, self.carriers.get(ticket), self._of.get(session)
+        if carrier is not None and (carrier.owner[0], carrier.identity.user) != (session.realm.name, session.user):
+            carrier = None
+        if before is not None and before is not carrier:
+            before.close("the session has asked for another carrier")
+        if carrier is None:
+            if len(self.carriers) >= config.clients_max:
+                text = f"the node has {len(self.carriers)} clients with tunnels, its limit (tunnels.clients_max)"
+                raise errors.LimitExceeded(text, temporary=True)
+            windows = Windows(config.streams_max, config.window_bytes_max, config.windows_bytes_max)
+            lease = Lease(self._random_bytes(TICKET_BYTES // 2).hex(), config.away_s, windows)
+            carrier = self.carriers[lease.ticket] = Carrier(
+                lease, session, self._wheel.clock.seconds, self._soon, self._ended
+            )
+        if carrier.session is not None:
+            self._of.pop(carrier.session, None)
+        carrier.session, self._of[session] = session, carrier
+        self._check(carrier, session)
+        return msgspec.structs.replace(carrier.lease, tunnels=tuple(carrier.tunnels))
+
+    def greeted(self, ticket: bytes) -> Carrier | None:
+        """The carrier that a connection with this ticket may serve."""
+        carrier = self.carriers.get(ticket.decode("latin-1"))
+        return carrier if carrier is not None and carrier.session is not None else None
+
+    def carrier_of(self, session: Session) -> Carrier:
+        """Raises ``NotFound``."""
+        carrier = self._of.get(session)
+        if carrier is None:
+            raise errors.NotFound(f"this session has no carrier: call {PREFIX}.carrier first", temporary=True)
+        return carrier
+
+    def open(self, session: Session, number: int, wanted: Wanted) -> Granted:
+        """Open the tunnel ``number`` of a session's carrier; again, if it is open. Raises ``RelayError``."""
+        carrier = self.carrier_of(session)
+        tunnel = carrier.tunnels.get(number)
+        if tunnel is None:
+            account = self.accounts.of(session.identity, self._wheel.clock.seconds())
+            wanted = self._allowed(session, account, wanted)
+            name = self._name(carrier, account, wanted)
+            replaced = list(name.tunnels) if wanted.balance == "alone" else []
+            tunnel = carrier.tunnels[number] = Tunnel(name, carrier, number, wanted, account, self._wheel)
+            account.tunnels += 1
+            name.tunnels.append(tunnel)
+            for each in replaced:
+                self.close(each, "another client of this user has taken the name")
+            name.door.changed()
+        door = tunnel.name.door
+        return Granted(tunnel.wanted.name, door.url, door.port, door.secret_for(tunnel))
+
+    def close(self, tunnel: Tunnel, why: str = "") -> None:
+        """No more visitors for it; with ``why`` its client is told."""
+        name, session = tunnel.name, tunnel.carrier.session
+        del tunnel.carrier.tunnels[tunnel.number]
+        tunnel.account.tunnels -= 1
+        name.tunnels.remove(tunnel)
+        if name.tunnels:
+            name.door.changed()
+        else:
+            del self.names[name.wanted.name]
+            name.door.close()
+        if why and session is not None and not session.ended:
+            body = msgspec.json.encode(Closed(tunnel.number, why))
+            self._node.push_session(session, Message(kinds.PUSH, f"{PREFIX}.closed", body, kinds.JSON))
+
+    def sweep(self, unix_s: float) -> None:
+        """A second has passed."""
+        self.accounts.tick(unix_s)
+        for carrier in list(self.carriers.values()):
+            session = carrier.session
+            if session is not None and session.ended:
+                self.session_ended(session, "")
+            elif session is not None and session.identity is not carrier.identity:
+                self._check(carrier, session)
+            if carrier.session is None and not carrier.tunnels and not carrier.mux.streams:
+                carrier.close("its session has ended")
+            carrier.tick()
+
+    def session_ended(self, session: Session, text: str) -> None:
+        """As a plugin's hook. A node that sends its clients away gives their names up, and lets their streams end."""
+        carrier = self._of.pop(session, None)
+        if carrier is None:
+            return
+        carrier.session = None
+        if self._stopping():
+            for tunnel in list(carrier.tunnels.values()):
+                self.close(tunnel)
+        else:
+            carrier.cut()
+
+    def _ended(self, carrier: Carrier) -> None:
+        del self.carriers[carrier.lease.ticket]
+        if carrier.session is not None:
+            del self._of[carrier.session]
+        for tunnel in list(carrier.tunnels.values()):
+            self.close(tunnel)
+
+    def _check(self, carrier: Carrier, session: Session) -> None:
+        """The session may have become another user, or have lost a permission."""
+        if session.user != carrier.identity.user:
+            carrier.close("the session has become another user's")
+            return
+        carrier.identity = session.identity
+        for tunnel in list(carrier.tunnels.values()):
+            if not session.identity.permissions.allows("expose", tunnel.wanted.name):
+                self.close(tunnel, f"no permission `expose` for {tunnel.wanted.name} any more")
+
+    def _allowed(self, session: Session, account: Account, wanted: Wanted) -> Wanted:
+        """``wanted`` with a name and a host. Raises ``Denied`` or ``BadBody``."""
+        permissions, domain = session.identity.permissions, self.accounts.config.domain
+        name = wanted.name or self._random_bytes(NAME_BYTES).hex()
+        if not permissions.allows("expose", name):
+            raise permissions.denied("expose", f"no permission `expose` for the name {name}")
+        for network in (*wanted.allow, *wanted.deny):
+            try:
+                ipaddress.ip_network(network, strict=False)
+            except ValueError:
+                raise errors.BadBody(f"expected a network such as 10.0.0.0/8, got {network!r}") from None
+        if wanted.port if wanted.kind == "http" else wanted.host or wanted.path:
+            raise errors.BadBody("a port is for tcp and udp, a host and a path are for http")
+        if wanted.kind != "http":
+            return msgspec.structs.replace(wanted, name=name)
+        host = wanted.host or f"{name}.{domain}"
+        listed = self.accounts.has_host(account.quota, host)
+        below = host.endswith(f".{domain}") and permissions.allows("expose", host.removesuffix(f".{domain}"))
+        if not (below if listed is None else listed):
+            raise errors.Denied(f"the host {host} is not among this user's (hosts of its quota, permission `expose`)")
+        return msgspec.structs.replace(wanted, name=name, host=host, path=wanted.path.rstrip("/"))
+
+    def _name(self, carrier: Carrier, account: Account, wanted: Wanted) -> Name:
+        """The name that ``wanted`` is to be a tunnel of, made if there is none. Raises ``RelayError``."""
+        name = self.names.get(wanted.name)
+        if name is not None and name.owner != carrier.owner:
+            raise errors.Conflict(f"the name {wanted.name} belongs to another user's tunnel; choose another")
+        others = (each for each in self.names.values() if each.owner != carrier.owner)
+        if wanted.host and any(each.wanted.host == wanted.host for each in others):
+            raise errors.Conflict(f"the host {wanted.host} belongs to another user's tunnel; choose another")
+        fits = name is not None and _terms(name.wanted) == _terms(wanted) and wanted.port in (0, name.door.port)
+        # Who comes alone replaces what there is; so does anybody where no client is there any more.
+        leaving = [] if name is None else name.tunnels
+        if wanted.balance != "alone" and (fits or any(each.carrier.attached for each in leaving)):
+            if not fits:
+                raise errors.Conflict(f"the tunnels of {wanted.name} have another kind, place, balance or address list")
+            leaving = []
+        if account.tunnels - sum(each.account is account for each in leaving) >= account.quota.tunnels_max:
+            raise errors.LimitExceeded(f"at most {account.quota.tunnels_max} tunnels (tunnels_max of the quota)")
+        if name is not None and fits:
+            return name
+        ports = [each for each in self.accounts.ports(account.quota) if wanted.port in (0, each)]
+        if wanted.kind != "http" and not ports:
+            raise errors.Denied(f"port {wanted.port} is not among this user's (ports of its quota)")
+        if name is not None:
+            # The port may be needed again, and is not free before the next turn.
+            for each in list(name.tunnels):
+                self.close(each, "another client of this user has taken the name")
+            raise errors.Unavailable(f"the former tunnel {wanted.name} is being closed; ask again", temporary=True)
+        # Not the lowest: that may have been another user's a moment ago, whose visitors still come.
+        start = int.from_bytes(self._random_bytes(4)) % (len(ports) or 1)
+        ports = ports[start:] + ports[:start]
+        name = self.names[wanted.name] = Name(wanted, carrier.owner, lambda made: self._make_door(made, ports))
+        return name
+
+
+def _terms(wanted: Wanted) -> object:
+    """What all tunnels of a name have in common."""
+    return wanted.kind, wanted.host, wanted.path, wanted.balance, wanted.allow, wanted.deny

@@ -1,0 +1,36 @@
+"""What can be wrong with the section ``tunnels`` that no single setting shows."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterator
+
+from relay.config import Config
+from relay.config.addresses import PORT_MAX
+from relay.config.tunnels import Tunnels, port_range
+from relay.errors import BadName
+from relay.wire.names import check_pattern
+
+
+def problems(config: Config, tunnels: Tunnels) -> Iterator[str]:
+    """One sentence for each."""
+    if config.workers != 1:
+        yield "tunnels: a tunnel lives in one process; use workers: 1, or a node of its own for tunnels"
+    try:
+        ipaddress.ip_address(tunnels.interface)
+    except ValueError:
+        yield f"tunnels.interface: expected an IP address such as 0.0.0.0, got {tunnels.interface!r}"
+    own = {f"tunnels.quotas[{index}]": each for index, each in enumerate(tunnels.quotas)}
+    for path, quota in {"tunnels.quota": tunnels.quota, **own}.items():
+        for ports in quota.ports:
+            found = port_range(ports)
+            if not found or found[0] < 1 or found[-1] > PORT_MAX:
+                yield f"{path}.ports: expected ports from 1 to {PORT_MAX}, the lower one first, got {ports}"
+    for path, each in own.items():
+        if not each.users and not each.tokens:
+            yield f"{path}: is for nobody; give users or tokens"
+        for user in each.users:
+            try:
+                check_pattern(user)
+            except BadName as error:
+                yield f"{path}.users: {error}"
