@@ -146,6 +146,7 @@ func main() {
 		os.Stdin.Read(line[:])
 	}
 	r.measure(*warmup, *seconds)
+	r.leave()
 }
 
 func (r *run) measure(warmup, seconds float64) {

@@ -71,6 +71,14 @@ func (r relayMessages) open(dst []byte, user string) []byte {
 	return appendFrame(dst, kindHello, codecJSON, 0, "", nil, r.hello(user))
 }
 
+// leave: a session that can be resumed would wait for its client, with its memberships, into the next measurement.
+func (r relayMessages) leave(dst []byte) []byte {
+	if r.books == nil {
+		return nil
+	}
+	return appendFrame(dst, kindGoodbye, codecJSON, 0, "", nil, []byte(`{"reason":1}`))
+}
+
 func (r relayMessages) subscribe(dst []byte, channel string) []byte {
 	return appendFrame(dst, kindSubscribe, codecRaw, 1, channel, nil, nil)
 }
@@ -164,6 +172,13 @@ func (r *relayStream) open(dst []byte, user string) []byte {
 	}
 	dst = append(dst, 0xD2, 'R', 'L', 'Y')
 	return framed(dst, func(d []byte) []byte { return r.relayMessages.open(d, user) })
+}
+
+func (r *relayStream) leave(dst []byte) []byte {
+	if r.books == nil {
+		return nil
+	}
+	return framed(dst, r.relayMessages.leave)
 }
 
 func (r *relayStream) subscribe(dst []byte, channel string) []byte {

@@ -92,6 +92,13 @@ func (w *webSocket) open(dst []byte, user string) []byte {
 	return append(dst, "\r\n"...)
 }
 
+func (w *webSocket) leave(dst []byte) []byte {
+	if inner, able := w.messageDialect.(leaver); able && inner.leave(nil) != nil {
+		return w.wrap(dst, inner.leave)
+	}
+	return nil
+}
+
 func (w *webSocket) subscribe(dst []byte, channel string) []byte {
 	return w.wrap(dst, func(d []byte) []byte { return w.messageDialect.subscribe(d, channel) })
 }

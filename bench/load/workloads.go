@@ -25,6 +25,7 @@ type run struct {
 	firstError                        atomic.Value
 	ending                            atomic.Bool
 	body                              []byte
+	served                            sync.Map // the connections that are read
 }
 
 const stampBytes = 16
@@ -94,8 +95,38 @@ func (r *run) open(n int, user string, prepare func(*conn) error) ([]*conn, erro
 }
 
 func (r *run) serve(c *conn, handle func(*conn, *event), after func(*conn, int)) {
+	ended := make(chan struct{})
+	defer close(ended)
+	r.served.Store(c, ended)
 	if err := c.run(handle, after); err != nil {
 		r.fail(err)
+	}
+}
+
+// leaver: a dialect whose sessions may have to be ended; nil: not this one.
+type leaver interface {
+	leave(dst []byte) []byte
+}
+
+// leave says goodbye where that is needed, and waits until the server has heard it.
+func (r *run) leave() {
+	var open []chan struct{}
+	r.served.Range(func(key, ended any) bool {
+		c := key.(*conn)
+		if speak, able := c.speak.(leaver); able {
+			if goodbye := speak.leave(nil); goodbye != nil && c.send(goodbye) == nil {
+				open = append(open, ended.(chan struct{}))
+			}
+		}
+		return true
+	})
+	late := time.After(5 * time.Second)
+	for _, ended := range open {
+		select {
+		case <-ended:
+		case <-late:
+			return
+		}
 	}
 }
 
