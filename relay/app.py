@@ -420,22 +420,25 @@ def _reply(answer: IAnswer, result: Any, codec: int, more: bool = False) -> None
 def _direct(application: Application, method: Method, bytes_max: int) -> Callable[[bytes, int], object]:
     """As ``IDirectProvider.direct``, for a method that takes no context."""
     label, function, call, bare = method.label, method.function, method.arguments.call, method.arguments.bare
-    now, spent, calls = application._operations.now, application._operations.spent, application.calls
+    operations, calls = application._operations, application.calls
+    ticks, seconds, slow_s = operations.ticks, operations.seconds, operations.slow_s
 
     def direct(body: bytes, codec: int) -> object:
-        started_at = now()
+        began = ticks()
         try:
             if application._stopping or len(application._running) >= application._running_max:
                 raise _unavailable(application)
             calls[label] += 1
             result = function(body) if bare else call(function, body, codec, None)
         except MISTAKES as error:
-            spent(label, now() - started_at)
+            operations.spent(label, ticks() - began)
             return partial(_fail, application._told(method, error))
-        if type(result) is bytes and len(result) <= bytes_max:
-            spent(label, now() - started_at)
+        took_s = ticks() - began
+        # Fast path; it counts as ``spent`` does, as a call more costs 60 ns.
+        if type(result) is bytes and len(result) <= bytes_max and took_s < slow_s:
+            seconds[label] += took_s
             return result
-        return partial(application._conclude, method, result, codec, started_at)
+        return partial(application._conclude, method, result, codec, operations.now() - took_s)
 
     return direct
 

@@ -39,7 +39,7 @@ class Operations:
 
     def __init__(self, clock: IReactorTime, slow_operation_ms: int) -> None:
         self._clock = clock
-        self._slow_s = slow_operation_ms / 1000
+        self.slow_s = slow_operation_ms / 1000
         self._seldom = Seldom(clock)
         self._watched: dict[Operation, None] = {}
         self._timer: IDelayedCall | None = None
@@ -47,13 +47,15 @@ class Operations:
         self.errors: defaultdict[str, int] = defaultdict(int)
         self.slow = 0
         self.now = clock.seconds
+        self.ticks: Callable[[], float] = getattr(clock, "monotonic", clock.seconds)
+        """As ``now`` from another beginning, where the clock has such a time for less."""
         self.on_hook: Callable[[str, tuple[Any, ...], object, float], None] | None = None
         """Told of each hook that is done: label, arguments, result, seconds. Any: what hooks take."""
 
     def spent(self, label: str, seconds: float) -> None:
         """An operation took that long, without a wait."""
         self.seconds[label] += seconds
-        if seconds >= self._slow_s:
+        if seconds >= self.slow_s:
             self._report(label, seconds, seconds)
 
     def begin(self, label: str, started_at: float) -> Operation:
@@ -63,14 +65,14 @@ class Operations:
         operation = Operation(label, started_at, blocked_s)
         self._watched[operation] = None
         if self._timer is None:
-            self._timer = self._clock.callLater(self._slow_s, self._look)
+            self._timer = self._clock.callLater(self.slow_s, self._look)
         return operation
 
     def end(self, operation: Operation) -> None:
         """It is over."""
         self._watched.pop(operation, None)
         total_s = self.now() - operation.started_at
-        if total_s >= self._slow_s:
+        if total_s >= self.slow_s:
             self._report(operation.label, total_s, operation.blocked_s)
 
     def failed(self, label: str, what: str, failure: Failure | None = None) -> None:
@@ -106,7 +108,7 @@ class Operations:
         self._timer = None
         now = self.now()
         for operation in list(self._watched):
-            left_s = operation.started_at + self._slow_s - now
+            left_s = operation.started_at + self.slow_s - now
             if left_s > 0:
                 self._timer = self._clock.callLater(max(left_s, WATCH_S_MIN), self._look)
                 return

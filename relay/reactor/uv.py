@@ -142,6 +142,7 @@ class UvReactor(NativeSockets, AsyncioSelectorReactor):  # type: ignore[misc]  #
     # IReactorTime.  The base class asks for the time and sorts all new calls at each call; only the earliest matters.
 
     seconds = staticmethod(lambda: time.monotonic() + _AHEAD_S)
+    monotonic = staticmethod(time.monotonic)  # for differences alone, at a third of the cost
 
     def callLater(self, delay: float, callable: Callable[..., Any], *args: object, **kw: object) -> DelayedCall:
         """Call ``callable`` after ``delay`` seconds, to the next millisecond."""

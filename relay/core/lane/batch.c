@@ -9,6 +9,8 @@ struct made {
     PyObject *joined[IN_WEBSOCKET + 1];
     size_t count; /* of messages */
     PyObject *messages[ENTRIES_MAX];
+    PyObject *fields; /* of the last message with a deadline: the next one mostly has the same, and shares them */
+    uint64_t deadline_ms;
     int64_t kept_bytes, bytes_out;
 };
 
@@ -26,6 +28,15 @@ PyObject *straight(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max
     PyObject *outbox = AT(peer, Outlet, outbox);
     const bool binary = encoding == BINARY_STREAM || encoding == WS_BINARY;
     return binary && IS_A(outbox, Outbox) && AT(outbox, Outbox, paused) == Py_False ? peer : NULL;
+}
+
+/* What the `send` of `peer` would call with a frame and nothing else, or NULL. Not owned. */
+PyObject *shortcut(PyObject *peer)
+{
+    PyObject *outbox = AT(peer, Outlet, outbox), *send = AT(peer, Outlet, send);
+    const bool plain = IS(outbox, StraightOutbox) && AT(outbox, Outbox, paused) == Py_False &&
+                       is_exactly(send, &PyMethod_Type) && PyMethod_GET_SELF(send) == outbox;
+    return plain ? AT(outbox, Outbox, _write) : NULL;
 }
 
 /* The sender's fields of the frames that leave by `route`; replies have none. */
@@ -68,7 +79,7 @@ void add_entry(struct run *run, const struct frame *frame, uint32_t seq, PyObjec
     struct batch *batch = &run->batch;
     batch->entries[batch->count++] = (struct entry){
         .codec = frame->codec, .seq = seq, .number = Py_XNewRef(number), .fields = frame->fields, .body = frame->body,
-        .field_bytes = with_fields ? frame->field_bytes : 0, .body_bytes = frame->body_bytes,
+        .field_bytes = with_fields ? frame->field_bytes : 0, .body_bytes = frame->body_bytes, .whole = frame->whole,
     };
     batch->body_bytes += frame->body_bytes;
 }
@@ -113,38 +124,47 @@ static PyObject *join(const struct batch *batch, PyObject *sender, enum framing 
     return joined;
 }
 
-static PyObject *message_of(const struct batch *batch, const struct entry *entry, PyObject *sender)
+/* The fields of the message of `entry`; NULL with an exception. Not owned. */
+static PyObject *fields_of(const struct entry *entry, struct made *made)
 {
-    PyObject *name = batch->route == NULL ? NULL : AT(batch->route, Route, name), *fields = Py_None;
-    if (entry->field_bytes) {
-        const uint64_t ms = read_number(entry->fields + FIELD_HEAD_BYTES, entry->field_bytes - FIELD_HEAD_BYTES);
+    if (!entry->field_bytes)
+        return Py_None;
+    const uint64_t ms = read_number(entry->fields + FIELD_HEAD_BYTES, entry->field_bytes - FIELD_HEAD_BYTES);
+    if (made->fields == NULL || made->deadline_ms != ms) {
         const int collects = PyGC_Disable(); /* no finalizer runs in the middle of a batch */
-        fields = Py_BuildValue("{iK}", DEADLINE_MS, (unsigned long long)ms);
+        Py_XSETREF(made->fields, Py_BuildValue("{iK}", DEADLINE_MS, (unsigned long long)ms));
         if (collects)
             PyGC_Enable();
+        made->deadline_ms = ms;
     }
+    return made->fields;
+}
+
+static PyObject *message_of(const struct batch *batch, const struct entry *entry, PyObject *sender, struct made *made)
+{
+    PyObject *name = batch->route == NULL ? NULL : AT(batch->route, Route, name);
     PyObject *parts[] = {
         PyLong_FromLong(batch->kind), name == NULL ? shapes.nothing : name,
-        PyBytes_FromStringAndSize((const char *)entry->body, (Py_ssize_t)entry->body_bytes),
+        entry->whole != NULL ? Py_NewRef(entry->whole)
+                             : PyBytes_FromStringAndSize((const char *)entry->body, (Py_ssize_t)entry->body_bytes),
         PyLong_FromLong(entry->codec), shapes.zero,
-        entry->number == NULL ? PyLong_FromUnsignedLong(entry->seq) : Py_NewRef(entry->number), fields, sender,
+        entry->number == NULL ? PyLong_FromUnsignedLong(entry->seq) : Py_NewRef(entry->number),
+        fields_of(entry, made), sender,
     };
     PyObject *message = NULL;
-    if (parts[0] && parts[2] && parts[3] && parts[5] && fields)
+    if (parts[0] && parts[2] && parts[3] && parts[5] && parts[6])
         message = PyObject_Vectorcall((PyObject *)shapes.Message, parts, 8, NULL);
     Py_XDECREF(parts[0]);
     Py_XDECREF(parts[2]);
     Py_XDECREF(parts[3]);
     Py_XDECREF(parts[5]);
-    if (entry->field_bytes)
-        Py_XDECREF(fields);
     return message;
 }
 
 static int make_messages(const struct batch *batch, PyObject *sender, struct made *made)
 {
     for (; made->count < batch->count; made->count++)
-        if ((made->messages[made->count] = message_of(batch, batch->entries + made->count, sender)) == NULL)
+        if ((made->messages[made->count] = message_of(batch, batch->entries + made->count, sender, made)) == NULL)
             return -1;
     return 0;
 }
@@ -153,7 +173,7 @@ static int make_messages(const struct batch *batch, PyObject *sender, struct mad
 static int hand_over(const struct batch *batch, PyObject *sender, struct made *made, PyObject *session, PyObject *peer)
 {
     const enum framing framing = count_of(AT(peer, Outlet, encoding)) == WS_BINARY ? IN_WEBSOCKET : ON_STREAM;
-    PyObject *send = Py_NewRef(AT(peer, Outlet, send));
+    PyObject *write = shortcut(peer), *send = Py_NewRef(write == NULL ? AT(peer, Outlet, send) : write);
     const bool failed =
         (made->joined[framing] == NULL && (made->joined[framing] = join(batch, sender, framing)) == NULL) ||
         (AT(session, Session, unacked) != Py_None && make_messages(batch, sender, made) < 0) ||
@@ -260,7 +280,7 @@ int64_t settle(struct run *run)
     if (!batch->count)
         return 0;
     struct made made;
-    made.joined[ON_STREAM] = made.joined[IN_WEBSOCKET] = NULL;
+    made.joined[ON_STREAM] = made.joined[IN_WEBSOCKET] = made.fields = NULL;
     made.count = 0;
     made.bytes_out = 0;
     made.kept_bytes = (int64_t)(batch->body_bytes + batch->count * KEPT_OVERHEAD);
@@ -273,6 +293,7 @@ int64_t settle(struct run *run)
         Py_DECREF(made.messages[--made.count]);
     Py_XDECREF(made.joined[ON_STREAM]);
     Py_XDECREF(made.joined[IN_WEBSOCKET]);
+    Py_XDECREF(made.fields);
     Py_DECREF(sender);
     empty(batch);
     return reached;

@@ -54,6 +54,7 @@ static enum outcome send_result(struct run *run, PyObject *session, PyObject *nu
         return LEFT;
     const struct frame frame = {
         .body = (const unsigned char *)PyBytes_AS_STRING(result), .body_bytes = (size_t)PyBytes_GET_SIZE(result),
+        .whole = result,
     };
     const enum outcome outcome = make_room(run, &frame, session, NULL, REPLY);
     if (outcome != TAKEN)

@@ -28,7 +28,7 @@ enum { KEPT_OVERHEAD = 128 };              /* relay/core/session.py */
 
 #define CLASSES(X)                                                                                                    \
     X(Lane) X(Route) X(Connection) X(Session) X(Identity) X(Hub) X(Metrics) X(Realm) X(Procedure) X(Registration)      \
-    X(RoutedPull) X(Outlet) X(Outbox) X(Message) X(Sender) X(RelayError)
+    X(RoutedPull) X(Outlet) X(Outbox) X(StraightOutbox) X(Message) X(Sender) X(RelayError)
 
 #define SLOTS(X)                                                                                                      \
     X(Lane, hub) X(Lane, config) X(Lane, routes) X(Lane, held) X(Lane, storing) X(Lane, calls_max)                     \
@@ -48,7 +48,7 @@ enum { KEPT_OVERHEAD = 128 };              /* relay/core/session.py */
     X(RoutedPull, provider) X(RoutedPull, provider_seq) X(RoutedPull, registration) X(RoutedPull, index)               \
     X(RoutedPull, open) X(RoutedPull, asked)                                                                           \
     X(Outlet, encoding) X(Outlet, encode) X(Outlet, outbox) X(Outlet, send) X(Outlet, ended) X(Outbox, paused)         \
-    X(Message, kind) X(Message, body) X(Message, fields) X(Sender, binary)
+    X(Outbox, _write) X(Message, kind) X(Message, body) X(Message, fields) X(Sender, binary)
 
 /* Names of the methods and attributes that are asked for by name. */
 #define NAMES(X)                                                                                                      \
@@ -85,7 +85,7 @@ static inline bool is_exactly(PyObject *object, PyTypeObject *type) { return obj
 
 static inline bool is_kind_of(PyObject *object, PyTypeObject *type)
 {
-    return object != NULL && type != NULL && PyObject_TypeCheck(object, type);
+    return object != NULL && type != NULL && (Py_TYPE(object)->tp_base == type || PyObject_TypeCheck(object, type));
 }
 
 /* More than any count or limit here; what is added to less cannot overflow. */
@@ -97,6 +97,14 @@ static inline int64_t count_of(PyObject *object)
     int overflow;
     if (!is_exactly(object, &PyLong_Type))
         return -1;
+    /* Fast path: one digit, without a call. A read asks some forty times. */
+#if PY_VERSION_HEX < 0x030C0000
+    if (Py_SIZE(object) == 0 || Py_SIZE(object) == 1)
+        return Py_SIZE(object) ? ((PyLongObject *)object)->ob_digit[0] : 0;
+#else
+    if (PyUnstable_Long_IsCompact((PyLongObject *)object))
+        return Py_MAX(-1, PyUnstable_Long_CompactValue((PyLongObject *)object));
+#endif
     const long long value = PyLong_AsLongLongAndOverflow(object, &overflow);
     return overflow || value < 0 || value > COUNT_MAX ? -1 : value;
 }
@@ -119,6 +127,7 @@ struct frame {
     uint32_t seq;
     const unsigned char *name, *fields, *body;
     size_t name_bytes, field_bytes, body_bytes;
+    PyObject *whole; /* the body, where it is an object already; else NULL */
 };
 
 /* A frame that leaves: what it does not share with the others of its batch. */
@@ -126,6 +135,7 @@ struct entry {
     unsigned codec;
     uint32_t seq;
     PyObject *number; /* seq as an int, owned; NULL: there is none yet */
+    PyObject *whole;
     const unsigned char *fields, *body;
     size_t field_bytes, body_bytes;
 };
@@ -176,6 +186,7 @@ enum outcome tell(struct run *run, const struct frame *frame);
 
 /* batch.c */
 PyObject *straight(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max);
+PyObject *shortcut(PyObject *peer);
 enum outcome make_room(struct run *run, const struct frame *frame, PyObject *to, PyObject *route, unsigned kind);
 void add_entry(struct run *run, const struct frame *frame, uint32_t seq, PyObject *number, bool with_fields);
 int count_arrived(struct run *run, unsigned kind, size_t frames, size_t body_bytes);

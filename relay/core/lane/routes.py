@@ -22,7 +22,7 @@ from relay.core.hub import NAMES_KNOWN_MAX, Hub
 from relay.core.identity import Identity
 from relay.core.lane import compiled
 from relay.core.metrics import Metrics
-from relay.core.outbox import Outbox, Outlet
+from relay.core.outbox import Outbox, Outlet, StraightOutbox
 from relay.core.pending import LocalPull, RoutedPull
 from relay.core.policies import choose
 from relay.core.realm import Procedure, Realm, Registration
@@ -182,6 +182,6 @@ if compiled.prepare is not None:
         each.__name__: each
         for each in (
             Lane, Route, Connection, Session, Identity, Hub, Metrics, Realm, Procedure, Registration, RoutedPull,
-            Outlet, Outbox, Message, Sender, errors.RelayError,
+            Outlet, Outbox, StraightOutbox, Message, Sender, errors.RelayError,
         )
     })  # fmt: skip

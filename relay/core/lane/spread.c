@@ -45,7 +45,8 @@ static enum outcome send_to(PyObject *const *args, PyObject *session, struct enc
 {
     if (last->unable || !IS(session, Session) || !IS_A(AT(session, Session, peer), Outlet))
         return LEFT;
-    PyObject *peer = Py_NewRef(AT(session, Session, peer)), *send = Py_XNewRef(AT(peer, Outlet, send));
+    PyObject *peer = Py_NewRef(AT(session, Session, peer)), *write = shortcut(peer);
+    PyObject *send = Py_XNewRef(write == NULL ? AT(peer, Outlet, send) : write);
     enum outcome outcome = send == NULL ? LEFT : encode_for(args, peer, last);
     if (outcome == TAKEN && last->kept_bytes < 0 && AT(session, Session, unacked) != Py_None &&
         (last->kept_bytes = cost_of(args[MESSAGE], args[COST])) < 0)
@@ -53,8 +54,8 @@ static enum outcome send_to(PyObject *const *args, PyObject *session, struct enc
     if (outcome == TAKEN && !can_keep(session, last->kept_bytes, kept_bytes_max))
         outcome = LEFT;
     PyObject *sent[] = {last->frame, args[KEY], args[FLAGS]};
-    if (outcome == TAKEN &&
-        (keep(session, args + MESSAGE, 1, last->kept_bytes) < 0 || done(PyObject_Vectorcall(send, sent, 3, NULL)) < 0))
+    if (outcome == TAKEN && (keep(session, args + MESSAGE, 1, last->kept_bytes) < 0 ||
+                             done(PyObject_Vectorcall(send, sent, write == NULL ? 3 : 1, NULL)) < 0))
         outcome = FAILED;
     Py_XDECREF(send);
     Py_DECREF(peer);
