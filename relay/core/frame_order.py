@@ -65,24 +65,24 @@ class Behind:
         self._held = held
         self.lines: dict[Session, Line] = {}
 
-    def begin(self, session: Session, where: str) -> None:
-        """Something of ``session`` is under way to the store ``where``; ``end`` follows, also when it failed."""
+    def begin(self, session: Session, where: str, count: int = 1) -> None:
+        """So much of ``session`` is under way to the store ``where``; ``end`` follows, also when it failed."""
         if session.ended:
             return
         line = self.lines.get(session)
         if line is None:
             line = self.lines[session] = Line()
         line.where = where if not line.under_way or where == line.where else ""
-        line.under_way += 1
+        line.under_way += count
         if line.under_way >= self._hub.config.history.under_way_max:
             self._pace(session, line)
 
-    def end(self, session: Session) -> None:
-        """One frame is done: its event and its answer have been sent."""
+    def end(self, session: Session, count: int = 1) -> None:
+        """So many frames are done: their events and their answers have been sent."""
         line = self.lines.get(session)
         if line is None:
             return  # the session has ended meanwhile
-        line.under_way -= 1
+        line.under_way -= count
         if not line.under_way:
             self.drain(session)
         elif line.paused:

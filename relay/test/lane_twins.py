@@ -63,6 +63,10 @@ class Own:
     def large(self, body: bytes) -> bytes:
         return body * 1000
 
+    def slow(self, body: bytes) -> bytes:
+        self._side.core.clock.rightNow += 1
+        return body
+
     def upper(self, text: str) -> str:
         return text.upper()
 
@@ -164,6 +168,9 @@ class Side:
                 slot: sorted((each.caller.id, each.seq) for each in bucket if isinstance(each, Pending) and each.caller)
                 for slot, bucket in core.hub.wheel._buckets.items()
             },
+            "storing": (core.histories.waiting_bytes, [each.under_way for each in core.router.behind.lines.values()]),
+            "stored": [(each.channel, each.frame, each.at_ms, each.offset) for each in core.durable.appended[-100:]],
+            "reading": [each.producerState for each in self.transports],
             "ends": [each.ended for each in self.transports],
         }
 

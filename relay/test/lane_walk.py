@@ -23,7 +23,7 @@ from relay.wire.binary import encode_frame
 from relay.wire.message import Message
 
 USERS = ("ann", "bob", "doomed", "")
-CHANNELS = (*("room", "hall.a", "quiet") * 5, "stamped", "last", "lossy", "kept", "safe", "$sys", "a..b")
+CHANNELS = (*("room", "hall.a", "quiet") * 5, "stamped", "last", "lossy", "kept", "safe", "safe", "$sys", "a..b")
 PROCEDURES = (*("add", "many") * 6, "far.x", "nobody", "$own")
 HANDLERS = ("echo", "echo", "large", "upper", "tagged", "refuses", "who", "later", "parts", "tells", "closes")
 NARROW = Permit(publish=("room",), subscribe=("**",), push=("ann", "{user}"), call=("add", "own.echo"), bind=("**",))

@@ -275,17 +275,21 @@ class Histories:
                 f"publications of {self.waiting_bytes} bytes wait for the store; at most {most} are allowed "
                 "(history.waiting_bytes_max)"
             )
-        self.waiting_bytes += size
         append.context = publishing
-        assert plan.store is not None
-        if not self._batches:
-            self._hub.flusher.at_turn_end(self.submit)
-        self._batches.setdefault(plan.store, []).append(append)
+        self.gather(plan, (append,), size)
         if publisher is None:
             publishing.deferred = Deferred()
             return publishing.deferred
         self._behind.begin(publisher, HISTORY)
         return 0
+
+    def gather(self, plan: Plan, appends: Sequence[Append], size: int) -> None:
+        """Hand these to the plan's store at the end of the turn; ``size``: of their frames."""
+        assert plan.store is not None
+        self.waiting_bytes += size
+        if not self._batches:
+            self._hub.flusher.at_turn_end(self.submit)
+        self._batches.setdefault(plan.store, []).extend(appends)
 
     def submit(self) -> None:
         """Hand over what this turn has gathered; the node's stop calls it, too."""
@@ -296,17 +300,24 @@ class Histories:
 
     def _stored(self, batch: Sequence[Append]) -> None:
         self.batches -= 1
-        for append in batch:
-            publishing: Publishing = append.context
-            self.waiting_bytes -= publishing.size
+        for place, append in enumerate(batch):
+            context, count = append.context, 1
+            if context is None:
+                continue  # the first of its series has spoken for it
+            self.waiting_bytes -= context.size
             try:
-                self._finish(append, publishing)
-            except Exception:  # noqa: BLE001 - our mistake: one publication fails, those behind it go on
+                if type(context) is Publishing:
+                    self.finish(append, context)
+                else:
+                    count = len(context.seqs)
+                    context.finish(self, batch[place : place + count])
+            except Exception:  # noqa: BLE001 - our mistake: one publication or series fails, those behind it go on
                 log.failure("delivering a publication to {name} has failed", name=append.channel)
-            if publishing.publisher is not None:
-                self._behind.end(publishing.publisher)
+            if context.publisher is not None:
+                self._behind.end(context.publisher, count)
 
-    def _finish(self, append: Append, publishing: Publishing) -> None:
+    def finish(self, append: Append, publishing: Publishing) -> None:
+        """Deliver and answer what the store is done with."""
         publisher, deferred = publishing.publisher, publishing.deferred
         if append.error is not None:
             if deferred is not None:

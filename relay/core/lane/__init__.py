@@ -2,7 +2,7 @@
 
 ===============  =======================================================================================================
 ``routes.py``    what is decided once for a name, and what the compiled code asks
-``compiled.py``  the compiled functions, or None
+``compiled.py``  the compiled functions, or None; ``check.py`` tells an operator which
 ``reading.c``    the loop over the frames of a read
 ``calls.c``      pulls and replies
 ``tells.c``      pushes and publications

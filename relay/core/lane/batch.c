@@ -55,7 +55,7 @@ enum outcome make_room(struct run *run, const struct frame *frame, PyObject *to,
                          batch->body_bytes + frame->body_bytes > BATCH_BYTES_MAX))
         return AGAIN;
     const size_t kept_bytes = batch->body_bytes + frame->body_bytes + (batch->count + 1) * KEPT_OVERHEAD;
-    if (!PyDict_CheckExact(to) && straight(to, (int64_t)kept_bytes, run->kept_bytes_max) == NULL)
+    if (to != Py_None && !PyDict_CheckExact(to) && straight(to, (int64_t)kept_bytes, run->kept_bytes_max) == NULL)
         return LEFT;
     if (frame->body_bytes > INT32_MAX)
         return LEFT; /* with its head it may be more than a length can say */
@@ -93,14 +93,15 @@ void empty(struct batch *batch)
     Py_CLEAR(batch->route);
 }
 
-static PyObject *join(const struct batch *batch, PyObject *sender, enum framing framing)
+/* `count` frames of the batch from `first` on, as one piece; NULL with an exception. */
+PyObject *join(const struct batch *batch, size_t first, size_t count, PyObject *sender, enum framing framing)
 {
     PyObject *stamp = sender == Py_None ? NULL : AT(sender, Sender, binary);
     const size_t name_bytes = batch->first.name_bytes;
     const size_t stamp_bytes = IS_BYTES(stamp) ? (size_t)PyBytes_GET_SIZE(stamp) : 0;
-    const struct entry *end = batch->entries + batch->count;
+    const struct entry *begin = batch->entries + first, *end = begin + count;
     size_t all = 0;
-    for (const struct entry *entry = batch->entries; entry < end; entry++) {
+    for (const struct entry *entry = begin; entry < end; entry++) {
         const size_t size = HEADER_BYTES + name_bytes + stamp_bytes + entry->field_bytes + entry->body_bytes;
         all += prefix_bytes(framing, size) + size;
     }
@@ -108,10 +109,11 @@ static PyObject *join(const struct batch *batch, PyObject *sender, enum framing 
     if (joined == NULL)
         return NULL;
     unsigned char *at = (unsigned char *)PyBytes_AS_STRING(joined);
-    for (const struct entry *entry = batch->entries; entry < end; entry++) {
+    for (const struct entry *entry = begin; entry < end; entry++) {
         const size_t field_bytes = stamp_bytes + entry->field_bytes;
         at = write_prefix(at, framing, HEADER_BYTES + name_bytes + field_bytes + entry->body_bytes);
-        at = write_header(at, batch->kind, entry->codec, 0, entry->seq, name_bytes, field_bytes);
+        const uint32_t seq = batch->to == Py_None ? 0 : entry->seq; /* else it is the publication's, for its answer */
+        at = write_header(at, batch->kind, entry->codec, 0, seq, name_bytes, field_bytes);
         if (name_bytes)
             memcpy(at, batch->first.name, name_bytes);
         if (stamp_bytes)
@@ -175,7 +177,8 @@ static int hand_over(const struct batch *batch, PyObject *sender, struct made *m
     const enum framing framing = count_of(AT(peer, Outlet, encoding)) == WS_BINARY ? IN_WEBSOCKET : ON_STREAM;
     PyObject *write = shortcut(peer), *send = Py_NewRef(write == NULL ? AT(peer, Outlet, send) : write);
     const bool failed =
-        (made->joined[framing] == NULL && (made->joined[framing] = join(batch, sender, framing)) == NULL) ||
+        (made->joined[framing] == NULL &&
+         (made->joined[framing] = join(batch, 0, batch->count, sender, framing)) == NULL) ||
         (AT(session, Session, unacked) != Py_None && make_messages(batch, sender, made) < 0) ||
         keep(session, made->messages, batch->count, made->kept_bytes) < 0 ||
         done(PyObject_CallOneArg(send, made->joined[framing])) < 0;
@@ -287,7 +290,9 @@ int64_t settle(struct run *run)
     PyObject *sender = Py_NewRef(stamp_of(run, batch->route) == NULL ? Py_None : AT(run->session, Session, sender));
     run->looked = false;
     int64_t reached = batch->came_as ? count_arrived(run, batch->came_as, batch->count, batch->body_bytes) : 0;
-    if (reached == 0)
+    if (reached == 0 && batch->to == Py_None)
+        reached = store(run, sender);
+    else if (reached == 0)
         reached = PyDict_CheckExact(batch->to) ? deliver_to_all(run, sender, &made) : send_to_one(run, sender, &made);
     while (made.count)
         Py_DECREF(made.messages[--made.count]);

@@ -33,7 +33,7 @@ enum { KEPT_OVERHEAD = 128 };              /* relay/core/session.py */
 #define SLOTS(X)                                                                                                      \
     X(Lane, hub) X(Lane, config) X(Lane, routes) X(Lane, held) X(Lane, storing) X(Lane, calls_max)                     \
     X(Lane, asked_bytes_max) X(Lane, kept_bytes_max) X(Lane, report_bytes)                                             \
-    X(Route, name) X(Route, allowed) X(Route, plain) X(Route, echo) X(Route, local) X(Route, direct)                   \
+    X(Route, name) X(Route, allowed) X(Route, plain) X(Route, echo) X(Route, local) X(Route, direct) X(Route, durable) \
     X(Connection, heard) X(Connection, state) X(Connection, _pace) X(Connection, session) X(Connection, peer)          \
     X(Session, ended) X(Session, moving) X(Session, stored) X(Session, peer) X(Session, identity) X(Session, sender)   \
     X(Session, realm) X(Session, sent) X(Session, unacked) X(Session, unacked_bytes) X(Session, received)              \
@@ -53,7 +53,7 @@ enum { KEPT_OVERHEAD = 128 };              /* relay/core/session.py */
 /* Names of the methods and attributes that are asked for by name. */
 #define NAMES(X)                                                                                                      \
     X(receive) X(decode) X(refresh) X(learn) X(permits) X(members) X(choose) X(ask) X(watch) X(rest) X(answer)         \
-    X(conclude) X(before_message) X(after_message)
+    X(conclude) X(store) X(before_message) X(after_message)
 
 struct shapes {
 #define X(type) PyTypeObject *type;
@@ -146,7 +146,7 @@ struct entry {
 /* Frames in a row that go to the same receivers by the same route. They are written, kept and counted together. */
 struct batch {
     size_t count;
-    PyObject *to;    /* owned: a session, or a dict of them; NULL while the batch is empty */
+    PyObject *to;    /* owned: a session, a dict of them, or None for a store; NULL while the batch is empty */
     PyObject *route; /* owned; NULL for replies */
     PyObject *skip;  /* who of `to` gets none */
     unsigned kind, came_as; /* came_as 0: what caused them is counted already */
@@ -160,6 +160,7 @@ struct run {
     PyObject *lane, *connection, *hub;
     bool looked;       /* since Python ran last; then the following are as they are now */
     PyObject *session; /* NULL: all goes the long way */
+    bool storing;      /* some of its frames are under way to a store: only more for a store may follow */
     int64_t calls_max, asked_bytes_max, kept_bytes_max, report_bytes;
     PyObject *route; /* of the frame `routed` */
     struct frame routed;
@@ -183,8 +184,10 @@ enum outcome reply(struct run *run, const struct frame *frame);
 
 /* tells.c */
 enum outcome tell(struct run *run, const struct frame *frame);
+int store(struct run *run, PyObject *sender);
 
 /* batch.c */
+PyObject *join(const struct batch *batch, size_t first, size_t count, PyObject *sender, enum framing framing);
 PyObject *straight(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max);
 PyObject *shortcut(PyObject *peer);
 enum outcome make_room(struct run *run, const struct frame *frame, PyObject *to, PyObject *route, unsigned kind);

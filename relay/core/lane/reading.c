@@ -52,10 +52,10 @@ int look(struct run *run)
         !IS(AT(session, Session, sender), Sender))
         return 0;
     open = lacks(AT(lane, Lane, held), session);
-    if (open > 0)
-        open = lacks(AT(lane, Lane, storing), session);
-    if (open <= 0)
-        return open;
+    const int idle = open > 0 ? lacks(AT(lane, Lane, storing), session) : 0;
+    if (open <= 0 || idle < 0)
+        return Py_MIN(open, idle);
+    run->storing = !idle;
     run->calls_max = count_of(AT(lane, Lane, calls_max));
     run->asked_bytes_max = count_of(AT(lane, Lane, asked_bytes_max));
     run->kept_bytes_max = count_of(AT(lane, Lane, kept_bytes_max));
@@ -129,7 +129,7 @@ static enum outcome attempt(struct run *run, const struct frame *frame)
         return LEFT; /* other nodes have to be told */
     if (!run->looked && look(run) < 0)
         return FAILED;
-    if (run->session == NULL || brings_report(run, frame))
+    if (run->session == NULL || (run->storing && kind != PUBLISH) || brings_report(run, frame))
         return LEFT;
     return kind == PULL ? pull(run, frame) : kind == REPLY ? reply(run, frame) : tell(run, frame);
 }

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
 from relay import errors
+from relay.core.channels import series
 from relay.core.channels.selection import receivers
 from relay.core.connection import Connection
 from relay.core.hub import NAMES_KNOWN_MAX, Hub
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from relay.core.permissions import Action, Permissions
     from relay.core.router import Router
 
+COMPILED: Final = compiled.prepare is not None
 ACTIONS: Final[dict[int, Action]] = {kinds.PULL: "call", kinds.PUSH: "push", kinds.PUBLISH: "publish"}
 NO_DEADLINE: Final = -1
 _NOBODY: Final[dict[Session, None]] = {}
@@ -43,10 +45,11 @@ _NO_FIELDS: Final = Message(kinds.PULL)
 
 
 class Route:
-    """Of the frames of one kind and name. ``plain``: they may take the lane; ``echo``: their sender gets them, too.
-    ``direct`` calls the handler ``local``. ``allowed``: the last permissions that allowed all of them."""
+    """Of the frames of one kind and name. ``plain``: they may take the lane; ``echo``: their sender gets them, too;
+    ``durable``: they go to a store first. ``direct`` calls the handler ``local``. ``allowed``: the last permissions
+    that allowed all of them."""
 
-    __slots__ = ("action", "allowed", "direct", "echo", "local", "name", "plain")
+    __slots__ = ("action", "allowed", "direct", "durable", "echo", "local", "name", "plain")
 
     def __init__(self, hub: Hub, kind: int, name: str) -> None:
         """Raises ``RelayError`` for a name that clients cannot use so."""
@@ -55,8 +58,9 @@ class Route:
         self.action = ACTIONS[kind]
         self.allowed: Permissions | None = None
         self.echo = kind != kinds.PUBLISH or rule.echo
+        self.durable = kind == kinds.PUBLISH and series.is_plain(rule)
         if kind == kinds.PUBLISH:
-            self.plain = rule.history is None and rule.slow is None and not (rule.retained or rule.timestamp)
+            self.plain = self.durable or not (rule.history or rule.slow or rule.retained or rule.timestamp)
         else:
             self.plain = kind == kinds.PULL or not any(names.matches(each.pattern, name) for each in hub.config.pushes)
         self.local: ILocalProvider | None = hub.local.get(name) if kind == kinds.PULL else None
@@ -80,7 +84,7 @@ class Lane:
     it has looked at."""
 
     __slots__ = (
-        "_procedures", "asked_bytes_max", "calls_max", "config", "held", "hub", "kept_bytes_max", "report_bytes",
+        "_router", "asked_bytes_max", "calls_max", "config", "held", "hub", "kept_bytes_max", "report_bytes",
         "routes", "storing",
     )  # fmt: skip
 
@@ -90,7 +94,7 @@ class Lane:
         self.hub = hub
         self.held = router.held
         self.storing = router.behind.lines
-        self._procedures = router.procedures
+        self._router = router
         self.refresh()
 
     def refresh(self) -> None:
@@ -126,7 +130,7 @@ class Lane:
 
     def choose(self, procedure: Procedure) -> Registration | None:
         """Whose turn it is among several providers."""
-        return choose(procedure, _NO_FIELDS, self._procedures.random)
+        return choose(procedure, _NO_FIELDS, self._router.procedures.random)
 
     def watch(self, pending: RoutedPull, deadline_ms: int) -> None:
         """Put a pull on the wheel."""
@@ -135,6 +139,10 @@ class Lane:
     def rest(self, message: Message, others: dict[Session, None]) -> int:
         """Deliver what others have got already to those who need a closer look; how many it reached."""
         return self.hub.deliver_accepted(message, others, None, None)
+
+    def store(self, session: Session, route: Route, frames: list[bytes], seqs: list[int]) -> None:
+        """Go on with publications to a durable channel; ``frames``: their events."""
+        series.publish(self._router, session, route.name, frames, seqs)
 
     def answer(self, session: Session, seq: int, addressed: int, reached: int) -> None:
         """The reply to a push, or with nobody ``addressed`` to a publication."""
@@ -148,7 +156,7 @@ class Lane:
         fields = None if deadline_ms == NO_DEADLINE else {kinds.DEADLINE_MS: deadline_ms}
         message = Message(kinds.PULL, route.name, body, codec, 0, seq, fields)
         try:
-            self._procedures.ask(session, message, chosen.session, chosen, self._deadline_s(deadline_ms))
+            self._router.procedures.ask(session, message, chosen.session, chosen, self._deadline_s(deadline_ms))
         except errors.RelayError as error:
             self.hub.refuse(session, message, error)
 
@@ -174,7 +182,7 @@ class Lane:
 
 def lane_of(hub: Hub, router: Router) -> Lane | None:
     """The lane of a node; None without compiled code."""
-    return None if compiled.prepare is None else Lane(hub, router)
+    return Lane(hub, router) if COMPILED else None
 
 
 if compiled.prepare is not None:

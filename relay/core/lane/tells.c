@@ -1,4 +1,4 @@
-/* Pushes to a user and publications to plain channels. The twins are Router.push and Channels.publish. */
+/* Pushes to a user, publications to plain and durable channels. The twins are Router.push and Channels.publish. */
 
 #include "lane.h"
 
@@ -73,6 +73,35 @@ static enum outcome begin_batch(struct run *run, const struct frame *frame)
     return outcome;
 }
 
+/* Hands Python the batch of a durable channel, as the frames that are stored; -1 with an exception. */
+int store(struct run *run, PyObject *sender)
+{
+    const struct batch *batch = &run->batch;
+    PyObject *frames = PyList_New(0), *seqs = frames == NULL ? NULL : PyList_New(0);
+    bool failed = seqs == NULL;
+    for (size_t each = 0; !failed && each < batch->count; each++) {
+        PyObject *frame = join(batch, each, 1, sender, ALONE);
+        PyObject *seq = frame == NULL ? NULL : PyLong_FromUnsignedLong(batch->entries[each].seq);
+        failed = seq == NULL || PyList_Append(frames, frame) < 0 || PyList_Append(seqs, seq) < 0;
+        Py_XDECREF(frame);
+        Py_XDECREF(seq);
+    }
+    failed = failed || done(CALL(store, run->lane, run->session, batch->route, frames, seqs)) < 0;
+    Py_XDECREF(frames);
+    Py_XDECREF(seqs);
+    return failed ? -1 : 0;
+}
+
+static enum outcome tell_store(struct run *run, const struct frame *frame)
+{
+    enum outcome outcome = permitted(run, shapes.nothing);
+    if (outcome == TAKEN)
+        outcome = make_room(run, frame, Py_None, run->route, EVENT);
+    if (outcome == TAKEN)
+        add_entry(run, frame, frame->seq, NULL, false);
+    return outcome;
+}
+
 /* Delivers the batch, whose last frame asks for an answer. */
 static enum outcome answer(struct run *run, const struct frame *frame)
 {
@@ -97,6 +126,10 @@ enum outcome tell(struct run *run, const struct frame *frame)
     enum outcome outcome = find_route(run, frame);
     if (outcome != TAKEN)
         return outcome;
+    if (AT(run->route, Route, durable) == Py_True)
+        return tell_store(run, frame);
+    if (run->storing)
+        return LEFT;
     const struct batch *batch = &run->batch;
     if (!batch->count)
         outcome = begin_batch(run, frame);
