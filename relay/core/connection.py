@@ -25,6 +25,7 @@ from relay.core.identity import Identity
 from relay.core.moves.records import Take
 from relay.core.outbox import CONTROL
 from relay.core.pace import Pace
+from relay.core.session import NOTHING_KEPT, Session
 from relay.core.sessions import hash_of
 from relay.core.wheel import Timed
 from relay.interfaces import IConnection, IPeer
@@ -34,7 +35,6 @@ from relay.wire.message import Message, is_loose
 
 if TYPE_CHECKING:
     from relay.core.gate import Gate
-    from relay.core.session import Session
 
 log = Logger()
 
@@ -213,6 +213,8 @@ class Connection(Timed):
             self.idle_s += self._half_s
         else:
             self._counted, self.idle_s = session.received, 0.0
+        if session.unacked is not None and not session.unacked:
+            session.unacked = NOTHING_KEPT
         # The answer to a ping also says what has arrived: what is kept for a resume is let go.
         if session.unacked or (self._silent and self._silent % PERIODS_TO_PING == 0):
             session.report(kinds.PING)

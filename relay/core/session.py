@@ -10,7 +10,7 @@ is left out, and keeps its number (``relay.core.freshness``).
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from relay import errors
 from relay.core.freshness import GONE, thin_out
@@ -43,6 +43,19 @@ GONE_BYTES = 8
 """What the place of a message that was left out costs."""
 THINNED_AFTER = 64
 """When a look at what is worth nothing any more has made little room, so many frames at least come before the next."""
+
+
+class NothingKept(deque[Message]):
+    """The ``unacked`` of all sessions that can be resumed and keep nothing now: one of their own takes 760 bytes."""
+
+    __slots__ = ()
+
+    def append(self, message: Message) -> None:
+        """Refuse: it is everybody's."""
+        raise AssertionError("messages are kept by Session.keep")
+
+
+NOTHING_KEPT: Final = NothingKept()
 
 
 def kept_bytes(message: Message) -> int:
@@ -228,6 +241,8 @@ class Session:
         first, then the oldest."""
         unacked = self.unacked
         assert unacked is not None
+        if unacked is NOTHING_KEPT:
+            unacked = self.unacked = deque()
         unacked.append(message)
         self.unacked_bytes += kept_bytes(message)
         if self.stored is not None:
@@ -283,14 +298,14 @@ class Session:
                     pass  # it has no form here; those behind it keep their numbers
                 else:
                     if skipped:
-                        peer.send(self.skip_frame(encode, skipped), None, AHEAD)
+                        peer.send(skip_frame(self.hub, peer, skipped), None, AHEAD)
                         skipped = 0
                     # As much as a session may keep: that the client takes it slowly is no fault.
                     peer.send(frame, None, AHEAD)
                     continue
             skipped += 1
         if skipped:
-            peer.send(self.skip_frame(encode, skipped), None, AHEAD)
+            peer.send(skip_frame(self.hub, peer, skipped), None, AHEAD)
 
     def withdraw(self, index: int, seq: int) -> None:
         """Frame number ``index``, a pull that was kept but never sent, was failed as not done: it must not be carried
@@ -302,12 +317,6 @@ class Session:
                 assert message.kind == kinds.PULL and message.seq == seq
                 self.unacked_bytes -= kept_bytes(message) - KEPT_OVERHEAD
                 self.unacked[place] = Message(kinds.CANCEL, seq=seq)
-
-    def skip_frame(self, encode: Callable[[Message], Frame], count: int) -> Frame:
-        """The frame, written by ``encode``, that tells a peer of ``count`` frames left out; it may be the session's no
-        more."""
-        self.hub.metrics.drops += count
-        return encode(Message(kinds.PONG, fields={kinds.SKIPPED: count}))
 
     def new_seq(self) -> int:
         """A number for a request to the client: 1 … 2^32-1, not one that is under way."""
@@ -334,6 +343,12 @@ class Session:
 
     def __repr__(self) -> str:
         return f"<Session {self.id} {self.identity.user!r} {'' if self.peer else 'detached '}in {self.realm.name}>"
+
+
+def skip_frame(hub: Hub, peer: IPeer, count: int) -> Frame:
+    """The frame that tells ``peer`` of ``count`` frames left out."""
+    hub.metrics.drops += count
+    return peer.encode(Message(kinds.PONG, fields={kinds.SKIPPED: count}))
 
 
 def shorten(session: Session, memory: Lasting) -> None:

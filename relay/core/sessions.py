@@ -15,6 +15,7 @@ import hmac
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from types import MethodType
 from typing import TYPE_CHECKING, Final
 
 import attrs
@@ -28,7 +29,7 @@ from relay.core.channels.memberships import Memberships
 from relay.core.occurrences import Occurrence
 from relay.core.proofs import Proofs
 from relay.core.realm import Realm
-from relay.core.session import Session, kept_bytes
+from relay.core.session import NOTHING_KEPT, Session, kept_bytes, skip_frame
 from relay.core.stored_sessions import StoredSessions
 from relay.core.welcome import filters_of, welcome
 from relay.core.wills import Wills
@@ -56,6 +57,7 @@ class Sessions:
 
     def __init__(self, hub: Hub, router: Router, node: str, prefix: str, random_bytes: Callable[[int], bytes]) -> None:
         self._hub = hub
+        self._skip_frame = partial(skip_frame, hub)
         self._router = router
         self._node = node
         self._prefix = prefix
@@ -98,7 +100,7 @@ class Sessions:
         if "resume" in hello.features and timing.resume_window_s > 0:
             secret = base64.urlsafe_b64encode(self._random_bytes(SECRET_BYTES)).decode().rstrip("=")
             session.secret_hash = hash_of(secret)
-            session.unacked = deque()
+            session.unacked = NOTHING_KEPT
         session.filters = filters_of(hello)
         session.placed = isinstance(hello, Login)
         hub.sessions[session.id] = session
@@ -163,7 +165,8 @@ class Sessions:
         self.connections[session] = connection
         peer = connection.peer
         self._hub.apart |= bool(peer.apart)
-        peer.watch(connection.overflowed, partial(session.skip_frame, peer.encode))
+        # As a partial, of which each connection would have 190 bytes more.
+        peer.watch(connection.overflowed, MethodType(self._skip_frame, peer))
         if peer.machine is not None:
             peer.machine.identity = session.identity
             session.memory = peer.machine.recall(session.memory)

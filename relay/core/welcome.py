@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from typing import TYPE_CHECKING
 
 from relay.core.drain import OPERATE
@@ -49,7 +50,13 @@ def welcome(
 def filters_of(hello: Hello) -> frozenset[int]:
     """The transfer filters that its client can undo."""
     known = filters.known()
-    return frozenset(known[name] for name in hello.filters if name in known)
+    return _shared(frozenset(known[name] for name in hello.filters if name in known))
+
+
+@functools.lru_cache(maxsize=64)
+def _shared(numbers: frozenset[int]) -> frozenset[int]:
+    """The same object for sessions with the same filters: each takes 216 bytes."""
+    return numbers
 
 
 def _features(session: Session, hello: Hello) -> tuple[str, ...]:

@@ -48,7 +48,7 @@ COMPILED = (
     (hub, "spread"), (session, "release"), (binary, "compiled_take"), (binary, "compiled_frame"),
     (websocket, "compiled_mask"), (websocket, "compiled_messages"),
 )  # fmt: skip
-_COMPARED = frozenset((list, deque, int, bool, float, str, bytes, Message, Sender, type(None)))
+_COMPARED = frozenset((list, deque, session.NothingKept, int, bool, float, str, bytes, Message, Sender, type(None)))
 
 
 class Own:

@@ -22,7 +22,7 @@ from relay.config.queues import PushRule
 from relay.core.identity import Identity
 from relay.core.lane import compiled, routes
 from relay.core.permissions import permissions_for
-from relay.core.session import Session
+from relay.core.session import NOTHING_KEPT, Session
 from relay.core.witnesses import Witness
 from relay.test.lane_twins import Client, Side, Twins, slots_of
 from relay.test.lane_walk import Walk
@@ -194,6 +194,14 @@ class TakenTests(LaneCase):
         back = self.twins.client("json", "bob", was=self.bob)
         self.assertEqual([(each.kind, each.seq, each.fields) for each in back.got[1:]],
                          [(each.kind, each.seq, each.fields) for each in sent])  # fmt: skip
+
+    def test_nothing_kept(self) -> None:
+        """A session whose client has everything gives back what it has kept frames in, until the next one."""
+        self.bob.send(Message(kinds.PONG, fields={kinds.RECEIVED: self.bob.received}))
+        self.twins.both(lambda side: side.core.pass_time(self.twins.config.timing.heartbeat_s * 0.6))
+        self.assertEqual([session_of(side, "bob").unacked is NOTHING_KEPT for side in self.twins.sides], [True] * 2)
+        self.assertEqual(self.ann.send(PUSH), 0)
+        self.assertEqual((len(session_of(self.twins.sides[0], "bob").unacked or ()), len(NOTHING_KEPT)), (1, 0))
 
     def test_routes_are_bounded(self) -> None:
         """Whatever names a client makes up."""

@@ -130,7 +130,7 @@ class WebSocketMachine:
         self.close_code = 0
         self._server = server
         self._held = b""  # an incomplete frame header or control frame: less than 140 bytes
-        self._message = bytearray()  # what has come of a message that is not whole
+        self._message: bytes | bytearray = b""  # what has come of a message that is not whole
         self._type = 0  # TEXT or BINARY inside a message, else 0
         self._tail = b""  # the beginning of a character at the end of what has come of a TEXT message
         self._left = 0  # bytes still to come of a data frame whose header was read
@@ -164,7 +164,7 @@ class WebSocketMachine:
     def _fail(self, error: RemoteProtocolError, close_code: int) -> None:
         self.failed = error
         self.close_code = close_code
-        self._message = bytearray()
+        self._message = b""
 
     def _frames(self, data: bytes, at: int, events: list[Event]) -> None:
         """Reads frames from ``at`` on, as far as they go."""
@@ -293,10 +293,11 @@ class WebSocketMachine:
         if self._type == TEXT:
             self._tail = _check_utf8(self._tail + piece, whole)
         if not whole:
+            self._message = self._message or bytearray()
             self._message += piece
         else:
             events.append((self._type, bytes(self._message + piece) if self._message else piece))
-            self._message = bytearray()
+            self._message = b""
             self._type = 0
         return at
 

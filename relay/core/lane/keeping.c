@@ -11,7 +11,7 @@ bool can_keep(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max)
     if (kept == Py_None)
         return true;
     const int64_t before = count_of(AT(session, Session, unacked_bytes));
-    return IS(kept, deque) && AT(session, Session, stored) == Py_None && before >= 0 &&
+    return (IS(kept, deque) || IS(kept, NothingKept)) && AT(session, Session, stored) == Py_None && before >= 0 &&
            kept_bytes <= kept_bytes_max - before;
 }
 
@@ -19,6 +19,15 @@ bool can_keep(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max)
 int keep(PyObject *session, PyObject *const *messages, size_t count, int64_t kept_bytes)
 {
     PyObject *kept = AT(session, Session, unacked);
+    if (IS(kept, NothingKept)) {
+        const int collects = PyGC_Disable(); /* no finalizer runs in the middle of a batch */
+        kept = PyObject_CallNoArgs((PyObject *)shapes.deque);
+        if (collects)
+            PyGC_Enable();
+        if (kept == NULL)
+            return -1;
+        Py_SETREF(AT(session, Session, unacked), kept);
+    }
     if (IS(kept, deque)) {
         for (size_t each = 0; each < count; each++)
             if (done(PyObject_Vectorcall(shapes.append, (PyObject *[]){kept, messages[each]}, 2, NULL)) < 0)

@@ -28,7 +28,7 @@ enum { KEPT_OVERHEAD = 128 };              /* relay/core/session.py */
 
 #define CLASSES(X)                                                                                                    \
     X(Lane) X(Route) X(Connection) X(Session) X(Identity) X(Hub) X(Metrics) X(Realm) X(Procedure) X(Registration)      \
-    X(RoutedPull) X(Outlet) X(Outbox) X(StraightOutbox) X(Message) X(Sender) X(RelayError)
+    X(RoutedPull) X(Outlet) X(Outbox) X(StraightOutbox) X(Message) X(Sender) X(NothingKept) X(RelayError)
 
 #define SLOTS(X)                                                                                                      \
     X(Lane, hub) X(Lane, config) X(Lane, routes) X(Lane, held) X(Lane, storing) X(Lane, calls_max)                     \

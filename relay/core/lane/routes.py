@@ -27,7 +27,7 @@ from relay.core.outbox import Outbox, Outlet, StraightOutbox
 from relay.core.pending import LocalPull, RoutedPull
 from relay.core.policies import choose
 from relay.core.realm import Procedure, Realm, Registration
-from relay.core.session import Session
+from relay.core.session import NothingKept, Session
 from relay.interfaces import IAnswer, IDirectProvider, ILocalProvider
 from relay.wire import kinds, names
 from relay.wire.binary import decode_frame
@@ -190,6 +190,6 @@ if compiled.prepare is not None:
         each.__name__: each
         for each in (
             Lane, Route, Connection, Session, Identity, Hub, Metrics, Realm, Procedure, Registration, RoutedPull,
-            Outlet, Outbox, StraightOutbox, Message, Sender, errors.RelayError,
+            Outlet, Outbox, StraightOutbox, Message, Sender, NothingKept, errors.RelayError,
         )
     })  # fmt: skip
