@@ -14,7 +14,7 @@ from typing import Any, Final
 from twisted.python import usage
 
 from relay.config import Config
-from relay.config.load import check, load
+from relay.config.load import centre_of, check, load
 from relay.errors import ConfigError
 from relay.node.banner import banner
 from relay.node.capability import TICK_S
@@ -62,12 +62,21 @@ class Options(usage.Options):
             # A reload finds it again, wherever twistd goes.
             self["config"] = os.path.abspath(os.path.expanduser(self["config"]))
         try:
-            self.loaded = moved(load(self["config"] or None, os.environ), self.ports)
-            check(self.loaded)
+            centre = centre_of(self["config"] or None, os.environ)
+            if centre is not None:
+                from relay.node.centre import fetch_at_start  # only such a node loads a client for HTTP now
+
+                if why := fetch_at_start(*centre, self._load):
+                    print(f"relay: starting with the configuration of last time: {why}", file=sys.stderr)
+            self._load()
             if self.parent is not None:
                 self._try_out(self.parent)
         except ConfigError as error:
             raise usage.UsageError(str(error)) from None
+
+    def _load(self) -> None:
+        self.loaded = moved(load(self["config"] or None, os.environ), self.ports)
+        check(self.loaded)
 
     def _try_out(self, twistd: Any) -> None:  # Any: a dict of twistd's options
         """Look at the machine while there is a terminal to tell. Raises ``ConfigError``."""

@@ -24,7 +24,9 @@ from relay.config import shape as shapes
 from relay.config.env import override, variable_at
 from relay.config.files import Tree, parse_yaml, read_file, read_sent, read_text, said
 from relay.config.mistakes import explain, mend, not_one_of
+from relay.config.paths import found as found_path
 from relay.config.paths import located
+from relay.config.registry import Registry
 from relay.config.shape import Path, dotted
 from relay.config.types import SecretRef, Sent
 from relay.dialects.table import protocols
@@ -151,6 +153,69 @@ def review(
 def _whole(
     path: str | None, environ: Mapping[str, str], tabs: list[str] | None = None, sent: Sent | None = None
 ) -> tuple[Tree, Callable[[Path], str]]:
+    """As ``_own``, laid over the copy of what the registry has, if there is one."""
+    own, source = _own(path, environ, tabs, sent)
+    key = _at(own, ("registry", "config_key"))
+    data = _at(own, ("data",)) or Config().data
+    if not (key and isinstance(key, str) and isinstance(data, str)):
+        return own, source
+    copy = central_copy(found_path(data, environ), key)
+    if not os.path.exists(copy):
+        return own, source
+    central, line = read_file(copy, tabs)
+    if not isinstance(central, dict):
+        raise ConfigError(f"{copy}: expected settings, such as `limits: …`")
+
+    def either(place: Path) -> str:
+        said = [each for each in (own, central) if _at(each, place) is not None]
+        said = said or [each for each in (own, central) if _at(each, place[:1]) is not None]
+        if not said or said[0] is own:
+            return source(place)
+        return copy + ("" if (number := line(place)) is None else f":{number}")
+
+    return _over(_without_empty_sections(central, shapes.root()), own), either
+
+
+def central_copy(data: str, key: str) -> str:
+    """Where a node keeps the text of ``registry.config_key``."""
+    return os.path.join(data, "registry", "config" + os.path.splitext(key)[1].lower())
+
+
+def centre_of(path: str | None, environ: Mapping[str, str]) -> tuple[Registry, str] | None:
+    """The registry that has more of the configuration, and the data directory. Raises ``ConfigError``."""
+    tree, source = _own(path, environ)
+    if not _at(tree, ("registry", "config_key")):
+        return None
+    tree = {name: tree[name] for name in ("data", "registry") if name in tree}
+    try:
+        config = msgspec.convert(tree, Config)
+    except msgspec.ValidationError as error:
+        raise ConfigError(explain(error, tree, source)) from None
+    config = follow_secrets(located(config, environ, os.path.dirname(path or "")), environ)
+    assert config.registry is not None
+    return config.registry, config.data
+
+
+def _at(tree: Tree, place: Path) -> Tree:
+    """None: nothing is there."""
+    for step in place:
+        try:
+            tree = None if isinstance(tree, str) else tree[step]
+        except (LookupError, TypeError):
+            return None
+    return tree
+
+
+def _over(under: Tree, over: Tree) -> Tree:
+    """Sections are joined; any other value, a list too, replaces the one under it."""
+    if not (isinstance(under, dict) and isinstance(over, dict)):
+        return over
+    return under | {name: _over(under.get(name), value) for name, value in over.items()}
+
+
+def _own(
+    path: str | None, environ: Mapping[str, str], tabs: list[str] | None = None, sent: Sent | None = None
+) -> tuple[Tree, Callable[[Path], str]]:
     """What file and environment say, and what tells where the value at a path comes from. Raises ``ConfigError``."""
     tree: Tree = {}
     line = None
@@ -212,7 +277,7 @@ def _without_empty_sections(tree: dict[str, Tree], shape: inspect.StructType) ->
 
 RESTART: Final = (
     "data", "reactor", "workers", "store", "handlers", "cluster", "redis", "log.format", "log.file",
-    "auth.scrypt_threads_max", "api.request_bytes_max", "proxy.driver", "proxy.outside",
+    "registry", "auth.scrypt_threads_max", "api.request_bytes_max", "proxy.driver", "proxy.outside",
 )  # fmt: skip
 """Settings, or beginnings of their paths, that a running node cannot take over."""
 

@@ -24,7 +24,7 @@ class Mesh(Section, frozen=True, kw_only=True):
         Meta(
             min_length=1,
             description="where to look for other nodes: `multicast` in the local network; `HOST:PORT` at every address "
-            "of that name, which is asked again every `look_s`",
+            "of that name, which is asked again every `look_s`; `registry` in the server of that section",
         ),
     ] = (MULTICAST,)
     name: Annotated[Name, Meta(description="nodes with the same name and secret belong together")] = "relay"

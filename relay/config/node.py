@@ -26,6 +26,7 @@ from relay.config.proxy import Proxy
 from relay.config.queues import PushRule, QueueLimits, QueueRule
 from relay.config.quic import Quic
 from relay.config.redis import Redis
+from relay.config.registry import Registry
 from relay.config.schedules import Schedule
 from relay.config.sessions import StoredSessions
 from relay.config.store import Store
@@ -423,6 +424,9 @@ class Config(Section, frozen=True, kw_only=True):
     )
     redis: Annotated[
         Redis | None, Meta(description="share messages with other nodes through a Redis, without a cluster")
+    ] = None
+    registry: Annotated[
+        Registry | None, Meta(description="find nodes, services and the configuration in a registry")
     ] = None
     log: Log = Log()
     tracing: Annotated[Tracing | None, Meta(description="send traces of messages to OpenTelemetry")] = None

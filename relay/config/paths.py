@@ -17,12 +17,14 @@ from relay.config import Config
 from relay.config.auth import Jwt
 from relay.config.node import Log
 from relay.config.proxy import Acme
+from relay.config.registry import OutsideService, Registry
 from relay.config.tls import Tls
 from relay.config.types import SecretRef
 from relay.errors import ConfigError
 
 READ: Final[dict[type, tuple[str, ...]]] = {
     Tls: ("certificate", "key", "client_ca", "directory"), Jwt: ("public_key_file",), SecretRef: ("file",),
+    Registry: ("ca",), OutsideService: ("ca",),
     Acme: ("webroot",),
 }  # fmt: skip
 """The settings that name files which have to be there."""

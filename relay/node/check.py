@@ -33,7 +33,7 @@ from relay.core.queues.registry import WEBHOOKS
 from relay.core.queues.schedules import Times
 from relay.dialects.table import CABLE, GRPC, JANUS, MQTT, PROXY, RELAY, conflicts, on_streams, on_websocket
 from relay.errors import BadName, ConfigError, Denied
-from relay.node.check_nodes import check_cluster, check_mesh
+from relay.node.check_nodes import check_cluster, check_mesh, check_registry
 from relay.node.endpoints import endpoint
 from relay.protocols.kcp_endpoint import cipher_for, options_of
 from relay.protocols.quic_endpoint import check_package
@@ -58,7 +58,7 @@ def problems(config: Config) -> list[str]:
     found: list[str] = []
     checks = (
         _listeners, _anonymous, _certificates, _authentication, _channels, _queues, _schedules, _webhooks,
-        check_cluster, _redis, check_mesh, _tracing, _numbers, _workers, _proxy, _others,
+        check_cluster, _redis, check_mesh, check_registry, _tracing, _numbers, _workers, _proxy, _others,
         _turn, _tunnels,
     )  # fmt: skip
     for check in checks:

@@ -1,8 +1,10 @@
-"""Mistakes in the sections that join nodes, ``cluster`` and ``mesh``; ``relay.node.check`` has the others."""
+"""Mistakes in the sections that join nodes, ``cluster``, ``mesh`` and ``registry``."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
+from importlib.util import find_spec
 from typing import Any, Final, cast
 
 from twisted.internet.endpoints import clientFromString
@@ -11,10 +13,13 @@ from relay.config import Config
 from relay.config.addresses import host_and_port, multicast_group
 from relay.config.cluster import MEMBERS, Cluster
 from relay.config.mesh import MULTICAST, Mesh
-from relay.errors import ConfigError
+from relay.config.registry import REGISTRY, SERVICE_PATTERN, Registry
+from relay.errors import BadName, ConfigError
 from relay.node.endpoints import endpoint
+from relay.wire.names import check_name
 
 SECRET_BYTES_MIN: Final = 16
+_URL: Final = re.compile(r"https?://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5})?(/[!-~]*)?")
 ANY_PORT: Final = "tcp:0"
 """Where a member listens whose file does not say."""
 
@@ -113,9 +118,55 @@ def check_mesh(config: Config) -> Iterator[str]:
 
 def _find(key: str, section: Mesh | Cluster, config: Config) -> Iterator[str]:
     wanted: list[tuple[str, str, Callable[[str], object]]] = [("group", section.group, multicast_group)]
-    wanted += [("find", each, host_and_port) for each in section.find if each != MULTICAST]
+    wanted += [("find", each, host_and_port) for each in section.find if each not in (MULTICAST, REGISTRY)]
+    if REGISTRY in section.find and config.registry is None:
+        yield f"{key}.find: `registry` needs the section registry"
+    elif REGISTRY in section.find and not re.match(SERVICE_PATTERN, section.name):
+        yield f"{key}.name: it is the nodes' name in the registry: use letters, digits, and . _ -"
     for name, text, parse in wanted:
         try:
             parse(text)
         except ValueError as error:
             yield f"{key}.{name}: {error}"
+
+
+def check_registry(config: Config) -> Iterator[str]:
+    """It can be asked, and has what it is asked for."""
+    registry = config.registry
+    if registry is None:
+        return
+    for index, server in enumerate(registry.servers):
+        if registry.kind == "zookeeper":
+            try:
+                host_and_port(server)
+            except ValueError as error:
+                yield f"registry.servers[{index}]: {error}"
+        elif not _URL.fullmatch(server):
+            yield f"registry.servers[{index}]: expected a URL such as http://10.0.0.5:2379, without a password"
+    if registry.kind == "zookeeper" and find_spec("kazoo") is None:
+        yield "registry: kazoo is not installed: pip install 'relay-messaging[zookeeper]'"
+    if registry.username and not registry.password:
+        yield "registry.password: registry.username needs a password"
+    if isinstance(registry.token, str) and not re.fullmatch(r"[!-~]*", registry.token):
+        yield "registry.token: expected one word of ASCII"
+    if not re.fullmatch(r"[A-Za-z0-9._:-]*", registry.host):
+        yield "registry.host: expected an address or a name, without a port"
+    if registry.config_key and registry.kind not in ("etcd", "consul"):
+        yield "registry.config_key: only etcd and Consul hold a node's configuration"
+    elif registry.config_key and not registry.config_key.lower().endswith((".yaml", ".yml", ".json", ".toml")):
+        yield "registry.config_key: expected a name that ends in .yaml, .json or .toml"
+    yield from _services(registry)
+
+
+def _services(registry: Registry) -> Iterator[str]:
+    for index, service in enumerate(registry.services):
+        key = f"registry.services[{index}]"
+        if service.protocol == "grpc" and find_spec("h2") is None:
+            yield f"{key}.protocol: h2 is not installed: pip install 'relay-messaging[grpc]'"
+        for number, procedure in enumerate(service.procedures):
+            try:
+                check_name(procedure.name)
+            except BadName as error:
+                yield f"{key}.procedures[{number}].name: {error}"
+            if procedure.name.startswith("$"):
+                yield f"{key}.procedures[{number}].name: names that begin with $ are the server's own"

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from twisted.internet.defer import Deferred
+from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -21,9 +23,11 @@ from relay.cluster.procedures import told
 from relay.cluster.shared import Shared
 from relay.config.cluster import MEMBERS
 from relay.core.channels.learnt_values import LearntValues
+from relay.core.own_procedures import Door
 from relay.core.replicated_sessions import Replicated
 from relay.errors import NotFound, Unavailable
 from relay.interfaces import IHistory, IQueueStore, IRaftGroup
+from relay.node.app_config import PREFIX, AppConfig
 from relay.node.authentication import Authenticators
 from relay.node.capability import Capabilities, Capability
 from relay.node.cluster import log_bytes, make_cluster, new_member
@@ -60,6 +64,7 @@ class ClusterMember(Capability):
         self._reactor = reactor
         shared = Shared(reactor, Sharing(hub, core.sessions, node[Authenticators].revocations).tables)
         api = self._api = ClusterApi(section, hub, shared)
+        self._config_door = hub.doors[PREFIX] = Door(PREFIX, section.api == "local", NOT_YET)
         told_s = 0.2 if section.profile == "lan" else 1.0
         messages = options_for(section.messages, told_s, config.limits.frame_bytes_max)
         self._service = make_cluster(
@@ -113,8 +118,12 @@ class ClusterMember(Capability):
     def _begun(self, groups: Groups) -> None:
         """The replicated state is there."""
         self._api.start(groups, self._reactor, self._core.application)
+        assert self._api.keys is not None
+        aside = partial(deferToThreadPool, self._reactor, self._reactor.getThreadPool())
+        self._core.application.add(AppConfig(self._api.keys, aside), own=True)
+        self._core.hub.provide(self._core.application.providers())
+        self._config_door.closed = ""
         if self._stores is not None:
-            assert self._api.keys is not None
             kept = self._service.kept
             self._stores.slots.start(groups, kept.stores, self._api.keys, lambda: log_bytes(kept))
 

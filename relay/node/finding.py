@@ -6,6 +6,7 @@ from relay.cluster.discovery import Multicast, Names
 from relay.config.addresses import host_and_port, multicast_group
 from relay.config.cluster import Cluster
 from relay.config.mesh import MULTICAST, Mesh
+from relay.config.registry import REGISTRY
 from relay.interfaces import IRegistry
 from relay.node.capability import Capabilities
 
@@ -17,7 +18,11 @@ def registries(node: Capabilities, section: Mesh | Cluster) -> list[IRegistry]:
     if MULTICAST in section.find:
         secret, group = str(section.secret).encode(), multicast_group(section.group)
         found.append(Multicast(secret, section.name, group, section.interface, section.look_s, node.reactor, key))
-    names = [host_and_port(each) for each in section.find if each != MULTICAST]
+    if REGISTRY in section.find:
+        from relay.node.registry import Registered  # only a node with that section loads it
+
+        found.append(node[Registered].nodes(section.name))
+    names = [host_and_port(each) for each in section.find if each not in (MULTICAST, REGISTRY)]
     if names:
         found.append(Names(names, section.look_s, node.reactor, key))
     return found

@@ -40,6 +40,10 @@ def capabilities(config: Config, place: Place | None = None) -> Iterator[type[Ca
         yield RedisParts
     yield Authenticators
     yield WebhookCalls
+    if config.registry is not None:
+        from relay.node.registry import Registered
+
+        yield Registered
     if config.cluster is not None:
         from relay.node.cluster_member import ClusterMember
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 import os
 from collections.abc import Sequence
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
@@ -38,14 +39,15 @@ class Authority:
         self.name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         self.certificate = self._sign(self.name, self.key.public_key(), True)
 
-    def issue(self, name: str, usage: x509.ObjectIdentifier | None = None) -> tuple[bytes, bytes]:
-        """A certificate for ``name``, for one ``usage`` or all, and its key, as PEM."""
+    def issue(self, name: str, usage: x509.ObjectIdentifier | None = None, address: str = "") -> tuple[bytes, bytes]:
+        """A certificate for ``name`` and ``address``, for one ``usage`` or all, and its key, as PEM."""
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-        return self._sign(subject, key.public_key(), False, usage), pem_of(key)
+        return self._sign(subject, key.public_key(), False, usage, address), pem_of(key)
 
     def _sign(
-        self, subject: x509.Name, key: Any, authority: bool, usage: x509.ObjectIdentifier | None = None
+        self, subject: x509.Name, key: Any, authority: bool, usage: x509.ObjectIdentifier | None = None,
+        address: str = "",
     ) -> bytes:  # Any: a public key
         start = datetime.datetime(2020, 1, 1)
         made = (
@@ -58,6 +60,8 @@ class Authority:
             .not_valid_after(datetime.datetime(2090, 1, 1))
             .add_extension(x509.BasicConstraints(ca=authority, path_length=None), critical=True)
         )
+        if address:
+            made = made.add_extension(x509.SubjectAlternativeName([x509.IPAddress(ip_address(address))]), False)
         if usage is not None:
             made = made.add_extension(x509.ExtendedKeyUsage([usage]), critical=False)
         return made.sign(self.key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)

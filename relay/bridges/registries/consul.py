@@ -1,0 +1,101 @@
+"""Consul, by the HTTP API of an agent: an instance is a service with a check that the node passes again and again.
+
+Source: https://developer.hashicorp.com/consul/api-docs (agent/service, agent/check, health, kv). Instances whose checks
+do not pass, as in maintenance, are not listed. ``Meta`` may have ``zone``, ``region`` and ``draining``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Final
+from urllib.parse import quote
+
+import msgspec
+
+from relay.bridges.registries.catalog import WEIGHT_MAX, Instance, instance_at
+from relay.bridges.registries.web import Servers, decoded
+from relay.config.addresses import host_and_port
+from relay.config.registry import Registry
+
+NOT_FOUND: Final = 404
+UNKNOWN_CHECK: Final = (404, 500)
+"""What an agent says that has forgotten the service: the second before Consul 1.11."""
+GONE_AFTER: Final = "1m"
+"""The shortest time after which Consul removes a service whose check fails."""
+
+
+class _Weights(msgspec.Struct, rename="pascal"):
+    passing: int = 1
+
+
+class _Service(msgspec.Struct, rename="pascal"):
+    address: str = ""
+    port: int = 0
+    meta: dict[str, str] | None = None
+    weights: _Weights | None = None
+
+
+class _Node(msgspec.Struct, rename="pascal"):
+    address: str = ""
+
+
+class _Health(msgspec.Struct, rename="pascal"):
+    node: _Node
+    service: _Service
+
+
+class Consul:
+    """A ``Keys``. ``closed`` ends the connections of ``servers``."""
+
+    def __init__(self, section: Registry, servers: Servers, closed: Callable[[], Awaitable[None]] | None) -> None:
+        self._section = section
+        self._servers = servers
+        self._closed = closed
+        self._headers = {b"X-Consul-Token": str(section.token).encode()} if section.token else {}
+        self._id = ""
+
+    async def instances(self, service: str, port_name: str) -> list[Instance]:
+        """See ``Catalog``."""
+        answer = await self._servers.ask(b"GET", f"/v1/health/service/{service}?passing=true", self._headers)
+        return [each for row in decoded(answer, list[_Health]) if (each := _instance(row))]
+
+    async def register(self, service: str, instance: Instance) -> None:
+        """See ``Catalog``."""
+        ask = self._servers.ask
+        if self._id:
+            path = f"/v1/agent/check/pass/service:{self._id}"
+            if (await ask(b"PUT", path, self._headers, also=UNKNOWN_CHECK)).status not in UNKNOWN_CHECK:
+                return
+        host, port = host_and_port(instance.address)
+        name = f"{service}-{host}-{port}"
+        check = {"TTL": f"{self._section.ttl_s:g}s", "Status": "passing", "DeregisterCriticalServiceAfter": GONE_AFTER}
+        meta = {key: value for key, value in (("zone", instance.zone), ("region", instance.region)) if value}
+        entry = {"ID": name, "Name": service, "Address": host, "Port": port, "Meta": meta, "Check": check}
+        await ask(b"PUT", "/v1/agent/service/register", self._headers, entry)
+        self._id = name
+
+    async def withdraw(self) -> None:
+        """See ``Catalog``."""
+        name, self._id = self._id, ""
+        if name:
+            await self._servers.ask(b"PUT", f"/v1/agent/service/deregister/{name}", self._headers)
+
+    async def read(self, key: str) -> bytes | None:
+        """See ``Keys``."""
+        path = f"/v1/kv/{quote(key.lstrip('/'))}?raw=true"
+        answer = await self._servers.ask(b"GET", path, self._headers, also=(NOT_FOUND,))
+        return None if answer.status == NOT_FOUND else answer.body
+
+    async def close(self) -> None:
+        """See ``Catalog``."""
+        if self._closed is not None:
+            await self._closed()
+
+
+def _instance(row: _Health) -> Instance | None:
+    service, meta = row.service, row.service.meta or {}
+    return instance_at(
+        service.address or row.node.address, service.port,
+        weight=max(0, min(WEIGHT_MAX, (service.weights or _Weights()).passing)),
+        zone=meta.get("zone", ""), region=meta.get("region", ""), draining=meta.get("draining") == "true",
+    )  # fmt: skip

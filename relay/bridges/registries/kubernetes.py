@@ -1,0 +1,86 @@
+"""Kubernetes: the instances of a service are the endpoints in its EndpointSlices. Kubernetes registers pods itself.
+
+Source: https://kubernetes.io/docs/reference/kubernetes-api/service-resources/endpoint-slice-v1/. A condition that is
+not said counts as ready, and as not terminating.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import msgspec
+
+from relay.bridges.registries.catalog import Instance, instance_at
+from relay.bridges.registries.web import Servers, decoded
+from relay.config.registry import Registry
+from relay.errors import Unavailable
+
+
+class _Conditions(msgspec.Struct):
+    ready: bool | None = None
+    terminating: bool | None = None
+
+
+class _Endpoint(msgspec.Struct):
+    addresses: list[str]
+    conditions: _Conditions = msgspec.field(default_factory=_Conditions)
+    zone: str | None = None
+
+
+class _Port(msgspec.Struct):
+    name: str | None = None
+    port: int | None = None
+
+
+class _Slice(msgspec.Struct):
+    endpoints: list[_Endpoint] | None = None
+    ports: list[_Port] | None = None
+
+
+class _Slices(msgspec.Struct):
+    items: list[_Slice]
+
+
+class Kubernetes:
+    """A ``Catalog``. ``account``: the folder with the pod's token and namespace; ``closed`` ends the connections."""
+
+    def __init__(
+        self, section: Registry, servers: Servers, closed: Callable[[], Awaitable[None]], account: Path
+    ) -> None:
+        self._section = section
+        self._servers = servers
+        self._closed = closed
+        self._account = account
+
+    async def instances(self, service: str, port_name: str) -> list[Instance]:
+        """See ``Catalog``. A pod that is not ready is there as one that drains: it gets links, and no calls."""
+        namespace = self._section.namespace or self._of_pod("namespace")
+        token = str(self._section.token) or self._of_pod("token")  # each time: it is renewed in its file
+        path = f"/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices"
+        query = f"?labelSelector=kubernetes.io%2Fservice-name%3D{service}"
+        answer = await self._servers.ask(b"GET", path + query, {b"Authorization": f"Bearer {token}".encode()})
+        found = []
+        for each in decoded(answer, _Slices).items:
+            port = next((port.port for port in each.ports or () if not port_name or port.name == port_name), 0)
+            for end in each.endpoints or ():
+                drains = end.conditions.ready is False or bool(end.conditions.terminating)
+                host = end.addresses[0] if end.addresses else ""
+                found.append(instance_at(host, port or 0, zone=end.zone or "", draining=drains))
+        return [each for each in found if each is not None]
+
+    async def register(self, service: str, instance: Instance) -> None:
+        """The pod is there without it."""
+
+    async def withdraw(self) -> None:
+        """Likewise."""
+
+    async def close(self) -> None:
+        """See ``Catalog``."""
+        await self._closed()
+
+    def _of_pod(self, name: str) -> str:
+        try:
+            return (self._account / name).read_text("latin-1").strip()
+        except OSError as error:
+            raise Unavailable(f"{error.filename}: {error.strerror}; outside a pod set registry.{name}") from None

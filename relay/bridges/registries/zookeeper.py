@@ -1,0 +1,104 @@
+"""ZooKeeper, by kazoo: an instance is an ephemeral node ``PREFIX/SERVICE/ID``, which ends with its session.
+
+kazoo keeps the session alive, and has it again after a loss, in threads of its own; they tell results to the reactor.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+import msgspec
+from kazoo.client import KazooClient
+from kazoo.exceptions import KazooException, NoNodeError
+from kazoo.retry import KazooRetry
+from kazoo.security import make_acl, make_digest_acl
+from twisted.internet.defer import Deferred, FirstError, TimeoutError, gatherResults
+from twisted.internet.threads import deferToThreadPool
+from twisted.python.failure import Failure
+
+from relay.bridges.registries.catalog import Instance, instance_in
+from relay.config.registry import Registry
+from relay.errors import Unavailable
+
+
+class ZooKeeper:
+    """A ``Catalog``. With a user, others may read what it writes, and only that user may change it."""
+
+    def __init__(self, section: Registry, reactor: Any) -> None:  # Any: with time and threads
+        self._section = section
+        self._reactor = reactor
+        user, password = section.username, str(section.password)
+        quiet = logging.Logger("kazoo", logging.CRITICAL)  # it would write a line for each attempt to connect
+        self._client = KazooClient(
+            ",".join(section.addresses), timeout=section.ttl_s, logger=quiet,
+            auth_data=[("digest", f"{user}:{password}")] if user else None,
+            connection_retry=KazooRetry(max_tries=-1, max_delay=section.look_s),
+        )  # fmt: skip
+        rights = [make_digest_acl(user, password, all=True), make_acl("world", "anyone", read=True)]
+        self._acl = rights if user else None
+        self._connected: Any = None  # Any: an event of kazoo's, once it was started
+        self._path = ""
+
+    async def instances(self, service: str, port_name: str) -> list[Instance]:
+        """See ``Catalog``."""
+        client, path = await self._ready(), f"{self._section.prefix}/{service}"
+        names = sorted(await self._result(client.get_children_async(path)) or ())[: self._section.instances_max]
+        reads = gatherResults([self._result(client.get_async(f"{path}/{each}")) for each in names], consumeErrors=True)
+        try:
+            found = await reads
+        except FirstError as error:
+            error.subFailure.raiseException()
+        return [each for read in found if read and (each := instance_in(read[0] or b""))]
+
+    async def register(self, service: str, instance: Instance) -> None:
+        """See ``Catalog``."""
+        client = await self._ready()
+        path = self._path = f"{self._section.prefix}/{service}/{instance.address}"
+        there = await self._result(client.exists_async(path))
+        if there is not None and there.ephemeralOwner == (client.client_id or (0,))[0]:
+            return
+        if there is not None:  # of a process before this one, whose session has not ended yet
+            await self._result(client.delete_async(path))
+        value = msgspec.json.encode(instance)
+        await self._result(client.ensure_path_async(path.rpartition("/")[0]))
+        await self._result(client.create_async(path, value, acl=self._acl, ephemeral=True))
+
+    async def withdraw(self) -> None:
+        """See ``Catalog``."""
+        path, self._path = self._path, ""
+        if path and self._client.connected:
+            await self._result(self._client.delete_async(path))
+
+    async def close(self) -> None:
+        """See ``Catalog``."""
+        if self._connected is not None:
+            await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), self._end)
+
+    def _end(self) -> None:
+        self._client.stop()
+        self._client.close()
+
+    async def _ready(self) -> Any:  # Any: kazoo's client
+        """It would keep questions until it is connected, without a limit."""
+        if self._connected is None:
+            self._connected = self._client.start_async()
+            pool = self._reactor.getThreadPool()
+            await deferToThreadPool(self._reactor, pool, self._connected.wait, self._section.timeout_s)
+        if not self._client.connected:
+            raise Unavailable(f"no connection to ZooKeeper at {', '.join(self._section.addresses)}")
+        return self._client
+
+    def _result(self, asked: Any) -> Deferred[Any]:  # Any: kazoo's result, and what it holds; None: no such node
+        waiting: Deferred[Any] = Deferred()
+
+        def tell() -> None:
+            if not waiting.called:
+                waiting.callback(asked.value if asked.successful() else Failure(asked.exception))
+
+        def failed(failure: Failure) -> None:
+            if failure.trap(NoNodeError, KazooException, TimeoutError) is not NoNodeError:
+                raise Unavailable(f"ZooKeeper: {type(failure.value).__name__}")
+
+        asked.rawlink(lambda _: self._reactor.callFromThread(tell))
+        return waiting.addTimeout(self._section.timeout_s, self._reactor).addErrback(failed)

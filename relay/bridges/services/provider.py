@@ -1,0 +1,186 @@
+"""A service outside relay as the provider of procedures: calls go to one of its instances, which are kept up to date.
+
+A call goes to another instance only when it certainly has not reached the first. One that was sent and has no answer
+ends as ``provider_lost``, outcome ``unknown``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from typing import Any, Final, Protocol
+from urllib.parse import quote
+
+from twisted.internet.defer import CancelledError, Deferred, DeferredList
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from relay import errors
+from relay.bridges.registries.catalog import Again, Catalog
+from relay.bridges.services.instances import Instances, Known
+from relay.config.registry import OutsideService, Registry
+from relay.core.session import Session
+from relay.interfaces import IAnswer, ILocalProvider
+from relay.wire import kinds
+from relay.wire.message import Message
+
+log = Logger()
+
+ATTEMPTS_MAX: Final = 3
+"""Instances that one call is offered to."""
+OUTCOMES: Final = ("answered", "failed", "lost", "refused")
+"""By the service; with its error; sent, without an answer; not sent."""
+_TRACE: Final = ((b"traceparent", kinds.TRACEPARENT), (b"tracestate", kinds.TRACESTATE))
+
+
+class NotReached(Exception):
+    """The instance has got nothing of the call; the sentence says why."""
+
+
+class Calls(Protocol):
+    """How the instances of a service are spoken to."""
+
+    async def call(self, address: str, path: str, headers: dict[bytes, bytes], message: Message) -> tuple[bytes, int]:
+        """Body and codec of the answer. Raises ``NotReached``, ``RelayError``."""
+
+    async def well(self, address: str, path: str) -> bool:
+        """Whether it says that it is."""
+
+    def keep(self, addresses: Container[str]) -> None:
+        """Connections to others may end when their calls have."""
+
+    async def close(self) -> None:
+        """End all connections."""
+
+
+@implementer(ILocalProvider)
+class Provider:
+    """One per service and node. ``outcomes``: how many calls have ended in each way."""
+
+    def __init__(self, service: OutsideService, registry: Registry, catalog: Catalog, calls: Calls, clock: Any) -> None:
+        # Any: IReactorTime
+        self.name = service.name
+        self.instances = Instances(registry.zone, registry.region)
+        self.outcomes = dict.fromkeys(OUTCOMES, 0)
+        self._service = service
+        self._registry = registry
+        self._catalog = catalog
+        self._calls = calls
+        self._clock = clock
+        self._paths = {each.name: each.path for each in service.procedures}
+        self._under_way: set[Deferred[Any]] = set()  # Any: nobody looks at the results
+        self._loops = (
+            Again(f"looking for the service {self.name}", self._look, registry.look_s, clock),
+            Again(f"checking the service {self.name}", self._check_all, registry.look_s, clock),
+        )
+
+    def start(self) -> None:
+        """Look for instances."""
+        for each in self._loops:
+            each.start()
+
+    async def stop(self) -> None:
+        """End the calls that are under way."""
+        for each in self._loops:
+            each.stop()
+        for waiting in list(self._under_way):
+            waiting.cancel()
+        await self._calls.close()
+
+    # --- ILocalProvider -----------------------------------------------------------------------------------------------
+
+    def pull(self, session: Session, message: Message, answer: IAnswer) -> None:
+        """Ask an instance."""
+        try:
+            waiting = self._begin(session, message)
+        except errors.RelayError as error:
+            answer.fail(error)
+            return
+        answer.on_cancel = waiting.cancel
+        waiting.addCallbacks(lambda found: answer.reply(*found), lambda failure: answer.fail(_error_of(failure)))
+
+    def push(self, session: Session, message: Message) -> None:
+        """The same; what it answers is only counted."""
+        self._begin(session, message).addErrback(_error_of)
+
+    def _begin(self, session: Session, message: Message) -> Deferred[tuple[bytes, int]]:
+        if len(self._under_way) >= self._service.calls_max:
+            self.outcomes["refused"] += 1
+            raise errors.Full(f"{len(self._under_way)} calls of the service {self.name} are under way (its calls_max)")
+        waiting = Deferred.fromCoroutine(self._call(_headers(session, message), message))
+        self._under_way.add(waiting)
+
+        def ended(result: Any) -> Any:  # Any: the answer, or a failure
+            self._under_way.discard(waiting)
+            return result
+
+        return waiting.addBoth(ended)
+
+    async def _call(self, headers: dict[bytes, bytes], message: Message) -> tuple[bytes, int]:
+        tried: list[Known] = []
+        while len(tried) < ATTEMPTS_MAX and (known := self.instances.choose(tried)):
+            tried.append(known)
+            try:
+                found = await self._calls.call(known.instance.address, self._paths[message.name], headers, message)
+            except NotReached as error:
+                self._mark(known, False, str(error))
+                continue
+            except errors.RelayError as error:
+                self.outcomes["lost" if isinstance(error, errors.ProviderLost) else "failed"] += 1
+                raise
+            self.outcomes["answered"] += 1
+            return found
+        self.outcomes["refused"] += 1
+        raise errors.NoProvider(f"no instance of the service {self.name} is there and well")
+
+    # --- who is there -------------------------------------------------------------------------------------------------
+
+    async def _look(self) -> None:
+        """While the registry fails, the instances stay as they were."""
+        found = await self._catalog.instances(self.name, self._service.port_name)
+        before = set(self.instances.known)
+        self.instances.update(found[: self._registry.instances_max])
+        self._calls.keep(self.instances.known)
+        await self._check([each for address, each in self.instances.known.items() if address not in before])
+
+    async def _check_all(self) -> None:
+        await self._check(list(self.instances.known.values()))
+
+    async def _check(self, instances: list[Known]) -> None:
+        path = self._service.health
+
+        async def check(known: Known) -> None:
+            if not path:
+                known.well = True  # the next call finds out
+                return
+            asked = Deferred.fromCoroutine(self._calls.well(known.instance.address, path))
+            asked.addTimeout(self._registry.timeout_s, self._clock, lambda result, _: result is True)
+            self._mark(known, await asked, f"{path} does not say that it is well")
+
+        await DeferredList([Deferred.fromCoroutine(check(each)) for each in instances], consumeErrors=True)
+
+    def _mark(self, known: Known, well: bool, why: str) -> None:
+        if known.well and not well:
+            log.warn("service {name}: {at} gets no calls for now: {why}", name=self.name, at=known.instance.address,
+                     why=why)  # fmt: skip
+        known.well = well
+
+
+def _headers(session: Session, message: Message) -> dict[bytes, bytes]:
+    """Who calls. Names are any text: percent-encoded."""
+    said = {b"relay-realm": session.realm.name, b"relay-user": session.user, b"relay-session": session.id}
+    found = {name: quote(value, safe="@:").encode() for name, value in said.items()}
+    for name, field in _TRACE:
+        value = message.get(field)
+        if value and value.isascii() and value.isprintable():
+            found[name] = value.strip().encode()
+    return found
+
+
+def _error_of(failure: Failure) -> errors.RelayError:
+    if isinstance(failure.value, errors.RelayError):
+        return failure.value
+    if failure.check(CancelledError):
+        return errors.ProviderLost("the call was given up")
+    log.failure("calling a service", failure)
+    return errors.InternalError()
