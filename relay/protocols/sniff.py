@@ -45,11 +45,10 @@ PREFIXES: Final[dict[str, tuple[bytes, ...]]] = {
     RELAY_SECURE: (secure.PREFACE,),
     RELAY_TUNNEL: (frames.PREFACE,),
     HTTP: HTTP_METHODS,
-    STUN: (b"\x00",),
     GRPC: (GRPC_FIRST,),
 }
-_ALL: Final = {**PREFIXES, PROXY: PROXY_FIRST}
-"""The proxy's are beginnings of HTTP's and gRPC's: no listener has both."""
+_ALL: Final = {**PREFIXES, PROXY: PROXY_FIRST, STUN: (b"\x00",)}
+"""The proxy's are beginnings of HTTP's and gRPC's: no listener has both. STUN is alone on its listeners."""
 
 
 def sniff(data: bytes, allowed: Collection[str]) -> str | None:
