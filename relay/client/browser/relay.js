@@ -47,7 +47,7 @@ const PAGE_LEFT = { reason: 8, name: "idle", reconnect: false, text: "its page w
 /** So long the answer to a ping may take when the machine wakes up, or the network changed: the connection is mostly
  * gone then. */
 const WAKE_MS = 3000;
-const AGAIN_MS = 250; // the nodes of a cluster elect a leader in less
+const RENEW_MS = 250; // the nodes of a cluster elect a leader in less
 
 /** Where something came every second for ten, and then nothing for two, the server is asked, and has five to answer: over a
  * path that was dead for a while a connection stays silent for as long again. A lost one is begun once more every 2.5
@@ -895,7 +895,7 @@ export class Client extends EventTarget {
   _subscribeAgain(name, entry, session) {
     if (session !== this.positions.session || this.subscriptions.get(name) !== entry || this.state === "closed") return;
     this._subscribe(name, entry).catch((error) => {
-      if (error.code === 43 && error.temporary) setTimeout(() => this._subscribeAgain(name, entry, session), AGAIN_MS);
+      if (error.code === 43 && error.temporary) setTimeout(() => this._subscribeAgain(name, entry, session), RENEW_MS);
       else this._complain({ kind: "subscribe", name }, error);
     });
   }
