@@ -10,10 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
-import re
 import statistics
-import subprocess
 import sys
 import time
 import urllib.request
@@ -22,8 +19,9 @@ from math import ceil
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from relay.bench.server import START_S, Server, cores, cpu_s, folder, free_port, pin
+from relay.bench.server import START_S, Server, cpu_s, folder, free_port
 from relay.bench.target import Figure
+from relay.bench.wrk import LARGE_BYTES, Load, backend, counted, start_wrk
 from relay.errors import ConfigError
 from relay.nat.proxy.programs import found
 
@@ -34,21 +32,7 @@ CHANGE_S: Final = 1.1
 """nginx is reloaded at most once a second."""
 REQUESTS_LEAST: Final = 60_000
 RATIO_LEAST: Final = 0.3
-LARGE_BYTES: Final = 16 * 2**20
 
-BACKEND: Final = """\
-daemon off; master_process off; pid nginx.pid; error_log stderr warn;
-events {{ worker_connections 4096; }}
-http {{
-    access_log off; keepalive_requests 100000000; sendfile on;
-    client_body_temp_path temp; proxy_temp_path temp; fastcgi_temp_path temp; scgi_temp_path temp; uwsgi_temp_path temp;
-    server {{
-        listen 127.0.0.1:{0}; listen 127.0.0.1:{1};
-        location / {{ return 200 "{2}"; }}
-        location = /large {{ root .; }}
-    }}
-}}
-"""
 VARIED: Final = """\
 count = 0
 function request()
@@ -67,21 +51,13 @@ class Proxied(NamedTuple):
     api: int
 
 
-class Load(NamedTuple):
-    """What wrk has counted."""
-
-    requests: int
-    failed: int
-    seconds: float
-
-
 def measure(reactor: str, seconds: float) -> list[Figure]:
     """The figures; ``seconds`` for each driver and kind of request. Raises ``ConfigError`` without the programs."""
     missing = [each for each in ("wrk", "nginx", "haproxy") if found(each) is None]
     if missing:
         raise ConfigError(f"this benchmark needs {', '.join(missing)}: apt install wrk nginx-light haproxy")
     ports, turn_s = (free_port(), free_port()), ceil(seconds / ROUNDS)
-    with folder() as at, _backend(at, ports), contextlib.ExitStack() as stack:
+    with folder() as at, backend(at, ports), contextlib.ExitStack() as stack:
         nodes = {driver: stack.enter_context(_node(reactor, driver, ports[0])) for driver in DRIVERS}
         (at / "varied.lua").write_text(VARIED)
         same = _turns(nodes, turn_s, "/")
@@ -108,7 +84,7 @@ def _turns(nodes: dict[str, Proxied], turn_s: int, path: str, *arguments: str) -
     for _ in range(ROUNDS):
         for driver, node in nodes.items():
             before = cpu_s(node.server.pid)
-            load = _counted(_wrk(node.port, turn_s, path, *arguments))
+            load = counted(start_wrk(node.port, turn_s, path, *arguments))
             if load.failed or not load.requests:
                 raise ConfigError(
                     f"{load.failed} of {load.requests} requests failed with {driver}: {node.server.log()}"
@@ -122,7 +98,7 @@ def _turns(nodes: dict[str, Proxied], turn_s: int, path: str, *arguments: str) -
 
 def _changes(node: Proxied, ports: tuple[int, int], rate: float) -> Load:
     seconds = ceil(max((CHANGES + 2) * CHANGE_S, 1.5 * REQUESTS_LEAST / rate))
-    wrk, began = _wrk(node.port, seconds, "/"), time.monotonic()
+    wrk, began = start_wrk(node.port, seconds, "/"), time.monotonic()
     try:
         for number in range(1, CHANGES + 1):
             time.sleep(max(0.0, began + number * seconds / (CHANGES + 2) - time.monotonic()))
@@ -130,25 +106,8 @@ def _changes(node: Proxied, ports: tuple[int, int], rate: float) -> Load:
             url = f"http://127.0.0.1:{node.api}/api/v1/proxy.set"
             urllib.request.urlopen(urllib.request.Request(url, body, {"Content-Type": "application/json"})).close()
     finally:
-        load = _counted(wrk)
+        load = counted(wrk)
     return load
-
-
-def _wrk(port: int, seconds: int, path: str, *arguments: str) -> subprocess.Popen[str]:
-    command = ["wrk", "-t", "1", "-c", "32", "-d", str(seconds), "--timeout", "10", *arguments]
-    return subprocess.Popen(
-        [*command, f"http://127.0.0.1:{port}{path}"], stdout=subprocess.PIPE, text=True,
-        preexec_fn=lambda: pin(cores()[1]),
-    )  # fmt: skip
-
-
-def _counted(wrk: subprocess.Popen[str]) -> Load:
-    said = wrk.communicate()[0]
-    requests, rate = re.search(r"(\d+) requests in", said), re.search(r"Requests/sec: +([\d.]+)", said)
-    if requests is None or rate is None:
-        raise ConfigError(f"wrk has failed: {said}")
-    failed = re.findall(r"(?:connect|read|write|timeout|responses:) (\d+)", said)
-    return Load(int(requests[1]), sum(map(int, failed)), int(requests[1]) / max(float(rate[1]), 1e-9))
 
 
 def _table(port: int) -> dict[str, object]:
@@ -156,21 +115,10 @@ def _table(port: int) -> dict[str, object]:
 
 
 @contextlib.contextmanager
-def _backend(at: Path, ports: tuple[int, int]) -> Iterator[None]:
-    (at / "nginx.conf").write_text(BACKEND.format(*ports, "x" * 100))
-    (at / "large").write_bytes(bytes(LARGE_BYTES))
-    command = [str(found("nginx")), "-p", f"{at}/", "-c", "nginx.conf", "-e", "stderr"]
-    with Server(command, {"http": f"http://127.0.0.1:{ports[0]}"}, at, pinned=False) as server:
-        if cores()[1]:
-            os.sched_setaffinity(server.pid, cores()[1])
-        yield
-
-
-@contextlib.contextmanager
-def _node(reactor: str, driver: str, backend: int) -> Iterator[Proxied]:
+def _node(reactor: str, driver: str, service: int) -> Iterator[Proxied]:
     port, api = free_port(), free_port()
     listeners = [{"address": f"tcp:{api}:interface=127.0.0.1", "protocols": ["http"]}]
-    proxy = {"driver": driver, **_table(backend)}
+    proxy = {"driver": driver, **_table(service)}
     if driver == "builtin":
         listeners.append({"address": f"tcp:{port}:interface=127.0.0.1", "protocols": ["proxy"]})
     else:

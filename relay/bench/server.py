@@ -199,10 +199,11 @@ def add_transport(config: dict[str, Any], urls: dict[str, str], at: Path, name: 
 @contextlib.contextmanager
 def node(
     reactor: str = "auto", jwt: bool = False, prepare: Callable[[Path], None] | None = None, transport: str = "tcp",
-    source: Path | None = None, workers: int = 1,
+    source: Path | None = None, workers: int = 1, more: dict[str, object] | None = None,
 ) -> Iterator[Server]:  # fmt: skip
     """A relay node of this installation, or of the checkout ``source``. ``prepare(data)`` is called before, with its
-    data directory's name; ``transport``: with a listener for this one, too. Several ``workers`` may use all cores."""
+    data directory's name; ``transport``: with a listener for this one, too. Several ``workers`` may use all cores.
+    ``more``: sections that replace those of its configuration."""
     with folder() as at:
         config, urls = node_config(at, reactor, jwt)
         add_transport(config, urls, at, transport)
@@ -216,7 +217,7 @@ def node(
             argv = ["env", f"PYTHONPATH={source}", *argv]
         if workers > 1:
             config["workers"] = workers
-        (at / "relay.json").write_text(json.dumps(config))
+        (at / "relay.json").write_text(json.dumps(config | (more or {})))
         with Server(argv, urls, at, pinned=workers == 1) as server:
             while workers > 1 and not _ready(urls["ws"]):
                 time.sleep(0.05)

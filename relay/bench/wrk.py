@@ -1,0 +1,70 @@
+"""Load by wrk, and an nginx that answers it: for the benchmarks of the proxy and of tunnels."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from relay.bench.server import Server, cores, pin
+from relay.errors import ConfigError
+from relay.nat.proxy.programs import found
+
+LARGE_BYTES: Final = 16 * 2**20
+
+BACKEND: Final = """\
+daemon off; master_process off; pid nginx.pid; error_log stderr warn;
+events {{ worker_connections 4096; }}
+http {{
+    access_log off; keepalive_requests 100000000; sendfile on;
+    client_body_temp_path temp; proxy_temp_path temp; fastcgi_temp_path temp; scgi_temp_path temp; uwsgi_temp_path temp;
+    server {{
+        listen 127.0.0.1:{0}; listen 127.0.0.1:{1};
+        location / {{ return 200 "{2}"; }}
+        location = /large {{ root .; }}
+    }}
+}}
+"""
+
+
+class Load(NamedTuple):
+    """What wrk has counted."""
+
+    requests: int
+    failed: int
+    seconds: float
+
+
+def start_wrk(port: int, seconds: int, path: str, *arguments: str) -> subprocess.Popen[str]:
+    """On the load's core, with 32 connections unless ``arguments`` say otherwise."""
+    command = ["wrk", "-t", "1", "-c", "32", "-d", str(seconds), "--timeout", "10", *arguments]
+    return subprocess.Popen(
+        [*command, f"http://127.0.0.1:{port}{path}"], stdout=subprocess.PIPE, text=True,
+        preexec_fn=lambda: pin(cores()[1]),
+    )  # fmt: skip
+
+
+def counted(wrk: subprocess.Popen[str]) -> Load:
+    """Wait for its end. Raises ``ConfigError``."""
+    said = wrk.communicate()[0]
+    requests, rate = re.search(r"(\d+) requests in", said), re.search(r"Requests/sec: +([\d.]+)", said)
+    if requests is None or rate is None:
+        raise ConfigError(f"wrk has failed: {said}")
+    failed = re.findall(r"(?:connect|read|write|timeout|responses:) (\d+)", said)
+    return Load(int(requests[1]), sum(map(int, failed)), int(requests[1]) / max(float(rate[1]), 1e-9))
+
+
+@contextlib.contextmanager
+def backend(at: Path, ports: tuple[int, int]) -> Iterator[None]:
+    """nginx on the load's core: ``/large`` has ``LARGE_BYTES``, every other path 100 bytes."""
+    (at / "nginx.conf").write_text(BACKEND.format(*ports, "x" * 100))
+    (at / "large").write_bytes(bytes(LARGE_BYTES))
+    command = [str(found("nginx")), "-p", f"{at}/", "-c", "nginx.conf", "-e", "stderr"]
+    with Server(command, {"http": f"http://127.0.0.1:{ports[0]}"}, at, pinned=False) as server:
+        if cores()[1]:
+            os.sched_setaffinity(server.pid, cores()[1])
+        yield
