@@ -29,6 +29,8 @@ STATIC: Final[dict[str, tuple[str, str]]] = {
     "relay-direct.js": ("client/browser/relay-direct.js", "text/javascript; charset=utf-8"),
     "relay-direct.d.ts": ("client/browser/relay-direct.d.ts", "text/plain; charset=utf-8"),
     "relay-counted.js": ("client/browser/relay-counted.js", "text/javascript; charset=utf-8"),
+    "relay-files.js": ("client/browser/relay-files.js", "text/javascript; charset=utf-8"),
+    "relay-files.d.ts": ("client/browser/relay-files.d.ts", "text/plain; charset=utf-8"),
     "page.js": ("admin/static/page.js", "text/javascript; charset=utf-8"),
     "page.css": ("admin/static/page.css", "text/css; charset=utf-8"),
     "icon.svg": ("admin/static/icon.svg", "image/svg+xml"),

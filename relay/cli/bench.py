@@ -25,7 +25,7 @@ TRANSPORTS = ("tcp", "unix", "ws", "tls", "secure", "udp", "udps", "kcp", "quic"
 SCHEMES = ("tcp", "unix", "ws", "wss", "tls", "udp", "kcp", "quic")
 DIALECTS = {"binary": "relay", "json": "relay-json"}
 RAFT = "raft"
-FIGURES = ("history", "recovery", "queues", "api", "proxy", "turn")
+FIGURES = ("history", "recovery", "queues", "api", "proxy", "turn", "tunnel", "files")
 """Measured in this process, not by a load generator; so is ``durable`` when it starts its own node."""
 
 
@@ -68,6 +68,8 @@ def bench(
     queues           a start with 100 000 queues of one message each
     api              publish over HTTP, and in batches, beside the protocol
     proxy            the reverse proxy beside HAProxy and nginx; needs wrk
+    tunnel           bytes and requests through a tunnel with TLS; needs wrk
+    files            2 GiB from client to client, and with ten kills
     turn             datagrams through TURN, memory of --connections allocations;
                      beside coturn, if it is installed
     mixed            echo, fan-out-paced and one-to-one at once
@@ -77,7 +79,8 @@ def bench(
     Without --url a node is started, on a core of its own where there are two. Transports: secure is a stream in the
     secure channel, udps UDP in it; for tls and quic at a --url RELAY_CA names the PEM file of the authority. The key of
     kcp:// may stand in RELAY_KCP_KEY.
-    history, recovery, queues, api and proxy take none of the options but --reactor, --seconds and --json.
+    history, recovery, queues, api, proxy, tunnel and files take none of the options but --reactor, --seconds and
+    --json.
     """
     if workload == RAFT:
         _raft(reactor, rounds, as_json, given)
@@ -142,7 +145,7 @@ def _figures(
 ) -> None:  # fmt: skip
     """Figures with what must be reached, each workload by its module."""
     # Imported here: the stores and the core are a third of a second that no other workload needs.
-    from relay.bench import api, history, proxy, stored
+    from relay.bench import api, files, history, proxy, stored, tunnel
 
     seconds: float = given["seconds"]
     load_before = os.getloadavg()[0] if hasattr(os, "getloadavg") else None
@@ -156,6 +159,10 @@ def _figures(
         found = turn.measure(reactor, seconds, given["payload"], given["connections"])
     elif workload == "api":
         found = api.measure(reactor, seconds)
+    elif workload == "tunnel":
+        found = tunnel.measure(reactor, seconds)
+    elif workload == "files":
+        found = files.measure(reactor)
     elif workload == "proxy":
         found = proxy.measure(reactor, seconds)
     else:

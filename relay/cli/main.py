@@ -48,6 +48,8 @@ COMMANDS: Final = {
     "queue": ("relay.cli.queue:queue", "Put messages into queues, consume them, and manage queues."),
     "expose": ("relay.cli.tunnels:expose", "Make a service of this machine reachable through a node."),
     "forward": ("relay.cli.tunnels:forward", "Forward a local port to another client's service."),
+    "send": ("relay.cli.files:send", "Send files to a user."),
+    "receive": ("relay.cli.files:receive", "Receive files into a folder."),
     "admin": ("relay.cli.operate:admin", "All that an operator may ask and tell a node."),
     "channel": ("relay.cli.operate:channel", "List and inspect channels, and make users members of them."),
     "cluster": ("relay.cli.operate:cluster", "Show the nodes that work together, and who leads."),

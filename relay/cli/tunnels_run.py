@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from relay.cli.client_run import Options, run_command
+from relay.cli.loops import fast_loop
 from relay.cli.output import show_result
 from relay.client.api import Client
 from relay.client.tunnels.forward import Forwards
@@ -24,16 +25,6 @@ from relay.errors import ConfigError, Gone, RelayError
 HEARTBEAT_S: Final = 5.0
 """A dead connection is noticed well within the time that the node keeps the tunnels."""
 LOOK_S: Final = 0.1
-
-
-def fast_loop() -> asyncio.AbstractEventLoop:
-    """uvloop's where it is installed: for commands that move many bytes."""
-    try:
-        import uvloop
-    except ImportError:
-        return asyncio.new_event_loop()
-    loop: asyncio.AbstractEventLoop = uvloop.new_event_loop()
-    return loop
 
 
 def run_expose(options: Options) -> int:

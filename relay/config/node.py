@@ -15,6 +15,7 @@ from relay.config.cluster import Cluster
 from relay.config.direct import Direct
 from relay.config.due import Due
 from relay.config.fabrica import Fabrica, Janus
+from relay.config.file_store import FileStore
 from relay.config.grpc import INSTALLED as GRPC_INSTALLED
 from relay.config.grpc import Grpc
 from relay.config.history import ChannelHistory, HistoryLimits
@@ -417,6 +418,7 @@ class Config(Section, frozen=True, kw_only=True):
     handlers: Handlers = Handlers()
     direct: Direct = Direct()
     proxy: Proxy = Proxy()
+    files: Annotated[FileStore | None, Meta(description="store files for users who are away")] = None
     tunnels: Annotated[Tunnels | None, Meta(description="let clients make their services reachable here")] = None
     cluster: Annotated[Cluster | None, Meta(description="makes this node a member of a cluster")] = None
     mesh: Annotated[Mesh | None, Meta(description="find other nodes and serve clients together, without a cluster")] = (

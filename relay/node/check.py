@@ -426,6 +426,8 @@ def _workers(config: Config) -> Iterator[str]:
         from relay.node.workers import place
 
         yield from place.problems(config)
+        if config.files is not None:
+            yield "files: the store of files belongs to one process; use workers: 1, or a node of its own for files"
 
 
 def _proxy(config: Config) -> Iterator[str]:

@@ -25,6 +25,7 @@ from relay.node.core import Core
 from relay.node.descriptors import Watch
 from relay.node.direct import DirectPaths
 from relay.node.endpoints import endpoint
+from relay.node.files import StoredFiles
 from relay.node.grpc import Answering
 from relay.node.keys import load_identity
 from relay.node.proxy import ReverseProxy
@@ -137,6 +138,7 @@ class Listeners(Capability, MultiService):
 
                 limit = config.api.request_bytes_max
                 api += cable.routes(core.desk, administration.api.keys, limit, lambda: self._ready()[0] == 200)
+            api += self._node[StoredFiles].routes()
             path = listener.websocket.path
             root = site(listener.http.page, metrics, self._healthy, self._ready, api, path)
         direct = self._node[DirectPaths]

@@ -12,6 +12,7 @@ from relay.node.capability import Capability
 from relay.node.clients import Clients
 from relay.node.core import Core
 from relay.node.direct import DirectPaths
+from relay.node.files import StoredFiles
 from relay.node.handlers import Handlers
 from relay.node.listeners import Listeners
 from relay.node.proxy import ReverseProxy
@@ -62,6 +63,7 @@ def capabilities(config: Config, place: Place | None = None) -> Iterator[type[Ca
     yield DirectPaths
     yield ReverseProxy
     yield Tunneling
+    yield StoredFiles
     yield Clients
     if place is not None:
         from relay.node.workers.counts import Counts

@@ -1,0 +1,128 @@
+"""A file of 2 GiB from ``relay send`` to ``relay receive`` through a node over TCP: how fast, and what kills cost.
+
+The node has the limits of a node without configuration. What was sent twice is what the node has read beyond the
+file's size, as the kernel counts it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import os
+import shutil
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from relay.bench.server import Server, cpu_s, folder, node
+from relay.bench.target import Figure
+from relay.bench.tunnel import RELAY
+from relay.config import Slow
+from relay.errors import ConfigError
+from relay.wire.files import CHUNK_BYTES, WINDOW_BYTES
+
+SIZE: Final = 2 * 2**30
+KILLS: Final = 10
+RATE_LEAST: Final = 200.0
+TWICE_MOST: Final = (CHUNK_BYTES + WINDOW_BYTES) / 2**20
+"""MiB for each kill: the chunk that was arriving, and the pieces behind it."""
+NAME: Final = "file.bin"
+
+
+class _Run:
+    """One of the two commands."""
+
+    def __init__(self, server: Server, *words: str) -> None:
+        argv = [*RELAY, *words, "--through-node", "--json", "--url", server.addresses["tcp"]]
+        self.process = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True)
+
+    def until(self, event: str, done: int = 0) -> dict[str, Any]:  # Any: JSON
+        """The next such event, with at least so many bytes done."""
+        assert self.process.stdout is not None
+        for line in self.process.stdout:
+            said: dict[str, Any] = json.loads(line)
+            if said["event"] == event and said.get("done", 0) >= done:
+                return said
+        raise ConfigError(f"{self.process.args!r} has ended with {self.process.wait()}, without saying {event}")
+
+    def kill(self) -> None:
+        """As a crash does."""
+        self.process.kill()
+        self.process.communicate()
+
+
+def measure(reactor: str, size: int = SIZE) -> list[Figure]:
+    """The figures. Raises ``ConfigError`` without room for the file twice."""
+    with folder() as at, node(reactor, more={"slow": {"queue_bytes_max": Slow().queue_bytes_max}}) as server:
+        if shutil.disk_usage(at).free < 2.2 * size:
+            raise ConfigError(f"this benchmark needs {2.2 * size / 1e9:.1f} GB in {at.parent}")
+        digest = _write(at / NAME, size)
+        with _pair(server, at) as (sender, _):
+            began, spent = time.monotonic(), cpu_s(server.pid)
+            sender[0].until("progress")
+            hashed = time.monotonic()
+            sender[0].until("sent")
+            ended, spent = time.monotonic(), cpu_s(server.pid) - spent
+        wrong = _hash(at / "in" / NAME) != digest
+        before = _read_bytes(server.pid)
+        with _pair(server, at) as (sender, receiver):
+            for kill in range(KILLS):
+                sender[0].until("progress", (kill + 1) * size // (KILLS + 4))
+                side, start = (receiver, _receiver) if kill % 2 else (sender, _sender)
+                side[0].kill()
+                side[0] = start(server, at)
+            sender[0].until("sent")
+        twice = (_read_bytes(server.pid) - before - size) / KILLS / 2**20
+        wrong_after_kills = _hash(at / "in" / NAME) != digest
+    what = f"{size / 2**30:g} GiB"
+    return [
+        Figure(f"{what}, from the offer to the disk", size / (ended - hashed) / 1e6, "MB/s", least=RATE_LEAST),
+        Figure("the same with the sender's start and its hashing", size / (ended - began) / 1e6, "MB/s"),
+        Figure("the node on one core, by processor time", size / max(spent, 0.01) / 1e6, "MB/s"),
+        Figure(f"sent twice for each of {KILLS} kills, of either side in turn", twice, "MiB", most=TWICE_MOST),
+        Figure("files with a wrong SHA-256, of two", wrong + wrong_after_kills, "", most=0),
+    ]  # fmt: skip
+
+
+def _receiver(server: Server, at: Path) -> _Run:
+    run = _Run(server, "receive", str(at / "in"), "--from", "ann", "--user", "bob")
+    run.until("ready")
+    return run
+
+
+def _sender(server: Server, at: Path) -> _Run:
+    return _Run(server, "send", str(at / NAME), "--to", "bob", "--user", "ann")
+
+
+@contextlib.contextmanager
+def _pair(server: Server, at: Path) -> Iterator[tuple[list[_Run], list[_Run]]]:
+    """A sender and a receiver with an empty folder, each in a list so that it can be replaced."""
+    shutil.rmtree(at / "in", ignore_errors=True)
+    (at / "in").mkdir()
+    with contextlib.ExitStack() as stack:
+        receiver = [_receiver(server, at)]
+        stack.callback(lambda: receiver[0].kill())
+        sender = [_sender(server, at)]
+        stack.callback(lambda: sender[0].kill())
+        yield sender, receiver
+
+
+def _write(path: Path, size: int) -> str:
+    block = os.urandom(CHUNK_BYTES - 8)
+    with path.open("wb") as file:
+        for chunk in range(size // CHUNK_BYTES):
+            file.write(chunk.to_bytes(8) + block)
+        os.fsync(file.fileno())
+    return _hash(path)
+
+
+def _hash(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def _read_bytes(pid: int) -> int:
+    return int(Path(f"/proc/{pid}/io").read_text().split()[1])

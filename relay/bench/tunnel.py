@@ -1,0 +1,108 @@
+"""A TCP tunnel with TLS: bytes and requests a second, beside no tunnel at all, and beside frp where it is installed.
+
+    wrk ─▶ the node, on a core of its own ═ TLS ═▶ relay expose ─▶ nginx         all but the node share the other core
+
+A figure is the median of the turns. With it stands what the node's process alone would reach on its core, by its
+processor time: on two cores the other three are the limit.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import statistics
+import sys
+from collections.abc import Iterator
+from math import ceil
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from relay.bench.server import Server, cores, cpu_s, folder, free_port, node
+from relay.bench.target import Figure
+from relay.bench.wrk import LARGE_BYTES, backend, counted, start_wrk
+from relay.errors import ConfigError
+from relay.nat.proxy.programs import found
+
+ROUNDS: Final = 3
+RELAY: Final = (sys.executable, "-c", "from relay.cli.main import main; main()")
+LOADS: Final = (
+    ("one stream", ("/large", "-c", "1"), LARGE_BYTES * 8 / 1e9, "Gbit/s", 2.9),
+    ("requests on 32 kept connections", ("/",), 1e-3, "k/s", 10.0),
+    ("requests with a connection each", ("/", "-H", "Connection: close"), 1e-3, "k/s", 3.2),
+)
+"""Name, wrk's arguments, what one request counts, unit, and what relay must reach."""
+
+
+class Way(NamedTuple):
+    """Where visitors connect, and the processes of the tunnel's server and client."""
+
+    port: int
+    pids: tuple[int, ...] = ()
+
+
+def measure(reactor: str, seconds: float) -> list[Figure]:
+    """The figures; ``seconds`` for each way and load. Raises ``ConfigError`` without the programs."""
+    missing = [each for each in ("wrk", "nginx") if found(each) is None]
+    if missing:
+        raise ConfigError(f"this benchmark needs {', '.join(missing)}: apt install wrk nginx-light")
+    ports, figures = (free_port(), free_port()), []
+    with folder() as at, backend(at, ports), contextlib.ExitStack() as stack:
+        ways = {"relay": stack.enter_context(_relay(reactor, ports[0])), "no tunnel": Way(ports[0])}
+        if found("frps") and found("frpc"):
+            ways["frp"] = stack.enter_context(_frp(ports[0]))
+        for name, arguments, worth, unit, least in LOADS:
+            turns = [[_turn(way, ceil(seconds / ROUNDS), arguments) for way in ways.values()] for _ in range(ROUNDS)]
+            for label, own in zip(ways, zip(*turns, strict=True), strict=True):
+                rate, *alone = (statistics.median(each) * worth for each in zip(*own, strict=True))
+                figures.append(Figure(f"{name}, {label}", rate, unit, least=least if label == "relay" else None))
+                for side, value in zip(("server", "client"), alone, strict=False):
+                    figures.append(Figure(f"    its {side} on one core, by processor time", value, unit))
+    return figures
+
+
+def _turn(way: Way, seconds: int, arguments: tuple[str, ...]) -> list[float]:
+    """Requests a second, and for each process requests in a second of its processor time."""
+    before = [cpu_s(pid) for pid in way.pids]
+    load = counted(start_wrk(way.port, seconds, *arguments))
+    if load.failed or not load.requests:
+        raise ConfigError(f"{load.failed} of {load.requests} requests failed")
+    spent = [max(cpu_s(pid) - began, 0.01) for pid, began in zip(way.pids, before, strict=True)]
+    return [load.requests / each for each in (load.seconds, *spent)]
+
+
+@contextlib.contextmanager
+def _client(argv: list[str], port: int) -> Iterator[Server]:
+    """A tunnel's client on the load's core, once the tunnel is open."""
+    with folder() as at, Server(argv, {"tunnel": f"tcp://127.0.0.1:{port}"}, at, pinned=False) as client:
+        if cores()[1]:
+            for thread in os.listdir(f"/proc/{client.pid}/task"):
+                os.sched_setaffinity(int(thread), cores()[1])
+        yield client
+
+
+@contextlib.contextmanager
+def _relay(reactor: str, service: int) -> Iterator[Way]:
+    port = free_port()
+    with node(reactor, transport="tls", more={"tunnels": {"quota": {"ports": [port]}, "drain_s": 0}}) as server:
+        words = ["expose", "tcp", str(service), "--quiet", "--drain", "0", "--url", server.addresses["tls"]]
+        with _client([*RELAY, *words], port) as client:
+            yield Way(port, (server.pid, client.pid))
+
+
+@contextlib.contextmanager
+def _frp(service: int) -> Iterator[Way]:
+    """With its defaults, which are TLS and one multiplexed connection."""
+    control, port = free_port(), free_port()
+    tunnel = {"name": "bench", "type": "tcp", "localPort": service, "remotePort": port}
+    with folder() as at:
+        argv = _with_file(at, "frps", {"bindAddr": "127.0.0.1", "bindPort": control})
+        with Server(argv, {"control": f"tcp://127.0.0.1:{control}"}, at) as server:
+            argv = _with_file(at, "frpc", {"serverAddr": "127.0.0.1", "serverPort": control, "proxies": [tunnel]})
+            with _client(argv, port) as client:
+                yield Way(port, (server.pid, client.pid))
+
+
+def _with_file(at: Path, program: str, settings: dict[str, object]) -> list[str]:
+    (at / f"{program}.json").write_text(json.dumps(settings | {"log": {"level": "warn"}}))
+    return [str(found(program)), "-c", str(at / f"{program}.json")]

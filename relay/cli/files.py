@@ -1,0 +1,56 @@
+"""``relay send`` and ``relay receive``. Only the options stand here; ``files_run`` does it."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Any
+
+import click
+
+from relay.cli.client import connection
+from relay.cli.numbers import FiniteRange
+
+_through = click.option("--through-node", is_flag=True, help="Use no direct path, which shows each side's address.")
+
+
+@click.command()
+@click.argument("paths", nargs=-1, required=True, metavar="FILE...",
+                type=click.Path(exists=True, dir_okay=False, path_type=Path))  # fmt: skip
+@click.option("--to", required=True, metavar="USER", help="Who gets it.")
+@click.option("--to-device", default="", help="Only this device of the user.")
+@click.option("--name", default="", help="Send it under this name.")
+@click.option("--store", is_flag=True, help="If the user is away, the node keeps it.")
+@click.option("--always-store", is_flag=True, help="The node keeps it, whether the user is there or not.")
+@click.option("--keep", "keep_s", type=FiniteRange(min=1), help="Seconds that the node keeps it. Default: its limit.")
+@click.option("--wait", is_flag=True, help="If the user is away, wait as for a receiver that has broken off.")
+@click.option("--patience", "patience_s", type=FiniteRange(min=0), default=60.0, show_default=True,
+              help="Give up after this many seconds without progress; sending again goes on.")  # fmt: skip
+@_through
+@connection
+def send(**options: Any) -> None:  # Any: click's parameters
+    """Send files to a user who runs "relay receive", directly where the networks allow it."""
+    if options["name"] and len(options["paths"]) > 1:
+        raise click.UsageError("--name is for one FILE")
+    from relay.cli.files_run import run_send
+
+    raise SystemExit(run_send(options))
+
+
+@click.command()
+@click.argument("folder", default=".", type=click.Path(exists=True, file_okay=False, writable=True, path_type=Path))
+@click.option("--from", "users", multiple=True, metavar="USER", help="Accept from this user, and from no other.")
+@click.option("--yes", "-y", is_flag=True, help="Accept from everybody without asking.")
+@click.option("--size-max", type=click.IntRange(min=0), help="Decline files of more bytes.")
+@click.option("--count", type=click.IntRange(min=1), help="Stop after this many files.")
+@click.option("--window", "window_bytes", type=click.IntRange(min=16_384), default=786_432, show_default=True,
+              help="Bytes under way through the node; at most 3/4 of its slow.queue_bytes_max.")  # fmt: skip
+@_through
+@connection
+def receive(**options: Any) -> None:  # Any: click's parameters
+    """Receive files into FOLDER (default: this one): those that the node has stored, and those that are offered."""
+    if not (options["users"] or options["yes"] or sys.stdin.isatty()):
+        raise click.UsageError("there is no terminal to ask at: give --from USER or --yes")
+    from relay.cli.files_run import run_receive
+
+    raise SystemExit(run_receive(options))

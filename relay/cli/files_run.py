@@ -1,0 +1,159 @@
+"""What ``relay send`` and ``relay receive`` do, on the asyncio client."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from contextlib import suppress
+from typing import Final, Literal
+
+import msgspec
+
+from relay.cli.client_run import Options, run_command
+from relay.cli.exits import show_error
+from relay.cli.loops import fast_loop
+from relay.cli.output import IN_JSON, show_result
+from relay.cli.progress import Bar, size_text
+from relay.client.api import Client
+from relay.client.files.receiving import Incoming, Received, Receiver
+from relay.client.files.sending import send
+from relay.errors import RelayError
+from relay.wire.files import STORE
+
+LOOK_S: Final = 60.0
+"""The store is asked this often, for files of which the word was lost with a session."""
+ANSWER_S: Final = 0.1
+"""For the answer to the last sender to leave."""
+
+
+def run_send(options: Options) -> int:
+    """``relay send``; its exit status."""
+    return run_command(_send, options, loop=fast_loop)
+
+
+def run_receive(options: Options) -> int:
+    """``relay receive``; its exit status."""
+    return run_command(_receive, options, endless=True, loop=fast_loop)
+
+
+async def _send(client: Client, options: Options) -> int:
+    bar, to = Bar(options["as_json"], time.monotonic), options["to"]
+    store: Literal["never", "away", "always"] = "away" if options["store"] else "never"
+    for path in options["paths"]:
+        name = options["name"] or path.name
+        try:
+            stored = await send(
+                client, path, to, name=name, device=options["to_device"],
+                store="always" if options["always_store"] else store, keep_s=options["keep_s"] or 0.0,
+                direct=not options["through_node"], wait=options["wait"], patience_s=options["patience_s"],
+                on_progress=bar.show,
+            )  # fmt: skip
+        finally:
+            bar.clear()
+        if stored is None:
+            show_result(options["as_json"], {"event": "sent", "name": name, "to": to}, f"{to} has {name}")
+        else:
+            until = time.strftime("%Y-%m-%d %H:%M", time.localtime(stored.expires_at_ms / 1000))
+            line = f"the node keeps {name} for {to} until {until}; over HTTP at {stored.path}"
+            show_result(options["as_json"], {"event": "stored", **msgspec.structs.asdict(stored)}, line)
+    return 0
+
+
+async def _receive(client: Client, options: Options) -> int:
+    desk, as_json = _Desk(options), options["as_json"]
+    receiver = Receiver(
+        client, options["folder"], desk.accept, desk.received, desk.bar.show, not options["through_node"],
+        options["window_bytes"],
+    )  # fmt: skip
+    async with receiver:
+        if as_json:
+            show_result(True, {"event": "ready"}, "")
+        else:
+            print(f"relay: waiting for files: relay send FILE --to {client.welcome.user or 'USER'}", file=sys.stderr)
+        tasks = [
+            asyncio.ensure_future(each)
+            for each in (desk.enough.wait(), client.wait_closed(), _fetch(client, receiver, desk, as_json))
+        ]
+        try:
+            ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for outcome in [each.result() for each in ended]:
+                if isinstance(outcome, RelayError):
+                    raise outcome
+            async with desk.fetching:
+                await asyncio.sleep(ANSWER_S)
+        finally:
+            desk.bar.clear()
+            for task in tasks:
+                task.cancel()
+    return 0
+
+
+async def _fetch(client: Client, receiver: Receiver, desk: _Desk, as_json: bool) -> None:
+    """The files of the store, now and whenever there are more. One that is refused is not tried again."""
+    stored, refused = asyncio.Event(), set[str]()
+    client.on_push(f"{STORE}.stored", lambda _: stored.set())
+    while True:
+        stored.clear()
+        try:
+            waiting = await receiver.waiting()
+        except RelayError as error:
+            if not error.temporary and client.state == "ready":
+                raise
+            waiting = []
+        for each in (each for each in waiting if each.id not in refused and not desk.enough.is_set()):
+            try:
+                async with desk.fetching:
+                    await receiver.fetch(each)
+            except RelayError as error:
+                desk.bar.clear()
+                show_error(error, as_json)
+                if not error.temporary:
+                    refused.add(each.id)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(stored.wait(), LOOK_S)
+
+
+class _Desk:
+    """Decides on files, and tells of those that have come."""
+
+    def __init__(self, options: Options) -> None:
+        self.bar = Bar(options["as_json"], time.monotonic)
+        self.enough = asyncio.Event()
+        self.fetching = asyncio.Lock()
+        self._options = options
+        self._count = 0
+        self._asking = asyncio.Lock()
+
+    async def accept(self, incoming: Incoming) -> bool:
+        options = self._options
+        if self.enough.is_set() or (options["size_max"] is not None and incoming.size > options["size_max"]):
+            return False
+        if options["users"]:
+            return incoming.user in options["users"]
+        return options["yes"] or incoming.resumed or await self._ask(incoming)
+
+    def received(self, received: Received) -> None:
+        self.bar.clear()
+        facts = {"event": "received", "path": str(received.path), "user": received.user, "size": received.size}
+        line = f"{received.path}  {size_text(received.size)} from {received.user or 'a client without a user'}"
+        show_result(self._options["as_json"], facts, line)
+        self._count += 1
+        if self._count == self._options["count"]:
+            self.enough.set()
+
+    async def _ask(self, incoming: Incoming) -> bool:
+        loop, typed = asyncio.get_running_loop(), asyncio.Event()
+        who = (incoming.user or "a client without a user").translate(IN_JSON)
+        async with self._asking:
+            self.bar.clear()
+            self.bar.hidden = True
+            question = f"{who} sends {incoming.name} ({size_text(incoming.size)}). Accept? [y/N] "
+            print(question, end="", file=sys.stderr, flush=True)
+            loop.add_reader(sys.stdin.fileno(), typed.set)
+            try:
+                await typed.wait()
+            finally:
+                loop.remove_reader(sys.stdin.fileno())
+                self.bar.hidden = False
+            return sys.stdin.readline().strip().lower() in ("y", "yes")

@@ -1,0 +1,80 @@
+"""A progress bar with rate and time left, on the standard error."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from relay.client.files.carrying import Progress
+
+DRAW_S: Final = 0.1
+RATE_S: Final = 3.0
+"""The rate is that of the last so many seconds."""
+BAR_LETTERS: Final = 20
+PATHS: Final = {"node": "through the node", "direct": "directly", "store": "node's store"}
+
+
+def size_text(size: float) -> str:
+    """Such as ``1.5 GB``."""
+    for unit in ("B", "kB", "MB", "GB"):
+        if size < 999.95:
+            return f"{size:.0f} B" if unit == "B" else f"{size:.1f} {unit}"
+        size /= 1000
+    return f"{size:.1f} TB"
+
+
+def line_of(progress: Progress, rate: float, columns: int) -> str:
+    """What is drawn; ``rate`` in bytes per second, 0 while it is not known."""
+    part = progress.done / progress.size if progress.size else 1.0
+    filled = int(part * BAR_LETTERS)
+    facts = [f"[{'#' * filled}{'-' * (BAR_LETTERS - filled)}] {int(part * 100):3d}% of {size_text(progress.size)}"]
+    if progress.path == "waiting":
+        facts.append(f"waiting: {progress.why}")
+    else:
+        if rate > 0:
+            minutes, seconds = divmod(round((progress.size - progress.done) / rate), 60)
+            facts += [f"{size_text(rate)}/s", f"{minutes}:{seconds:02d} left"]
+        facts.append(PATHS[progress.path])
+    text = "  ".join(facts)
+    room = max(8, columns - len(text) - 3)
+    name = progress.name if len(progress.name) <= room else f"{progress.name[: room - 1]}…"
+    return "".join(each for each in f"{name}  {text}" if each.isprintable())[: columns - 1]
+
+
+class Bar:
+    """On a terminal one line that is drawn again; with ``as_json`` an object each time, on the standard output."""
+
+    def __init__(self, as_json: bool, now: Callable[[], float]) -> None:
+        self.hidden = False
+        self._as_json = as_json
+        self._now = now
+        self._seen: dict[str, deque[tuple[float, int]]] = {}
+        self._drawn_at = -DRAW_S
+        self._drawn = False
+
+    def show(self, progress: Progress) -> None:
+        """Take note of it, and draw it if it is time."""
+        now = self._now()
+        if now - self._drawn_at < DRAW_S or self.hidden:
+            return
+        self._drawn_at = now
+        self._seen = {name: each for name, each in self._seen.items() if now - each[-1][0] < RATE_S}
+        seen = self._seen.setdefault(progress.name, deque(maxlen=int(RATE_S / DRAW_S)))
+        seen.append((now, progress.done))
+        rate = max(0.0, (progress.done - seen[0][1]) / (now - seen[0][0])) if len(seen) > 1 else 0.0
+        if self._as_json:
+            print(json.dumps({"event": "progress", **progress._asdict(), "bytes_per_s": round(rate)}), flush=True)
+        elif sys.stderr.isatty():
+            self._drawn = True
+            line = line_of(progress, rate, shutil.get_terminal_size().columns)
+            print(f"\r{line}\x1b[K", end="", file=sys.stderr, flush=True)
+
+    def clear(self) -> None:
+        """Make room for another line."""
+        if self._drawn:
+            self._drawn = False
+            print("\r\x1b[K", end="", file=sys.stderr, flush=True)

@@ -1,0 +1,301 @@
+"""Receive files into one folder: from clients that offer them, and from the node's store.
+
+A file arrives as ``NAME.MARK.part``, where the mark stands for its sender and content, and gets its name when all of it
+is verified and on the disk. Nothing that is in the folder is ever replaced, and no link is followed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import hashlib
+import inspect
+import os
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple, Self
+
+import attrs
+
+from relay import errors
+from relay.client.api import Client
+from relay.client.events import Event
+from relay.client.files.carrying import Carrying, Progress, Way, read_answer
+from relay.client.files.sending import piece_bytes
+from relay.nat.files.part import Part, check_room, disk, hashes_of, open_plain, root_of, sync_folder
+from relay.wire import files
+from relay.wire.files import HASH_BYTES, PEER, STORE, WINDOW_BYTES, Accepted, Offer, Piece, Stored
+
+if TYPE_CHECKING:
+    from relay.client.direct.conversation import Direct
+
+TRANSFERS_MAX: Final = 16
+"""Files that arrive or wait to be accepted, at once."""
+IDLE_S: Final = 30.0
+"""A transfer that gets nothing for so long gives way to another."""
+DIRECT_WINDOW_BYTES: Final = 4_194_304
+
+
+class Incoming(NamedTuple):
+    """A file that is offered. ``resumed``: a part of it is here, so it was accepted before."""
+
+    user: str
+    name: str
+    size: int
+    resumed: bool
+
+
+class Received(NamedTuple):
+    """A file that has arrived."""
+
+    user: str
+    path: Path
+    size: int
+
+
+@attrs.define(eq=False)
+class _Transfer:
+    user: str
+    offer: Offer
+    part: Part
+    used_at: float
+    finishing: asyncio.Task[None] | None = None
+
+
+class Receiver:
+    """To be used with ``async with``. ``accept(incoming)`` decides on each file, also as a coroutine.
+    ``on_received(received)``: one is there. ``direct``: take direct paths, by ``Client.on_direct``. ``window_bytes``:
+    what all senders together may have under way through the node."""
+
+    def __init__(
+        self,
+        client: Client,
+        folder: Path,
+        accept: Callable[[Incoming], bool | Awaitable[bool]],
+        on_received: Callable[[Received], object] = lambda received: None,
+        on_progress: Callable[[Progress], object] = lambda progress: None,
+        direct: bool = True,
+        window_bytes: int = WINDOW_BYTES,
+    ) -> None:
+        self._client = client
+        self._folder = folder
+        self._accept = accept
+        self._on_received = on_received
+        self._on_progress = on_progress
+        self._direct = direct
+        self._window_bytes = window_bytes
+        self._transfers: dict[str, _Transfer] = {}
+        self._opening: dict[str, asyncio.Task[_Transfer | None]] = {}
+        self._stops: list[Callable[[], object]] = []
+
+    async def __aenter__(self) -> Self:
+        on_pull = self._client.on_pull
+        self._stops = [
+            on_pull(f"{PEER}.offer", lambda pull: self.offered(pull.sender_user, read_answer(pull, Offer))),
+            on_pull(f"{PEER}.data", lambda pull: self.take(pull.sender_user, files.read_piece(pull.body), "node")),
+            on_pull(f"{PEER}.done", lambda pull: self.finish(pull.sender_user, str(pull.value))),
+            on_pull(f"{PEER}.cancel", lambda pull: self._cancel(pull.sender_user, str(pull.value))),
+        ]
+        if self._direct:
+            self._stops.append(self._client.on_direct(self._called, accept=lambda ring: ring.info == {PEER: True}))
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        for stop in self._stops:
+            stop()
+        for task in self._opening.values():
+            task.cancel()
+        finishing = [each.finishing for each in self._transfers.values() if each.finishing is not None]
+        await asyncio.gather(*finishing, return_exceptions=True)
+        for transfer in self._transfers.values():
+            transfer.part.close()
+
+    async def waiting(self) -> list[Stored]:
+        """The files that the node has stored for this user; none if it stores none."""
+        try:
+            return read_answer(await self._client.pull(f"{STORE}.waiting"), list[Stored])
+        except errors.Unsupported:
+            return []
+
+    async def fetch(self, stored: Stored) -> None:
+        """Receive one of them, if it is accepted, and delete it there. Raises ``RelayError``."""
+        client, source = self._client, _StoredSource(self._client, stored)
+        await source.load()
+        here = _Here(self, stored.sender, piece_bytes(client))
+        await Carrying(source, here, lambda progress: None, lambda: client.state == "closed").run()
+        with suppress(errors.NotFound):  # another client of this user was quicker
+            await client.pull(f"{STORE}.remove", stored.id)
+
+    async def offered(self, user: str, offer: Offer) -> Accepted:
+        """``file.offer``. Raises ``RelayError``."""
+        files.check_file_name(offer.name)
+        mark = hashlib.sha256(f"{user}\0{offer.name}\0{offer.size}\0{offer.root}".encode()).hexdigest()[:16]
+        transfer = self._transfers.get(mark)
+        if transfer is not None and transfer.finishing is not None:
+            await asyncio.shield(transfer.finishing)
+            transfer = None
+        if transfer is None:
+            if mark not in self._opening:
+                self._make_room()
+                task = self._opening[mark] = asyncio.create_task(self._open(mark, user, offer))
+                task.add_done_callback(lambda _: (self._opening.pop(mark), task.cancelled() or task.exception()))
+            # A sender that breaks off meanwhile and offers again gets the same answer.
+            transfer = await asyncio.shield(self._opening[mark])
+        session = self._client.welcome.session
+        if transfer is None:
+            return Accepted(mark, b"", self._window_bytes, True, session)
+        transfer.used_at = time.monotonic()
+        return Accepted(mark, transfer.part.have(), self._window(), False, session)
+
+    def take(self, user: str, piece: Piece, path: str) -> int:
+        """``file.data``. Raises ``RelayError``."""
+        transfer = self._find(user, piece.transfer)
+        if transfer.finishing is None:
+            transfer.part.write(piece)
+            self._on_progress(Progress(transfer.offer.name, transfer.part.done, transfer.offer.size, path))
+        return DIRECT_WINDOW_BYTES if path == "direct" else self._window()
+
+    async def finish(self, user: str, mark: str) -> None:
+        """``file.done``. Raises ``RelayError``."""
+        transfer = self._find(user, mark)
+        if transfer.finishing is None:
+            transfer.finishing = asyncio.create_task(self._finish(mark, transfer))
+        await asyncio.shield(transfer.finishing)
+
+    def _cancel(self, user: str, mark: str) -> None:
+        if self._find(user, mark).finishing is None:
+            self._transfers.pop(mark).part.discard()
+
+    def _called(self, direct: Direct) -> None:
+        def take(pull: Event) -> int:
+            return self.take(direct.user, files.read_piece(pull.body), direct.path)
+
+        direct.register(f"{PEER}.data", take)
+
+    def _find(self, user: str, mark: str) -> _Transfer:
+        transfer = self._transfers.get(mark)
+        if transfer is None or transfer.user != user:
+            raise errors.NotFound("the receiver does not know this transfer; offer the file again", temporary=True)
+        transfer.used_at = time.monotonic()
+        return transfer
+
+    def _window(self) -> int:
+        oldest = time.monotonic() - IDLE_S
+        return self._window_bytes // max(1, sum(each.used_at > oldest for each in self._transfers.values()))
+
+    def _make_room(self) -> None:
+        oldest = time.monotonic() - IDLE_S
+        for mark in [mark for mark, each in self._transfers.items() if each.used_at < oldest and not each.finishing]:
+            self._transfers.pop(mark).part.close()
+        if len(self._transfers) + len(self._opening) >= TRANSFERS_MAX:
+            raise errors.LimitExceeded(f"the receiver takes {TRANSFERS_MAX} files at once", temporary=True)
+
+    async def _open(self, mark: str, user: str, offer: Offer) -> _Transfer | None:
+        """None: the file is here already."""
+        final = self._folder / offer.name
+        path = self._folder / f"{offer.name}.{mark}.part"
+        verdict = self._accept(Incoming(user, offer.name, offer.size, await asyncio.to_thread(os.path.lexists, path)))
+        if not (await verdict if inspect.isawaitable(verdict) else verdict):
+            raise errors.Refused(f"the receiver has declined {offer.name}")
+        part = await asyncio.to_thread(_prepare, path, final, offer)
+        if part is None:
+            self._on_received(Received(user, final, offer.size))
+            return None
+        transfer = self._transfers[mark] = _Transfer(user, offer, part, time.monotonic())
+        return transfer
+
+    async def _finish(self, mark: str, transfer: _Transfer) -> None:
+        part, final = transfer.part, self._folder / transfer.offer.name
+
+        def finish() -> None:
+            part.seal(transfer.offer.root)
+            part.strip()
+            _name(part.path, final)
+
+        try:
+            await asyncio.to_thread(finish)
+        finally:
+            part.close()
+            del self._transfers[mark]
+        self._on_received(Received(transfer.user, final, part.size))
+
+
+def _prepare(path: Path, final: Path, offer: Offer) -> Part | None:
+    """The partial file; None when ``final`` is the file. Raises ``RelayError``."""
+    with disk():
+        if os.path.lexists(final):
+            if not _is(final, offer):
+                raise errors.Conflict(f"the receiver has another {offer.name}; send it under another name")
+            path.unlink(missing_ok=True)
+            return None
+        if offer.size and os.path.lexists(path) and _is(path, offer):
+            _name(path, final)  # it broke off between ``strip`` and this
+            return None
+        held = path.lstat().st_blocks * 512 if os.path.lexists(path) else 0
+    check_room(path.parent, offer.size - held)
+    return Part(path, offer.size)
+
+
+def _is(path: Path, offer: Offer) -> bool:
+    descriptor = open_plain(path, os.O_RDONLY)
+    try:
+        return os.fstat(descriptor).st_size == offer.size and root_of(hashes_of(descriptor, offer.size)) == offer.root
+    finally:
+        os.close(descriptor)
+
+
+def _name(path: Path, final: Path) -> None:
+    """Rename without replacing. Raises ``RelayError``."""
+    with disk():
+        try:
+            os.link(path, final)
+        except OSError as error:
+            if os.path.lexists(final):
+                raise errors.Conflict(f"another {final.name} has appeared at the receiver meanwhile") from None
+            if error.errno not in (errno.EPERM, errno.ENOTSUP):
+                raise
+            path.rename(final)  # a file system without links, as FAT
+        path.unlink(missing_ok=True)
+        sync_folder(final.parent)
+
+
+class _StoredSource:
+    """``Source`` in the node's store."""
+
+    def __init__(self, client: Client, stored: Stored) -> None:
+        self.offer = Offer(stored.name, stored.size, stored.root)
+        self.hashes = b""
+        self._client = client
+        self._id = stored.id
+
+    async def load(self) -> None:
+        for first in range(0, files.chunks_of(self.offer.size), files.HASHES_MAX):
+            self.hashes += (await self._client.pull(f"{STORE}.hashes", {"id": self._id, "first": first})).body
+        if len(self.hashes) != files.chunks_of(self.offer.size) * HASH_BYTES or root_of(self.hashes) != self.offer.root:
+            raise errors.Refused(f"the node's copy of {self.offer.name} is damaged")
+
+    async def read(self, offset: int, size: int) -> bytes:
+        return (await self._client.pull(f"{STORE}.read", {"id": self._id, "offset": offset, "size": size})).body
+
+
+class _Here:
+    """``Destination`` that is a receiver in this process."""
+
+    def __init__(self, receiver: Receiver, user: str, size: int) -> None:
+        self._receiver = receiver
+        self._user = user
+        self._size = size
+
+    async def offer(self, offer: Offer) -> Accepted:
+        return await self._receiver.offered(self._user, offer)
+
+    def way(self) -> Way:
+        return Way("store", self._size, self._take)
+
+    async def done(self, transfer: str) -> None:
+        await self._receiver.finish(self._user, transfer)
+
+    async def _take(self, piece: Piece) -> int:
+        return self._receiver.take(self._user, piece, "store")

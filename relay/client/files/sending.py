@@ -1,0 +1,181 @@
+"""Send a file to a user: to one of its clients, directly where a path stands, or into the node's store."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import stat
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, Literal
+
+import msgspec
+
+from relay import errors
+from relay.client.api import Client
+from relay.client.events import Event
+from relay.client.files.carrying import PATIENCE_S, Carrying, Progress, Way, read_answer
+from relay.errors import RelayError
+from relay.nat.files.part import hashes_of, root_of
+from relay.wire.files import PEER, PIECE_BYTES, STORE, Accepted, Offer, Piece, Stored, check_file_name, write_piece
+
+if TYPE_CHECKING:
+    from relay.client.direct.conversation import Direct
+
+LONG_S: Final = 600.0
+"""For a person to accept, and for a disk to verify or flush a large file."""
+DIRECT_PIECE_BYTES: Final = 131_072
+"""In base64 it still fits a message of a browser's data channel."""
+ENVELOPE_BYTES: Final = 1024
+
+
+async def send(
+    client: Client,
+    path: Path,
+    to: str,
+    *,
+    name: str = "",
+    device: str = "",
+    store: Literal["never", "away", "always"] = "never",
+    keep_s: float = 0.0,
+    direct: bool = True,
+    wait: bool = False,
+    patience_s: float = PATIENCE_S,
+    on_progress: Callable[[Progress], object] = lambda progress: None,
+) -> Stored | None:
+    """Send the file to the user ``to``; returns when that has it on the disk, or the node has: then what it stored.
+
+    ``store``: when the node is to keep it, for ``keep_s``. ``direct``: use a direct path if there is one. ``wait``: for
+    a receiver that is not there yet, as for one that breaks off: up to ``patience_s``. Raises ``RelayError``, and
+    ``OSError`` when the file cannot be opened.
+    """
+    check_file_name(name or path.name)
+    descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+    try:
+        source = await asyncio.to_thread(FileSource, descriptor, name or path.name)
+
+        def over() -> bool:
+            return client.state == "closed"
+
+        if store != "always":
+            peer = _Peer(client, to, device, direct)
+            carrying = Carrying(source, peer, on_progress, over, patience_s, wait)
+            try:
+                await carrying.run()
+            except (errors.NoReceiver, errors.NoProvider) as error:
+                if store == "never":
+                    cure = "run `relay receive` there, or let the node store it"
+                    raise type(error)(f"no client of {to} takes files; {cure}") from None
+            else:
+                return None
+            finally:
+                peer.close()
+        source.offer = msgspec.structs.replace(source.offer, to=to, keep_s=keep_s)
+        shelf = _Store(client)
+        carrying = Carrying(source, shelf, on_progress, over, patience_s, wait=True)
+        await carrying.run()
+        return shelf.stored or read_answer(await client.pull(f"{STORE}.done", carrying.transfer), Stored)
+    finally:
+        os.close(descriptor)
+
+
+class FileSource:
+    """``Source`` of an open file; to make it reads all of it. Raises ``ConfigError``."""
+
+    def __init__(self, descriptor: int, name: str) -> None:
+        found = os.fstat(descriptor)
+        if not stat.S_ISREG(found.st_mode):
+            raise errors.ConfigError(f"{name} is no regular file; pack a folder with tar or zip first")
+        self._descriptor = descriptor
+        self.hashes = hashes_of(descriptor, found.st_size)
+        self.offer = Offer(name, found.st_size, root_of(self.hashes))
+
+    async def read(self, offset: int, size: int) -> bytes:
+        """As ``Source``."""
+        return os.pread(self._descriptor, size, offset)
+
+
+def _way(path: str, piece_bytes: int, pull: Callable[[bytes], Awaitable[Event]]) -> Way:
+    async def send_piece(piece: Piece) -> int:
+        return read_answer(await pull(write_piece(piece)), int)
+
+    return Way(path, piece_bytes, send_piece)
+
+
+def piece_bytes(client: Client) -> int:
+    """The largest piece that the node passes, also in base64."""
+    most = client.welcome.limits.frame_bytes_max or 4 * PIECE_BYTES
+    return max(1, min(PIECE_BYTES, most * 3 // 4 - min(ENVELOPE_BYTES, most // 2)))
+
+
+class _Store:
+    """``Destination`` that is the node."""
+
+    def __init__(self, client: Client) -> None:
+        self.stored: Stored | None = None
+        self._client = client
+
+    async def offer(self, offer: Offer) -> Accepted:
+        return read_answer(await self._client.pull(f"{STORE}.offer", offer, timeout_s=LONG_S), Accepted)
+
+    def way(self) -> Way:
+        return _way("store", piece_bytes(self._client), partial(self._client.pull, f"{STORE}.data"))
+
+    async def done(self, transfer: str) -> None:
+        self.stored = read_answer(await self._client.pull(f"{STORE}.done", transfer, timeout_s=LONG_S), Stored)
+
+
+class _Peer:
+    """``Destination`` that is a client. The session that has accepted gets all until the next offer."""
+
+    def __init__(self, client: Client, user: str, device: str, direct: bool) -> None:
+        self._client = client
+        self._user = user
+        self._device = device
+        self._wants_direct = direct
+        self._session = ""
+        self._direct: Direct | None = None
+        self._calling: asyncio.Task[None] | None = None
+
+    async def offer(self, offer: Offer) -> Accepted:
+        self.close()
+        ask = partial(self._client.pull, f"{PEER}.offer", offer, timeout_s=LONG_S)
+        try:
+            answer = await (ask(user=self._user, device=self._device) if self._device else ask(user=self._user))
+        except errors.NoProvider:
+            # That was the user's newest session. A call rings at all of them, and who takes files answers.
+            await self._call("")
+            if self._direct is None:
+                raise
+            answer = await ask(session=self._direct.session)
+        accepted = read_answer(answer, Accepted)
+        self._session = accepted.session
+        if self._wants_direct and self._direct is None:
+            self._calling = asyncio.create_task(self._call(self._session))
+        return accepted
+
+    def way(self) -> Way:
+        direct = self._direct
+        if direct is not None and direct.path == "direct":
+            size = min(DIRECT_PIECE_BYTES, piece_bytes(self._client))
+            return _way("direct", size, partial(direct.pull, f"{PEER}.data"))
+        pull = partial(self._client.pull, f"{PEER}.data", session=self._session)
+        return _way("node", piece_bytes(self._client), pull)
+
+    async def done(self, transfer: str) -> None:
+        await self._client.pull(f"{PEER}.done", transfer, session=self._session, timeout_s=LONG_S)
+
+    def close(self) -> None:
+        if self._calling is not None:
+            self._calling.cancel()
+        if self._direct is not None:
+            self._direct.abort()
+        self._calling = self._direct = None
+
+    async def _call(self, session: str) -> None:
+        if self._wants_direct:
+            user, device = ("", "") if session else (self._user, self._device)
+            with suppress(RelayError):  # no permission for it, or the other side has none: the node carries all
+                self._direct = await self._client.direct(user, session=session, device=device, info={PEER: True})

@@ -1,0 +1,75 @@
+"""``$files.…``, as clients call them. Source: ``docs/files.md``."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta
+
+from relay import app, errors
+from relay.nat.files.part import Part
+from relay.nat.files.shelf import Shelf
+from relay.wire import files
+from relay.wire.files import HASH_BYTES, HASHES_MAX, PIECE_BYTES, WINDOW_BYTES, Accepted, Offer, Size, Stored
+
+
+@app.route(files.STORE)
+class Procedures:
+    """A file's id is also that of its transfer."""
+
+    def __init__(self, shelf: Shelf) -> None:
+        self._shelf = shelf
+
+    @app.pull
+    async def offer(self, ctx: app.Context, offer: Offer) -> Accepted:
+        """Begin to store a file for a user, or go on with it."""
+        kept = await self._shelf.begin(ctx.session.identity, offer.to, offer.name, offer.size, offer.root, offer.keep_s)
+        if kept.record.whole:
+            return Accepted(kept.record.id, b"", WINDOW_BYTES, whole=True)
+        return Accepted(kept.record.id, await self._shelf.write(kept, Part.have), WINDOW_BYTES)
+
+    @app.pull
+    async def data(self, ctx: app.Context, body: bytes) -> int:
+        """A piece of it."""
+        piece = files.read_piece(body)
+        kept = self._shelf.find(ctx.session.identity, piece.transfer, sending=True)
+        if not kept.record.root:
+            raise errors.Conflict("this file is being uploaded over HTTP")
+        await self._shelf.write(kept, lambda part: part.write(piece))
+        return WINDOW_BYTES
+
+    @app.pull
+    async def done(self, ctx: app.Context, transfer: str) -> Stored:
+        """All of it was sent; answered when it is on the disk."""
+        kept = self._shelf.find(ctx.session.identity, transfer, sending=True)
+        await self._shelf.finish(kept)
+        return kept.record.shown()
+
+    @app.pull
+    async def cancel(self, ctx: app.Context, transfer: str) -> None:
+        """Its sender deletes a file, whole or not."""
+        await self._shelf.remove(self._shelf.find(ctx.session.identity, transfer, sending=True))
+
+    @app.pull
+    def waiting(self, ctx: app.Context) -> list[Stored]:
+        """The files for this user."""
+        return self._shelf.waiting(ctx.session.identity)
+
+    @app.pull
+    async def hashes(self, ctx: app.Context, id: str, first: Size) -> bytes:
+        """Those of a file's chunks, from the ``first`` on."""
+        kept = self._shelf.find(ctx.session.identity, id)
+        return await self._shelf.read(kept, kept.record.size + first * HASH_BYTES, HASHES_MAX * HASH_BYTES)
+
+    @app.pull
+    async def read(
+        self, ctx: app.Context, id: str, offset: Size, size: Annotated[int, Meta(gt=0, le=PIECE_BYTES)]
+    ) -> bytes:
+        """A piece of a file."""
+        kept = self._shelf.find(ctx.session.identity, id)
+        return await self._shelf.read(kept, offset, max(0, min(size, kept.record.size - offset)))
+
+    @app.pull
+    async def remove(self, ctx: app.Context, id: str) -> None:
+        """Its receiver has a file, or does not want it."""
+        await self._shelf.remove(self._shelf.find(ctx.session.identity, id))
