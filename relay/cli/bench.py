@@ -27,9 +27,32 @@ DIALECTS = {"binary": "relay", "json": "relay-json"}
 RAFT = "raft"
 FIGURES = ("history", "recovery", "queues", "api", "proxy", "turn", "tunnel", "files")
 """Measured in this process, not by a load generator; so is ``durable`` when it starts its own node."""
+WORKLOADS = """\b
+echo             calls to a handler in the node
+fan-out[-paced]  one publisher, many subscribers; at a steady 20 a second
+one-to-one       pushes between pairs of users
+rpc              calls from client to client, through the router
+connect, idle    sessions opened a second; memory of idle connections
+channels         publications to many channels
+queue            through a durable queue: put, delivered, acknowledged
+durable          publications answered when they are on the disk; with a
+                 node that is started, beside bare SQLite
+history          what a history in memory costs (the core, in this process)
+recovery         10 000 publications sent to who comes back
+queues           a start with 100 000 queues of one message each
+api              publish over HTTP, and in batches, beside the protocol
+proxy            the reverse proxy beside HAProxy and nginx; needs wrk
+tunnel           bytes and requests through a tunnel with TLS; needs wrk
+files            2 GiB from client to client, and with ten kills
+turn             datagrams through TURN, memory of --connections allocations;
+                 beside coturn, if it is installed
+mixed            echo, fan-out-paced and one-to-one at once
+raft             writes to a cluster of three, 1, 100 and 1000 (or --window)
+                 outstanding, with fsync, beside etcd's
+"""
 
 
-@click.command()
+@click.command(epilog=WORKLOADS)
 @click.argument("workload", type=click.Choice((*NAMES, *FIGURES, RAFT)))
 @click.option("--url", help="Address of a running node, as clients use it. Default: start one.")
 @click.option("--transport", type=click.Choice(TRANSPORTS), default="tcp", show_default=True)
@@ -52,29 +75,6 @@ def bench(
     processes: int, rounds: int, **given: Any,  # Any: the options above by name
 ) -> None:  # fmt: skip
     """Load a node with WORKLOAD and measure rate, latency and processor time.
-
-    \b
-    echo             calls to a handler in the node
-    fan-out[-paced]  one publisher, many subscribers; at a steady 20 a second
-    one-to-one       pushes between pairs of users
-    rpc              calls from client to client, through the router
-    connect, idle    sessions opened a second; memory of idle connections
-    channels         publications to many channels
-    queue            through a durable queue: put, delivered, acknowledged
-    durable          publications answered when they are on the disk; with a
-                     node that is started, beside bare SQLite
-    history          what a history in memory costs (the core, in this process)
-    recovery         10 000 publications sent to who comes back
-    queues           a start with 100 000 queues of one message each
-    api              publish over HTTP, and in batches, beside the protocol
-    proxy            the reverse proxy beside HAProxy and nginx; needs wrk
-    tunnel           bytes and requests through a tunnel with TLS; needs wrk
-    files            2 GiB from client to client, and with ten kills
-    turn             datagrams through TURN, memory of --connections allocations;
-                     beside coturn, if it is installed
-    mixed            echo, fan-out-paced and one-to-one at once
-    raft             writes to a cluster of three, 1, 100 and 1000 (or --window)
-                     outstanding, with fsync, beside etcd's
 
     Without --url a node is started, on a core of its own where there are two. Transports: secure is a stream in the
     secure channel, udps UDP in it; for tls and quic at a --url RELAY_CA names the PEM file of the authority. The key of
