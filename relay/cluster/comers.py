@@ -34,7 +34,17 @@ log = Logger()
 
 LOOK_S: Final = 1.0
 FIRST: Final = 1
+BEHIND_MAX: Final = 100
+"""Entries: while writes go on, some are always waiting."""
 ENDED: Final = "the token (cluster.token) has ended: make another one with `relay cluster token`"
+
+
+def has_joined(groups: Groups, slots: Sequence[int]) -> bool:
+    """Whether this node is a learner of the keys and of all groups of ``slots``, and has applied what it has got."""
+    states = (groups.groups[number].status() for number in (FIRST, *slots))
+    return bool(slots) and all(
+        groups.node in each.learners and each.leader and each.committed - each.applied <= BEHIND_MAX for each in states
+    )
 
 
 class Admission:
@@ -129,7 +139,7 @@ class Comers:
         config, ticket = self._config, ticket_of(hello)
         if hello.node not in MEMBERS:
             return None if ticket is None else (REFUSED_NODE, f"node {hello.node} has a token: that is for members")
-        if not hello.address.isdecimal():
+        if not (hello.address.isascii() and hello.address.isdecimal()):
             return REFUSED_PROTOCOL, f"member {hello.node} names no port"
         if ticket is not None and self.ticket is not None:
             return REFUSED_PROTOCOL, "members with tokens have no links to one another"
@@ -152,7 +162,7 @@ class Comers:
         finder.learn(known)
         for node, dialer in self._messages.dialers.items():
             if node not in MEMBERS and node not in self._raft.dropped:
-                self._raft.add(node, dialer.address)
+                self._raft.point(node, dialer.address)
         if self.ticket is None and not finder.crowded:
             for path in known.values():
                 if path.role != LEAF:

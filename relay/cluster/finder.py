@@ -60,6 +60,12 @@ class OpenLinks(TcpTransport):
                 dialer.address = address  # the one that another node told may hold there only
         super()._came(link, hello)
 
+    def point(self, node: int, address: str) -> None:
+        """As ``add``; a node that does not answer where it was is dialled there from now on."""
+        self.add(node, address)
+        if self.dialers[node].absent:
+            self.dialers[node].address = address
+
     def address_of(self, node: int) -> str:
         """Where ``node`` is dialled; '': it is not."""
         dialer = self.dialers.get(node)
@@ -211,8 +217,10 @@ class Finder:
     def dial(self, path: Path) -> None:
         """Link to a node where another one reaches it."""
         links = self._links
-        if path.node not in links.dropped and len(links.dialers) < self._options.nodes_max and _is_tcp(path.address):
-            links.add(path.node, path.address)
+        if links.stands(path.node) or path.node in links.dropped or not _is_tcp(path.address):
+            return
+        if path.node in links.dialers or len(links.dialers) < self._options.nodes_max:
+            links.point(path.node, path.address)
 
     def look(self) -> None:
         """Forget those who are gone for good."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
@@ -15,6 +16,7 @@ from twisted.python.failure import Failure
 from relay.admin.cluster import Change
 from relay.admin.table.cluster import ClusterShown, MembersChanged
 from relay.cluster.api import NOT_YET, ClusterApi
+from relay.cluster.comers import has_joined
 from relay.cluster.groups.groups import Groups
 from relay.cluster.messages.neighbour import options_for
 from relay.cluster.messages.routes import Routes
@@ -62,6 +64,7 @@ class ClusterMember(Capability):
         hub = core.hub
         self._core = core
         self._reactor = reactor
+        self._joined_s: float | None = None
         shared = Shared(reactor, Sharing(hub, core.sessions, node[Authenticators].revocations).tables)
         api = self._api = ClusterApi(section, hub, shared)
         self._config_door = hub.doors[PREFIX] = Door(PREFIX, section.api == "local", NOT_YET)
@@ -110,10 +113,25 @@ class ClusterMember(Capability):
         if self._sessions is not None:
             self._sessions.start()
         self._service.startService()
-        dialers = self._service.message_links.dialers
-        self._exchange.delivery.meeting.begin(
-            lambda: [node for node, each in dialers.items() if not each.absent], self._service.config.messages.meeting_s
-        )
+        section = self._service.config
+        within_s = math.inf if section.is_member else section.messages.meeting_s
+        self._exchange.delivery.meeting.begin(self._expected, within_s)
+
+    def _expected(self) -> list[int]:
+        """The nodes for which clients wait at the start. A member waits for itself until it has joined, however long:
+        before that it knows no revoked token."""
+        section, dialers = self._service.config, self._service.message_links.dialers
+        if section.is_member:
+            if self._joined_s is None:
+                slots = [] if self._stores is None else [each.number for each in self._stores.slots]
+                if self._service.groups is None or not has_joined(self._service.groups, slots):
+                    return [section.node]
+                self._joined_s = self._reactor.seconds()
+                log.info("this member has joined the cluster, and caught up")
+            if self._reactor.seconds() - self._joined_s > section.messages.meeting_s:
+                return []
+        routed = [node for node, each in self._routes.peers.items() if len(each.hops) > 1]
+        return [node for node, each in dialers.items() if not each.absent] + routed
 
     def _begun(self, groups: Groups) -> None:
         """The replicated state is there."""

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from secrets import token_bytes
 from typing import Any
+from unittest.mock import Mock
 
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
@@ -15,8 +17,11 @@ from relay.cluster import mesh as mesh_module
 from relay.cluster.discovery import Multicast, Names, announced, announcement
 from relay.cluster.links.transport import AcceptFactory
 from relay.cluster.mesh import Mesh, link_options
+from relay.cluster.messages.routes import Routes
+from relay.cluster.messages.ways import HUB
 from relay.config.addresses import host_and_port, multicast_group, written
 from relay.interfaces import IRegistry
+from relay.test import reactor_fixture
 from relay.test.reactor_fixture import ReactorTestCase
 
 LOOK_S = 0.02
@@ -122,13 +127,13 @@ class Finding(ReactorTestCase):
         super().setUp()
         self.patch(mesh_module, "LOOK_S", LOOK_S)
 
-    def node(self, number: int, nodes_max: int = 8, name: str = "mesh") -> tuple[Mesh, Told]:
+    def node(self, number: int, nodes_max: int = 8, name: str = "mesh", direct_max: int = 0) -> tuple[Mesh, Told]:
         """One that takes links."""
         told = Told()
         options = link_options(65_536, 65_536, nodes_max)
         node = Mesh(
             name, b"s", number, [told], self.reactor, lambda: 0.0, token_bytes, nodes_max=nodes_max, forget_s=0.1,
-            options=options,
+            options=options, direct_max=direct_max,
         )  # fmt: skip
         port = self.reactor.listenTCP(0, AcceptFactory(node.links), interface="127.0.0.1")
         self.addCleanup(port.stopListening)
@@ -162,6 +167,39 @@ class Finding(ReactorTestCase):
             told.found([f"127.0.0.1:{other.port}"])
             await self.until(lambda: self.stands(first, 3) and self.stands(third, 1))
 
+        self.drive(body)
+
+    def test_hubs(self):
+        """Who comes when there are ``direct_max`` links to the hub and few others, and has a way to everybody."""
+
+        async def body() -> None:
+            nodes: dict[int, tuple[Mesh, Routes, Told]] = {}
+            addresses: list[str] = []
+            for number in range(1, 9):
+                node, told = self.node(number, direct_max=0 if number == 1 else 3)
+                routes = Routes(
+                    number, number, node.links, self.reactor, address=node.links.address_of, passed_bytes_max=65_536,
+                    role=HUB if number == 1 else 0, learnt=node.finder.learn,
+                )  # fmt: skip
+                routes.start(Mock(spec=["linked", "unlinked", "unreachable"]))
+                self.addCleanup(routes.stop)
+                node.links.use(routes)
+                nodes[number] = node, routes, told
+                # It finds the one before it, hears of the hub there, and then sees all.
+                told.found(addresses[-1:])
+                addresses.append(f"127.0.0.1:{told.port}")
+                await self.until(partial(everybody, routes, range(1, number)))
+                told.found(addresses)
+            await self.until(lambda: self.stands(nodes[1][0], *range(2, 9)))
+            await self.until(partial(everybody, nodes[8][1], range(1, 8)))
+            self.assertEqual(set(nodes[8][0].links.dialers), {1, 7})
+
+        def everybody(routes: Routes, others: range) -> bool:
+            """The hub directly."""
+            return all(routes.route(each).hops for each in others) and (not others or 1 in routes.peers[1].hops[:1])
+
+        self.patch(reactor_fixture, "LIMIT_S", 120.0)
+        self.patch(mesh_module, "LOOK_S", 120.0)  # nobody is forgotten for a slow handshake
         self.drive(body)
 
     def test_too_many(self):

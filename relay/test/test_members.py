@@ -162,7 +162,7 @@ class Nodes(SynchronousTestCase):
         self.nodes = ClusterProcesses(3, 1, **self.settings)
         self.addCleanup(self.nodes.close)
         for number, node in self.nodes.nodes.items():
-            node.config["cluster"]["members"] = {"forget_s": 2}
+            node.config["cluster"]["members"] = {"forget_s": 3}
             if number < 4:
                 node.start()
         self.first = self.nodes.nodes[1]
@@ -175,11 +175,11 @@ class Nodes(SynchronousTestCase):
         self.addCleanup(node.close)
         return node.start()
 
-    def ask(self, operation: str, **request: Any) -> Any:  # Any: JSON
-        """At node 1."""
+    def ask(self, operation: str, at: NodeProcess | None = None, **request: Any) -> Any:  # Any: JSON
+        """By default at node 1."""
 
         async def asked() -> Any:  # Any: as above
-            async with await connect(self.first.tcp) as client:
+            async with await connect((at or self.first).tcp) as client:
                 return (await client.pull(f"$admin.cluster.{operation}", request)).value
 
         return asyncio.run(asked())
@@ -212,6 +212,8 @@ class Nodes(SynchronousTestCase):
         asyncio.run(self.before())
         made = CliRunner().invoke(cli, ["cluster", "token", "--config", str(self.first.file), "--expires", "1h"])
         one, other = self.member(secret=SECRET.decode()), self.member(token=made.output.strip())
+        groups = self.ask("show", at=other)["groups"]
+        self.assertEqual([bool(each["learners"]) for each in groups], [True] * 4, "it is ready when it has joined")
         views = self.well(5)["views"]
         leaves = [each for view in views for each in view["sees"]["nodes"] if each["via"] and not each["address"]]
         self.assertEqual([each["member"] for each in leaves], ["member"] * 2, "who has a token is reached by a hub")

@@ -71,7 +71,7 @@ class Node:
 
     def unlinked(self, node: int) -> None:
         """Its end."""
-        del self.ways[node]
+        self.ways.pop(node, None)
         self.lost.append(node)
 
     def unreachable(self, node: int) -> None:
@@ -198,6 +198,15 @@ class Ways(SynchronousTestCase):
         self.assertEqual([world.hops(node, 4) for node in (1, 2, 3)], [()] * 3)
         world.run(FORGET_LOOKS + 5, 0.25)
         self.assertEqual(sorted(world.nodes[1].routes.peers), [2, 3])
+
+    def test_never_reached(self):
+        """A node whose link came and to which none ever stood is told as lost in the end, so that it is forgotten."""
+        world = World(2, ())
+        world.link((2, 1))
+        self.assertTrue(world.reaches(2, 1))
+        world.cut((2, 1))
+        world.run(FORGET_LOOKS + 5, 0.25)
+        self.assertEqual((world.nodes[1].lost, world.nodes[1].routes.peers), ([2], {}))
 
     def test_leaves(self):
         """Forty nodes with links to two hubs reach each other at once, and again when their hub dies."""

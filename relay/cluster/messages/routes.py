@@ -223,6 +223,8 @@ class Routes:
                 self._probe(node, peer, begins=False)
             elif not peer.hops and not peer.down and peer.silent > FORGET_LOOKS:
                 del self.peers[node]
+                if not peer.way:  # it spoke and was never reached: nothing has said yet that it is gone
+                    self._upper.unlinked(node)
         self._decide()
 
     def _probe(self, node: int, peer: Peer, *, begins: bool) -> None:
