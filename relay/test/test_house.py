@@ -422,6 +422,7 @@ RULES: Final = (
 )  # fmt: skip
 
 
+@functools.cache
 def broken() -> list[str]:
     """Everything that breaks a rule."""
     return list(dict.fromkeys(each for rule in RULES for module in modules() for each in rule(module)))
