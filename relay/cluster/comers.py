@@ -131,8 +131,8 @@ class Comers:
         self._finders[0].stop()
 
     def there(self) -> set[int]:
-        """The members to which this node has a link for Raft."""
-        return {node for node in self._raft.dialers if node in MEMBERS and self._raft.stands(node)}
+        """The members with which this node has links for Raft."""
+        return {node for node in self._raft.there() if node in MEMBERS}
 
     def check(self, hello: Hello) -> tuple[int, str] | None:
         """Why a link is refused, as far as members and tokens are concerned."""
@@ -147,7 +147,7 @@ class Comers:
             return REFUSED_PROTOCOL, ENDED
         if config.alone:
             return REFUSED_PROTOCOL, "a cluster of one node takes no members: name more nodes in cluster.peers"
-        there = {node for node in self._messages.dialers if node in MEMBERS and self._messages.stands(node)}
+        there = {node for node in self._messages.there() if node in MEMBERS}
         if not config.is_member and len(there - {hello.node}) >= config.members.count_max:
             return REFUSED_PROTOCOL, f"the cluster has {len(there)} members, the limit (cluster.members.count_max)"
         return None
@@ -169,8 +169,7 @@ class Comers:
                     finder.dial(path)
 
     def _found(self, addresses: Iterable[str]) -> None:
-        links = self._messages
-        if self._config.is_member and not any(links.stands(node) for node in links.dialers if node not in MEMBERS):
+        if self._config.is_member and all(node in MEMBERS for node in self._messages.there()):
             self._finders[0].found(addresses)
 
     def _stays(self, node: int) -> bool:

@@ -45,6 +45,18 @@ class OpenLinks(TcpTransport):
     def __init__(self, node: int, *more: Any) -> None:  # Any: those of TcpTransport
         super().__init__(*more)
         self._node = node
+        self._accepted = self.incoming  # of the object whose port they come to
+
+    def also(self, other: OpenLinks) -> None:
+        """Accept the links of another purpose, too."""
+        self.others[other.purpose] = other
+        other._accepted = self.incoming
+
+    def there(self) -> set[int]:
+        """The nodes with links both ways. The one to a machine that has vanished stands until TCP gives up; the one
+        from it is cut when it falls silent."""
+        heard = {link.node for link in self._accepted if link.purpose == self.purpose and not link.ended}
+        return {node for node in heard if self.stands(node)}
 
     def _came(self, link: Incoming, hello: Hello) -> None:
         if hello.node == self._node:
@@ -225,7 +237,7 @@ class Finder:
     def look(self) -> None:
         """Forget those who are gone for good."""
         links = self._links
-        for node in self._absences.overdue(n for n in links.dialers if not (links.stands(n) or self._stays(n))):
+        for node in self._absences.overdue(n for n in links.dialers.keys() - links.there() if not self._stays(n)):
             links.forget(node)
         for address, node in list(self._at.items()):
             if node != self._node and node not in links.dialers:

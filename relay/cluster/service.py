@@ -132,7 +132,8 @@ class ClusterService(Service):
         self._secret = read_token(str(config.token))[1] if config.token else str(config.secret).encode()
         self.transport = self._links(RAFT, link_options(config))
         links = LinkOptions(frame_bytes_max=messages.link_frame_bytes_max, lane_bytes_max=(messages.room,) * LANES)
-        self.message_links = self.transport.others[MESSAGES] = self._links(MESSAGES, links)
+        self.message_links = self._links(MESSAGES, links)
+        self.transport.also(self.message_links)
         self.comers = Comers(config, self.transport, self.message_links, self._random.random, time.time, self.refuse)
 
     def _links(self, purpose: int, options: LinkOptions) -> OpenLinks:

@@ -13,8 +13,10 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
+from relay.cluster import finder
 from relay.cluster import mesh as mesh_module
 from relay.cluster.discovery import Multicast, Names, announced, announcement
+from relay.cluster.finder import Absences
 from relay.cluster.links.transport import AcceptFactory
 from relay.cluster.mesh import Mesh, link_options
 from relay.cluster.messages.routes import Routes
@@ -126,6 +128,15 @@ class Finding(ReactorTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.patch(mesh_module, "LOOK_S", LOOK_S)
+        self.patch(reactor_fixture, "LIMIT_S", 120.0)
+        self.away_s = 0.0  # passes only when a test wants it: nobody is forgotten for a slow handshake
+        self.patch(finder, "Absences", lambda now_s, forget_s: Absences(lambda: self.away_s, forget_s))
+
+    async def forgets(self, node: Mesh) -> None:
+        """Time passes until it dials nobody."""
+        while node.links.dialers:
+            self.away_s += LOOK_S
+            await self.later(LOOK_S)
 
     def node(self, number: int, nodes_max: int = 8, name: str = "mesh", direct_max: int = 0) -> tuple[Mesh, Told]:
         """One that takes links."""
@@ -162,10 +173,22 @@ class Finding(ReactorTestCase):
             await self.until(lambda: self.stands(first, 2) and self.stands(second, 1))
             told.found([here, there])
             second.stop()
-            await self.until(lambda: not first.links.dialers)
+            await self.forgets(first)
             third, other = self.node(3)
             told.found([f"127.0.0.1:{other.port}"])
             await self.until(lambda: self.stands(first, 3) and self.stands(third, 1))
+
+        self.drive(body)
+
+    def test_vanished(self):
+        """A node whose own link is gone is forgotten, though the link to it still stands."""
+
+        async def body() -> None:
+            (first, told), (second, other) = self.node(1), self.node(2)
+            told.found([f"127.0.0.1:{other.port}"])
+            await self.until(lambda: first.links.there() == {2} and second.links.there() == {1})
+            second.links.forget(1)
+            await self.forgets(first)
 
         self.drive(body)
 
@@ -198,8 +221,6 @@ class Finding(ReactorTestCase):
             """The hub directly."""
             return all(routes.route(each).hops for each in others) and (not others or 1 in routes.peers[1].hops[:1])
 
-        self.patch(reactor_fixture, "LIMIT_S", 120.0)
-        self.patch(mesh_module, "LOOK_S", 120.0)  # nobody is forgotten for a slow handshake
         self.drive(body)
 
     def test_too_many(self):
