@@ -14,6 +14,7 @@ from twisted.protocols.policies import ProtocolWrapper
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from relay.core.turn_end import at_turn_end
 from relay.protocols.entrance import Arrival, Step, pass_on
 from relay.wire.tunnels.frames import HELLO, WELCOME
 from relay.wire.tunnels.mux import UNSENT_BYTES_MAX
@@ -73,6 +74,8 @@ class CarrierLine(protocol.Protocol):
     def __init__(self, arrival: Arrival, carrier: Carried) -> None:
         self._arrival = arrival
         self._carrier: Carried | None = carrier
+        self._soon = at_turn_end(arrival.entrance.clock)
+        self._gathered: list[bytes] = []
 
     def write(self, data: bytes) -> None:
         """Send ``data``."""
@@ -90,6 +93,20 @@ class CarrierLine(protocol.Protocol):
         else:
             self.transport.abortConnection()
 
+    def _hand_on_gathered(self) -> None:
+        gathered, self._gathered = self._gathered, []
+        if gathered:
+            self._hand_on(b"".join(gathered))
+
+    def _hand_on(self, data: bytes) -> None:
+        carrier = self._carrier
+        if carrier is not None:
+            try:
+                carrier.receive(data)
+            except Exception:  # noqa: BLE001 - logged; the carrier has lost its place in the bytes and cannot go on
+                log.failure("the carrier of a tunnel met an error")
+                carrier.close("the node met an error")
+
     # --- IProtocol --------------------------------------------------------------------------------------------------
 
     def connectionMade(self) -> None:
@@ -102,17 +119,17 @@ class CarrierLine(protocol.Protocol):
             below.getHandle().setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
 
     def dataReceived(self, data: bytes) -> None:
-        """For the carrier."""
-        carrier = self._carrier
-        if carrier is not None:
-            try:
-                carrier.receive(data)
-            except Exception:  # noqa: BLE001 - logged; the carrier has lost its place in the bytes and cannot go on
-                log.failure("the carrier of a tunnel met an error")
-                carrier.close("the node met an error")
+        """For the carrier. Records come one by one, and are handed on together at the end of the turn."""
+        if not self._arrival.secure:
+            self._hand_on(data)
+            return
+        if not self._gathered:
+            self._soon(self._hand_on_gathered)
+        self._gathered.append(data)
 
     def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
         """The carrier waits for another."""
+        self._hand_on_gathered()
         self._arrival.arrived()
         self._arrival.entrance.leave(self._arrival.host)
         carrier, self._carrier = self._carrier, None

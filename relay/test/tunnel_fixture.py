@@ -36,7 +36,6 @@ E = TypeVar("E", bound=RelayError)
 QUOTAS: Final = [
     {"users": ["few"], "tunnels_max": 1, "streams_max": 2},
     {"users": ["daily"], "bytes_per_day_max": 100_000},
-    {"users": ["slow"], "bytes_per_s_max": 1000},
     {"users": ["owner"], "ports": ["21000-21099"], "hosts": ["*.owner.test", "mine.localhost"]},
     {"tokens": ["special"], "ports": ["21100-21199"]},
 ]

@@ -11,6 +11,7 @@ import { RelayError } from "./relay-form.js";
 
 const CHUNK = 1_048_576;
 const PIECE = 131_072;
+const DIRECT_PIECE = 32_768; // in base64 it still fits a message of a data channel
 const WINDOW = 3 * PIECE * 1.5; // base64 makes it 768 KiB
 const HEAD = 48;
 const SIZE_MAX = 2 ** 40;
@@ -81,10 +82,11 @@ async function attempt(source, to, state) {
   for (const chunk of missing) {
     const bytes = await source.read(chunk);
     const { path, send } = to.way();
-    for (let offset = 0; offset < bytes.length; offset += PIECE) {
+    const step = path === "direct" ? DIRECT_PIECE : PIECE;
+    for (let offset = 0; offset < bytes.length; offset += step) {
       state.signal?.throwIfAborted();
-      while (flying.length && (flying.length + 1) * PIECE > Math.min(state.window, WINDOW)) await landed();
-      const data = bytes.subarray(offset, offset + PIECE);
+      while (flying.length && (flying.length + 1) * step > Math.min(state.window, WINDOW)) await landed();
+      const data = bytes.subarray(offset, offset + step);
       const piece = new Uint8Array(HEAD + data.length);
       const view = new DataView(piece.buffer);
       view.setBigUint64(0, BigInt(`0x${state.transfer}`));

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 LONG_S: Final = 600.0
 """For a person to accept, and for a disk to verify or flush a large file."""
-DIRECT_PIECE_BYTES: Final = 131_072
+DIRECT_PIECE_BYTES: Final = 32_768
 """In base64 it still fits a message of a browser's data channel."""
 ENVELOPE_BYTES: Final = 1024
 

@@ -24,6 +24,8 @@ CONTROL_BYTES_MAX: Final = 4_194_304
 """Frames other than data that may wait beyond the limit for data; then the other side does not read, and is dropped."""
 ROUND_TRIPS: Final = 2
 """Half a window that is used within so many round trips is too little."""
+ROUND_TRIP_KEPT_S: Final = 10.0
+"""The shortest round trip of so long counts: the others have waited in queues, which a larger window would fill."""
 IDS: Final = 2**32 - 1
 HEAD_BYTES: Final = HEAD.size
 
@@ -67,6 +69,7 @@ class Mux:
         self._last_id = 0
         self._confirmed = 0
         self._pinged_at: float | None = None
+        self._round_trip_until = -1.0
         self._pumping = False
         self._partial = b""
         self._data_id = self._data_left = 0
@@ -75,7 +78,7 @@ class Mux:
     def attach(self, write: Callable[[bytes], object], received: int) -> None:
         """There is a connection, whose other side has ``received`` so much. Raises ``RemoteProtocolError``."""
         self.pipe.attach(write, received)
-        self.heard_at = self._now()
+        self.heard_at, self._round_trip_until = self._now(), -1.0
         if self._pinged_at is not None:
             self._pinged_at = self.heard_at  # the time away is no round trip
         self.ping()
@@ -210,7 +213,9 @@ class Mux:
         elif kind != frames.PONG:
             raise RemoteProtocolError(f"a frame of the unknown kind {kind}")
         elif self._pinged_at is not None:
-            self.round_trip_s, self._pinged_at = self.heard_at - self._pinged_at, None
+            took_s, self._pinged_at = self.heard_at - self._pinged_at, None
+            if took_s < self.round_trip_s or self.heard_at > self._round_trip_until:
+                self.round_trip_s, self._round_trip_until = took_s, self.heard_at + ROUND_TRIP_KEPT_S
 
     def _payload(self, kind: int, id_: int, payload: bytes) -> None:
         if kind == frames.OPEN:

@@ -12,7 +12,7 @@ from typing import Final
 
 from relay.errors import RemoteProtocolError
 
-FLUSH_BYTES: Final = 65_536
+FLUSH_BYTES: Final = 131_072
 """So much is written without waiting for the end of the turn, so that the connection can say that it is full."""
 
 Soon = Callable[[Callable[[], object]], object]
@@ -35,7 +35,7 @@ class Pipe:
         self._write: Callable[[bytes], object] | None = None
         self._full = False
         self._due = False
-        self._out: list[bytes] = []
+        self._out: list[bytes | memoryview] = []
         self._out_bytes = 0
         self._kept: deque[bytes] = deque()
         self._confirmed = 0
@@ -46,7 +46,7 @@ class Pipe:
         """Whether there is a connection."""
         return self._write is not None
 
-    def put(self, head: bytes, payload: bytes = b"") -> None:
+    def put(self, head: bytes, payload: bytes | memoryview = b"") -> None:
         """Send both, with whatever else this turn brings."""
         self._out += (head, payload)
         self._out_bytes += len(head) + len(payload)

@@ -28,6 +28,8 @@ from relay.wire.tunnels.pipe import Pipe
 
 QUEUE_BYTES: Final = 65_536
 """While more than this waits to be sent, the sink is asked to write no more."""
+SMALL_BYTES: Final = 1024
+"""What is held for a paused sink is joined up to this size: a window of single bytes would take many times its size."""
 
 
 class Sink(Protocol):
@@ -97,7 +99,7 @@ class Stream:
         self.window = WINDOW_BYTES
         self._owner = owner
         self._credit = WINDOW_BYTES
-        self._queue: deque[bytes] = deque()
+        self._queue: deque[memoryview] = deque()
         self._queued = 0
         self._stopped = False
         self._last = self._last_sent = 0
@@ -105,7 +107,7 @@ class Stream:
         self._allowed = WINDOW_BYTES
         self._taken = 0
         self._credited_at = 0.0
-        self._held = bytearray()
+        self._held: deque[bytes] = deque()
         self._paused = False
         self._their_last = 0
         self._told = False
@@ -120,7 +122,8 @@ class Stream:
             self._credit -= size
             owner.pipe.put(HEAD.pack(DATA, self.id, size), data)
             return
-        self._queue += [data[at : at + PAYLOAD_BYTES_MAX] for at in range(0, size, PAYLOAD_BYTES_MAX)]
+        view = memoryview(data)
+        self._queue += [view[at : at + PAYLOAD_BYTES_MAX] for at in range(0, size, PAYLOAD_BYTES_MAX)]
         self._queued += size
         if self._credit:
             owner.turns[self] = None
@@ -158,9 +161,7 @@ class Stream:
         self._paused = False
         held = self._held
         while held and not self._paused and not self.over:
-            data = bytes(held[:PAYLOAD_BYTES_MAX])
-            del held[:PAYLOAD_BYTES_MAX]
-            self._deliver(data)
+            self._deliver(held.popleft())
         self._settle()
 
     # --- for the multiplexer ----------------------------------------------------------------------------------------
@@ -170,10 +171,13 @@ class Stream:
         self._allowed -= len(data)
         if self._allowed < 0 or self._their_last:
             raise RemoteProtocolError("more data than a stream's window allows, or behind its end")
-        if self._paused or self._held:
-            self._held += data
-        else:
+        held = self._held
+        if not (self._paused or held):
             self._deliver(data)
+        elif held and len(held[-1]) < SMALL_BYTES:
+            held[-1] += data
+        else:
+            held.append(data)
 
     def take_last(self, kind: int) -> None:
         """END or CLOSE came."""
