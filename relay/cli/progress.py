@@ -14,8 +14,8 @@ from relay.client.files.carrying import Progress
 DRAW_S: Final = 0.1
 RATE_S: Final = 3.0
 """The rate is that of the last so many seconds."""
-BAR_LETTERS: Final = 20
-PATHS: Final = {"node": "through the node", "direct": "directly", "store": "node's store"}
+BAR_LETTERS: Final = 12
+PATHS: Final = {"node": "via node", "direct": "directly", "store": "store"}
 
 
 def size_text(size: float) -> str:

@@ -208,7 +208,7 @@ class Away(Scene):
     async def test_restart_of_the_node(self) -> None:
         """The new node gets name and port while a stream ends in the old one. It has a proxy in front, and keeps a
         client that is away for a moment only."""
-        old = self.node = TunnelNode({"tunnels": {"quota": {"ports": [free_port()]}, "drain_s": 600}})
+        old = self.node = TunnelNode({"tunnels": {"quota": {"ports": ["22000-22999"]}, "drain_s": 600}})
         new = TunnelNode()
         new.web = old.web
         tunnels = {**old.config["tunnels"], "proxy_protocol": True, "streams_per_address_max": 1, "clients_max": 1}
