@@ -360,7 +360,8 @@ class SubscriptionTests(unittest.TestCase):
         bench.lose()
         bench.come_back()
         first = bench.last(kinds.SUBSCRIBE)
-        bench.refuse(first, Unavailable("no leader is known"))
+        fields = {kinds.ERROR_CODE: Unavailable.code, kinds.TEMPORARY: True}
+        bench.say(Message(kinds.ERROR, "a", b"no leader is known", kinds.TEXT, 0, first.seq, fields))
         bench.wait(1.0)
         self.assertNotEqual(bench.last(kinds.SUBSCRIBE).seq, first.seq)
         bench.reply(bench.last(kinds.SUBSCRIBE))
