@@ -256,5 +256,5 @@ class ViewTests(SynchronousTestCase):
         store.stop()
         peers = tuple(ClusterPeer(node=node, address="tcp:127.0.0.1:7400") for node in (1, 2, 3))
         config = Config(data=data, cluster=Cluster(name="c", node=1, listen="tcp:7400", peers=peers))
-        error = self.assertRaises(ConfigError, SlotStores, config, None, lambda: 0.0, self.fail, self.fail)
+        error = self.assertRaises(ConfigError, SlotStores, config, None, lambda: 0.0, self.fail, self.fail, data)
         self.assertIn(f"`relay store import {data}`", str(error))
