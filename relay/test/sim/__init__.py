@@ -25,6 +25,7 @@ operator        replaces nodes that lost their disk, and changes the membership
 faults          when which fault begins, by kind
 world           all of it, and what must hold at the end
 shrink          a failing seed, made smaller
+worlds          simulations of their own with clients of messages: ``messages``, ``moves``, ``slots``, ``queues``
 plants          bugs to be planted, and the loader that plants one
 mutants         each plant against the unit tests and against the simulator
 ==============  ======================================================================================================

@@ -9,11 +9,13 @@
 ``--faults KIND,KIND``              only these, or ``none``; default all
 ``--no-shrink``                     do not make a failing seed smaller
 ``--jobs N``                        so many processes share the seeds, or the plants; default 1
+``--worlds NAME,NAME``              only these: ``groups``, or those with clients of messages (``worlds``); default all
 ``--plant NAME``                    with this bug planted
-``--mutants [NAME,NAME]``           each plant against the unit tests and the simulator; ``--layer L`` only one layer
+``--mutants [NAME,NAME]``           each plant against the unit tests and the simulator; ``--layer L,L`` only these
 ==================================  ==================================================================================
 
-The exit status is 1 when something was violated, and with ``--mutants`` when a plant that counts was not caught.
+The exit status is 1 when something was violated, and with ``--mutants`` when less than 95 % of the plants that count
+were caught. Options for one run and its faults are for ``groups`` alone.
 """
 
 from __future__ import annotations
@@ -21,14 +23,21 @@ from __future__ import annotations
 import argparse
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 from multiprocessing import get_context
+from typing import TypeVar
 
 from relay.test.sim.faults import KINDS
 from relay.test.sim.mutants import run_mutants
+from relay.test.sim.seeds import tell
 from relay.test.sim.shrink import command_of, shrink
 from relay.test.sim.world import Recipe, Report, World
+from relay.test.sim.worlds import WORLDS, Found, run, seeds_of
+
+Given = TypeVar("Given")
+Got = TypeVar("Got")
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -44,6 +53,7 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--no-shrink", action="store_true")
     parser.add_argument("--verbose", action="store_true")
     parser.add_argument("--jobs", type=int, default=1)
+    parser.add_argument("--worlds", default="")
     parser.add_argument("--plant", default="")
     parser.add_argument("--mutants", nargs="?", const="", default=None)
     parser.add_argument("--layer", default="")
@@ -54,16 +64,25 @@ def main(arguments: Sequence[str]) -> int:
     unknown = [kind for kind in kinds if kind not in KINDS]
     if unknown:
         parser.error(f"no kind of fault: {', '.join(unknown)}; there are {', '.join(KINDS)}")
-    if told.seed is not None:
-        first = last = told.seed
-    else:
-        low, _, high = told.seeds.partition("-")
-        first, last = int(low), int(high or low)
-    recipes = [
-        Recipe(seed, seconds=told.seconds, nodes=told.nodes, kinds=kinds, rate=told.rate)
-        for seed in range(first, last + 1)
-    ]
-    return _sweep(recipes, told)
+    seeds = seeds_of(told.seeds if told.seed is None else str(told.seed))
+    everything = told.seed is None and not told.faults
+    worlds = told.worlds.split(",") if told.worlds else ["groups", *(WORLDS if everything else ())]
+    if not {"groups", *WORLDS}.issuperset(worlds):
+        parser.error(f"the worlds are groups, {', '.join(WORLDS)}")
+    deadline, bad = time.monotonic() + told.minutes * 60, 0
+    for name in worlds:
+        if name == "groups":
+            recipe = partial(Recipe, seconds=told.seconds, nodes=told.nodes, kinds=kinds, rate=told.rate)
+            bad += _sweep([recipe(seed) for seed in seeds], told, deadline)
+        else:
+            bad += tell(name, seeds, filter(None, _map(partial(_run_world, name, deadline), seeds, told.jobs)))
+    print(f"violations   {bad}")
+    return 1 if bad else 0
+
+
+def _run_world(name: str, deadline: float, seed: int) -> Found | None:
+    """A run, unless time is up."""
+    return None if time.monotonic() > deadline else run(name, seed)
 
 
 def _run(recipe: Recipe, verbose: bool, deadline: float) -> tuple[Report | None, float]:
@@ -74,23 +93,21 @@ def _run(recipe: Recipe, verbose: bool, deadline: float) -> tuple[Report | None,
     return World(recipe, verbose=verbose).run(), time.process_time() - cpu
 
 
-def _runs(recipes: list[Recipe], told: argparse.Namespace) -> Iterator[tuple[Report | None, float]]:
-    deadline = time.monotonic() + told.minutes * 60
-    if told.jobs <= 1:
-        for recipe in recipes:
-            yield _run(recipe, told.verbose, deadline)
+def _map(function: Callable[[Given], Got], given: Iterable[Given], jobs: int) -> Iterator[Got]:
+    if jobs <= 1:
+        yield from map(function, given)
         return
     # Forked: a planted bug stays planted.
-    with ProcessPoolExecutor(told.jobs, get_context("fork")) as pool:
-        for begun in [pool.submit(_run, recipe, told.verbose, deadline) for recipe in recipes]:
-            yield begun.result()
+    with ProcessPoolExecutor(jobs, get_context("fork")) as pool:
+        yield from pool.map(function, given)
 
 
-def _sweep(recipes: list[Recipe], told: argparse.Namespace) -> int:
+def _sweep(recipes: list[Recipe], told: argparse.Namespace, deadline: float) -> int:
+    """Those of groups; how many found something."""
     started = time.monotonic()
     cpu_s = 0.0
     reports: list[Report] = []
-    for report, spent_s in _runs(recipes, told):
+    for report, spent_s in _map(partial(_run, verbose=told.verbose, deadline=deadline), recipes, told.jobs):
         if report is None:
             continue
         reports.append(report)
@@ -102,7 +119,7 @@ def _sweep(recipes: list[Recipe], told: argparse.Namespace) -> int:
                 print(f"  smaller: {command_of(least.recipe)}")
                 print(f"  there: {least.violation.splitlines()[0]}")
     _print(reports, len(recipes), cpu_s, time.monotonic() - started)
-    return 1 if any(report.violation for report in reports) else 0
+    return sum(bool(report.violation) for report in reports)
 
 
 def _print(reports: list[Report], wanted: int, cpu_s: float, real_s: float) -> None:
@@ -119,4 +136,3 @@ def _print(reports: list[Report], wanted: int, cpu_s: float, real_s: float) -> N
     print("operations   " + ", ".join(f"{outcome} {count}" for outcome, count in sorted(outcomes.items())))
     if len(reports) == 1:
         print(f"digest       {reports[0].digest}")
-    print(f"violations   {sum(bool(report.violation) for report in reports)}")

@@ -26,14 +26,17 @@ from typing import Any, Final
 
 import msgspec
 
+from relay.cluster.messages.interest import CHANNEL, WATCHED
 from relay.config import Config, Timing
 from relay.test.core_fixture import Guest
 from relay.test.message_cluster import MessageCluster
 from relay.test.sim.seeds import main
 from relay.wire import kinds
-from relay.wire.handshake import Resume, Welcome, read
+from relay.wire.handshake import Members, Resume, Welcome, read
 from relay.wire.message import Message
+from relay.wire.remote import MEMBERS, Question
 
+REALM: Final = "default"
 NODES: Final = 4
 STEPS: Final = 250
 CLIENTS_MAX: Final = 12
@@ -42,6 +45,8 @@ PATTERNS: Final = ("c.*", "**")
 ANSWERS: Final = (kinds.REPLY, kinds.ERROR)
 QUIET_S: Final = 14.0
 """Longer than a node that is away is remembered, and than a session waits for its client."""
+MEET_S: Final = 1.2
+"""Longer than between two signs of life."""
 CONFIG: Final = Config(timing=Timing(resume_window_s=5.0))
 
 
@@ -154,7 +159,7 @@ class World:
             (10, self.connect), (3, self.leave), (3, self.vanish), (10, self.move), (14, self.subscribe),
             (5, self.unsubscribe),
             (40, self.publish), (8, self.push), (4, self.provide), (10, self.pull), (5, self.cut), (5, self.stop_link),
-            (5, self.mend), (2, self.cut_off), (1, self.kill),
+            (5, self.mend), (2, self.cut_off), (2, self.kill), (3, self.twins), (1, self.wait), (1, self.meet),
         )  # fmt: skip
 
     def check(self, true: bool, otherwise: str) -> None:
@@ -196,6 +201,11 @@ class World:
             device = self.dice.choice(("phone", "tablet"))
             user = self.dice.choice(("ann", "bob", "eve", "tom"))
             self.clients.append(Client(self, self.dice.choice(list(self.cluster.cores)), user, device))
+
+    def twins(self) -> None:
+        """One device comes at two nodes at once."""
+        user = self.dice.choice(("ann", "bob"))
+        self.clients += [Client(self, node, user, "phone") for node in self.link()]
 
     def leave(self) -> None:
         """One says goodbye."""
@@ -307,6 +317,21 @@ class World:
         self.clients = [client for client in self.clients if client.node != node]
         self.cluster.kill(node)
         self.cluster.begin(node)
+        if self.dice.random() < 0.5:
+            self.cluster.join(node)
+
+    def wait(self) -> None:
+        """Until nodes that are silent are not used any more, or are forgotten."""
+        for _ in range(self.dice.choice((24, 48, 68))):
+            self.cluster.clock.advance(0.25)
+        self.pass_time(0.05)
+
+    def meet(self) -> None:
+        """All links stand, and nodes know each other soon."""
+        for node in self.cluster.cores:
+            self.release(node)
+        self.pass_time(MEET_S)
+        _judge_nodes(self)
 
     # --- the end --------------------------------------------------------------------------------------------------
 
@@ -320,15 +345,13 @@ class World:
     def judge(self) -> None:
         """What must hold now."""
         cluster = self.cluster
+        _judge_nodes(self)
         for client in self.clients:
             self.check(not (client.here and client.open), f"{client.user} waits for {client.open}")
         devices: dict[tuple[str, str], int] = Counter()
         truth: dict[str, set[str]] = defaultdict(set)
         for node, core in cluster.cores.items():
             messages = cluster.messages[node]
-            for neighbour in messages.neighbours.all:
-                theirs = cluster.messages[neighbour.node].interest.bits
-                self.check(neighbour.known.bits == theirs, f"node {node} knows {neighbour.node} wrongly")
             delivery = messages.delivery
             waiting = len(delivery.questions) + len(delivery.calls) + len(delivery.claims)
             self.check(not waiting, f"node {node} waits for {waiting} answers")
@@ -343,22 +366,41 @@ class World:
                     self.check(seen == truth[name], f"{client.user} sees {seen} in {name}, {truth[name]} are there")
         self.check(all(count == 1 for count in devices.values()), f"sessions of devices: {devices}")
         for node in cluster.cores:
-            self._reaches(node, truth)
+            _reaches(self, node, truth)
 
-    def _reaches(self, node: int, truth: dict[str, set[str]]) -> None:
-        """From ``node`` everybody is reached, and seen."""
-        asker = self.cluster.guest(node, "judge", device=f"judge{node}")
-        for name in CHANNELS:
-            members = set().union(*(found for wanted, found in truth.items() if _matches(wanted, name)))
-            seqs = [asker.send(kinds.PUBLISH, name, [f"judge{node}", 1]), asker.send(kinds.PRESENCE, name)]
-            self.pass_time(0.1)
-            if not all(any(each.seq == seq for each in asker.got) for seq in seqs):
-                self.check(False, f"{name} from {node}: no answer")
-                return
-            reached = asker.answer(seqs[0]).get(kinds.REACHED)
-            self.check(reached == len(members), f"{name} from {node}: {reached} reached, {len(members)} subscribed")
-            listed = {each["session"] for each in msgspec.json.decode(asker.answer(seqs[1]).body)["members"]}
-            self.check(listed == truth[name], f"{name} from {node}: {listed} there, {truth[name]} subscribed")
+
+def _reaches(world: World, node: int, truth: dict[str, set[str]]) -> None:
+    """From ``node`` everybody is reached, and seen."""
+    asker = world.cluster.guest(node, "judge", device=f"judge{node}")
+    for name in CHANNELS:
+        members = set().union(*(found for wanted, found in truth.items() if _matches(wanted, name)))
+        seqs = [asker.send(kinds.PUBLISH, name, [f"judge{node}", 1]), asker.send(kinds.PRESENCE, name)]
+        world.pass_time(0.1)
+        if not all(any(each.seq == seq for each in asker.got) for seq in seqs):
+            world.check(False, f"{name} from {node}: no answer")
+            return
+        reached = asker.answer(seqs[0]).get(kinds.REACHED)
+        world.check(reached == len(members), f"{name} from {node}: {reached} reached, {len(members)} subscribed")
+        listed = {each["session"] for each in msgspec.json.decode(asker.answer(seqs[1]).body)["members"]}
+        world.check(listed == truth[name], f"{name} from {node}: {listed} there, {truth[name]} subscribed")
+
+
+def _judge_nodes(world: World) -> None:
+    """Each uses every other one, and knows what that has; of the channels that it watches, who is in them there."""
+    cluster = world.cluster
+    for node, messages in cluster.messages.items():
+        for neighbour in messages.neighbours.all:
+            theirs, bit = cluster.messages[neighbour.node], neighbour.known.bit
+            used = messages.neighbours.usable & bit and not neighbour.away and neighbour.lost_at is None
+            world.check(bool(used), f"node {node} does not use {neighbour.node}")
+            world.check(neighbour.known.bits == theirs.interest.bits, f"node {node} knows {neighbour.node} wrongly")
+            for name in CHANNELS:
+                if messages.interest.bits.get((CHANNEL, REALM, name), 0) & WATCHED:
+                    there: list[Members] = []
+                    theirs.here.ask(Question(MEMBERS, REALM, name, CLIENTS_MAX), there.append)
+                    known = messages.mirror.others(REALM, name, 0).get(bit, Members(0))
+                    same = {each.key for each in known.members} == {each.key for each in there[0].members}
+                    world.check(same, f"node {node} knows the members of {name} on {neighbour.node} wrongly")
 
 
 def _matches(wanted: str, name: str) -> bool:
@@ -366,4 +408,4 @@ def _matches(wanted: str, name: str) -> bool:
 
 
 if __name__ == "__main__":
-    sys.exit(main("messages", __doc__, "1-100", World))
+    sys.exit(main("messages", __doc__, "1-100"))

@@ -4,7 +4,7 @@
 
     dice ─┬─▶ clients   publish, push to users, sessions and procedures, call, share a group, watch who is there;
           │             their connections break, noticed or not, and they come back at whatever node
-          └─▶ nodes     a link becomes slower or faster; one node is restarted; in every third seed one is killed
+          └─▶ nodes     a link becomes slower or faster; one node is restarted; in every other seed some are killed
     SlowCluster: the production code of cores and exchanges on one fake clock
 
 No link breaks between nodes that run, so nothing may be lost (``relay.test.sim.messages`` breaks them, and asks for
@@ -115,7 +115,7 @@ class Client(Traveller):
         world.check(self not in said.got, f"{self.user} got {said} twice")
         said.got.append(self)
         if message.kind == kinds.PULL:
-            world.cluster.clock.callLater(world.dice.choice((0, 0.05, 0.4)), self._reply, message)
+            world.cluster.clock.callLater(world.dice.choice((0, 0, 0.05, 0.4, 1.5)), self._reply, message)
         elif not said.one:
             last = self.heard.get(said.sender.user, -1)
             world.check(said.number > last or said.excused, f"{self.user} got {said} behind {last}")
@@ -166,10 +166,10 @@ class World:
 
     def __init__(self, seed: int) -> None:
         self.dice = Random(seed)
-        self.kills = seed % 3 == 0
+        self.kills = seed % 2 == 0
         self.violations: list[str] = []
         self.counts: Counter[str] = Counter()
-        self.cluster = SlowCluster(3 + seed % 2, CONFIG, seed)
+        self.cluster = SlowCluster(3 + seed // 2 % 2, CONFIG, seed)
         self.everybody: list[Client] = []
         self.clients: list[Client] = []
         self.said: list[Said] = []
@@ -189,7 +189,8 @@ class World:
         """All of it; what did not hold."""
         for _ in range(CLIENTS):
             self.come()
-        steps, weights = zip(*STEPS_BY_WEIGHT, strict=True)
+        steps, usual = zip(*STEPS_BY_WEIGHT, strict=True)
+        weights = [each * self.dice.choice((0.3, 1, 3)) for each in usual]  # each seed has a mix of its own
         for step in self.dice.choices(steps, weights, k=STEPS):
             step(self, self.dice.choice(self.clients))
             self.pass_time(self.dice.choice((0, 0, 1, 1, 2, 10)))
@@ -311,11 +312,11 @@ class World:
             self.cluster.restart(self.dice.choice(self.cluster.running))
 
     def kill(self, client: Client) -> None:
-        """The node that ``client`` has connected to, which may be about to take its session."""
+        """Any node, while some client waits for its session."""
         cores = self.cluster.cores
-        if not (self.kills and self.cluster.whole and client.guest is not None):
+        if not (self.kills and self.cluster.whole and any(not each.here for each in self.clients)):
             return
-        node = next(node for node, core in cores.items() if core is client.guest.core)
+        node = self.dice.choice(list(cores))
         self.counts["killed"] += 1
         self.killed_s = self.now_s
         self.cluster.crash(node)
@@ -340,8 +341,8 @@ class World:
 
 
 STEPS_BY_WEIGHT: Final = (
-    (World.publish, 100), (World.address, 80), (World.move, 16), (World.subscribe, 6), (World.unsubscribe, 3),
-    (World.slow_down, 12), (World.restart, 1), (World.kill, 1),
+    (World.publish, 100), (World.address, 80), (World.move, 24), (World.subscribe, 6), (World.unsubscribe, 3),
+    (World.slow_down, 12), (World.restart, 2), (World.kill, 3),
 )  # fmt: skip
 
 
@@ -378,6 +379,7 @@ def judge(world: World) -> None:
         delivery = messages.delivery
         left = [len(each) for each in (moves.gone, moves.arriving, moves.comparing, moves.listing)]
         left += [len(delivery.questions), len(delivery.calls), len(delivery.claims)]
+        left += [not each.over().called for each in (moves.arrivals, moves.departures)]
         check(not any(left), f"node {node} is not done: {left}")
         check(not core.sessions.detached, f"node {node} counts {core.sessions.detached} sessions without a client")
         for neighbour in messages.neighbours.all:
@@ -386,4 +388,4 @@ def judge(world: World) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main("moves", __doc__, "1-200", World))
+    sys.exit(main("moves", __doc__, "1-200"))

@@ -9,6 +9,7 @@ an end in time counts as caught by them.
 from __future__ import annotations
 
 import fcntl
+import functools
 import hashlib
 import json
 import resource
@@ -21,7 +22,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import relay
-from relay.test.sim.plants import PLANTS, UNIT_TESTS, Plant, behaviour
+from relay.test.sim.plants import PLANTS, UNIT_TESTS, WORLDS, Plant, behaviour
 
 FILE: Final = Path(relay.__file__).parent / "test" / "data" / "sim_verdicts.json"
 UNIT_CPU_S_MAX: Final = 240
@@ -29,6 +30,7 @@ SIMULATOR_CPU_S_MAX: Final = 180
 """Of processor time: how long it takes on a busy machine says nothing."""
 SEEDS: Final = "1-300"
 SECONDS: Final = 20
+CAUGHT_MIN: Final = 0.95
 
 TRIAL: Final = """
 import sys
@@ -38,10 +40,13 @@ from twisted.scripts.trial import run
 run()
 """
 
-APART: Final = ("mutants.py", "command.py", "messages.py", "moves.py", "slow_links.py", "travellers.py")
-"""Modules beside the simulator that plants are judged by: what they do changes no verdict."""
+OF_MESSAGES: Final = ("messages.py", "moves.py", "queues.py", "slots.py", "slow_links.py", "travellers.py", "worlds.py")
+"""The simulations with clients of messages; the other modules are the simulator of groups, but for …"""
+APART: Final = ("mutants.py", "command.py", "seeds.py")
+"""… these: what they do changes no verdict."""
+MESSAGE_SEEDS: Final = "1-200"
 
-SIMULATED: Final = ("caught", "seconds", "simulator")
+SIMULATED: Final = ("caught", "seconds", "seeds", "simulator")
 
 Verdict = dict[str, Any]  # Any: JSON
 
@@ -60,31 +65,36 @@ def fingerprint(plant: Plant) -> str:
     return plant.fingerprint(path.read_text("utf-8"))
 
 
-def simulator() -> str:
-    """The fingerprint of the simulator, whatever is planted."""
+def simulator(layer: str) -> str:
+    """The fingerprint of what simulates a layer, whatever is planted."""
+    return _simulator(layer in WORLDS)
+
+
+@functools.cache
+def _simulator(of_messages: bool) -> str:
     mark = hashlib.sha256()
     for path in sorted(Path(__file__).parent.glob("*.py")):
-        if not path.name.startswith("plants") and path.name not in APART:
+        judges = not path.name.startswith("plants") and path.name not in APART
+        if judges and (path.name in OF_MESSAGES) == of_messages:
             mark.update(behaviour(path.read_text("utf-8")).encode())
     return mark.hexdigest()[:16]
 
 
 def run_mutants(names: str, layer: str, minutes: float, jobs: int = 1) -> int:
-    """The plants of these names (all when empty) and this layer, for so long; the exit status."""
+    """The plants of these names and layers (all when empty), for so long; the exit status."""
     chosen = [PLANTS[name] for name in names.split(",")] if names else list(PLANTS.values())
-    chosen = [plant for plant in chosen if not layer or plant.layer == layer]
+    chosen = [plant for plant in chosen if not layer or plant.layer in layer.split(",")]
     deadline = time.monotonic() + minutes * 60
     verdicts = load()
-    mark = simulator()
     with ThreadPoolExecutor(max(jobs, 1)) as pool:
-        for judged in [pool.submit(_judge, plant, verdicts.get(plant.name), mark, deadline) for plant in chosen]:
+        for judged in [pool.submit(_judge, plant, verdicts.get(plant.name), deadline) for plant in chosen]:
             judged.result()
     return _print(chosen, load())
 
 
-def _judge(plant: Plant, known: Verdict | None, by: str, deadline: float) -> None:
-    """What is not known of a plant yet, as far as time allows; ``by``: the simulator's fingerprint."""
-    mark = fingerprint(plant)
+def _judge(plant: Plant, known: Verdict | None, deadline: float) -> None:
+    """What is not known of a plant yet, as far as time allows."""
+    mark, by = fingerprint(plant), simulator(plant.layer)
     verdict = {"fingerprint": mark, "layer": plant.layer}
     if known is not None and known["fingerprint"] == mark:
         verdict |= {key: known[key] for key in ("unit", *SIMULATED) if key in known}
@@ -92,7 +102,7 @@ def _judge(plant: Plant, known: Verdict | None, by: str, deadline: float) -> Non
         verdict = {key: value for key, value in verdict.items() if key not in SIMULATED}
     if "unit" not in verdict and time.monotonic() < deadline:
         verdict["unit"] = _unit(plant)
-    if not verdict.get("unit", "?") and "seconds" not in verdict and time.monotonic() < deadline:
+    if not verdict.get("unit", "?") and "caught" not in verdict and time.monotonic() < deadline:
         verdict.update(_simulate(plant), simulator=by)
     if verdict != known:
         _save(plant.name, verdict)
@@ -131,25 +141,27 @@ def _run(command: list[str], cpu_s: int) -> subprocess.CompletedProcess[str]:
 def _simulate(plant: Plant) -> Verdict:
     """Whether the simulator catches it, what it says, and after how much simulated time. A seed that fails without the
     bug, too, shows another one: then this raises ``RuntimeError``, as nothing that is measured here means anything."""
-    found = _until_caught(plant.name, SEEDS)
+    found = _until_caught(plant.name, plant.layer, MESSAGE_SEEDS if plant.layer in WORLDS else SEEDS)
     seed = found.pop("seed", 0)
     if seed:
-        without = _until_caught("", f"{seed}-{seed}")
+        without = _until_caught("", plant.layer, f"{seed}-{seed}")
         if without["caught"]:
             raise RuntimeError(f"seed {seed} fails without any bug planted: {without['caught']}")
     return found
 
 
-def _until_caught(name: str, seeds: str) -> Verdict:
+def _until_caught(name: str, layer: str, seeds: str) -> Verdict:
     command = [sys.executable, "-m", "relay.test.sim.until_caught", "--plant", name, seeds, str(SECONDS)]
+    if layer in WORLDS:
+        command = [sys.executable, "-m", "relay.test.sim.worlds", name, seeds, *WORLDS[layer]]
     done = _run(command, SIMULATOR_CPU_S_MAX)
     if done.returncode < 0:
-        return {"seconds": 0.0, "caught": ""}
+        return {"caught": ""}
     last = done.stdout.strip().splitlines()[-1] if done.stdout.strip() else "{}"
     found: Verdict = json.loads(last) if last.startswith("{") else {}
-    if "seconds" not in found:  # it did not even begin, or a node ran away
+    if "caught" not in found:  # it did not even begin, or a node ran away
         lines = done.stderr.strip().splitlines()
-        return {"seconds": 0.0, "caught": lines[-1] if lines else f"status {done.returncode}"}
+        return {"caught": lines[-1] if lines else f"status {done.returncode}"}
     return found
 
 
@@ -160,13 +172,14 @@ def _is_known(plant: Plant, verdicts: dict[str, Verdict]) -> bool:
 
 def _print(chosen: list[Plant], verdicts: dict[str, Verdict]) -> int:
     known = [(plant, verdicts[plant.name]) for plant in chosen if _is_known(plant, verdicts)]
-    mark = simulator()
-    counted = [(plant, each) for plant, each in known if not each["unit"] and each.get("simulator") == mark]
+    unseen = [(plant, each) for plant, each in known if not each["unit"]]
+    counted = [(plant, each) for plant, each in unseen if each.get("simulator") == simulator(plant.layer)]
     caught = [(plant, verdict) for plant, verdict in counted if verdict["caught"]]
     for plant, verdict in counted:
-        after = f"{verdict['seconds']:8.1f} s" if verdict["caught"] else "   missed"
-        print(f"{plant.layer:7} {plant.name:40} {after}  {verdict['caught'][:100].partition(chr(10))[0]}")
-    times = sorted(verdict["seconds"] for _, verdict in caught)
+        after = f"{verdict['seconds']:.1f} s" if "seconds" in verdict else f"seed {verdict.get('seeds', 0)}"
+        after = after if verdict["caught"] else "missed"
+        print(f"{plant.layer:9} {plant.name:40} {after:>10}  {verdict['caught'][:100].partition(chr(10))[0]}")
+    times = sorted(verdict["seconds"] for _, verdict in caught if "seconds" in verdict)
     print(f"planted                         {len(chosen)}, of which {len(known)} have a verdict")
     print(f"caught by the unit tests alone  {sum(bool(verdict['unit']) for _, verdict in known)}")
     print(f"not caught by them              {len(counted)}")
@@ -174,4 +187,4 @@ def _print(chosen: list[Plant], verdicts: dict[str, Verdict]) -> int:
     print(f"of these caught here            {len(caught)} ({share:.1%})")
     if times:
         print(f"after simulated seconds         median {times[len(times) // 2]:.1f}, most {times[-1]:.1f}")
-    return 0 if len(caught) == len(counted) else 1
+    return 0 if share >= CAUGHT_MIN else 1

@@ -12,6 +12,9 @@ groups   relay.cluster               ``test_groups``, ``test_group_changes``, ``
 kv       relay.cluster.kv, keyvalue  ``test_kv``, ``test_kv_model``, ``test_kv_groups`` and those of the groups
 store    relay.store                 ``test_wal``, ``test_wal_crash``, ``test_wal_groups``, ``test_snapshots`` and both
 =======  ==========================  =================================================================================
+
+The layers ``links``, ``directory``, ``moves``, ``slots`` and ``queues`` are those of messages. Their unit tests are
+those of that code and its neighbours (``UNIT_TESTS``), their simulations those of ``worlds`` (``WORLDS``).
 """
 
 from __future__ import annotations
@@ -37,13 +40,28 @@ _CORE: Final = (
 _GROUPS: Final = ("test_groups", "test_group_changes", "test_group_start")
 _KV: Final = ("test_kv", "test_kv_model", "test_kv_groups")
 _STORE: Final = ("test_snapshots", "test_wal_groups", "test_wal", "test_wal_crash")
+_MESSAGES: Final = ("test_messages", "test_message_presence", "test_message_pulls")
+_MOVES: Final = ("test_move_races", "test_moves")
 UNIT_TESTS: Final = {
     "core": (*_CORE, *_GROUPS, *_KV),
     "groups": (*_GROUPS, *_KV),
     "kv": (*_KV, *_GROUPS),
     "store": (*_STORE, *_GROUPS, *_KV),
+    "links": (*_MESSAGES, *_MOVES),
+    "directory": (*_MESSAGES, *_MOVES),
+    "moves": _MOVES,
+    "slots": ("test_store_view", "test_slots"),
+    "queues": ("test_slot_queues", "test_moves"),
 }
 """By layer."""
+WORLDS: Final = {
+    "links": ("moves", "messages"),
+    "directory": ("moves", "messages"),
+    "moves": ("moves", "messages"),
+    "slots": ("slots",),
+    "queues": ("queues",),
+}
+"""By layer; the others are for the simulator of groups."""
 
 
 @dataclass(frozen=True)
@@ -113,11 +131,14 @@ def _all() -> dict[str, Plant]:
         plants_core,
         plants_groups,
         plants_kv,
+        plants_links,
         plants_more_groups,
         plants_more_kv,
         plants_more_starts,
+        plants_moves,
         plants_rare,
         plants_replication,
+        plants_slots,
         plants_snapshots,
         plants_store,
     )
@@ -138,6 +159,11 @@ def _all() -> dict[str, Plant]:
         ("groups", "relay.cluster", plants_rare.GROUPS),
         ("core", "relay.cluster.raft", plants_rare.CORE),
         ("store", "relay.store", plants_rare.STORE),
+        ("links", "relay", plants_links.LINKS),
+        ("directory", "relay", plants_links.DIRECTORY),
+        ("moves", "relay", plants_moves.MOVES),
+        ("slots", "relay", plants_slots.SLOTS),
+        ("queues", "relay", plants_slots.QUEUES),
     ):
         for name, module, old, new in plants:
             assert name not in found, name

@@ -206,4 +206,4 @@ STEPS_BY_WEIGHT: Final = (
 
 
 if __name__ == "__main__":
-    sys.exit(main("queues", __doc__, "1-200", World))
+    sys.exit(main("queues", __doc__, "1-200"))

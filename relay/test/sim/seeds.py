@@ -1,36 +1,32 @@
-"""The command line of the simulations that are one class, ``World(seed)`` with ``run`` and ``counts``."""
+"""Seeds of the simulations with clients of messages (``worlds``), one after the other, for a command line."""
 
 from __future__ import annotations
 
 import argparse
 import time
 from collections import Counter
-from collections.abc import Callable
-from typing import Protocol
+from collections.abc import Iterable
+
+from relay.test.sim.worlds import Found, run, seeds_of
 
 
-class Simulated(Protocol):
-    """One seed's."""
-
-    counts: Counter[str]
-
-    def run(self) -> list[str]:
-        """What was violated."""
-
-
-def main(name: str, about: str | None, seeds: str, world: Callable[[int], Simulated]) -> int:
-    """Run seeds; the exit status is 1 when one found something."""
-    parser = argparse.ArgumentParser(prog=f"python -m relay.test.sim.{name}", description=about)
-    parser.add_argument("--seeds", default=seeds, metavar="N or N-M")
-    first, _, last = parser.parse_args().seeds.partition("-")
-    began, bad, counts = time.monotonic(), 0, Counter[str]()
-    for seed in range(int(first), int(last or first) + 1):
-        simulated = world(seed)
-        violations = simulated.run()
-        counts += simulated.counts
-        if violations:
+def tell(name: str, seeds: Iterable[int], runs: Iterable[Found]) -> int:
+    """Print what the runs of these seeds have found; how many found something."""
+    began, done, bad, counts = time.monotonic(), 0, 0, Counter[str]()
+    for seed, found in zip(seeds, runs, strict=False):
+        done += 1
+        counts += found.counts
+        if found.violations:
             bad += 1
-            print(f"seed {seed}: {len(violations)} violations, the first: {violations[0][:300]}")
-    print(", ".join(f"{count} {what}" for what, count in counts.most_common()))
-    print(f"{bad} seeds with violations, {time.monotonic() - began:.0f} s")
-    return 1 if bad else 0
+            print(f"python -m relay.test.sim.{name} --seeds {seed}: {found.violations[0][:300]}", flush=True)
+    print(f"{name:12} {done} seeds in {time.monotonic() - began:.0f} s, {bad} with violations")
+    print(f"{'':12} " + ", ".join(f"{count} {what}" for what, count in counts.most_common()), flush=True)
+    return bad
+
+
+def main(name: str, about: str | None, seeds: str) -> int:
+    """The command of one world; the exit status is 1 when a seed found something."""
+    parser = argparse.ArgumentParser(prog=f"python -m relay.test.sim.{name}", description=about)
+    parser.add_argument("--seeds", default=seeds, metavar="N or N-M", type=seeds_of)
+    chosen = parser.parse_args().seeds
+    return 1 if tell(name, chosen, (run(name, seed) for seed in chosen)) else 0

@@ -234,4 +234,4 @@ def _nothing(*arguments: object) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main("slots", __doc__, "1-50", World))
+    sys.exit(main("slots", __doc__, "1-50"))

@@ -1,0 +1,74 @@
+"""The simulations with clients of messages, by name, and what a run of one has found.
+
+``python -m relay.test.sim.worlds PLANT A-B NAME…`` is what ``mutants`` starts: each seed in each of those worlds until
+one fails, and in JSON what failed. An empty ``PLANT`` plants nothing.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import sys
+import traceback
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final
+
+import attrs
+from twisted.logger import LogEvent, formatEvent, globalLogPublisher
+
+WORLDS: Final = ("messages", "moves", "slots", "queues")
+"""Modules beside this one, each with a class ``World(seed)`` that has ``run`` and ``counts``."""
+
+
+@attrs.frozen
+class Found:
+    """Of one seed in one world."""
+
+    violations: list[str]
+    counts: Counter[str]
+
+
+def run(name: str, seed: int) -> Found:
+    """An exception is a violation, too, and so is one that a node has caught and logged."""
+    failures: list[str] = []
+
+    def logged(event: LogEvent) -> None:
+        if "log_failure" in event:
+            failures.append(f"{formatEvent(event)}: {event['log_failure'].value!r}")
+
+    made = importlib.import_module(f"{__package__}.{name}").World
+    globalLogPublisher.addObserver(logged)  # type: ignore[arg-type]  # a function is an observer
+    try:
+        world = made(seed)
+        violations = world.run()
+        return Found(failures + violations, world.counts)
+    except Exception as error:  # noqa: BLE001 - it is reported, and the next seed is run
+        where = traceback.extract_tb(error.__traceback__)[-1]
+        return Found([f"{error!r} in {where.name}, line {where.lineno}"], Counter())
+    finally:
+        globalLogPublisher.removeObserver(logged)  # type: ignore[arg-type]  # as above
+
+
+def until_caught(seeds: range, names: Sequence[str]) -> dict[str, object]:
+    """The first violation, and its seed."""
+    for seed in seeds:
+        for name in names:
+            found = run(name, seed)
+            if found.violations:
+                return {"caught": f"{name}: {found.violations[0]}"[:300], "seeds": seed, "seed": seed}
+    return {"caught": "", "seeds": len(seeds), "seed": 0}
+
+
+def seeds_of(text: str) -> range:
+    """``N`` or ``N-M``."""
+    first, _, last = text.partition("-")
+    return range(int(first), int(last or first) + 1)
+
+
+if __name__ == "__main__":
+    if sys.argv[1]:
+        from relay.test.sim.loader import plant
+
+        plant(sys.argv[1])
+    print(json.dumps(until_caught(seeds_of(sys.argv[2]), sys.argv[3:])))
