@@ -1,4 +1,5 @@
-"""Three nodes as processes, and what goes wrong with processes, networks and disks while clients write and read.
+"""Three nodes as processes, and what goes wrong with processes, networks and disks while clients write and read keys,
+publish, subscribe, put and consume.
 
     python -m relay.test.faults --rounds 50                     all faults in turn, in an order drawn from --seed
     python -m relay.test.faults --rounds 200 --how kill-leader  those named only; with commas
@@ -6,8 +7,10 @@
 
 Each round ends with everything mended, and compared: acknowledged writes that are not there (lost), the histories that
 all nodes tell, linearizability of each key, equal states, one leader in each term; after the last round the nodes' logs
-are compared entry by entry. Prints, by fault, the time from the fault until the next write that was begun after it is
-acknowledged, and the counts; exit status 1 for any problem. Nodes run in network namespaces of their own where that is
+are compared entry by entry. Of messages: what was acknowledged is there once, and subscribers have it without a gap
+(``faults_ledger``). Prints, by fault, the time from the fault until the next write that was begun after it is
+acknowledged; the same of a publication in each group; the time from a subscriber's new session until it has all that it
+missed; and the counts. Exit status 1 for any problem. Nodes run in network namespaces of their own where that is
 allowed; without, faults of the network are skipped, and the reason is printed.
 """
 
@@ -29,14 +32,19 @@ from typing import Any, Final
 
 from relay.errors import RelayError
 from relay.test import faults_network
+from relay.test.cluster_processes import keep_logs
 from relay.test.faults_clients import Traffic
 from relay.test.faults_cluster import FaultCluster
 from relay.test.faults_kinds import FAULTS, Fault, missing_mount, missing_strace
 from relay.test.faults_logs import log_differences
+from relay.test.faults_messages import Messages
 from relay.test.faults_scene import Scene
 
 SAME: Final = ("revision", "keys", "bytes", "leases", "sessions", "applied", "voters")
 """What all nodes say of themselves once they are level."""
+TIMES: Final = {"": "write", "publish_": "publish", "back_": "back"}
+"""How the figures of each time begin, and what the table calls it."""
+OF_MESSAGES: Final = ("publications", "puts", "not_done", "unknown", "delivered_again", "lost", "doubled", "gaps")
 LOOK_S: Final = 0.05
 LEVEL_S: Final = 60.0
 
@@ -48,7 +56,8 @@ class Campaign:
         self.options = options
         self.dice = random.Random(options.seed)
         self.skipped: dict[str, str] = {}
-        self.recovered_s: dict[str, list[float]] = defaultdict(list)
+        self.times_s: dict[str, dict[str, list[float]]] = defaultdict(lambda: {each: [] for each in TIMES})
+        self.of_messages: Counter[str] = Counter()
         self.rounds: Counter[str] = Counter()
         self.counts: dict[str, Counter[str]] = defaultdict(Counter)
         self.problems: list[str] = []
@@ -58,16 +67,18 @@ class Campaign:
         """The figures."""
         begun = time.monotonic()
         chosen = self._chosen()
-        cluster = FaultCluster(namespaces="network" not in self.skipped)
+        cluster = FaultCluster(namespaces="network" not in self.skipped, profile=self.options.profile)
         urls = {node: each.url for node, each in cluster.nodes.items()}
         traffic = Traffic(urls, self.options.workers, self.options.seed)
+        messages = Messages(traffic.urls, self.options.rate, self.options.seed)
+        self.of_messages = messages.ledger.counts
         looking = asyncio.create_task(self._look(cluster))
         try:
             cluster.start()
             await cluster.leader()
             await traffic.open()
             for number, fault in enumerate(chosen):
-                await self._round(number, fault, cluster, traffic)
+                await self._round(number, fault, cluster, traffic, messages)
                 if self.problems or (self.options.seconds and time.monotonic() - begun > self.options.seconds):
                     break
         except (TimeoutError, RelayError) as error:
@@ -75,8 +86,9 @@ class Campaign:
         finally:
             looking.cancel()
             await traffic.close()
+            await messages.close()
             if self.problems:
-                self._keep_logs(cluster)
+                keep_logs("faults", {each.node: each.log for each in (*cluster.nodes.values(), *cluster.retired)})
             await self._end(cluster)
         return self._figures(time.monotonic() - begun)
 
@@ -96,25 +108,33 @@ class Campaign:
             chosen += self.dice.sample(possible, len(possible))
         return chosen[: self.options.rounds]
 
-    async def _round(self, number: int, fault: Fault, cluster: FaultCluster, traffic: Traffic) -> None:
+    async def _round(
+        self, number: int, fault: Fault, cluster: FaultCluster, traffic: Traffic, messages: Messages
+    ) -> None:
+        begun = time.monotonic()
+        await messages.begin()
         leader = await cluster.leader()
         starts = {node: len(watcher.events) for node, watcher in traffic.watchers.items()}
         gone = {node: watcher.gone for node, watcher in traffic.watchers.items()}
         traffic.begin(f"r{number}.")
-        scene = Scene(cluster, traffic, self.dice, leader, self.options.hold)
+        scene = Scene(cluster, traffic, messages, self.dice, leader, self.options.hold)
         await scene.before()
         await fault.run(scene)
         cluster.start()
         await cluster.leader()
-        await traffic.quiesce()
-        problems = scene.problems + await self._compare(cluster, traffic, starts, gone)
+        await scene.wait(lambda: scene.published_s() is not None, "no publication was acknowledged after the fault")
+        _, of_messages = await asyncio.gather(traffic.quiesce(), messages.end())
+        problems = scene.problems + of_messages + await self._compare(cluster, traffic, starts, gone)
+        problems += [each for node in cluster.nodes.values() for each in node.mistakes()]
         counts = self.counts[fault.name]
         counts.update(traffic.record.counts())
         counts["injected"] += scene.injected
         self.rounds[fault.name] += 1
-        took_s = scene.recovered_s()
+        took_s, published_s, times_s = scene.recovered_s(), scene.published_s(), self.times_s[fault.name]
+        times_s["publish_"] += [] if published_s is None else [published_s]
+        times_s["back_"] += [each for follower in messages.followers for each in follower.back_s]
         if took_s is not None:
-            self.recovered_s[fault.name].append(took_s)
+            times_s[""].append(took_s)
         else:
             problems.append("no write was acknowledged after the fault")
         if problems:
@@ -122,7 +142,7 @@ class Campaign:
         if self.options.verbose:
             shown = "-" if took_s is None else f"{took_s * 1000:.0f} ms"
             nodes = f"leader {scene.leader.node}, follower {scene.follower.node}"
-            print(f"round {number}: {fault.name}, {nodes}: {shown}", flush=True)
+            print(f"round {number}: {fault.name}, {nodes}: {shown}; {time.monotonic() - begun:.1f} s", flush=True)
         for watcher in traffic.watchers.values():
             watcher.events.clear()
         await traffic.forget(leader if leader in cluster.nodes else max(cluster.nodes))
@@ -190,12 +210,6 @@ class Campaign:
             self.problems += log_differences(directories)
         cluster.close()
 
-    def _keep_logs(self, cluster: FaultCluster) -> None:
-        kept = Path(tempfile.mkdtemp(prefix="relay-faults-logs-"))
-        for node in (*cluster.nodes.values(), *cluster.retired):
-            (kept / f"n{node.node}.log").write_text(node.log)
-        print(f"what the nodes wrote is in {kept}", file=sys.stderr)
-
     def _figures(self, seconds: float) -> dict[str, Any]:  # Any: as above
         totals: Counter[str] = Counter()
         for each in self.counts.values():
@@ -208,13 +222,13 @@ class Campaign:
             "faults": {
                 name: {
                     "rounds": self.rounds[name],
-                    "p50_ms": _percentile_ms(times, 0.5),
-                    "p99_ms": _percentile_ms(times, 0.99),
+                    **{f"{of}p{part}_ms": _percentile_ms(times[of], part) for of in TIMES for part in (50, 99)},
                     **{key: self.counts[name][key] for key in ("acknowledged", "unknown", "injected")},
                 }
-                for name, times in sorted(self.recovered_s.items())
+                for name, times in sorted(self.times_s.items())
             },
             **{key: totals[key] for key in ("acknowledged", "refused", "not_done", "unknown", "reads", "lost")},
+            "messages": {key: self.of_messages[key] for key in OF_MESSAGES},
             "terms": len(self.leaders),
             "histories_with_a_gap": totals["histories with a gap"],
             "skipped": self.skipped,
@@ -223,19 +237,20 @@ class Campaign:
         }
 
 
-def _percentile_ms(times: list[float], part: float) -> float:
-    """The nearest rank: the smallest of them that ``part`` of them do not exceed."""
-    return round(sorted(times)[max(0, math.ceil(len(times) * part) - 1)] * 1000, 1)
+def _percentile_ms(times: list[float], percent: int) -> float | None:
+    """The nearest rank: the smallest of them that ``percent`` of them do not exceed."""
+    return round(sorted(times)[max(0, math.ceil(len(times) * percent / 100) - 1)] * 1000, 1) if times else None
 
 
 def show(figures: dict[str, Any]) -> None:  # Any: as above
     """A table for people."""
-    print(f"{'fault':20} {'rounds':>6} {'p50 ms':>8} {'p99 ms':>8} {'acknowledged':>12} {'unknown':>8} {'injected':>8}")
+    heads = "".join(f"{f'{name} p50, p99 ms':>22}" for name in TIMES.values())
+    print(f"{'fault':20} {'rounds':>6}{heads} {'writes':>8} {'unknown':>8} {'injected':>8}")
     for name, each in figures["faults"].items():
-        print(
-            f"{name:20} {each['rounds']:6} {each['p50_ms']:8.0f} {each['p99_ms']:8.0f} {each['acknowledged']:12} "
-            f"{each['unknown']:8} {each['injected'] or '':>8}"
-        )
+        pairs = [(each[f"{of}p50_ms"], each[f"{of}p99_ms"]) for of in TIMES]
+        times = "".join(" " * 22 if p50 is None else f"{p50:15.0f}{p99:7.0f}" for p50, p99 in pairs)
+        counts = f"{each['acknowledged']:8} {each['unknown']:8} {each['injected'] or '':>8}"
+        print(f"{name:20} {each['rounds']:6}{times} {counts}")
     for key, value in figures.items():
         if key not in ("faults", "skipped", "problems"):
             print(f"{key:20} {value}")
@@ -255,8 +270,10 @@ def parser() -> argparse.ArgumentParser:
     made.add_argument("--how", default="", help="names of faults, with commas; default: all")
     made.add_argument("--seed", type=int, default=1)
     made.add_argument("--seconds", type=float, default=0.0, help="begin no round after so many")
-    made.add_argument("--hold", type=float, default=1.5, help="seconds that faults last at most behind the next write")
+    made.add_argument("--hold", type=float, default=1.0, help="seconds that faults last at most behind the next write")
     made.add_argument("--workers", type=int, default=2, help="clients of each node that write and read all the time")
+    made.add_argument("--rate", type=float, default=600.0, help="durable publications and puts a second, in all")
+    made.add_argument("--profile", choices=("lan", "wan"), default="lan", help="the nodes' timing")
     made.add_argument("--no-namespaces", action="store_true", help="on loopback, without faults of the network")
     made.add_argument("--json", action="store_true")
     made.add_argument("--verbose", action="store_true", help="a line for each round")

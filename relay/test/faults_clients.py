@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import random
 import time
+from functools import partial
 from typing import Any, Final
 
 from relay.cli.raft_run import ask
 from relay.client.aio import Client, connect
 from relay.errors import Conflict, Gone, NotFound, RelayError
-from relay.test.faults_cluster import CLIENT, WAIT_S
+from relay.test.faults_cluster import CLIENT, WAIT_S, patiently
 from relay.test.faults_record import Call, Event, Record
 
 KEYS: Final = 8
@@ -106,14 +107,14 @@ class Traffic:
         client = self._clients[node][0]
         for number in range(KEYS):
             await self._do(client, f"{self.prefix}k{number}", "read", None)
-        answer = await ask(client, "range", prefix=self.prefix)
+        answer = await patiently(partial(ask, client, "range", prefix=self.prefix))
         return int(answer["revision"])
 
     async def pairs(self, node: int) -> list[tuple[str, str, int]]:
         """All pairs of the round as ``node`` has them, linearizably."""
         client, found, start = self._clients[node][0], [], ""
         while True:
-            answer = await ask(client, "range", prefix=self.prefix, start=start)
+            answer = await patiently(partial(ask, client, "range", prefix=self.prefix, start=start))
             found += [(each["key"], each["value"], each["revision"]) for each in answer["pairs"]]
             start = answer["next"]
             if not start:
@@ -121,7 +122,7 @@ class Traffic:
 
     async def forget(self, node: int) -> None:
         """Remove the pairs of the round."""
-        await ask(self._clients[node][0], "delete", prefix=self.prefix)
+        await patiently(partial(ask, self._clients[node][0], "delete", prefix=self.prefix))
 
     def untold(self) -> int:
         """How many changes were acknowledged and told by no node yet."""

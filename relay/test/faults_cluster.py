@@ -15,10 +15,11 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
-from relay.cli.raft_run import Answer, ask
+from relay.cli.raft_run import Answer
 from relay.client.aio import connect
 from relay.client.options import ClientOptions
 from relay.errors import RelayError
@@ -35,10 +36,31 @@ CLIENT: Final = ClientOptions(
 )  # fmt: skip
 """Comes back soon, and never gives up."""
 ONCE: Final = ClientOptions(connect_timeout_s=2.0, request_timeout_s=2.0, resume=False)
+CHANNELS: Final = ("kept.0", "kept.1", "kept.2")
+QUEUES: Final = ("jobs.1", "jobs.2", "jobs.3")
+"""By their slots, one in each group."""
+RULES: Final = {
+    "channels": [{"pattern": "kept.*", "history": {"kind": "durable", "messages_max": 50_000, "bytes_max": 0}}],
+    "queues": [{"pattern": "jobs.*", "lease_s": 5, "absence_s": 1, "backoff_s_min": 0, "deliveries_max": 1000}],
+}
+
+T = TypeVar("T")
+
+
+async def patiently(asking: Callable[[], Awaitable[T]]) -> T:
+    """The answer to what may be asked twice: also when all is mended leaders hand over, and a request fails of it."""
+    until = time.monotonic() + WAIT_S
+    while True:
+        try:
+            return await asking()
+        except RelayError as error:
+            if not (error.temporary or error.outcome == "unknown") or time.monotonic() > until:
+                raise
+        await asyncio.sleep(LOOK_S)
 
 
 class FaultNode:
-    """One node. ``change`` is laid over its configuration at the next start."""
+    """One node. ``change`` is laid over its configuration at the next start, ``environment`` over the campaign's."""
 
     def __init__(self, cluster: FaultCluster, node: int) -> None:
         self.node = node
@@ -51,6 +73,7 @@ class FaultNode:
         self.process: subprocess.Popen[bytes] | None = None
         self.port = PORT if cluster.network is not None else free_port()
         self.change: dict[str, Any] = {}  # Any: a configuration as JSON
+        self.environment: dict[str, str] = {}
 
     @property
     def url(self) -> str:
@@ -73,6 +96,11 @@ class FaultNode:
         """What it wrote."""
         return self.log_file.read_text("utf-8", "replace") if self.log_file.exists() else ""
 
+    def mistakes(self) -> list[str]:
+        """The first exception that nobody caught, as its log has it."""
+        found = [line for line in self.log.splitlines() if "Unhandled" in line]
+        return [f"node {self.node} met a mistake: {line[-600:]}" for line in found[:1]]
+
     def config(self) -> dict[str, Any]:  # Any: as above
         """Its configuration."""
         cluster = self.cluster
@@ -86,11 +114,13 @@ class FaultNode:
             "listeners": [{"name": "stream", "address": f"unix:{self.folder}/socket", "protocols": ["relay"]}],
             "timing": {"drain_s": 0.2},
             "log": {"level": "info"},
+            **RULES,
             "cluster": {
                 "name": "faults",
                 "node": self.node,
                 "listen": f"tcp:{self.port}:interface={interface}",
                 "peers": peers,
+                "profile": cluster.profile,
                 "secret": "the secret of the faults",
                 # Small, so that a round is enough to see snapshots and logs that begin behind them.
                 "snapshot_log_bytes": cluster.snapshot_log_bytes,
@@ -107,6 +137,7 @@ class FaultNode:
         if self.cluster.network is not None:
             argv = self.cluster.network.inside(self.node, argv)
         environment = {name: value for name, value in os.environ.items() if not name.startswith("RELAY_")}
+        environment |= self.environment
         with self.log_file.open("ab") as log:
             self.process = subprocess.Popen(
                 argv, cwd=self.folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment
@@ -138,7 +169,8 @@ class FaultNode:
 class FaultCluster:
     """``nodes`` by id; the first three found it. ``close`` ends and removes everything."""
 
-    def __init__(self, *, namespaces: bool, snapshot_log_bytes: int = 1 << 20) -> None:
+    def __init__(self, *, namespaces: bool, snapshot_log_bytes: int = 1 << 20, profile: str = "lan") -> None:
+        self.profile = profile
         self.folder = Path(tempfile.mkdtemp(prefix="relay-faults-"))
         self.network = Network() if namespaces else None
         self.snapshot_log_bytes = snapshot_log_bytes
@@ -170,17 +202,29 @@ class FaultCluster:
                 each.start()
 
     async def status(self, node: int) -> Answer | None:
-        """The node's view; None while it cannot be asked."""
+        """The node's view of the first group; None while it cannot be asked."""
+        return await self._ask(node, "$raft.status")
+
+    async def followed(self) -> bool:
+        """Whether each node knows that all groups have the voters of the first."""
+        for node in self.nodes:
+            shown = await self._ask(node, "$admin.cluster.show")
+            if shown is None or any(set(map(int, each["voters"])) != self.voters for each in shown["groups"]):
+                return False
+        return True
+
+    async def _ask(self, node: int, procedure: str) -> Answer | None:
         try:
             client = await asyncio.wait_for(connect(self.nodes[node].url, options=ONCE), ONCE.connect_timeout_s)
         except (RelayError, TimeoutError):
             return None
         try:
-            return await ask(client, "status")
+            answer: Answer = (await client.pull(procedure, {})).value
         except RelayError:
             return None
         finally:
             await client.close()
+        return answer
 
     async def leader(self, *among: int) -> int:
         """The node that leads, once all of ``among`` (default: all) say the same. Raises TimeoutError."""

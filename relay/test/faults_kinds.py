@@ -14,11 +14,18 @@ from typing import Any, Final
 
 import attrs
 
-from relay.test.faults_cluster import FaultNode
+from relay.client.aio import connect
+from relay.test.faults_cluster import CLIENT, FaultNode
 from relay.test.faults_network import Network
 from relay.test.faults_scene import Scene, Strace
+from relay.test.stepped import SteppedClock
 
 LOSS_PERCENT: Final = 20
+NARROW_BITS_PER_S: Final = 200_000
+"""Less than a node has to say."""
+FLOOD_BYTES: Final = 20_000
+FLOOD_AT_ONCE: Final = 20
+HOUR_S: Final = 3600
 SLOW_US: Final = 200_000
 """Of each sync of a slow disk."""
 SLOW_S: Final = 2.0
@@ -51,15 +58,16 @@ async def _killed(scene: Scene, role: str) -> None:
     node.start()
 
 
-async def _terminated(scene: Scene) -> None:
-    """The orderly stop: leadership is handed over first."""
-    node = scene.leader
+async def _terminated(scene: Scene, role: str) -> None:
+    """The orderly stop: sessions and leadership are handed over first."""
+    node = scene.victim(role)
     scene.strike(partial(node.signal, signal.SIGTERM))
     await scene.hold()
     status = await node.ended()
     if status != 0:
         scene.problems.append(f"node {node.node} was told to end, and did with status {status}")
         node.kill()
+    scene.problems += [f"{each.name} has lost its session" for each in scene.messages.followers if each.new_sessions]
     node.start()
 
 
@@ -146,6 +154,51 @@ async def _loss(scene: Scene) -> None:
         network.mend()
 
 
+async def _narrow(scene: Scene, role: str) -> None:
+    with contextlib.ExitStack() as lasting:
+        scene.strike(lambda: lasting.enter_context(_network(scene).narrow(scene.victim(role).node, NARROW_BITS_PER_S)))
+        await scene.hold(hold_s=SLOW_S)
+
+
+async def _flood(scene: Scene) -> None:
+    """A client publishes to the leader as fast as that reads, and clients of the other nodes have subscribed."""
+    nodes = (scene.leader, *scene.cluster.others(scene.leader.node))
+    clients = [await connect(each.url, options=CLIENT) for each in nodes]
+
+    async def flood() -> None:
+        while True:
+            for _ in range(FLOOD_AT_ONCE):
+                await clients[0].publish("flood", bytes(FLOOD_BYTES), ack=False)
+            await asyncio.sleep(0)
+
+    for client in clients[1:]:
+        await client.subscribe("flood", lambda event: None)
+    scene.strike(lambda: None)
+    flooding = asyncio.create_task(flood())
+    await scene.hold(hold_s=SLOW_S)
+    flooding.cancel()
+    await asyncio.gather(*(client.close() for client in clients))
+
+
+async def _clock(scene: Scene) -> None:
+    """A node whose clock is an hour ahead of the others' or behind them leads for a while."""
+    node = scene.leader
+    clock = SteppedClock(node.folder)
+    clock.set(scene.dice.choice((-HOUR_S, HOUR_S)))
+    await _restart(scene, node, {"PYTHONPATH": str(node.folder)})
+    await scene.ask_leader(list(scene.cluster.nodes), "transfer", node.node)
+    scene.strike(lambda: None)
+    await scene.hold(hold_s=SLOW_S)
+    await _restart(scene, node, {})
+
+
+async def _restart(scene: Scene, node: FaultNode, environment: dict[str, str]) -> None:
+    await _stop(scene, node)
+    node.environment = environment
+    node.start()
+    await scene.cluster.leader()
+
+
 def _network(scene: Scene) -> Network:
     assert scene.cluster.network is not None, "asked for where there are no namespaces"
     return scene.cluster.network
@@ -194,17 +247,24 @@ async def _full(scene: Scene, role: str) -> None:
     ballast = node.data / "ballast"
 
     def fill() -> None:
-        with ballast.open("wb") as file, contextlib.suppress(OSError):
+        with ballast.open("ab", buffering=0) as file, contextlib.suppress(OSError):
             while True:
                 file.write(bytes(1 << 16))
-                file.flush()
+
+    async def keep_full() -> None:
+        """The node makes room, by snapshots and by segments that it removes."""
+        while True:
+            await asyncio.sleep(FINE_S)
+            fill()
 
     scene.strike(fill)
+    filling = asyncio.create_task(keep_full())
     felt = await _bulk_until_full(scene, node)
     if not felt:
         scene.problems.append(f"node {node.node} wrote on, though its disk is full")
     scene.strike(lambda: None)  # from here: the log takes nothing more
     await scene.hold()
+    filling.cancel()
     ballast.unlink()
     if not node.running:
         node.start()
@@ -347,6 +407,20 @@ async def _wrong_file(scene: Scene) -> None:
     node.start()
 
 
+async def _wrong_secret(scene: Scene) -> None:
+    """A node comes back with another secret: it says so, gets no links, and the others go on."""
+    node = scene.follower
+    scene.strike(node.kill)
+    at = len(node.log)
+    node.change = {"cluster": {"secret": "not the secret of the others"}}
+    node.start()
+    await scene.wait(lambda: "secret" in node.log[at:], f"node {node.node} does not say that its secret is another")
+    await scene.hold()
+    node.kill()
+    node.change = {}
+    node.start()
+
+
 def _of_both(name: str, run: Callable[[Scene, str], Awaitable[None]], needs: str = "") -> list[Fault]:
     def of(role: str) -> Fault:
         return Fault(f"{name}-{role}", lambda scene: run(scene, role), needs)
@@ -361,18 +435,22 @@ FAULTS: Final[dict[str, Fault]] = {
         *_of_both("stop", _silent),
         Fault("kill-all", _all_killed),
         Fault("stop-all", _all_silent),
-        Fault("term-leader", _terminated),
+        *_of_both("term", _terminated),
         *_of_both("cut", partial(_cut, ways="both"), "network"),
         *_of_both("deaf", partial(_cut, ways="in"), "network"),
         *_of_both("mute", partial(_cut, ways="out"), "network"),
         Fault("cut-link", _one_link, "network"),
         Fault("loss", _loss, "network"),
+        *_of_both("narrow", _narrow, "network"),
+        Fault("flood-leader", _flood),
+        Fault("clock-leader", _clock),
         *_of_both("full", _full, "mount"),
         *_of_both("sync-fails", _failing_sync, "strace"),
         *_of_both("sync-slow", _slow_sync, "strace"),
         *_of_both("erased", _erased),
         Fault("stale-follower", _stale),
         Fault("wrong-file", _wrong_file),
+        Fault("wrong-secret", _wrong_secret),
     )
 }
 """``leader``, ``follower``: who it was when the round began. ``deaf`` hears nobody, nobody hears ``mute``."""

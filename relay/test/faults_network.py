@@ -12,15 +12,16 @@ arrive, so that a way may be cut while the way back stands.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import shutil
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 NETWORK: Final = "198.18.0"
-TOOLS: Final = ("ip", "nft", "nsenter")
+TOOLS: Final = ("ip", "nft", "nsenter", "tc")
 NODES_MAX: Final = 250
 """Addresses of the network."""
 _count = itertools.count()
@@ -105,6 +106,16 @@ class Network:
     def lose(self, at: int, percent: int) -> None:
         """``at`` loses so many of the packets that arrive, at random."""
         self._nft(at, f"add rule inet faults arriving iifname eth0 numgen random mod 100 < {percent} drop")
+
+    @contextlib.contextmanager
+    def narrow(self, node: int, bits_per_s: int) -> Iterator[None]:
+        """No more leaves ``node`` for the length of a ``with`` block; the rest waits, for up to a second."""
+        change = ("tc", "-n", self._spaces[node], "qdisc")
+        run(*change, "add", "dev", "eth0", "root", "tbf", "rate", str(bits_per_s), "burst", "3000", "latency", "1s")
+        try:
+            yield
+        finally:
+            run(*change, "del", "dev", "eth0", "root")
 
     def mend(self) -> None:
         """All is well again."""

@@ -14,6 +14,7 @@ from relay.client.aio import connect
 from relay.errors import RelayError
 from relay.test.faults_clients import Traffic
 from relay.test.faults_cluster import LOOK_S, ONCE, WAIT_S, FaultCluster, FaultNode
+from relay.test.faults_messages import Messages
 
 BEFORE_S: Final = (0.2, 0.5)
 """Of traffic before the fault."""
@@ -62,10 +63,12 @@ class Scene:
     """What a fault has to work with. ``leader`` and ``follower`` are those of the round's beginning."""
 
     def __init__(
-        self, cluster: FaultCluster, traffic: Traffic, dice: random.Random, leader: int, hold_s: float
-    ) -> None:
+        self, cluster: FaultCluster, traffic: Traffic, messages: Messages, dice: random.Random, leader: int,
+        hold_s: float,
+    ) -> None:  # fmt: skip
         self.cluster = cluster
         self.traffic = traffic
+        self.messages = messages
         self.dice = dice
         self.hold_s = hold_s  # how long a fault lasts at most once writes are acknowledged again
         self.leader = cluster.nodes[leader]
@@ -90,11 +93,12 @@ class Scene:
         self.struck_s = time.monotonic()
 
     async def hold(self, *, hold_s: float | None = None, lasting_s: float = SILENCE_S) -> None:
-        """Let it last until writes are acknowledged again, but no longer than ``lasting_s``, and a while longer."""
+        """Let it last until writes and publications are acknowledged again, but no longer than ``lasting_s``, and a
+        while longer."""
         probing = asyncio.create_task(self.traffic.probe(self.struck_s))
         until = time.monotonic() + lasting_s
         while time.monotonic() < until:
-            if self.recovered_s() is not None:
+            if self.recovered_s() is not None and self.published_s() is not None:
                 break
             await asyncio.sleep(0.01)
         probing.cancel()
@@ -104,6 +108,11 @@ class Scene:
     def recovered_s(self) -> float | None:
         """From the beginning of the fault until a write that began when it was there was acknowledged."""
         found = self.traffic.record.recovered_s(self.struck_s)
+        return None if found is None else found - self.began_s
+
+    def published_s(self) -> float | None:
+        """The same of a publication to each channel: of the group that took longest."""
+        found = self.messages.recovered_s(self.struck_s)
         return None if found is None else found - self.began_s
 
     async def wait(self, condition: Callable[[], bool], problem: str, *, look_s: float = LOOK_S) -> bool:
@@ -142,6 +151,12 @@ class Scene:
         await self.ask_leader(others, "member_remove", node.node)
         cluster.voters = {*others, new.node}
         await cluster.leader()
+        until = time.monotonic() + WAIT_S
+        while not await cluster.followed():  # until then the next fault may leave a group without its majority
+            if time.monotonic() > until:
+                self.problems.append(f"not all groups have node {new.node} in the place of node {node.node}")
+                break
+            await asyncio.sleep(4 * LOOK_S)
         traffic.urls[new.node] = new.url
         await traffic.join(new.node)
 

@@ -13,6 +13,7 @@ from relay.store.files import OsFiles
 from relay.store.wal import WriteAheadLog
 from relay.store.wal_writer import GroupWrite, LogOptions
 from relay.test.faults import Campaign, main, parser
+from relay.test.faults_ledger import Ledger
 from relay.test.faults_logs import GROUP, log_differences
 from relay.test.faults_record import Record
 
@@ -32,11 +33,15 @@ class CampaignTests(SynchronousTestCase):
 
     def test_rounds(self):
         """The leader is killed, cut off and silent: nothing is lost, and all nodes agree afterwards."""
-        options = parser().parse_args(["--rounds=3", "--how=kill-leader,cut-leader,stop-leader", "--workers=1"])
+        how = "--how=kill-leader,cut-leader,stop-leader"
+        options = parser().parse_args(["--rounds=3", how, "--workers=1", "--rate=100"])
         figures = asyncio.run(Campaign(options).run())
         self.assertEqual(figures["problems"], [])
         self.assertEqual((figures["ok"], figures["lost"], figures["rounds"]), (True, 0, 3))
         self.assertGreater(figures["acknowledged"], 0)
+        messages = figures["messages"]
+        self.assertEqual((messages["lost"], messages["doubled"], messages["gaps"]), (0, 0, 0))
+        self.assertGreater(min(messages["publications"], messages["puts"]), 0)
         self.assertGreater(figures["terms"], 1, "no fault had an effect")
         print(f"\nms until the next write: { {name: each['p50_ms'] for name, each in figures['faults'].items()} }")
         if "network" in figures["skipped"]:
@@ -105,6 +110,50 @@ class RecordTests(SynchronousTestCase):
         self.assertIsNone(record.recovered_s(2.0))
         record.end(after, "done", 5.0)
         self.assertEqual(record.recovered_s(2.0), 5.0)
+
+
+class LedgerTests(SynchronousTestCase):
+    """What the ledger of messages finds."""
+
+    def setUp(self):
+        self.ledger = Ledger()
+
+    def found(self) -> dict[str, int]:
+        problems, counts = self.ledger.end_round(), self.ledger.counts
+        wrong = {kind: counts.pop(kind) for kind in ("lost", "doubled", "gaps", "done_after_all") if kind in counts}
+        self.assertEqual(len(problems), sum(wrong.values()))
+        return wrong
+
+    def test_histories(self):
+        """What is unknown may be stored; what is acknowledged has to be, once, at its place."""
+        self.ledger.published("a", 1, 10)
+        self.ledger.failed(11, "unknown")
+        self.ledger.history("a", [(1, 10), (2, 11)])
+        self.assertEqual(self.found(), {})
+        self.ledger.published("a", 3, 12)
+        self.ledger.failed(13, "not_done")
+        self.ledger.history("a", [(3, 11), (4, 12), (5, 13)])
+        self.assertEqual(self.found(), {"lost": 1, "doubled": 1, "done_after_all": 1})
+
+    def test_subscribers(self):
+        """One may have begun earlier than it had to, and have got further; a gap, a double or a late start is seen."""
+        stored = [(offset, offset * 10) for offset in range(2, 6)]
+        for offsets, gaps in (((1, 2, 3, 4, 5, 6), 0), ((3, 4, 5), 0), ((3, 5), 1), ((3, 4, 4, 5), 1), ((4, 5), 1)):
+            self.ledger.followed("ann", "a", [(each, each * 10) for each in offsets], stored, 3)
+            self.assertEqual(self.found().get("gaps", 0), gaps, offsets)
+
+    def test_queues(self):
+        """A message may come again in its round, not in a later one when it was settled, nor under another number."""
+        for number in (10, 11):
+            self.ledger.put(number)
+        self.ledger.delivered("q", 1, 10)
+        self.ledger.settled(10)
+        self.ledger.delivered("q", 1, 10)
+        self.assertEqual(self.found(), {"lost": 1})
+        self.ledger.delivered("q", 1, 10)
+        self.ledger.delivered("q", 2, 12)
+        self.ledger.delivered("q", 3, 12)
+        self.assertEqual(self.found(), {"doubled": 2})
 
 
 class LogTests(SynchronousTestCase):
