@@ -8,6 +8,7 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.admin.refusals import Refusals
 from relay.config.queues import QueueRule
 from relay.core.queues.leadership import CLAIMS_S
 from relay.test import test_queue_leases, test_queue_sessions, test_queues
@@ -222,3 +223,19 @@ class NodeTests(SynchronousTestCase):
         bob.send(kinds.CONSUME, "$inbox")
         self.cluster.run()
         self.assertEqual(self.got(bob), [(1, b"hello", 1)])
+
+
+class RefusedElsewhere(SynchronousTestCase):
+    """The leader keeps a list of what it refuses, for operators."""
+
+    def test_acknowledgement(self):
+        """One of a message that the session does not hold is in it, and is answered."""
+        cluster = Cluster(2, QueueRule(pattern="**"), leader=1)
+        refusals = Refusals(lambda: 0.0, 10)
+        cluster.nodes[1].core.hub.on_refused = refusals.request
+        guest = cluster.nodes[2].core.guest("ann")
+        guest.send(kinds.CONSUME, "jobs")
+        cluster.run()
+        seq = guest.send(kinds.ACK, "jobs", offset=7)
+        cluster.run()
+        self.assertEqual((guest.answer(seq).kind, [each.user for each in refusals]), (kinds.ERROR, ["ann"]))

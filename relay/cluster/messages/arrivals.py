@@ -250,7 +250,12 @@ class Arrivals:
 
         def ask(neighbour: Neighbour, frame: bytes, flags: int, at: int, end: int) -> None:
             _, realm, message, packed = self._origins.read(frame, at, end)
-            asked(neighbour.node, realm, packed, message)
+            try:
+                asked(neighbour.node, realm, packed, message)
+            except RemoteProtocolError:
+                raise
+            except Exception as error:  # noqa: BLE001 - one request fails, and not the link
+                self._fail(message, error)
 
         def tell(neighbour: Neighbour, frame: bytes, flags: int, at: int, end: int) -> None:
             _, _, message, session = self._origins.read(frame, at, end)

@@ -53,6 +53,16 @@ class _Realm(msgspec.Struct, frozen=True):
     name: str
 
 
+class _Peer(msgspec.Struct, frozen=True):
+    """Its connection is another node's."""
+
+    address: str = ""
+    listener: str = ""
+
+
+CONNECTED: Final = _Peer()
+
+
 class StandIn:
     """A session of some node, as queues see it."""
 
@@ -72,7 +82,7 @@ class StandIn:
         self.realm = _Realm(realm)
         self.identity = _Identity()
         self.filters = _All()
-        self.peer: bool | None = True
+        self.peer: _Peer | None = CONNECTED
         self.ended = False
         self.ending: Timed | None = None
         self.later: list[Message] | None = None
@@ -134,7 +144,7 @@ class QueueHost:
 
     def _consume(self, session: Any, node: int, ask: QueueAsk, message: Message) -> None:  # Any: as below
         """It hears the answer when what it holds already is known: its next word may be about that."""
-        session.peer = None if ask.away else True
+        session.peer = None if ask.away else CONNECTED
         session.node = node  # another one, when it has moved
         session.later = []
         try:
@@ -180,7 +190,7 @@ class QueueHost:
         if what == remote.AWAY:
             session.peer = None
         elif what == remote.BACK:
-            session.peer = True
+            session.peer = CONNECTED
             queues.resumed(session)
         elif what == remote.CUT:
             queues.cut(session)
