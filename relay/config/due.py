@@ -20,6 +20,10 @@ class DueRoute(Section, frozen=True, kw_only=True):
     kind: Annotated[
         Kind, Meta(description="`call` is answered, `push` goes to the procedure unanswered, `publish` to the channel")
     ] = "call"
+    stateful: Annotated[
+        bool,
+        Meta(description="only for sessions that are bound to a user, who is the ordering key of their messages"),
+    ] = False
 
 
 class Due(Section, frozen=True, kw_only=True):

@@ -172,6 +172,8 @@ class Session:
         """Speak for somebody else from now on; who looks sessions up by user is the caller's business."""
         self.identity = identity
         self.sender = sender_of(self.realm.name, identity.user, self.id, self.device)
+        if self.peer is not None and self.peer.machine is not None:
+            self.peer.machine.identity = identity
 
     def close(self, reason: int, text: str = "") -> None:
         """Say goodbye to the client for good, with one of ``kinds.CLOSE_REASONS``."""

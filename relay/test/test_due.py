@@ -68,6 +68,17 @@ class DueTests(FramedCase):
         wanted = [(kinds.PULL, "shop.buy"), (kinds.PUSH, "shop.log"), (kinds.EVENT, "room.1")]
         self.assertEqual(got, [(*each, kinds.TEXT) for each in wanted])
 
+    def test_stateful(self) -> None:
+        """Such a route is for sessions with a user, whose name is the key by which they find their provider."""
+        self.use(due=Due(routes=(DueRoute(route=1, name="table.play", stateful=True),)))
+        self.provide("table.play")
+        client = self.door.connect()
+        client.feed(HELLO)
+        self.assert_logged("table.play is stateful")
+        self.core.node.bind(self.core.hub.sessions[self.session()], "7")
+        client.feed(HELLO)
+        self.assertEqual(self.reply().get(kinds.ORDERING_KEY), "7")
+
     def test_pushes(self) -> None:
         """A client that has said nothing yet is reached, by the name of a route or by metadata."""
         client = self.door.connect()

@@ -36,6 +36,7 @@ class Form:
         self.head = Struct(f"{order}IB{LETTERS[options.route_bytes]}{LETTERS[options.seq_bytes]}")
         self.codec = kinds.CODEC_NUMBERS[options.codec]
         self.has_seq = bool(options.seq_bytes)
+        self.stateful = frozenset(each.route for each in options.routes if each.stateful)
         self._timed = Struct(f"{order}IBq")
         self._routes = _signed(options.route_bytes)
         self._seqs = _signed(options.seq_bytes)

@@ -57,8 +57,14 @@ class Due(Framed[tuple[int, int]]):
             return NOTHING
         head = form.head.unpack_from(frame)
         kind, name = form.meaning(head[2])
+        fields = None
+        if head[2] in form.stateful:
+            if self.identity is None or not self.identity.user:
+                self.setting.warn("due unbound", f"due: {name} is stateful, and the session is bound to no user")
+                return NOTHING
+            fields = {kinds.ORDERING_KEY: self.identity.user}
         seq = self.ask((head[2], head[3] if form.has_seq else 0)) if kind == kinds.PULL else 0
-        return (Message(kind, name, frame[form.head.size :], form.codec, 0, seq),)
+        return (Message(kind, name, frame[form.head.size :], form.codec, 0, seq, fields),)
 
     def send(self, shared: Shared, key: str | None = None, flags: int = 0) -> None:
         """As ``Machine``."""
