@@ -1,4 +1,4 @@
-"""``relay config``: check, show, describe; and hash a password for it.
+"""``relay config``: check, show, describe, import; and hash a password for it.
 
 Like the node, ``check`` and ``show`` take ``RELAY_…`` variables of the environment into account.
 """
@@ -16,6 +16,7 @@ import yaml
 
 from relay.config import Config
 from relay.config import load as config_load
+from relay.errors import ConfigError
 
 SCHEMA_DIALECT = "https://json-schema.org/draft/2020-12/schema"
 
@@ -57,6 +58,25 @@ def show(file: str | None, as_json: bool) -> None:
     """Print the effective configuration: FILE, the environment and the defaults. Secrets are masked."""
     shown = tree(config_load.mask_secrets(config_load.read(file, os.environ)))
     click.echo(json.dumps(shown, ensure_ascii=False, indent=2) if as_json else dump_yaml(shown), nl=as_json)
+
+
+@config.command("import")
+@click.argument("server", type=click.Choice(["cable", "due"]))
+@click.argument("file", type=click.Path())
+def import_(server: str, file: str) -> None:
+    """Print the configuration that does what FILE does for another SERVER; comments name what is not carried over."""
+    from relay.config.files import read_file
+    from relay.config.imports import cable, due
+    from relay.config.imports.old import Old
+
+    old = Old(read_file(file)[0])
+    try:
+        made = (cable if server == "cable" else due).imported(old)
+        msgspec.convert(made, Config)
+    except (ConfigError, msgspec.ValidationError) as error:
+        raise ConfigError(f"{file}: {error}") from None
+    remarks = "".join(f"# {' '.join(each.split())}\n" for each in old.remarks())
+    click.echo(remarks + dump_yaml(msgspec.to_builtins(made)), nl=False)
 
 
 @config.command()

@@ -1,0 +1,1 @@
+"""The configuration files of other servers as relay's: docs/migrating.md."""

@@ -1,0 +1,99 @@
+"""Cable's ``config.yaml``."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from relay.config.imports.old import Json, Old
+from relay.errors import ConfigError
+
+PORTS: Final = {"tcp": 1883, "tls": 1884, "udp": 1885, "ws": 1881, "wss": 1882, "quic": 1886}
+SECRET_BYTES_MIN: Final = 32
+NOBODY: Final = {"anonymous": {"enabled": False}}
+
+
+def imported(old: Old) -> Json:
+    """relay's configuration. Raises ``ConfigError``."""
+    if not old.parts("listeners"):
+        raise ConfigError("there are no listeners; is this the configuration of Cable?")
+    method = old.take("auth.method", "pass")
+    options: Json = {"kinds": _kinds(old)} | ({"passwords": False} if method == "pass" else {})
+    listeners = [_listener(old, f"listeners.{each}", options) for each in old.parts("listeners")]
+    for key, port, carrier in (("httpPort", 1888, "http"), ("grpcPort", 1887, "grpc")):
+        place = {"name": f"api-{carrier}", "address": f"tcp:{old.take(key, port)}"}
+        listeners.append(place | {"protocols": ["cable", carrier], "cable": options})
+    old.notes.append("httpPort, grpcPort: back ends need a key now; `relay key api NAME --role operate` makes one")
+    found: Json = {"listeners": listeners, "auth": _auth(old, method)} | _redis(old, method)
+    if old.take("clusterSize", 1) > 1:
+        found["mesh"] = {"secret": {"env": "RELAY_MESH_SECRET"}, "listen": f"tcp:{old.take('peerPort', 4567)}"}
+        old.notes.append("clusterSize: nodes find each other as a mesh, with one secret in RELAY_MESH_SECRET")
+        old.drop("discovery", "a mesh uses multicast; for etcd see docs/bridges.md")
+    for key in ("nodeId", "peerPort", "discovery"):
+        old.drop(key)
+    old.drop("kafka", "what goes to Kafka is a sink of `bridges`: docs/bridges.md")
+    old.drop("trace", "spans go by OTLP over HTTP, to `tracing.url`")
+    old.drop("metrics", "Prometheus reads them at /metrics")
+    old.drop("logger", "the log has the settings `log`")
+    return found
+
+
+def _listener(old: Old, key: str, options: Json) -> Json:
+    network = old.take(f"{key}.network", "")
+    if network not in PORTS:
+        raise ConfigError(f"{key}.network: expected one of {', '.join(PORTS)}")
+    port = old.take(f"{key}.port", PORTS[network])
+    found: Json = {"name": f"{network}-{port}", "address": f"tcp:{port}", "protocols": ["cable"], "cable": options}
+    if network in ("ws", "wss"):
+        found |= {"protocols": ["cable", "websocket"], "websocket": {"origins": ["*"]}}
+    elif network in ("udp", "quic"):
+        found |= {"address": f"udp:0.0.0.0:{port}", "transport": network}
+    if network in ("tls", "wss", "quic"):
+        found["tls"] = {"certificate": old.take(f"{key}.tls.certFile", ""), "key": old.take(f"{key}.tls.keyFile", "")}
+    if not old.take(f"{key}.autoStart", True):
+        old.notes.append(f"{key}.autoStart: every listener of the file starts; `relay listener start` adds one later")
+    old.drop(f"{key}.queueSize", "what may wait for a client is `slow.queue_bytes_max`")
+    return found
+
+
+def _kinds(old: Old) -> list[Json]:
+    found = []
+    for kind in old.parts("messageRoute"):
+        key = f"messageRoute.{kind}"
+        to = old.take(f"{key}.resendType", "none")
+        if not kind.isdecimal():
+            raise ConfigError(f"{key}: a kind is a number")
+        found.append({"kind": int(kind), "to": to if old.take(f"{key}.enabled", False) else "none"})
+        old.drop(f"{key}.kafkaTopic", "what goes to Kafka is a sink of `bridges`: docs/bridges.md")
+    return found or [{"kind": 0, "to": "none"}]
+
+
+def _auth(old: Old, method: str) -> Json:
+    secret = old.take("auth.secret", "")
+    old.drop("auth")
+    if method == "pass":
+        old.notes.append("auth.method: as before, anybody may come in as any user")
+        return {"allow_anonymous": True}
+    if method == "jwt" and len(secret.encode()) >= SECRET_BYTES_MIN:
+        return {"jwt": [{"algorithms": ["HS256"], "secret": secret}]}
+    if method != "redis":
+        cure = {
+            "jwt": f"a secret of `auth.jwt` has at least {SECRET_BYTES_MIN} bytes",
+            "remote": "`auth.http` asks a back end by POST with JSON",
+        }.get(method, "`auth.static` has a password for each user")
+        old.notes.append(f"auth.method: nobody comes in until you choose a way; {cure} (docs/authentication.md)")
+    return NOBODY
+
+
+def _redis(old: Old, method: str) -> Json:
+    if not old.take("redis.enabled", False):
+        old.drop("redis")
+        return {}
+    first, *others = old.texts("redis.addresses") or ["127.0.0.1:6379"]
+    if others:
+        old.notes.append("redis.addresses: only the first is taken; relay does not use Redis Cluster")
+    users = {"join_prefix": old.take("redis.joinPrefix", "cable-user-join:")}
+    passwords = old.take("redis.authPrefix", "cable-user-auth:")
+    if method == "redis":
+        users["auth_prefix"] = passwords
+    given = {"database": old.take("redis.db", 0), "password": old.take("redis.password", "")}
+    return {"redis": {"address": f"tcp:{first}", **{k: v for k, v in given.items() if v}, "users": users}}

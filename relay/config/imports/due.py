@@ -1,0 +1,62 @@
+"""The ``etc.toml`` of a gate of due."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from relay.config.imports.old import Json, Old
+from relay.errors import ConfigError
+
+NETWORKS: Final = ("tcp", "ws", "kcp")
+PACKET: Final = {
+    "byteOrder": ("byte_order", "big"), "routeBytes": ("route_bytes", 2), "seqBytes": ("seq_bytes", 2),
+    "heartbeatTime": ("heartbeat_time", False),
+}  # fmt: skip
+UNITS_S: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600}
+_TIME: Final = r"(\d+(?:\.\d+)?)(ms|s|m|h)"
+
+
+def imported(old: Old) -> Json:
+    """relay's configuration. Raises ``ConfigError``."""
+    packet = {name: old.take(f"packet.{key}", default) for key, (name, default) in PACKET.items()}
+    served = [each for each in NETWORKS if old.parts(f"network.{each}.server")]
+    if not served:
+        raise ConfigError("there is no network.tcp.server, ws or kcp; is this the configuration of a gate of due?")
+    connections = sum(old.take(f"network.{each}.server.maxConnNum", 5000) for each in served)
+    listeners = [_listener(old, each, packet) for each in served]
+    old.notes.append("auth: clients of due are anonymous until a handler binds them; they may call `due.*` alone")
+    old.drop("packet.bufferBytes", "the largest frame is `limits.frame_bytes_max`")
+    for key in ("cluster", "locate", "registry", "transport"):
+        old.drop(key, "routes are procedures, which handlers or clients provide at any node of a cluster")
+    old.drop("eventbus", "brokers are in docs/bridges.md")
+    old.drop("log", "the log has the settings `log`")
+    auth = {"allow_anonymous": True, "anonymous": {"names": False, "permissions": {"call": ["due.*"]}}}
+    return {"listeners": listeners, "auth": auth, "limits": {"connections_max": connections}}
+
+
+def _listener(old: Old, network: str, packet: Json) -> Json:
+    key = f"network.{network}.server"
+    host, _, port = old.take(f"{key}.addr", ":3553").rpartition(":")
+    options = packet | {
+        "heartbeat": old.take(f"{key}.heartbeatMechanism", "resp"),
+        "heartbeat_s": _seconds(old, f"{key}.heartbeatInterval"),
+    }
+    address = f"tcp:{port}:interface={host}" if host else f"tcp:{port}"
+    found: Json = {"name": network, "address": address, "protocols": ["due"], "due": options}
+    if network == "kcp":
+        kcp = {"cipher": "null", "smux": False, "error_correction": "off", "mtu": old.take(f"{key}.mtu", 1400)}
+        return found | {"address": f"udp:{host or '0.0.0.0'}:{port}", "transport": "kcp", "kcp": kcp}
+    if network == "ws":
+        websocket = {"path": old.take(f"{key}.path", "/"), "origins": old.texts(f"{key}.origins") or ["*"]}
+        found |= {"protocols": ["due", "websocket"], "websocket": websocket}
+    tls = {"certificate": old.take(f"{key}.certFile", ""), "key": old.take(f"{key}.keyFile", "")}
+    return found | {"tls": tls} if any(tls.values()) else found
+
+
+def _seconds(old: Old, key: str) -> float:
+    """A time as Go writes it: ``1m30s``."""
+    text = old.take(key, "10s")
+    if not re.fullmatch(f"({_TIME})+", text):
+        raise ConfigError(f"{key}: expected a time such as 10s")
+    return float(sum(float(number) * UNITS_S[unit] for number, unit in re.findall(_TIME, text)))
