@@ -62,6 +62,9 @@ class IElsewhere(Interface):
     def policy(realm: str, name: str) -> str:
         """By which policy other nodes provide ``name``; '' when they do not."""
 
+    def prevails(realm: str, name: str) -> bool:
+        """Whether a node with a larger number provides ``name``: of two that want it alone at once, that one has it."""
+
     def pull(
         node: int, realm: str, target: Target, message: Message, sender: Any, heard: Callable[[Message | None], object]
     ) -> Callable[..., None]:  # Any: core's Session

@@ -7,7 +7,7 @@ it may have been done.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Literal, Self, TypedDict, Unpack, overload
 
 import msgspec
@@ -156,6 +156,7 @@ class Client(DirectCalls, QueueCalls):
         *,
         policy: str = "single",
         weight: int = 1,
+        labels: Sequence[str] = (),
         on_end: Callable[[RelayError | None], Any] | None = None,
     ) -> Registration:
         """Answer pulls of the procedure ``name`` (or a pattern) by ``handler(pull)``.
@@ -168,7 +169,7 @@ class Client(DirectCalls, QueueCalls):
         if name in self._core.registrations:
             raise ConfigError(f"this client has registered {name} already")
         registration = Registration(self._driver, name, self._core.options.traced(handler), on_end)
-        options = handshake.RegisterOptions(policy, weight)
+        options = handshake.RegisterOptions(policy, weight, labels=tuple(labels))
         self._driver.run(lambda now: self._core.registrations.join(name, registration, options, now))
         return await registration
 

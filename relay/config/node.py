@@ -252,6 +252,7 @@ class Limits(Section, frozen=True, kw_only=True):
         Positive, Meta(description="size of the options (role, info, tags, position) of all subscriptions together")
     ] = 16_777_216
     registrations_max: Annotated[Positive, Meta(description="registered procedures")] = 1000
+    routes_max: Annotated[Positive, Meta(description="keys that its procedures have bound (`$route.bind`)")] = 10_000
     patterns_max: Annotated[
         Positive, Meta(description="patterns among the subscriptions, and as many among the registered procedures")
     ] = 256

@@ -148,19 +148,20 @@ class FarPulls:
         assert elsewhere is not None
         if wanted in self._hub.local:
             return False
-        if message.flags & kinds.MORE and offer(realm, wanted) is not None and not elsewhere.knows(remote.PARTS):
+        own = offer(realm, wanted, message)
+        if message.flags & kinds.MORE and own is not None and not elsewhere.knows(remote.PARTS):
             return False
-        first = elsewhere.choose(realm.name, wanted, offer(realm, wanted), message, passed)
+        first = elsewhere.choose(realm.name, wanted, own, message, passed)
         if not first:
             return False
 
         def another(node: int) -> bool:
             nonlocal passed
             passed |= node
-            node = elsewhere.choose(realm.name, wanted, offer(realm, wanted), message, passed)
+            node = elsewhere.choose(realm.name, wanted, offer(realm, wanted, message), message, passed)
             if node:
                 pull.ask(node)
-            elif offer(realm, wanted) is None:
+            elif offer(realm, wanted, message) is None:
                 return False
             else:
                 pull.finish()
@@ -278,6 +279,6 @@ class FarPulls:
         return pending
 
 
-def _no_offer(realm: Realm, name: str) -> tuple[str, int, int] | None:
+def _no_offer(realm: Realm, name: str, message: Message) -> tuple[str, int, int] | None:
     """Nobody here is to be asked."""
     return None

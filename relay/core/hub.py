@@ -49,7 +49,7 @@ FORWARDED: Final = frozenset(
     (
         kinds.CHANNEL, kinds.ROLE, kinds.TTL_MS, kinds.DEADLINE_MS, kinds.ORDERING_KEY, kinds.CONFLATION_KEY,
         kinds.PRIORITY, kinds.TRACEPARENT, kinds.TRACESTATE, kinds.METADATA, kinds.FILTERS, kinds.TAGS,
-        kinds.MESSAGE_ID, kinds.AUDIENCE, kinds.FOLLOWED,
+        kinds.MESSAGE_ID, kinds.LABEL, kinds.AUDIENCE, kinds.FOLLOWED,
     )
 )  # fmt: skip
 FORWARDED_IN_EVENTS: Final = FORWARDED | {kinds.LEVEL}

@@ -16,29 +16,44 @@ if TYPE_CHECKING:
     from relay.core.session import Session
 
 POLICIES: Final = ("single", "round_robin", "random", "least_pending", "weighted", "sticky", "first", "last")
+BOUND: Final = "#"
+LABELLED: Final = "="
+CHOOSING: Final = frozenset((kinds.PROVIDER, kinds.LABEL, kinds.ORDERING_KEY))
+"""Fields by which a caller may narrow who answers."""
+
+
+def variant(kind: str, value: str, key: str) -> str:
+    """What other nodes know the providers of the procedure ``key`` by that have bound ``value``, or have it as a label.
+    It begins with no name."""
+    return f"\n{kind}{value}\0{key}"
+
+
+def plain_key(key: str) -> str:
+    """The procedure's own, of a ``variant`` too."""
+    return key.rpartition("\0")[2]
 
 
 def choose(
     procedure: Procedure, message: Message, random: Callable[[], float], passed: Sequence[Session] = ()
 ) -> Registration | None:
-    """The provider to ask; one that is detached, busy or among ``passed`` is not; None when nobody is left."""
+    """The provider to ask; one that is detached, busy or among ``passed`` is not; None when nobody is left.
+    Raises ``Unavailable`` where it has to be one that cannot be asked now."""
     # Fast path: one provider, and the caller does not name it.
-    if len(procedure.providers) == 1 and (message.fields is None or kinds.PROVIDER not in message.fields):
+    if len(procedure.providers) == 1 and (message.fields is None or CHOOSING.isdisjoint(message.fields)):
         only = procedure.providers[0]
         if only.session in passed:
             return None
         there = only.session.peer is not None or only.session.awaited
         return only if there and only.pending < only.pending_max else None
+    key, providers = (procedure.key, procedure.providers) if message.fields is None else narrowed(procedure, message)
     wanted = message.get(kinds.PROVIDER)
     here = [
-        each for each in procedure.providers
-        if each.session.peer is not None and each.pending < each.pending_max
-        and (wanted is None or each.session.id == wanted) and each.session not in passed
-    ] or [
-        each for each in present(procedure)
+        each for each in present(providers)
         if each.pending < each.pending_max and (wanted is None or each.session.id == wanted)
         and each.session not in passed
     ]  # fmt: skip
+    if not here and not passed and key.startswith(f"\n{BOUND}"):
+        raise errors.Unavailable(f"the provider of {procedure.name} that has bound this key is away, or busy")
     if len(here) < 2:
         return here[0] if here else None
     match procedure.policy:
@@ -57,10 +72,20 @@ def choose(
             return _sticky(here, message.get(kinds.ORDERING_KEY, ""))
 
 
-def present(procedure: Procedure) -> Sequence[Registration]:
-    """The providers that are connected; where there are none, those that are about to be."""
-    here = [each for each in procedure.providers if each.session.peer is not None]
-    return here or [each for each in procedure.providers if each.session.awaited]
+def narrowed(procedure: Procedure, message: Message) -> tuple[str, Sequence[Registration]]:
+    """The providers that ``message`` may go to, by its key or its label, and what other nodes know these by."""
+    key, label = message.get(kinds.ORDERING_KEY), message.get(kinds.LABEL)
+    if key in procedure.bound and message.get(kinds.PROVIDER) is None:
+        return variant(BOUND, key, procedure.key), (procedure.bound[key],)
+    if label is None:
+        return procedure.key, procedure.providers
+    return variant(LABELLED, label, procedure.key), [each for each in procedure.providers if label in each.labels]
+
+
+def present(providers: Sequence[Registration]) -> Sequence[Registration]:
+    """Those that are connected; where there are none, those that are about to be."""
+    here = [each for each in providers if each.session.peer is not None]
+    return here or [each for each in providers if each.session.awaited]
 
 
 def _smooth(here: Sequence[Registration]) -> Registration:

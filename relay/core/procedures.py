@@ -16,9 +16,10 @@ from relay import errors
 from relay.core.far_pulls import FarPulls
 from relay.core.own_procedures import check_provider
 from relay.core.pending import ASKED_FLAGS, LocalPull, Pending, RoutedPull, check_able
-from relay.core.policies import POLICIES, check_policy, choose, present, share
+from relay.core.policies import BOUND, POLICIES, check_policy, choose, narrowed, present, share
 from relay.core.realm import Procedure, Registration, key_of
 from relay.core.remote import NOBODY_THERE, targets
+from relay.core.routes import Routes
 from relay.interfaces import ILocalProvider
 from relay.wire import kinds, names
 from relay.wire.contracts import ALL_BUSY, ALL_DECLINED
@@ -69,6 +70,7 @@ class Procedures:
 
     def __init__(self, hub: Hub, random: Callable[[], float]) -> None:
         self.far = FarPulls(hub, self)
+        self.routes = Routes(hub)
         self._hub = hub
         self.random = random
 
@@ -124,10 +126,11 @@ class Procedures:
             self._ask_local(session, hub.for_handler(message), local, deadline_s)
         elif registration is not None:
             self.ask(session, message, registration.session, registration, deadline_s)
-        elif kinds.PROVIDER not in (fields or ()) and self.offer(session.realm, wanted) is not None:
+        elif kinds.PROVIDER not in (fields or ()) and self.offer(session.realm, wanted, message) is not None:
             raise errors.LimitExceeded(f"procedure {wanted}: {ALL_BUSY}", temporary=True)
         else:
-            raise errors.NoProvider(f"no provider is registered for procedure {wanted}")
+            label = "" if message.get(kinds.LABEL) is None else f" with the label {message.get(kinds.LABEL)}"
+            raise errors.NoProvider(f"no provider{label} is registered for procedure {wanted}")
 
     def _ask_local(self, session: Session, message: Message, local: ILocalProvider, deadline_s: float) -> None:
         if message.flags & kinds.MORE:
@@ -173,17 +176,21 @@ class Procedures:
             return self._hub.local_unknown, None
         return None, registration
 
-    def offer(self, realm: Realm, name: str) -> tuple[str, int, int] | None:
+    def offer(self, realm: Realm, name: str, message: Message) -> tuple[str, int, int] | None:
         """Of the procedure here that ``name`` means its key, the weight of its providers that are connected, and
-        the pulls that they have not answered."""
+        the pulls that they have not answered; of those that ``message`` may go to.
+        Of a provider that has bound its key the weight is since when."""
         found = realm.procedures.get(name)
         candidates = [] if found is None else [found]
         if len(realm.procedure_patterns):
             candidates += patterns_for(realm, name)
         for procedure in candidates:
-            here = present(procedure)
+            key, providers = narrowed(procedure, message)
+            if key.startswith(f"\n{BOUND}"):
+                return key, providers[0].keys[message.get(kinds.ORDERING_KEY)], 0
+            here = present(providers)
             if here:
-                return procedure.key, share(procedure.policy, here), sum(each.pending for each in here)
+                return key, share(procedure.policy, here), sum(each.pending for each in here)
         return None
 
     def pull_session(self, session: Session, message: Message, deadline_s: float) -> None:
@@ -309,7 +316,7 @@ class Procedures:
         if self._hub.elsewhere is None:
             self._hub.answer(session, message.seq)
         else:
-            self._hub.elsewhere.when_told(partial(self._hub.answer, session, message.seq))
+            self._hub.elsewhere.when_told(partial(_registered, self, session, message, key_of(name, prefix)))
 
     def revoke(self, session: Session, key: str, why: str) -> bool:
         """Take an offer from a session that can be told so; False: it cannot."""
@@ -337,10 +344,11 @@ class Procedures:
         else:
             check_policy(name, procedure.policy, options.policy)
         since_ms = int(self._hub.wall() * 1000) if since_ms is None else since_ms
-        registration = Registration(procedure, session, options.weight, since_ms, options.concurrency)
+        registration = Registration(procedure, session, options.weight, since_ms, options.concurrency, options.labels)
         procedure.providers.append(registration)
         session.registrations[key] = registration
         session.registered_patterns += procedure.pattern
+        self.routes.changed(registration)
         self._announce(realm, procedure)
         if self._hub.watch is not None:
             self._hub.watch.interest(session, procedure, prefix, True)
@@ -364,6 +372,7 @@ class Procedures:
         procedure = registration.procedure
         session.registered_patterns -= procedure.pattern
         procedure.providers.remove(registration)
+        self.routes.changed(registration)
         realm = session.realm
         if not procedure.providers:
             del realm.procedures[key]
@@ -402,6 +411,17 @@ class Procedures:
         calls: list[Pending] = list(caller.calls.values())
         for pending in calls:
             pending.forget()
+
+
+def _registered(procedures: Procedures, session: Session, message: Message, key: str) -> None:
+    """All nodes know of it: so this one knows of a single provider that has come elsewhere at the same moment."""
+    hub, registration = session.hub, session.registrations.get(key)
+    single = registration is not None and registration.procedure.policy == "single"
+    if single and hub.elsewhere is not None and hub.elsewhere.prevails(session.realm.name, key):
+        procedures.withdraw(session, key)
+        hub.refuse(session, message, errors.Conflict(f"{message.name} has got a provider on another node just now"))
+    else:
+        hub.answer(session, message.seq)
 
 
 def patterns_for(realm: Realm, name: str) -> list[Procedure]:

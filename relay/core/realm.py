@@ -82,13 +82,16 @@ class Channel:
 class Registration:
     """A session's offer to answer. ``pending``: pulls that it has not answered yet. ``current``: for ``weighted``.
     ``since_ms``: for ``first`` and ``last`` among several nodes. ``pending_max``: with so
-    many it gets no further one."""
+    many it gets no further one. ``labels``, ``keys`` (with since when, in ms): as in ``relay.core.routes``."""
 
-    __slots__ = ("current", "pending", "pending_max", "procedure", "session", "since_ms", "weight")
+    __slots__ = ("current", "keys", "labels", "pending", "pending_max", "procedure", "session", "since_ms", "weight")
 
     def __init__(
-        self, procedure: Procedure, session: Session, weight: int, since_ms: int, concurrency: int = 0
-    ) -> None:
+        self, procedure: Procedure, session: Session, weight: int, since_ms: int, concurrency: int = 0,
+        labels: tuple[str, ...] = (),
+    ) -> None:  # fmt: skip
+        self.keys: dict[str, int] = {}
+        self.labels = labels
         self.procedure = procedure
         self.session = session
         self.weight = weight
@@ -102,7 +105,7 @@ class Procedure:
     """A name with one or more providers and the policy of the first of them. ``prefix``: of the names that its pattern
     stands for only those that begin so; ``key``: what it is found by in the tables of realm and session."""
 
-    __slots__ = ("cursor", "key", "name", "pattern", "policy", "prefix", "providers")
+    __slots__ = ("bound", "cursor", "key", "name", "pattern", "policy", "prefix", "providers")
 
     def __init__(self, name: str, policy: str, prefix: str = "") -> None:
         self.name = name
@@ -111,6 +114,7 @@ class Procedure:
         self.policy = policy
         self.pattern = names.is_pattern(name)
         self.providers: list[Registration] = []
+        self.bound: dict[str, Registration] = {}
         self.cursor = 0
 
 

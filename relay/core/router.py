@@ -359,7 +359,7 @@ class Router:
             raise errors.Denied(f"no permission `push` for procedure {wanted}")
         elsewhere = self._hub.elsewhere
         if elsewhere is not None and wanted not in self._hub.local:
-            own = self.procedures.offer(session.realm, wanted)
+            own = self.procedures.offer(session.realm, wanted, message)
             node = elsewhere.choose(session.realm.name, wanted, own, message, 0)
             if node:
                 self._answer(session, message, told, Target(remote.PROCEDURE, wanted, node=node), 0, 0)

@@ -180,12 +180,18 @@ class LastValuesEnd(msgspec.Struct, frozen=True, omit_defaults=True):
     next: str = ""
 
 
+LABELS_MAX: Final = 16
+Label = Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
+
+
 class RegisterOptions(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Body of register. ``concurrency``: how many calls the provider answers at a time; 0: as many as come."""
+    """Body of register. ``concurrency``: how many calls the provider answers at a time; 0: as many as come.
+    ``labels``: calls with the field ``label`` go to providers that have it."""
 
     policy: str = "single"
     weight: int = 1
     concurrency: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
+    labels: Annotated[tuple[Label, ...], msgspec.Meta(max_length=LABELS_MAX)] = ()
 
 
 class BindOptions(msgspec.Struct, frozen=True, omit_defaults=True):

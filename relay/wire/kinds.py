@@ -133,6 +133,7 @@ REPEATED: Final = 46
 DELAY_MS: Final = 47
 GROUP: Final = 48
 ERROR_NAME: Final = 49
+LABEL: Final = 50
 
 # Not on the wire: a decoder puts a sentence under this number when the frame must be refused with ``Unsupported``.
 REFUSE: Final = 0
@@ -212,6 +213,7 @@ FIELDS: Final[dict[int, tuple[str, FieldType]]] = {
     DELAY_MS: ("delay_ms", "uint"),
     GROUP: ("group", "text"),
     ERROR_NAME: ("error_name", "text"),
+    LABEL: ("label", "text"),
 }
 FIELD_NUMBERS: Final[dict[str, int]] = {name: number for number, (name, _) in FIELDS.items()}
 OUTCOMES: Final = ("not_done", "unknown")

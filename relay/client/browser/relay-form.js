@@ -25,6 +25,7 @@ const FIELDS = {
   origin_node: "text", hops: "uint", traceparent: "text", tracestate: "text", metadata: "map", filters: "filters",
   received: "uint", skipped: "uint", error: "uint", temporary: "present", outcome: "outcome", addressed: "uint",
   reached: "uint", tags: "map", queue: "text", unsure: "uint", repeated: "present", delay_ms: "uint", group: "text",
+  label: "text",
 };
 
 /** An error of the protocol: `code`, `temporary` and `outcome` ("not_done" or "unknown") are for programs. */

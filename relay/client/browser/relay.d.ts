@@ -167,6 +167,7 @@ export interface Fields {
   ttl_ms?: number;
   idempotency_key?: string;
   ordering_key?: string;
+  label?: string;
   conflation_key?: string;
   priority?: number;
   metadata?: Record<string, string>;
@@ -237,7 +238,7 @@ export class Client extends EventTarget {
     options: Fields & { noEcho?: boolean; flags?: Flag[]; ack: false }): Promise<void>;
   pull(name: string, value?: Value, options?: PullOptions): Promise<Value>;
   register(name: string, handler: (value: Value, call: Call) => Value | Promise<Value>,
-    options?: { policy?: Policy; weight?: number }): Promise<{ unregister(): Promise<void> }>;
+    options?: { policy?: Policy; weight?: number; labels?: string[] }): Promise<{ unregister(): Promise<void> }>;
   onPush(name: string, handler: (event: Incoming) => void | Promise<void>): void;
   presence(channel: string, options?: { countOnly?: boolean }): Promise<{ count: number; members: Member[] }>;
   presence(of: { user: string }): Promise<UserState>;

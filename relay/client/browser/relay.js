@@ -267,10 +267,10 @@ export class Client extends EventTarget {
   }
 
   /** Answers pulls: `handler(value, call)` returns (a promise of) the answer; `call.progress(value)` before it. */
-  async register(name, handler, { policy = "single", weight = 1 } = {}) {
-    this.procedures.set(name, { handler, options: { policy, weight } });
+  async register(name, handler, { policy = "single", weight = 1, labels } = {}) {
+    this.procedures.set(name, { handler, options: { policy, weight, labels } });
     try {
-      await this._request({ kind: "register", name, body: { policy, weight } });
+      await this._request({ kind: "register", name, body: { policy, weight, labels } });
     } catch (error) {
       this.procedures.delete(name);
       throw error;

@@ -65,6 +65,7 @@ class Delivery:
         self.providers = Providers(node, directory, neighbours, random)
         self.choose = self.providers.choose
         self.policy = self.providers.policy
+        self.prevails = self.providers.prevails
         self.claims = Claims(
             node, lambda realm, target, done: self.tell(realm, target, NOTHING, None, done), wheel,
             neighbours.options.told_s,

@@ -25,7 +25,7 @@ from typing import Final
 
 from relay.cluster.messages.directory import Directory, Place
 from relay.cluster.messages.neighbours import Neighbours
-from relay.core.policies import POLICIES
+from relay.core.policies import BOUND, LABELLED, POLICIES, plain_key, variant
 from relay.core.procedures import width
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -67,6 +67,12 @@ class Providers:
         there = {} if place is None else self._usable(place, name, 0)
         return policy_of(there) if there else ""
 
+    def prevails(self, realm: str, name: str) -> bool:
+        """Whether a node with a larger number provides the procedure with the key ``name``."""
+        place = self._directory.places.get(realm)
+        there = 0 if place is None else sum(self._usable(place, name, 0))
+        return any(each.node > self._node for each in self._neighbours.of(there))
+
     def key_of(self, realm: str, name: str) -> str:
         """By what ``under_way`` counts a pull."""
         place = self._directory.places.get(realm)
@@ -81,8 +87,13 @@ class Providers:
         if place is None or not place.providers:
             return HERE
         best, there = self._best(place, name, passed)
-        if not there or (own is not None and width(own[0]) < width(best)):
+        if not there or (own is not None and width(plain_key(own[0])) < width(best)):
             return HERE
+        if message.fields is not None:
+            best = self._narrowed(place, best, own, message)
+            there = self._usable(place, best, passed)
+            if not there:
+                return HERE
         wanted = message.get(kinds.PROVIDER)
         if wanted is not None:
             return self._neighbours.owner(wanted) & sum(there)
@@ -102,11 +113,20 @@ class Providers:
             case "random":
                 return self._draw(shares)
             case "least_pending":
-                return self._least(best, shares, 0 if own is None else own[2])
+                return self._least(plain_key(best), shares, 0 if own is None else own[2])
             case "sticky":
                 return self._sticky(shares, message.get(kinds.ORDERING_KEY, ""))
             case _:
                 return self._next((realm, best), shares)
+
+    def _narrowed(self, place: Place, best: str, own: tuple[str, int, int] | None, message: Message) -> str:
+        """As ``relay.core.policies.narrowed``, over all nodes."""
+        key, label = message.get(kinds.ORDERING_KEY), message.get(kinds.LABEL)
+        if key is not None and message.get(kinds.PROVIDER) is None:
+            bound = variant(BOUND, key, best)
+            if self._usable(place, bound, 0) or (own is not None and own[0] == bound):
+                return bound
+        return best if label is None else variant(LABELLED, label, best)
 
     def _best(self, place: Place, name: str, passed: int) -> tuple[str, dict[int, int]]:
         """The narrowest name or pattern with providers on other nodes, and these."""

@@ -23,6 +23,7 @@ from relay.core.moves.members import leaves, waits, wakes
 from relay.core.moves.pulls import LINGER_S, Origin
 from relay.core.pending import RoutedPull, error_of
 from relay.core.queues.moving import take_over
+from relay.core.realm import key_of
 from relay.core.remote import age_of
 from relay.core.session import Session, kept_bytes
 from relay.core.sessions import realm_of
@@ -296,8 +297,10 @@ def _join(router: Router, session: Session, entering: records.Entering) -> None:
     for name in entering.groups:
         router.channels.groups.join(session, name)
     for found in entering.registrations:
-        offer = RegisterOptions(found.policy, found.weight, found.concurrency)
+        offer = RegisterOptions(found.policy, found.weight, found.concurrency, found.labels)
         router.procedures.provide(session, found.name, found.prefix, offer, found.since_ms)
+        for key, since_ms in found.keys.items():
+            router.procedures.routes.bind(session.registrations[key_of(found.name, found.prefix)], key, since_ms)
 
 
 def _close(moves: Moves, session: Session | None, reply: Message) -> None:

@@ -295,7 +295,7 @@ class Leaving:
             tuple(
                 records.Registered(
                     each.procedure.name, each.procedure.prefix, each.procedure.policy, each.weight, each.since_ms,
-                    each.pending_max,
+                    each.pending_max, each.labels, each.keys,
                 )
                 for each in session.registrations.values()
             ),

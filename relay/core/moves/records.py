@@ -99,6 +99,8 @@ class Registered(msgspec.Struct, frozen=True):
     weight: int
     since_ms: int
     concurrency: int
+    labels: tuple[str, ...] = ()
+    keys: dict[str, int] = {}
 
 
 class Entering(msgspec.Struct, frozen=True):
