@@ -15,6 +15,7 @@ from pathlib import Path
 
 import attrs
 
+from relay.bench import load
 from relay.bench.server import Server, bare_echo, folder, free_port, node, process
 from relay.errors import RelayError
 
@@ -25,7 +26,7 @@ NPM = BUILD / "npm" / "node_modules" / "socket.io"
 SBIN = "/usr/sbin:/usr/local/sbin"
 FAILED_MAX = 200
 CENTRIFUGO = "v6.9.1"
-NATS = "v2.15.3"
+NATS = load.NATS_VERSION
 """The newest that Go 1.26 builds."""
 SDK = "relay-sdk"
 """The generator's dialect for relay's binary form as the SDKs speak it."""
@@ -139,17 +140,10 @@ def crossbar() -> Iterator[Peer]:
 
 def go_program(module: str, version: str) -> Path:
     """A program that is a Go module, built at first use."""
-    program = BUILD / "go" / version / module.split("/")[2]
-    if not program.exists():
-        go = shutil.which("go") or shutil.which("go", path="/usr/local/go/bin")
-        if go is None:
-            raise Missing("Go is not installed")
-        command = [go, "install", f"{module}@{version}"]
-        settings = {**os.environ, "GOBIN": str(program.parent)}
-        built = subprocess.run(command, env=settings, capture_output=True, text=True)
-        if built.returncode:
-            raise Missing(f"go install {module} failed: {built.stderr.strip()[-FAILED_MAX:]}")
-    return program
+    try:
+        return load.go_program(module, version)
+    except load.LoadFailed as error:
+        raise Missing(str(error)) from None
 
 
 @contextlib.contextmanager

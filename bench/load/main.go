@@ -92,6 +92,7 @@ func main() {
 		channels    = flag.Int("channels", 1000, "spread, store: number of channels")
 	)
 	flag.StringVar(&r.address, "address", "tcp://127.0.0.1:8000", "tcp://host:port, unix:///path, ws://host:port/path")
+	flag.StringVar(&r.receivers, "receivers", "", "push: address for the receivers, if another")
 	flag.StringVar(&r.source, "source", "", "address of the clients, as 127.0.0.2")
 	flag.StringVar(&r.user, "user", "u", "what names of users begin with")
 	flag.StringVar(&r.channel, "channel", "bench", "channel")

@@ -12,6 +12,8 @@ import (
 
 // A run: what was asked for, and what is counted while it goes.
 type run struct {
+	receivers string // push: where they connect, if not at address
+
 	address, source                   string
 	user, channel, procedure          string
 	make                              func() dialect
@@ -269,10 +271,15 @@ func (r *run) fanOut() error {
 // push: pairs of users; window messages in flight over all pairs, or rate a second. Each message that arrives lets
 // the next pair in turn send one.
 func (r *run) push() error {
+	address := r.address
+	if r.receivers != "" {
+		r.address = r.receivers
+	}
 	receivers, err := r.open(r.connections, r.user+"to", nil)
 	if err != nil {
 		return err
 	}
+	r.address = address
 	senders, err := r.open(r.connections, r.user+"from", nil)
 	if err != nil {
 		return err

@@ -6,6 +6,7 @@ Both print lines of JSON: marks (``open``, ``begin``, ``end``), progress, and th
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -25,6 +26,7 @@ SOURCE: Final = CHECKOUT / "bench" / "load"
 BINARY: Final = CHECKOUT / "bench" / ".build" / "load"
 COMPILED: Final = frozenset({"tcp", "unix", "ws"})
 """Transports of the compiled generator; the others are those of the one in Python."""
+NATS_VERSION: Final = "v2.15.3"
 BUSY: Final = 0.9
 """A generator that used this part of its time or more was the limit, not the server."""
 
@@ -51,10 +53,11 @@ class Load:
     user: str = "u"
     channel: str = "bench"
     procedure: str = "bench.echo"
+    receivers: str = ""
 
     def arguments(self) -> list[str]:
         """The command line."""
-        return [f"-{name}={value}" for name, value in attrs.asdict(self).items()]
+        return [f"-{name}={value}" for name, value in attrs.asdict(self).items() if value or name != "receivers"]
 
 
 @attrs.frozen
@@ -114,6 +117,20 @@ def generator() -> tuple[list[str], str]:
     if built.returncode:
         return _python(), f"go build failed: {built.stderr.strip()[:300]}"
     return [str(BINARY)], ""
+
+
+def go_program(module: str, version: str) -> Path:
+    """A program that is a Go module, built at first use. Raises ``LoadFailed``."""
+    program = BINARY.parent / "go" / version / module.split("/")[2]
+    if not program.exists():
+        go = shutil.which("go") or shutil.which("go", path="/usr/local/go/bin")
+        if go is None:
+            raise LoadFailed("Go is not installed")
+        settings = {**os.environ, "GOBIN": str(program.parent)}
+        built = subprocess.run([go, "install", f"{module}@{version}"], env=settings, capture_output=True, text=True)
+        if built.returncode:
+            raise LoadFailed(f"go install {module} failed: {built.stderr.strip()[-200:]}")
+    return program
 
 
 PYTHON_ONLY: Final = frozenset(("queue",))

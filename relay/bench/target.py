@@ -26,11 +26,16 @@ class Figure:
 
     def line(self) -> str:
         """For people."""
-        bound = ""
-        if self.met is not None:
-            target = f"at most {self.most:g}" if self.most is not None else f"at least {self.least:g}"
-            bound = f"   {target}: {'met' if self.met else 'missed'}"
-        return f"{self.name:68} {self.value:10.4g} {self.unit}{bound}"
+        value = f"{self.value:10.0f}" if self.value >= 10_000 else f"{self.value:10.4g}"
+        return f"{self.name:68} {value} {self.unit}   {self.verdict}".rstrip()
+
+    @property
+    def verdict(self) -> str:
+        """The target, and whether it is reached; '' where there is none."""
+        if self.met is None:
+            return ""
+        target = f"at most {self.most:g}" if self.most is not None else f"at least {self.least:g}"
+        return f"{target}: {'met' if self.met else 'missed'}"
 
     def as_json(self) -> dict[str, Any]:  # Any: JSON
         """All of it."""

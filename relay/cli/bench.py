@@ -25,7 +25,9 @@ TRANSPORTS = ("tcp", "unix", "ws", "tls", "secure", "udp", "udps", "kcp", "quic"
 SCHEMES = ("tcp", "unix", "ws", "wss", "tls", "udp", "kcp", "quic")
 DIALECTS = {"binary": "relay", "json": "relay-json"}
 RAFT = "raft"
-FIGURES = ("history", "recovery", "queues", "api", "proxy", "turn", "tunnel", "files")
+CLUSTER_SHARE = 0.4
+"""Of ``--seconds`` for each of the ten measurements of a round."""
+FIGURES = ("history", "recovery", "queues", "api", "proxy", "turn", "tunnel", "files", "cluster")
 """Measured in this process, not by a load generator; so is ``durable`` when it starts its own node."""
 WORKLOADS = """\b
 echo             calls to a handler in the node
@@ -47,6 +49,7 @@ files            2 GiB from client to client, and with ten kills
 turn             datagrams through TURN, memory of --connections allocations;
                  beside coturn, if it is installed
 mixed            echo, fan-out-paced and one-to-one at once
+cluster          what three nodes cost beside one, and beside nats-server
 raft             writes to a cluster of three, 1, 100 and 1000 (or --window)
                  outstanding, with fsync, beside etcd's
 """
@@ -64,7 +67,7 @@ raft             writes to a cluster of three, 1, 100 and 1000 (or --window)
 @click.option("--channels", type=click.IntRange(1), help="Number of channels, for the workload channels.")
 @click.option("--payload", type=click.IntRange(16), help="Size of a message's body in bytes.")
 @click.option("--seconds", type=FiniteRange(0.1), default=5.0, show_default=True)
-@click.option("--rounds", type=click.IntRange(1, 100), default=3, show_default=True, help="For the workload raft.")
+@click.option("--rounds", type=click.IntRange(1, 100), default=3, show_default=True, help="For raft and cluster.")
 @click.option("--warmup", type=FiniteRange(0), default=1.0, show_default=True)
 @click.option("--processes", type=click.IntRange(1, 64), default=1, show_default=True, help="Load processes.")
 @click.option("--token", help="Bearer token for the sessions.")
@@ -88,7 +91,7 @@ def bench(
     if workload in FIGURES or (workload == "durable" and url is None):
         if url is not None:
             raise ConfigError(f"{workload} starts what it measures; it takes no --url")
-        _figures(workload, transport, reactor, as_json, given)
+        _figures(workload, transport, reactor, as_json, given | {"rounds": rounds})
         return
     _bench(workload, url, transport, DIALECTS[form], reactor, processes, as_json, plot, given)
 
@@ -151,6 +154,10 @@ def _figures(
     load_before = os.getloadavg()[0] if hasattr(os, "getloadavg") else None
     if workload == "history":
         found = history.measure(seconds)
+    elif workload == "cluster":
+        from relay.bench import cluster
+
+        found = cluster.measure(reactor, seconds * CLUSTER_SHARE, given["rounds"])
     elif workload == "queues":
         found = stored.queues(reactor)
     elif workload == "turn":

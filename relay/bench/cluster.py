@@ -1,0 +1,204 @@
+"""What a cluster costs beside one node, in one run: ``relay bench cluster``.
+
+==========  ==========================================================================================================
+push        from clients of one node to those of another, beside both on one node, and beside two nats-server
+durable     publications that a majority of three has on the disk, beside those of one node
+interest    ``CHANNELS`` channels told to a node that comes: both sides in this process, without a socket
+==========  ==========================================================================================================
+
+All servers share one core, the generator has another. Figures are medians of interleaved rounds; times of the processor
+are those of all servers together.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import shutil
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from statistics import median
+from typing import Any, Final
+
+import attrs
+
+from relay.bench.load import NATS_VERSION, Load, LoadFailed, Result, generator, go_program, run_all
+from relay.bench.server import START_S, Server, folder, free_port, node, node_config, process
+from relay.bench.target import Figure
+from relay.client.aio import connect
+from relay.cluster.messages.batches import frame_of, have_record, read_have, records_of
+from relay.cluster.messages.directory import Directory, Known
+from relay.cluster.messages.interest import CHANNEL, HERE, Interest, Telling
+from relay.errors import Unavailable
+
+NATS: Final = "github.com/nats-io/nats-server/v2"
+CHANNELS: Final = 100_000
+PAYLOAD: Final = 128
+OUTSTANDING: Final = 3000
+"""Durable publications of all clients that are not answered."""
+DURABLE_CHANNELS: Final = 12
+"""Of each node's clients: enough to be of all groups."""
+PUSH_MORE_US_MAX: Final = 5.0
+PUSH_LATER_MS_MAX: Final = 0.2
+DURABLE_US_MAX: Final = 60.0
+TOLD_S_MAX: Final = 0.5
+STEP_MS_MAX: Final = 5.0
+
+Servers = Sequence[Server]
+
+
+def measure(reactor: str, seconds: float, rounds: int) -> list[Figure]:
+    """All figures; each measurement takes ``seconds``. Raises ``LoadFailed``."""
+    why = generator()[1]
+    if why:
+        raise LoadFailed(f"this needs the compiled generator: {why}")
+    with contextlib.ExitStack() as stack:
+        sides = _nats(stack)
+        sides |= {"one node": [stack.enter_context(node(reactor))], "two nodes": stack.enter_context(nodes(reactor))}
+        return [*_pushes(sides, seconds, rounds), *_durable(sides, seconds, rounds), *_interest(rounds)]
+
+
+# --- servers ----------------------------------------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def nodes(reactor: str, count: int = 3) -> Iterator[Servers]:
+    """A cluster with sealed links that takes durable publications."""
+    ports = [free_port() for _ in range(count)]
+    peers = [{"node": number, "address": f"tcp:127.0.0.1:{port}"} for number, port in enumerate(ports, 1)]
+    twistd = shutil.which("twistd", path=os.path.dirname(sys.executable)) or "twistd"
+    with contextlib.ExitStack() as stack:
+        servers = []
+        for number, port in enumerate(ports, 1):
+            at = stack.enter_context(folder())
+            config, urls = node_config(at, reactor)
+            listen = f"tcp:{port}:interface=127.0.0.1"
+            config["cluster"] = {"name": "bench", "node": number, "listen": listen, "peers": peers, "secret": "b" * 32}
+            config["timing"]["handover_s"] = 0.0
+            (at / "relay.json").write_text(json.dumps(config))
+            argv = [sys.executable, twistd, "--nodaemon", "--pidfile=", "relay", f"--config={at}/relay.json"]
+            servers.append(stack.enter_context(Server(argv, urls, at)))
+        for each in servers:
+            asyncio.run(_begun(each))
+        yield servers
+
+
+async def _begun(server: Server) -> None:
+    """Wait until all groups have a leader."""
+    until_s = time.monotonic() + START_S
+    async with await connect(server.addresses["tcp"]) as client:
+        left = list(range(4 * DURABLE_CHANNELS))
+        while left:
+            try:
+                await client.publish(f"durable.first.{left[-1]}", b"")
+                left.pop()
+            except Unavailable as error:
+                if time.monotonic() > until_s:
+                    raise LoadFailed(f"the cluster has not begun: {error}") from None
+                await asyncio.sleep(0.05)
+
+
+def _nats(stack: contextlib.ExitStack) -> dict[str, Servers]:
+    """One alone, and two with a route between them."""
+    try:
+        program = str(go_program(NATS, NATS_VERSION))
+    except LoadFailed as error:
+        sys.stderr.write(f"relay: without nats-server: {error}\n")
+        return {}
+    routes = [f"nats://127.0.0.1:{free_port()}" for _ in range(2)]
+
+    def start(*more: str) -> Server:
+        port = free_port()
+        argv = [program, "-a", "127.0.0.1", "-p", str(port), *more]
+        return stack.enter_context(process(argv, {"tcp": f"tcp://127.0.0.1:{port}"}))
+
+    pair = [start("--cluster_name", "bench", "--cluster", own, "--routes", ",".join(routes)) for own in routes]
+    return {"one nats-server": [start()], "two nats-server": pair}
+
+
+# --- figures ----------------------------------------------------------------------------------------------------------
+
+
+def _run(loads: list[Load], servers: Servers) -> Result:
+    result = run_all(loads, [each.pid for each in servers])
+    if result.errors or not result.cpu_us:
+        raise LoadFailed(f"{loads[0].workload}: {result.first_error or 'nothing arrived'}")
+    return result
+
+
+def _pushes(sides: dict[str, Servers], seconds: float, rounds: int) -> list[Figure]:
+    costs: dict[str, list[float]] = {name: [] for name in sides}
+    latencies: dict[str, list[float]] = {name: [] for name in sides}
+    for turn in range(rounds):
+        for name, servers in sides.items():
+            load = Load(
+                "push", servers[0].addresses["tcp"], "nats" if "nats" in name else "relay", 200, 50, payload=PAYLOAD,
+                seconds=seconds, warmup=0.3, user=f"u{turn}", receivers=servers[len(servers) > 1].addresses["tcp"],
+            )  # fmt: skip
+            costs[name].append(_run([load], servers).cpu_us or 0.0)
+            paced = attrs.evolve(load, connections=10, rate=1000.0, user=f"p{turn}")
+            latencies[name].append(_run([paced], servers).latency_us["p50"] / 1000)
+
+    def more(found: dict[str, list[float]]) -> float:
+        return median(two - one for one, two in zip(found["one node"], found["two nodes"], strict=True))
+
+    return [
+        *(Figure(f"push, 50 in flight: {name}", median(costs[name]), "µs") for name in reversed(sides)),
+        Figure("  between nodes more than on one", more(costs), "µs", PUSH_MORE_US_MAX),
+        *(Figure(f"push, 1000 a second, p50: {name}", median(latencies[name]), "ms") for name in reversed(sides)),
+        Figure("  between nodes later than on one", more(latencies), "ms", PUSH_LATER_MS_MAX),
+    ]
+
+
+def _durable(sides: dict[str, Servers], seconds: float, rounds: int) -> list[Figure]:
+    """Three generators, at a node each or all at one."""
+    three = sides["two nodes"]
+    found: dict[int, list[Result]] = {1: [], len(three): []}
+    for _ in range(rounds):
+        for servers in (sides["one node"], three):
+            loads = [
+                Load(
+                    "store", servers[at % len(servers)].addresses["tcp"], connections=DURABLE_CHANNELS,
+                    window=OUTSTANDING // len(three), payload=PAYLOAD, seconds=seconds, channels=DURABLE_CHANNELS,
+                    channel=f"durable.bench{at}",
+                )
+                for at in range(len(three))
+            ]  # fmt: skip
+            found[len(servers)].append(_run(loads, servers))
+    figures = []
+    for count, name, most in ((1, "one node", None), (len(three), "three nodes", DURABLE_US_MAX)):
+        cost = median(each.cpu_us or 0.0 for each in found[count])
+        rate: dict[str, Any] = {"rate": median(each.rate for each in found[count])}  # Any: JSON
+        figures.append(Figure(f"durable publication, {rate['rate']:,.0f} a second: {name}", cost, "µs", most, rate))
+    return figures
+
+
+def _interest(rounds: int) -> list[Figure]:
+    interest = Interest(1)
+    for number in range(CHANNELS):
+        interest.put((CHANNEL, "default", f"room.number.{number}"), HERE)
+    told = [_tell(interest) for _ in range(rounds)]
+    return [
+        Figure(f"{CHANNELS:,} channels told to a new node", median(map(sum, told)), "s", TOLD_S_MAX),
+        Figure("  the longest step", median(map(max, told)) * 1000, "ms", STEP_MS_MAX),
+    ]
+
+
+def _tell(interest: Interest) -> list[float]:
+    """The processor's time for each step of both sides."""
+    telling, known, directory = Telling(interest, 0, 0), Known(1), Directory(lambda key, occupied: None)
+    steps = []
+    while not telling.done:
+        began = time.thread_time()
+        version, changes, reset = telling.next()
+        frame = frame_of([have_record(version, changes, reset=reset)])
+        sent = time.thread_time()
+        for _, _, at, end in records_of(frame):
+            directory.take(known, *read_have(frame, at, end), reset)
+        steps += [sent - began, time.thread_time() - sent]
+    if len(known.bits) != CHANNELS:
+        raise LoadFailed(f"{len(known.bits)} of {CHANNELS} channels have arrived")
+    return steps
