@@ -12,9 +12,11 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
+from zope.interface import implementer
 
 from relay import errors
 from relay.core.policies import BOUND, LABELLED, share, variant
+from relay.interfaces import IAnswer, ILocalProvider
 from relay.wire import kinds
 from relay.wire.handshake import read
 
@@ -22,7 +24,6 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.realm import Registration
     from relay.core.session import Session
-    from relay.interfaces import IAnswer
     from relay.wire.message import Message
 
 OWN: Final = "$route"
@@ -35,6 +36,7 @@ class Route(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     key: Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
 
 
+@implementer(ILocalProvider)
 class Routes:
     """One per node; provides both procedures."""
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import msgspec
 
 from relay import errors
@@ -17,7 +19,7 @@ SHARED = {"policy": "round_robin"}
 class RouteTests(PullTestCase):
     """``ann`` calls from the first of three nodes."""
 
-    def asked(self, providers: list[Guest], **more: object) -> list[int]:
+    def asked(self, providers: list[Guest], **more: Any) -> list[int]:
         """How many of twelve calls each gets."""
         for _ in range(12):
             self.pull(**more)
@@ -28,7 +30,7 @@ class RouteTests(PullTestCase):
 
     def test_labels(self):
         """A call with a label is shared by those that have it, wherever they are; one without by all."""
-        labels = ([], ["new"], ["new", "eu"], [], ["new"], ["eu"])
+        labels: tuple[list[str], ...] = ([], ["new"], ["new", "eu"], [], ["new"], ["eu"])
         providers = [self.provider(1 + at // 2, labels=each, **SHARED) for at, each in enumerate(labels)]
         self.assertEqual(self.asked(providers, label="new"), [0, 4, 4, 0, 4, 0])
         self.assertEqual(self.asked(providers, label="eu"), [0, 0, 6, 0, 0, 6])
