@@ -24,7 +24,7 @@ from relay.admin.errands import ask, question, tell_older
 from relay.admin.joined_pages import join
 from relay.admin.merging import merged, placed
 from relay.admin.table.row import FromNodes, Missing, Operation, Reply, Request
-from relay.wire.remote import ERRANDS, Other
+from relay.wire.remote import ERRANDS, Other, node_of, worker_of
 
 if TYPE_CHECKING:
     from relay.admin.desk import Caller
@@ -45,7 +45,8 @@ LEADER: Final = "leader"
 
 class Everywhere:
     """One per node. ``members`` gives the numbers of all nodes that should be there, as far as that is known.
-    ``first``: the others are workers of this node, and that one speaks for it; 0: they are nodes. ``leader`` gives the
+    ``first``: the node has workers, and that one speaks for it; 0: it has none. Without ``cluster`` all others are
+    workers, which are shown as nodes; in one, the workers of a node go by its number. ``leader`` gives the
     number of the one that leads, 0 where none is known."""
 
     def __init__(
@@ -55,7 +56,9 @@ class Everywhere:
         members: Callable[[], Iterable[int]],
         first: int = 0,
         leader: Callable[[], int] = lambda: 0,
+        cluster: bool = False,
     ) -> None:
+        self._cluster = cluster
         self._first = first
         self._hub = hub
         self._config = config
@@ -97,9 +100,9 @@ class Everywhere:
             )
         if isinstance(reply, FromNodes):
             missing = tuple(
-                Missing(node=str(node), why=str(each)) for node, each in sorted(answers.items()) if _is_missing(each)
-            )
-            reply = structs.replace(reply, answered=len(answers) - len(missing), missing=missing)
+                Missing(node=str(node), why=why) for node, why in _missing(answers).items()
+            )  # fmt: skip
+            reply = structs.replace(reply, answered=len(set(map(node_of, answers))) - len(missing), missing=missing)
         settled: Answered = reply.settled()
         return settled
 
@@ -115,20 +118,25 @@ class Everywhere:
             return own, {
                 leader: next((each for each in elsewhere.others() if each.node == leader), Other(leader, 0, ()))
             }
-        if self._first and not named and operation.nodes == "one" and issubclass(operation.reply, FromNodes):
-            named = ALL  # workers are one node
+        together = operation.nodes in (ALL, PROCESS) or issubclass(operation.reply, FromNodes)
+        if self._first and not named and together and operation.nodes in ("one", PROCESS):
+            named = str(self._first) if self._cluster else ALL if operation.nodes == "one" else ""  # all its workers
         known: dict[int, Other | None] = {}
         if elsewhere is not None and not named and operation.nodes in (HERE, "one") and self._passes():
             found = next((each for each in elsewhere.others() if each.node == self._first), None)
             return own, {self._first: found or Other(self._first, 0, ())}
         if elsewhere is not None and (named or operation.nodes in (ALL, PROCESS)):
             known |= {each: Other(each, 0, ()) for each in self._members()}
-            known |= {each.node: each for each in elsewhere.others()}
+            # A worker that is gone is started anew, or its node is missing.
+            known |= {each.node: each for each in elsewhere.others() if each.bit or not worker_of(each.node)}
         known[own] = None
         if named == ALL and not issubclass(operation.reply, FromNodes):
             raise errors.BadBody(f"node: {operation.name} is about one node at a time")
         if named not in ("", ALL):
-            known = {node: each for node, each in known.items() if str(node) == named}
+            known = {
+                node: each for node, each in known.items()
+                if str(node_of(node)) == named and (together or not worker_of(node))
+            }  # fmt: skip
             if not known:
                 raise errors.NotFound(f"there is no node {named}; cluster.show lists them")
         return own, known
@@ -177,7 +185,7 @@ class Errand:
             reply: Reply = found if isinstance(found, self._operation.reply) else await found
         except errors.NotFound as error:
             return error
-        return placed(reply, str(self._own)) if self._own else reply
+        return placed(reply, str(node_of(self._own))) if self._own else reply
 
     def _begin(self, other: Other, request: Request, only: tuple[str, ...]) -> Deferred[Any]:  # Any: as ``_answer``
         operation, caller = self._operation, self._caller
@@ -198,7 +206,7 @@ class Errand:
             return error
         except msgspec.MsgspecError as error:
             return errors.Unsupported(f"it runs another version, whose answer cannot be read: {error}")
-        return placed(reply, str(node))
+        return placed(reply, str(node_of(node)))
 
 
 def _replies(answers: Answers, own: int) -> list[Reply]:
@@ -207,12 +215,18 @@ def _replies(answers: Answers, own: int) -> list[Reply]:
     replies = [each for each in found if isinstance(each, Reply)]
     if replies:
         return replies
-    missing = [str(node) for node, each in sorted(answers.items()) if _is_missing(each)]
+    missing = list(map(str, _missing(answers)))
     (error, *_) = (each for each in found if isinstance(each, errors.RelayError))
     if len(answers) == 1 or not missing:
         raise error
     raise errors.NotFound(f"{error}; no answer from node {', '.join(missing)}")
 
 
-def _is_missing(answer: Reply | errors.RelayError) -> bool:
-    return not isinstance(answer, Reply | errors.NotFound)
+def _missing(answers: Answers) -> dict[int, str]:
+    """Nodes that did not answer, or not with all their workers, and why."""
+    found: dict[int, str] = {}
+    for process, each in sorted(answers.items()):
+        if not isinstance(each, Reply | errors.NotFound):
+            worker = worker_of(process)
+            found.setdefault(node_of(process), f"its worker {worker}: {each}" if worker else str(each))
+    return found

@@ -20,6 +20,7 @@ from relay.admin.streams import Streams
 from relay.admin.table import traces as table
 from relay.admin.table.traces import Follow, TraceShown
 from relay.admin.ways import Follower, Ways
+from relay.wire.remote import node_of
 
 if TYPE_CHECKING:
     from relay.admin.everywhere import Everywhere
@@ -66,7 +67,7 @@ class Traces:
         together = Together(hub.wheel, follower.wake)
 
         def heard(node: int, packed: bytes) -> None:
-            together.take(str(node), _PART.decode(packed))
+            together.take(str(node_of(node)), _PART.decode(packed))
 
         streams = Streams(hub, everywhere, table.FOLLOW, wanted, caller, heard)
         try:
@@ -76,7 +77,7 @@ class Traces:
                 while follower.ways:
                     part = self._ways.part(follower)
                     if own in nodes:
-                        together.take(str(own), part)
+                        together.take(str(node_of(own)), part)
                 while together.ready:
                     shown = together.ready.popleft()
                     skipped, together.skipped = shown.skipped + together.skipped, 0

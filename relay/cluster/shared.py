@@ -47,6 +47,8 @@ class Shared:
     def __init__(self, clock: IReactorTime, tables: Mapping[str, Changed]) -> None:
         self._clock = clock
         self._tables = tables
+        self.on_changed: list[Callable[[str, str, bytes | None], object]] = []
+        """Hear table, key and value of each change in the state, while entries are applied."""
         self._keys: KeyValue | None = None
         self._known: dict[str, bytes] = {}
         self._wanted: dict[str, bytes | None] = {}
@@ -85,6 +87,13 @@ class Shared:
         self._wanted.pop(key, None)
         self._wanted[key] = value
         self._write()
+
+    def want_for_another(self, table: str, name: str, value: bytes | None) -> None:
+        """``want`` of a worker: this process has not got it yet."""
+        key = _key(table, name)
+        before = self._wanted.get(key, self._known.get(key))
+        self.want(table, name, value)
+        self._tell(key, value, before)
 
     # --- writing --------------------------------------------------------------------------------------------------
 
@@ -141,6 +150,8 @@ class Shared:
             del self._known[key]
         else:
             self._known[key] = value
+        for each in self.on_changed:
+            each(key.split(".")[2], key, value)
         if key not in self._wanted:  # else this node has something newer
             self._tell(key, value, before)
 

@@ -52,9 +52,10 @@ class Administration(Capability):
         self._core = core
         member = _member(node)
         workers = node.place is not None
+        first = 0 if node.place is None else node.place.node or 1
         self._everywhere = Everywhere(
-            hub, config.api, lambda: () if member is None else member.members(), int(workers),
-            lambda: 0 if member is None else member.leader(),
+            hub, config.api, lambda: () if member is None else member.members(), first,
+            lambda: 0 if member is None else member.leader(), config.cluster is not None,
         )  # fmt: skip
         desk.join(self._everywhere)
         hub.operators = Errands(desk, workers)
@@ -136,6 +137,10 @@ class Administration(Capability):
 
 def _member(node: Capabilities) -> Member | None:
     """This node's part in a cluster, if it has one; what belongs to one is loaded only where it does."""
+    if node.config.cluster is not None and not node.keeps_data:
+        from relay.node.workers.keeping import Keeping
+
+        return node[Keeping].member
     if node.config.cluster is not None:
         from relay.node.cluster_member import ClusterMember
 

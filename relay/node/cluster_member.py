@@ -18,11 +18,14 @@ from relay.admin.table.cluster import ClusterShown, MembersChanged
 from relay.cluster.api import NOT_YET, ClusterApi
 from relay.cluster.comers import has_joined
 from relay.cluster.groups.groups import Groups
-from relay.cluster.messages.neighbour import options_for
+from relay.cluster.messages.far_history import READ_BYTES_MAX
+from relay.cluster.messages.neighbour import MessageOptions, options_for
+from relay.cluster.messages.processes import FirstProcess
 from relay.cluster.messages.routes import Routes
 from relay.cluster.messages.ways import HUB, LEAF
 from relay.cluster.procedures import told
 from relay.cluster.shared import Shared
+from relay.config import Config
 from relay.config.cluster import MEMBERS
 from relay.core.channels.learnt_values import LearntValues
 from relay.core.own_procedures import Door
@@ -65,51 +68,52 @@ class ClusterMember(Capability):
         self._core = core
         self._reactor = reactor
         self._joined_s: float | None = None
-        shared = Shared(reactor, Sharing(hub, core.sessions, node[Authenticators].revocations).tables)
+        shared = self.shared = Shared(reactor, Sharing(hub, core.sessions, node[Authenticators].revocations).tables)
         api = self._api = ClusterApi(section, hub, shared)
         self._config_door = hub.doors[PREFIX] = Door(PREFIX, section.api == "local", NOT_YET)
-        told_s = 0.2 if section.profile == "lan" else 1.0
-        messages = options_for(section.messages, told_s, config.limits.frame_bytes_max)
+        messages = message_options(config)
         self._service = make_cluster(
             section, data, reactor, api.machines, self._begun, messages, registries(node, section)
         )
-        self._stores: SlotStores | None = None
+        self.stores: SlotStores | None = None
         self._sessions: Replicated | None = None
         if not section.alone:
-            self._stores = SlotStores(
+            self.stores = SlotStores(
                 config, reactor, hub.wall, core.router.histories.told, self._service.refuse, str(data)
             )
-            self._stores.slots.on_skipped = core.router.histories.skipped
+            self.stores.slots.on_skipped.append(core.router.histories.skipped)
             values = core.router.last_values
             learnt, own = LearntValues(hub, values), node[Storage].last_values
-            self._stores.share_values(learnt, lambda: None if own is None else learnt.hand_over(own))
+            self.stores.share_values(learnt, lambda: None if own is None else learnt.hand_over(own))
             if own is not None:
-                values.load(self._stores.last_values, section.proposal_bytes_max - ENVELOPE_BYTES)
+                values.load(self.stores.last_values, section.proposal_bytes_max - ENVELOPE_BYTES)
         service, links = self._service, self._service.message_links
         routes = self._routes = Routes(
             section.node, service.boot, links, reactor, address=links.address_of,
             passed_bytes_max=messages.queue_bytes_max, learnt=service.comers.learn,
             role=LEAF if section.token else 0 if section.is_member else HUB,
         )  # fmt: skip
-        self._exchange = join(node, section.node, service.boot, routes, messages, shared)
+        self.processes = FirstProcess(section.node, routes, reactor, service.boot)
+        self.exchange = join(node, section.node, service.boot, self.processes, messages, shared)
         links.use(routes)
-        if self._stores is not None:
-            self._stores.share_queues(section.node, core, self._exchange)
-            self._memory = self._stores.share_memory(core, self._exchange, node[Storage].stores.moving_history)
-            self._sessions = self._stores.share_sessions(core, self._exchange, node[Storage].sessions)
+        if self.stores is not None:
+            self.stores.share_queues(section.node, core, self.exchange)
+            self._memory = self.stores.share_memory(core, self.exchange, node[Storage].stores.moving_history)
+            self._sessions = self.stores.share_sessions(core, self.exchange, node[Storage].sessions)
             assert hub.moves is not None
-            hub.moves.share(self._stores.catch_up)
+            hub.moves.share(self.stores.catch_up)
         self.collectors = (
-            collector(service), MessageCollector(self._exchange, hub.moves), RouteCollector(routes),
+            collector(service), MessageCollector(self.exchange, hub.moves), RouteCollector(routes),
         )  # fmt: skip
 
     def startService(self) -> None:
         """Look for the other nodes."""
         super().startService()
-        self._exchange.start()
-        self._routes.start(self._exchange.neighbours)
-        if self._stores is not None:
-            self._stores.start()
+        self.exchange.start()
+        self.processes.start(self.exchange.neighbours)
+        self._routes.start(self.processes.nodes)
+        if self.stores is not None:
+            self.stores.start()
         if self._sessions is not None:
             self._sessions.start()
         self._service.startService()
@@ -141,14 +145,14 @@ class ClusterMember(Capability):
         self._core.application.add(AppConfig(self._api.keys, aside), own=True)
         self._core.hub.provide(self._core.application.providers())
         self._config_door.closed = ""
-        if self._stores is not None:
+        if self.stores is not None:
             kept = self._service.kept
-            self._stores.slots.start(groups, kept.stores, self._api.keys, lambda: log_bytes(kept))
+            self.stores.slots.start(groups, kept.stores, self._api.keys, lambda: log_bytes(kept))
 
     def history(self) -> IHistory:
         """Durable histories: one for all nodes. There is none on a node that is alone."""
-        assert self._stores is not None
-        return self._stores.history
+        assert self.stores is not None
+        return self.stores.history
 
     def memory(self) -> IHistory:
         """The same of histories in memory."""
@@ -156,12 +160,12 @@ class ClusterMember(Capability):
 
     def queues(self) -> IQueueStore:
         """The same of queues."""
-        assert self._stores is not None
-        return self._stores.queues
+        assert self.stores is not None
+        return self.stores.queues
 
     def seen(self) -> ClusterShown:
         """The cluster as it is now, for operators."""
-        return cluster_seen(self._service, self._api, self._exchange, self._routes)
+        return cluster_seen(self._service, self._api, self.exchange, self._routes)
 
     def members(self) -> Iterable[int]:
         """The numbers of the nodes that should be there: by the log, or before it by the file. Members come and go."""
@@ -204,8 +208,8 @@ class ClusterMember(Capability):
 
     async def _leave(self) -> None:
         steps = [self._api.stop]
-        if self._stores is not None and self._sessions is not None:
-            hand_over = self._stores.hand_over_memory
+        if self.stores is not None and self._sessions is not None:
+            hand_over = self.stores.hand_over_memory
             steps = [self._sessions.settled, *steps, lambda: Deferred.fromCoroutine(hand_over())]
         for step in steps:
             await step().addTimeout(LEAVE_S, self._reactor).addErrback(_not_left)
@@ -213,13 +217,23 @@ class ClusterMember(Capability):
     def stopService(self) -> Deferred[None]:
         """Say goodbye to the other nodes, and close the log."""
         super().stopService()
-        self._exchange.stop()
+        self.exchange.stop()
+        self.processes.stop()
         self._routes.stop()
-        stores = self._stores
+        stores = self.stores
         if stores is None:
             return self._service.stopService()
         stores.slots.stop()
         return self._service.stopService().addCallback(lambda _: stores.stop())
+
+
+def message_options(config: Config) -> MessageOptions:
+    """Of the links between nodes. A frame takes a page of a history, which may end with a message of the largest size
+    and have another as its last value."""
+    section = config.cluster
+    assert section is not None
+    told_s = 0.2 if section.profile == "lan" else 1.0
+    return options_for(section.messages, told_s, READ_BYTES_MAX + 2 * config.limits.frame_bytes_max)
 
 
 def _not_left(failure: Failure) -> None:

@@ -12,6 +12,7 @@ from relay.admin.cluster import Change
 from relay.admin.table.cluster import ClusterShown, GroupSeen, Lag, MembersChanged, NodeSeen
 from relay.config.cluster import MEMBERS
 from relay.errors import Unsupported
+from relay.wire.remote import worker_of
 
 if TYPE_CHECKING:
     from relay.cluster.api import ClusterApi
@@ -30,6 +31,7 @@ def others(exchange: Exchange, routes: Routes | None = None) -> list[NodeSeen]:
             waiting_bytes=neighbours.post.waiting_bytes(each), names=len(each.known.bits),
         )
         for each in neighbours.all
+        if not worker_of(each.node)
         if not (each.forgotten and each.node in MEMBERS)
     ]  # fmt: skip
     return found if routes is None else [_routed(each, routes) for each in found]

@@ -151,9 +151,14 @@ class Core(Capability):
             self.hooks.tick(now_s)
 
 
+def _is_member(node: Capabilities) -> bool:
+    """Whether this process has the groups of slots of a cluster."""
+    return node.config.cluster is not None and not node.config.cluster.alone and node.keeps_data
+
+
 def _memory(node: Capabilities) -> Callable[[], IHistory]:
     """What gives the history in memory: this process's, that of all workers, or the cluster's."""
-    if node.config.cluster is not None and not node.config.cluster.alone:
+    if _is_member(node):
         from relay.node.cluster_member import ClusterMember
 
         return lambda: node[ClusterMember].memory()
@@ -166,11 +171,11 @@ def _memory(node: Capabilities) -> Callable[[], IHistory]:
 
 def _durable(node: Capabilities) -> Callable[[], IHistory]:
     """What gives the durable history: this node's own, or its cluster's, which is a capability behind this one."""
-    if node.place is not None:
+    if node.place is not None and not _is_member(node):
         from relay.node.workers.keeping import Keeping
 
         return lambda: node[Keeping].history("durable")
-    if node.config.cluster is None or node.config.cluster.alone:
+    if not _is_member(node):
         return lambda: node[Storage].stores.history_durable
     from relay.node.cluster_member import ClusterMember
 
@@ -179,7 +184,7 @@ def _durable(node: Capabilities) -> Callable[[], IHistory]:
 
 def _queues(node: Capabilities) -> Callable[[], IQueueStore]:
     """The same of queues."""
-    if node.config.cluster is None or node.config.cluster.alone:
+    if not _is_member(node):
         return lambda: node[Storage].queues
     from relay.node.cluster_member import ClusterMember
 

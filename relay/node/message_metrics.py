@@ -12,6 +12,7 @@ from relay.cluster.messages.exchange import Exchange
 from relay.cluster.messages.neighbour import Neighbour
 from relay.cluster.messages.routes import Routes
 from relay.core.moves.moves import Moves
+from relay.wire.remote import node_of
 
 ByPeer = type[CounterMetricFamily] | type[GaugeMetricFamily]
 
@@ -39,14 +40,18 @@ class MessageCollector(Collector):
         waiting = GaugeMetricFamily(
             "relay_cluster_messages_waiting_bytes", "Bytes that wait for the link to a peer.", labels=["peer"]
         )
-        for each in neighbours.all:
-            up.add_metric([str(each.node)], int(bool(each.known.bit & neighbours.usable)))
-            waiting.add_metric([str(each.node)], neighbours.post.waiting_bytes(each))
+        peers: dict[str, list[Neighbour]] = {}  # a node of a cluster stands for its workers
+        for each in sorted(neighbours.all, key=lambda each: each.node):
+            if node_of(each.node) != node_of(exchange.delivery.node):
+                peers.setdefault(str(node_of(each.node)), []).append(each)
+        for peer, (first, *_) in peers.items():
+            up.add_metric([peer], int(bool(first.known.bit & neighbours.usable)))
+            waiting.add_metric([peer], neighbours.post.waiting_bytes(first))
         yield from (up, waiting)
         for type_, name, text, value in BY_PEER:
             family = type_(f"relay_cluster_messages_{name}", text, labels=["peer"])
-            for each in neighbours.all:
-                family.add_metric([str(each.node)], value(each))
+            for peer, processes in peers.items():
+                family.add_metric([peer], sum(map(value, processes)))
             yield family
         questions, arrivals = exchange.delivery.questions, exchange.arrivals
         yield GaugeMetricFamily(

@@ -45,7 +45,7 @@ def capabilities(config: Config, place: Place | None = None) -> Iterator[type[Ca
         from relay.node.registry import Registered
 
         yield Registered
-    if config.cluster is not None:
+    if config.cluster is not None and not (place and place.number):
         from relay.node.cluster_member import ClusterMember
 
         yield ClusterMember

@@ -6,7 +6,7 @@ from __future__ import annotations
 import os
 import os.path
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -38,7 +38,7 @@ from relay.lasting import ISessionStore
 from relay.node.cluster import DIRECTORY
 from relay.node.core import Core
 from relay.node.joining import Joining
-from relay.records import Put, Settle
+from relay.records import LastValue, Publication, Put, Settle
 from relay.slot_commands import Pause
 from relay.store.past import Past
 from relay.store.sqlite_leaving import held_by
@@ -90,10 +90,12 @@ class SlotStores:
         self._ticker = LoopingCall(self._tick)
         self._ticker.clock = reactor
         self._command_bytes_max = section.proposal_bytes_max
+        self._here = told
+        self._workers: tuple[Told, Callable[[str, Sequence[LastValue]], object]] | None = None
         self._orphans: Orphans | None = None
         dice = self._dice = random.Random(os.urandom(16))
         self.slots = Slots(
-            reactor, self._open, reactor.callFromThread, told, lambda: dice.getrandbits(LIFE_BITS),
+            reactor, self._open, reactor.callFromThread, self._told, lambda: dice.getrandbits(LIFE_BITS),
             SlotOptions(
                 section.keys.write_timeout_s, section.proposal_bytes_max, _keys_s(config), config.store.keys_max,
                 idle_s=config.store.channel_idle_s,
@@ -137,8 +139,33 @@ class SlotStores:
         first = self._dice.getrandbits(LIFE_BITS - 1)
         store = SlotSessions(self.slots, exchange, self._reactor, core.prefix, first, self._command_bytes_max, own)
         replicated = Replicated(core.hub, core.sessions, store)
+        self.sessions = store
         self._orphans = store.serve(replicated)
         return replicated
+
+    def tell_workers(
+        self, told: Told, skipped: Callable[[], object], values: Callable[[str, Sequence[LastValue]], object]
+    ) -> None:
+        """The node has workers: they hear of publications, that some were passed over, and of last values."""
+        self._workers = told, values
+        self.slots.on_skipped.append(lambda has: skipped())
+
+    def _told(self, realm: str, channel: str, epoch: str, publication: Publication) -> None:
+        if self._workers is not None:
+            self._workers[0](realm, channel, epoch, publication)
+        self._here(realm, channel, epoch, publication)
+
+    def _learn(self, values: Sequence[LastValue]) -> None:
+        assert self._learnt is not None
+        self._learnt.learn(values)
+        if self._workers is not None:
+            self._workers[1]("learn", values)
+
+    def _found(self, values: Sequence[LastValue], done: Callable[[], None]) -> None:
+        assert self._learnt is not None
+        self._learnt.found(values, done)
+        if self._workers is not None:
+            self._workers[1]("values", values)
 
     def share_memory(self, core: Core, exchange: Exchange, new: Callable[[], Moving]) -> IHistory:
         """One history in memory for all nodes; ``new`` makes an empty one."""
@@ -202,7 +229,7 @@ class SlotStores:
 
     def _begun(self) -> None:
         if self._learnt is not None:
-            self.last_values.begin(self._learnt.learn, self._learnt.found, self._values_known)
+            self.last_values.begin(self._learn, self._found, self._values_known)
         if self._orphans is not None:
             self._orphans.start()
         self._joining.begin(self.slots, self.queues)

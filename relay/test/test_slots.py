@@ -215,7 +215,7 @@ class SlotTests(SynchronousTestCase):
         away = next(node for node in (1, 2, 3) if node != cluster.leader("c"))
         here, other = (node for node in (1, 2, 3) if node != away)
         heard: list[Callable[[str, str], bool]] = []
-        cluster.nodes[away].slots.on_skipped = heard.append
+        cluster.nodes[away].slots.on_skipped.append(heard.append)
         cluster.publish(here, "c", b"0")
         cluster.until(lambda: cluster.nodes[away].told["c"])
         for node in (here, other):

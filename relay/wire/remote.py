@@ -98,6 +98,25 @@ ORDER: Final = "order"
 """Likewise when it knows the targets ``behind`` and ``arrived``, and names of moves."""
 
 
+NODE_BITS: Final = 53
+WORKERS_MAX: Final = 64
+
+
+def process_of(node: int, worker: int) -> int:
+    """The number by which a worker of a cluster's node is known on links; that of worker 0 is the node's."""
+    return node | worker << NODE_BITS
+
+
+def node_of(process: int) -> int:
+    """The opposite."""
+    return process & (1 << NODE_BITS) - 1
+
+
+def worker_of(process: int) -> int:
+    """Likewise."""
+    return process >> NODE_BITS
+
+
 class Other(NamedTuple):
     """Another node: its number, the bit by which it is reached (0: it is not), and what its version knows."""
 

@@ -9,6 +9,7 @@
 ``announcements``, ``interest``      what other nodes must know of this one, and when they do
 ``directory``, ``mirror``            what is known of them: who has what; members that are watched here
 ``neighbour``, ``neighbours``        the other nodes, their links and losses
+``processes``                        the workers of all nodes reach each other over the links of the nodes
 ``work``                             what workers and leaders are asked beside messages
 ``far_history``, ``telling``         a history that one of them has for the others; who hears of what is stored
 ``routes``, ``paths``, ``ways``      through other nodes where there is no direct link; the cheapest path; the bytes

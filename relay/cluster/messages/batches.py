@@ -68,6 +68,9 @@ WORK: Final = 32
 WORKED: Final = 33
 LED_WORK: Final = 34
 LED_WORKED: Final = 35
+CREW: Final = 36
+WAYS: Final = 37
+HANDED: Final = 38
 
 ERROR: Final = 1
 """Flag of an answer."""

@@ -19,6 +19,7 @@ from relay.core.wheel import Wheel
 from relay.records import Append, Publication
 
 CROWDED_BYTES: Final = 4_194_304
+BEHIND_BYTES: Final = 3 * CROWDED_BYTES
 LOOK_S: Final = 0.01
 
 
@@ -63,6 +64,27 @@ class Telling:
             self._waiting.append(done)
         else:
             done()
+
+    def told(self, realm: str, channel: str, epoch: str, publication: Publication) -> None:
+        """A cluster has stored it, and nobody here can slow that down: a worker that does not keep up misses it."""
+        neighbours = self._neighbours
+        nodes = neighbours.usable if publication.retained else self._directory.members(realm, channel)
+        for there in neighbours.of(nodes & neighbours.usable):
+            who = self._work.who_is(there.node)
+            if who < 0 or who in self._away:
+                continue
+            if neighbours.post.waiting_bytes(there) > BEHIND_BYTES:
+                self._away.add(who)
+                self._catches_up(who)
+            else:
+                self._work.tell(who, "stored", [(realm, channel, epoch, publication)])
+
+    def _catches_up(self, who: int) -> None:
+        there = self._neighbours.by_node.get(self._work.node_of(who))
+        if there is not None and self._neighbours.post.waiting_bytes(there) > CROWDED_BYTES:
+            self._wheel.after(LOOK_S, lambda: self._catches_up(who))
+        else:
+            self.back(who)
 
     def _crowded(self) -> bool:
         neighbours = self._neighbours

@@ -102,6 +102,8 @@ class SlotSessions:
         own: ISessionStore | None = None,
     ) -> None:  # fmt: skip
         self.first = first
+        self.on_lost: list[Callable[[int], object]] = []
+        """Hear the numbers of sessions that another node has taken, as the core does."""
         self._slots = slots
         self._knows = exchange.delivery.knows
         self._holder = holder
@@ -140,12 +142,12 @@ class SlotSessions:
         self._brought = {self.first + at: each.number for at, each in enumerate(found, 1)}
         return [structs.replace(each, number=self.first + at) for at, each in enumerate(found, 1)]
 
-    def change(self, batch: Sequence[Change], done: Done) -> None:
-        """Store what is new."""
+    def change(self, batch: Sequence[Change], done: Done, holder: str = "") -> None:
+        """Store what is new; ``holder``: for another worker of this node."""
         waiting = _Batch(done)
         self._batches.append(waiting)
         try:
-            for slot, command in self._commands(batch):
+            for slot, command in self._commands(batch, holder or self._holder):
                 waiting.left += 1
                 unknown = {row.number for row in command.rows if row.number in self._new}
                 slot.line.send(command, partial(self._stored, waiting, command, unknown))
@@ -153,7 +155,7 @@ class SlotSessions:
             waiting.error = error
         self._ended(waiting)
 
-    def _commands(self, batch: Sequence[Change]) -> Iterator[tuple[Slot, Sessions]]:
+    def _commands(self, batch: Sequence[Change], holder: str) -> Iterator[tuple[Slot, Sessions]]:
         """Raises ``RelayError``."""
         groups: dict[int, tuple[Slot, _Commands]] = {}
         for each in batch:
@@ -170,7 +172,7 @@ class SlotSessions:
         for each in known:
             slot = slot_of(self._slots, self._devices[each.number])
             if slot.number not in groups:
-                groups[slot.number] = slot, _Commands(self._holder, limit, self._bytes_max - 2 * ROW_BYTES)
+                groups[slot.number] = slot, _Commands(holder, limit, self._bytes_max - 2 * ROW_BYTES)
             groups[slot.number][1].add(each, each.number in self._new)
         refused = None
         for slot, commands in groups.values():
@@ -214,7 +216,7 @@ class SlotSessions:
 
     def _other(self, slot: Slot, entry: Applied) -> None:
         operation = None if entry.command is None else entry.command.operation
-        if type(operation) is Adopt and operation.before == self._holder:
+        if type(operation) is Adopt:
             self._lost(entry.result)
 
     def _lost(self, numbers: Sequence[int]) -> None:
@@ -222,6 +224,8 @@ class SlotSessions:
         for number in numbers:
             if self._devices.pop(number, None) is not None:
                 self._core.lost(number)
+                for each in self.on_lost:
+                    each(number)
 
     def _adopted(self, found: StoredSession) -> None:
         assert self._core is not None

@@ -69,6 +69,11 @@ class Table(msgspec.Struct, frozen=True):
     groups: tuple[int, ...]
 
 
+def slot_number(realm: str, name: str) -> int:
+    """That of a channel or queue."""
+    return crc32(f"{realm}\0{name}".encode()) & (SLOTS - 1)
+
+
 class Slot:
     """One group of slots on this node."""
 
@@ -149,8 +154,8 @@ class Slots:
         self._options = options
         self._refuse = refuse
         self._on_begun = begun
-        self.on_skipped: Callable[[Callable[[str, str], bool]], object] = _nobody
-        """Hears that ``told`` was passed over, and for which channels: by realm and name."""
+        self.on_skipped: list[Callable[[Callable[[str, str], bool]], object]] = []
+        """Hear that ``told`` was passed over, and for which channels: by realm and name."""
         self._wall_s = wall_s
         self._looked = 0
         self._log_bytes: Callable[[], int] = int
@@ -159,6 +164,8 @@ class Slots:
         self.on_other: list[Callable[[Slot, Applied], object]] = []
         """Hear of each applied entry that another node proposed."""
         self._by_slot: list[Slot] = []
+        self.table: tuple[int, ...] = ()
+        """The group of each slot, once they are there."""
         self.numbered: dict[int, Slot] = {}
         """The groups, from when they are there until the stop."""
         self._begun = False
@@ -174,7 +181,7 @@ class Slots:
         """The group that has a channel. Raises ``Unavailable``."""
         if not self._by_slot:
             raise Unavailable("the node is stopping" if self._stopped else NOT_YET)
-        return self._by_slot[crc32(f"{realm}\0{name}".encode()) & (SLOTS - 1)]
+        return self._by_slot[slot_number(realm, name)]
 
     def __iter__(self) -> Iterator[Slot]:
         return iter(self.numbered.values())
@@ -271,6 +278,7 @@ class Slots:
             self._refuse(str(error))
             return
         self._by_slot, self.numbered = [slots[number] for number in table.groups], slots
+        self.table = table.groups
         for number in numbers:
             self._led(number)  # it may be known already
         looks = self._looks = LoopingCall(self._look_after, self._groups)
@@ -284,8 +292,8 @@ class Slots:
                 each(slot, entry)
 
     def _skipped(self, slot: Slot) -> None:
-        if self._by_slot:
-            self.on_skipped(lambda realm, name: self.of(realm, name) is slot)
+        for each in self.on_skipped if self._by_slot else ():
+            each(lambda realm, name: self.of(realm, name) is slot)
 
     def _led(self, number: int) -> None:
         for each in self.on_leader:
@@ -313,10 +321,6 @@ def _forget(slot: Slot, rows: list[tuple[str, str, int]]) -> None:
     """Have all nodes forget these channels."""
     if rows:
         slot.line.send(Forget(rows), _nothing)
-
-
-def _nobody(*arguments: object) -> None:
-    """Nobody wants to know."""
 
 
 def _nothing(entry: object, error: RelayError | None) -> None:

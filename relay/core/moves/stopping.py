@@ -14,7 +14,7 @@ from twisted.logger import Logger
 
 from relay.core.moves.leaving import Leaving
 from relay.wire.message import Message
-from relay.wire.remote import OFFER, Tally, Target
+from relay.wire.remote import OFFER, Tally, Target, node_of, worker_of
 
 if TYPE_CHECKING:
     from relay.core.moves.moves import Moves
@@ -89,11 +89,16 @@ class HandingOver:
             if isinstance(session.moving, Leaving) or now_s - self.offered.get(session.id, -AGAIN_S) < AGAIN_S:
                 continue
             self.offered[session.id] = now_s
-            self._moves.elsewhere.tell("-", Target(OFFER, session.id, node=self._next()), Message(0), None, None)
+            self._moves.elsewhere.tell("-", Target(OFFER, session.id, node=self._next(session)), Message(0), None, None)
 
-    def _next(self) -> int:
-        """The node whose turn it is, as a bit."""
-        others = self._moves.others()
+    def _next(self, session: Session) -> int:
+        """The node whose turn it is, as a bit. Not this node's other workers, which stop, too; for a session that is
+        found by its device a worker 0, which serves these."""
+        elsewhere, lasts = self._moves.elsewhere, session in self._moves.dialects
+        others = sum(
+            each.bit for each in elsewhere.others()
+            if node_of(each.node) != node_of(elsewhere.node) and not (lasts and worker_of(each.node))
+        ) or self._moves.others()  # fmt: skip
         while self._turns and not self._turns[0] & others:
             self._turns.popleft()
         if not self._turns:

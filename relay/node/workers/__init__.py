@@ -17,6 +17,7 @@
 ``datagrams``   those that came to a worker which does not have their connection
 ``keeping``     histories, queues, last values: worker 0 has them for all
 ``stores``      its stores, as the others use them
+``cluster``     where the node is one of a cluster; ``procedures``: those of its keys
 ``tables``      memberships and revoked tokens, which all have
 ==============  ====================================================================================================
 """

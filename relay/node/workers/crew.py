@@ -92,8 +92,9 @@ class Worker:
             return
         place = crew.place
         note = Note(
-            "configure", self.number, place.count, place.folder, place.start, place.path, place.logfile, tuple(sockets)
-        )
+            "configure", self.number, place.count, place.folder, place.start, place.path, place.logfile, tuple(sockets),
+            node=place.node,
+        )  # fmt: skip
         try:
             self._line.send(note, [file, *(each.fileno() for each in sockets.values())])
         finally:

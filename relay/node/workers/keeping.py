@@ -10,8 +10,10 @@ occurrences       go to worker 0, which has the webhooks
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable
-from typing import Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
@@ -34,27 +36,31 @@ from relay.node.workers.links import Links
 from relay.records import LastValue
 from relay.wire import kinds
 
-FIRST: Final = 1
-"""Worker 0's number on the links."""
+if TYPE_CHECKING:
+    from relay.node.workers.cluster import FarQueues
+
 HISTORIES: Final = ("memory", "durable")
 AGAIN_S: Final = 0.1
+SETTLE_S: Final = 2.0
+NUMBER_BITS: Final = 62
 
 
 @implementer(IQueueNodes)
 class Leader(QueueLinks):
-    """Worker 0 leads all queues, as soon as ``is_open``."""
+    """Worker 0, which is ``first`` on the links, leads all queues, as soon as ``is_open``."""
 
-    def __init__(self, node: int, exchange: Exchange, is_open: Callable[[], bool]) -> None:
-        super().__init__(node, exchange)
+    def __init__(self, first: int, exchange: Exchange, is_open: Callable[[], bool]) -> None:
+        super().__init__(exchange.delivery.node, exchange)
+        self._first = first
         self._is_open = is_open
 
     def leader(self, realm: str, queue: str) -> int:
         """As ``IQueueNodes``."""
-        return FIRST
+        return self._first
 
     def leads(self, realm: str, queue: str) -> bool:
         """As ``IQueueNodes``."""
-        return self._node == FIRST and self._is_open()
+        return self._node == self._first and self._is_open()
 
 
 class Keeping(Capability):
@@ -74,10 +80,27 @@ class Keeping(Capability):
         work = self._work = links.work
         self._learnt = LearntValues(core.hub, core.router.last_values)
         self._telling = Telling(links.exchange, work, core.hub.wheel, core.router.histories.told)
+        section = node.config.cluster
+        self._shares = section is not None and not section.alone
+        """Whether histories and queues are a cluster's."""
+        self._look: Callable[[], object] = _nothing
+        self._begun: Callable[[], object] = _nothing
+        self._settled: Callable[[], Deferred[None]] | None = None
+        self._settle: Callable[[Callable[[], object]], object] = _at_once
         (self._follow if self._number else self._serve)(work)
-        self._share_queues()
+        links.follow(self._telling.lost, _nothing if self._number else self._telling.back)
+        if section is not None:
+            (self._follow_cluster if self._number else self._serve_cluster)(work)
+        if not self._shares:
+            desk = core.router.queues.desk
+            self._share_queues(Leader(work.node_of(0), links.exchange, lambda: desk.is_open))
         assert core.hub.moves is not None
-        core.hub.moves.share(self._catch_up)
+        if self._number or not self._shares:
+            core.hub.moves.share(lambda then: self._settle(partial(self._catch_up, then)))
+
+    def tick(self, now_s: float) -> None:
+        """Tell the workers what has changed in the cluster."""
+        self._look()
 
     def history(self, kind: str) -> IHistory:
         """One for all workers."""
@@ -92,33 +115,74 @@ class Keeping(Capability):
 
     # --- queues -------------------------------------------------------------------------------------------------------
 
-    def _share_queues(self) -> None:
+    def _share_queues(self, nodes: Leader | FarQueues) -> QueueClients:
         hub, router = self._core.hub, self._core.router
         queues = router.queues
-        nodes = Leader(self._number + FIRST, self._exchange, lambda: queues.desk.is_open)
         clients = QueueClients(hub, nodes, queues.hosted, router.behind, self._core.prefix)
         host = QueueHost(hub, nodes, queues)
         nodes.use(host.asked, clients.told)
         queues.join(clients)
 
-        def lost(worker: int) -> None:
-            clients.lost(worker + FIRST)
-            host.lost(worker + FIRST)
-            self._telling.lost(worker)
+        def lost(node: int) -> None:
+            clients.lost(node)
+            host.lost(node)
 
-        def back(worker: int) -> None:
-            clients.look()
-            if not self._number:
-                self._telling.back(worker)
+        self._exchange.follow(lost, lambda node: clients.look())
+        return clients
 
-        self._links.follow(lost, back)
+    # --- in a cluster -------------------------------------------------------------------------------------------------
+
+    def _serve_cluster(self, work: Work) -> None:
+        from relay.node.cluster_member import ClusterMember
+        from relay.node.workers.cluster import ForWorkers
+        from relay.node.workers.procedures import ProceduresForWorkers
+
+        assert self._node.place is not None
+        member, hub = self._node[ClusterMember], self._core.hub
+        workers = ForWorkers(member, work, self._node.place.count, self._telling, partial(hub.clock.callLater, 0))
+        self._look = workers.look
+        self._links.follow(ProceduresForWorkers(hub, work).lost, workers.greet)
+        stores = member.stores
+        if stores is not None:
+            # Every node's worker 0 tells its own, when it has applied it.
+            own = OwnHistory(stores.history, lambda _, done: self._telling.tell((), done), self._telling.when_known)
+            own.serve("durable", work)
+            work.take("told", None, lambda worker, _, answer: stores.catch_up(lambda: answer(None, None)))
+
+    def _follow_cluster(self, work: Work) -> None:
+        from relay.cluster.slots.memory_node import MemoryNode
+        from relay.core.replicated_sessions import Replicated
+        from relay.node.workers.cluster import FarMember, FarQueues, FarSessions, Known
+        from relay.node.workers.procedures import FarProcedures
+
+        core, hub, section = self._core, self._core.hub, self._node.config.cluster
+        assert section is not None
+        known = Known(work, lambda: clients is None or clients.look())
+        clients: QueueClients | None = None
+        self.member = FarMember(known)
+        FarProcedures(hub, work, section.api == "local")
+        if not self._shares:
+            return
+        clients = self._share_queues(FarQueues(self._exchange, known))
+        memory = MemoryNode(known, self._exchange, core.router.histories, hub.wheel, hub.clock)
+        self._histories["memory"], self._settle = memory.history, memory.settle
+        work.take("learn", list[LastValue], lambda worker, values, answer: self._learnt.learn(values))
+        sessions = FarSessions(work, known, core.prefix, secrets.randbits(NUMBER_BITS))
+        replicated = Replicated(hub, core.sessions, sessions)
+        sessions.serve(replicated)
+        self._begun, self._settled = replicated.start, replicated.settled
+
+    def drain(self) -> Deferred[None] | None:
+        """What its sessions have left is known to the cluster before the worker ends."""
+        return None if self._settled is None else self._settled().addTimeout(SETTLE_S, self._node.reactor)
 
     # --- worker 0 -----------------------------------------------------------------------------------------------------
 
     def _serve(self, work: Work) -> None:
         storage, hub = self._node[Storage], self._core.hub
         stores = storage.stores
-        for kind, store in zip(HISTORIES, (stores.history_memory, stores.history_durable), strict=True):
+        own_stores = () if self._shares else (stores.history_memory, stores.history_durable)
+        for kind, store in zip(HISTORIES, own_stores, strict=False):
             own = self._histories[kind] = OwnHistory(store, self._telling.tell, self._telling.when_known)
             own.serve(kind, work)
 
@@ -132,10 +196,11 @@ class Keeping(Capability):
             storage.presence.last_seen(*whom, found)
 
         def keep(worker: int, batch: list[LastValue], answer: Answer) -> None:
-            if storage.last_values is None:
+            store = self._core.router.last_values.store
+            if store is None:
                 answer(None, None)
             else:
-                storage.last_values.keep(batch, lambda error: answer(None, error))
+                store.keep(batch, lambda error: answer(None, error))
 
         def occurred(worker: int, occurrence: Occurrence, answer: Answer) -> None:
             if hub.on_occurrence is not None:
@@ -187,6 +252,7 @@ class Keeping(Capability):
     def startService(self) -> None:
         """Ask what there is already."""
         super().startService()
+        self._begun()
         if self._number:
             self._begin()
 
@@ -198,6 +264,10 @@ class Keeping(Capability):
                 self._core.hub.wheel.after(AGAIN_S, self._begin)  # the link was lost: not all of it has come
 
         self._work.ask(0, "values", None, None, told)
+
+
+def _at_once(then: Callable[[], object]) -> None:
+    then()
 
 
 def _nothing(*told: Any) -> None:  # Any: whatever it is

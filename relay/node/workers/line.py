@@ -38,6 +38,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     logfile: str = ""
     listeners: tuple[tuple[str, str], ...] = ()
     text: str = ""
+    node: int = 0
 
 
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=str).encode

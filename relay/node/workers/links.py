@@ -33,6 +33,7 @@ from relay.node.sharing import Sharing
 from relay.node.workers.pages import ADDRESS as PAGES
 from relay.node.workers.pages import ArrivingFactory
 from relay.node.workers.tables import Tables
+from relay.wire.remote import node_of, process_of, worker_of
 
 NAME: Final = "workers"
 TOLD_S: Final = 0.2
@@ -53,7 +54,9 @@ class Links(Capability):
         self._entrances = node[Core].entrances
         self._node = node.place.number + 1
         self._boot = int.from_bytes(os.urandom(BOOT_BYTES), "big") + 1
-        options = options_for(ClusterMessages(), TOLD_S, node.config.limits.frame_bytes_max + PAGES_BYTES)
+        section = node.config.cluster
+        own = ClusterMessages() if section is None else section.messages
+        options = options_for(own, TOLD_S, 2 * node.config.limits.frame_bytes_max + PAGES_BYTES)
         links = self._links = _Transport(
             node.reactor, b"", self._hello, self._check, _nothing, _nothing, random.random, os.urandom,
             LinkOptions(
@@ -64,15 +67,46 @@ class Links(Capability):
         )  # fmt: skip
         sharing = Sharing(node[Core].hub, node[Core].sessions, node[Authenticators].revocations)
         self.tables = Tables(node.place.number, node.place.count, sharing.tables, lambda: self.work)
-        self.exchange = join(node, self._node, self._boot, links, options, self.tables)
-        self.work = Work(self.exchange)
-        self.tables.serve(self.work)
+        self._owns = section is None or not node.keeps_data
+        """Whether the exchange is not the cluster's member's."""
+        if section is None:
+            self.exchange = join(node, self._node, self._boot, links, options, self.tables)
+            self.work = Work(self.exchange)
+            self.tables.serve(self.work)
+            links.use(self.exchange.neighbours)
+        else:
+            self._join_cluster(node)
         self._lost: list[Callable[[int], object]] = [self.work.lost]
         self._back: list[Callable[[int], object]] = [self.work.back, self.tables.greet]
-        self.exchange.follow(partial(_each, self._lost), partial(_each, self._back))
-        links.use(self.exchange.neighbours)
+        self.exchange.follow(partial(_each, self.work, self._lost), partial(_each, self.work, self._back))
         self.member = Linked("workers", "", self.exchange)
-        self.collectors = (MessageCollector(self.exchange, node[Core].hub.moves),)
+        if self._owns:
+            self.collectors = (MessageCollector(self.exchange, node[Core].hub.moves),)
+
+    def _join_cluster(self, node: Capabilities) -> None:
+        """The workers of all nodes are neighbours."""
+        from relay.cluster.messages.processes import FurtherProcess
+        from relay.node.cluster_member import ClusterMember, message_options
+
+        place = self._place
+        if self._owns:
+            processes = FurtherProcess(place.node, self._links)
+            number = process_of(place.node, place.number)
+            self.exchange = join(node, number, self._boot, processes, message_options(node.config), self.tables)
+            processes.start(self.exchange.neighbours)
+            self._links.use(processes.workers)
+        else:
+            self.exchange = node[ClusterMember].exchange
+            place.node = self.exchange.delivery.node
+            self._links.use(node[ClusterMember].processes.join(self._links))
+        self.work = Work(
+            self.exchange, partial(process_of, place.node),
+            lambda process: worker_of(process) if node_of(process) == place.node else -1,
+        )  # fmt: skip
+        if self._owns:
+            self.tables.serve(self.work)
+        else:
+            self.tables.serve_cluster(self.work, node[ClusterMember].shared)
 
     def follow(self, lost: Callable[[int], object], back: Callable[[int], object]) -> None:
         """``lost(worker)`` is called for each that ends or is silent, ``back(worker)`` for each that comes."""
@@ -93,7 +127,8 @@ class Links(Capability):
         for number in range(self._place.count):
             if number != own:
                 self._links.add(number + 1, ADDRESS.format(folder, number))
-        self.exchange.start()
+        if self._owns:
+            self.exchange.start()
         self._links.start()
 
     def _listen(self, address: str, factory: Factory) -> None:
@@ -103,7 +138,8 @@ class Links(Capability):
     def stopService(self) -> Deferred[Any] | None:  # Any: nobody looks at the result
         """Leave the others."""
         super().stopService()
-        self.exchange.stop()
+        if self._owns:
+            self.exchange.stop()
         self._links.stop()
         stopped = DeferredList([maybeDeferred(each.stopListening) for each in self._ports])
         return stopped if self._place.number else stopped.addBoth(self._remove)
@@ -141,9 +177,10 @@ class _Lines(LinkLines):
         """It came, or is gone."""
 
 
-def _each(functions: list[Callable[[int], object]], node: int) -> None:
-    for each in functions:
-        each(node - 1)
+def _each(work: Work, functions: list[Callable[[int], object]], node: int) -> None:
+    worker = work.who_is(node)
+    for each in functions if worker >= 0 else ():
+        each(worker)
 
 
 def _nothing(*told: object) -> None:

@@ -21,7 +21,7 @@ Row = tuple[str, str, str, list[tuple[str, dict[str, str], float]]]
 
 WAIT_S: Final = 2.0
 """A worker that has not answered by then is left out."""
-HIGHEST: Final = ("relay_event_loop_lag_seconds", "relay_event_loop_lag_max_seconds")
+HIGHEST: Final = ("relay_event_loop_lag_seconds", "relay_event_loop_lag_max_seconds", "relay_cluster_messages_up")
 FIRST: Final = ("process_start_time_seconds", "relay_last_values", "relay_last_value_bytes")
 """Every worker has the same, or worker 0 speaks for all."""
 
@@ -71,17 +71,25 @@ class Everywhere:
     # What several workers have is counted once.
 
     def _users(self) -> Iterator[tuple[str, int]]:
-        places = self._links.exchange.directory.places
+        places, workers = self._links.exchange.directory.places, self._workers()
         for name in {*self._hub.realms, *places}:
             own, others = _of(self._hub, name, "users"), places[name].users if name in places else {}
-            yield name, len(own) + sum(each not in own for each in others)
+            yield name, len(own) + sum(each not in own for each, bits in others.items() if bits & workers)
 
     def _channels(self) -> Iterator[tuple[str, int]]:
-        places = self._links.exchange.directory.places
+        places, workers = self._links.exchange.directory.places, self._workers()
         for name in {*self._hub.realms, *places}:
             own, others = _of(self._hub, name, "channels"), places[name].members if name in places else None
-            more = 0 if others is None else sum(each not in own for each in others.names) + len(others.patterns)
+            more = 0
+            if others is not None:
+                more = sum(each not in own for each, bits in others.names.items() if bits & workers)
+                more += len(others.patterns)
             yield name, len(own) + more
+
+    def _workers(self) -> int:
+        """Those of this node, as bits."""
+        work = self._links.work
+        return sum(each.known.bit for each in self._links.exchange.neighbours.all if work.who_is(each.node) >= 0)
 
 
 def _of(hub: Hub, realm: str, what: str) -> Any:  # Any: a table by name

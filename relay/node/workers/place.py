@@ -17,7 +17,7 @@ from relay.node.workers.sockets import Sockets
 class Place:
     """``number``: 0 is the node itself. ``path``: the configuration's file; ``logfile``: where the log is written;
     ``folder`` has the sockets of the links; ``start`` is another text at each start of the node. ``complete``: all have
-    been there."""
+    been there. ``node``: the node's number in its cluster; 0: it has none."""
 
     number: int
     count: int
@@ -27,6 +27,7 @@ class Place:
     folder: str = ""
     start: str = ""
     complete: bool = True
+    node: int = 0
 
 
 def first(config: Config, path: str | None, logfile: str) -> Place | None:
@@ -51,6 +52,6 @@ def problems(config: Config) -> Iterator[str]:
     """Sentences for what does not go with several workers."""
     if not can_share() and config.workers != "auto":
         yield "workers: this system does not spread the connections of a port over processes (Linux does); set it to 1"
-    for name in ("cluster", "mesh", "redis"):
+    for name in ("mesh", "redis"):
         if getattr(config, name) is not None and count_of(config) > 1:
             yield f"workers: does not go with the section {name}; run a node of its own for each core"

@@ -143,7 +143,7 @@ def main() -> None:
     make_steady(reactor)
     take_all(0)
     look_beside(note.path)
-    place = Place(note.number, note.count, sockets, note.path, note.logfile, note.folder, note.start)
+    place = Place(note.number, note.count, sockets, note.path, note.logfile, note.folder, note.start, node=note.node)
     try:
         Process(place, config, end, reactor, levels, writer).start()
     except ConfigError as error:

@@ -6,15 +6,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.cluster.messages.work import Answer, Work
 from relay.elsewhere import IShared
 from relay.errors import RelayError
+
+if TYPE_CHECKING:
+    from relay.cluster.shared import Shared
 
 log = Logger(namespace="relay.workers")
 
@@ -42,6 +46,30 @@ class Tables:
             work.take("changed", list[Row], lambda worker, rows, answer: self._changed(rows))
         else:
             work.take("put", Row, self._put)
+            work.take("want", Row, self._put)
+
+    def serve_cluster(self, work: Work, shared: Shared) -> None:
+        """Worker 0 of a cluster's node: the cluster has the order, and rows go by their keys there."""
+
+        def put(worker: int, row: tuple[str, str, bytes], answer: Answer) -> None:
+            def failed(failure: Failure) -> None:
+                failure.trap(RelayError)
+                answer(None, failure.value)
+
+            Deferred.fromCoroutine(shared.put(*row)).addCallbacks(lambda _: answer(None, None), failed)
+
+        def want(worker: int, row: Row, answer: Answer) -> None:
+            shared.want_for_another(*row)
+            answer(None, None)
+
+        def changed(table: str, key: str, value: bytes | None) -> None:
+            if table in self._tables:
+                self._note(table, key, value)
+                work.tell_all(self._count, "changed", [(table, key, value)])
+
+        work.take("put", tuple[str, str, bytes], put)
+        work.take("want", Row, want)
+        shared.on_changed.append(changed)
 
     def greet(self, worker: int) -> None:
         """It has just come: worker 0 tells it all."""
@@ -55,18 +83,18 @@ class Tables:
     async def put(self, table: str, name: str, value: bytes) -> None:
         """Have it on all workers. Raises ``RelayError``."""
         done: Deferred[None] = Deferred()
-        self._ask(table, name, value, lambda _, error: done.callback(None) if error is None else done.errback(error))
+        self._ask("put", (table, name, value), lambda _, error: done.errback(error) if error else done.callback(None))
         await done
 
     def want(self, table: str, name: str, value: bytes | None) -> None:
         """The same, without waiting; None: remove it."""
-        self._ask(table, name, value, _done)
+        self._ask("want", (table, name, value), _done)
 
-    def _ask(self, table: str, name: str, value: bytes | None, done: Answer) -> None:
+    def _ask(self, what: str, row: Row, done: Answer) -> None:
         if self._number:
-            self._work().ask(0, "put", (table, name, value), None, done)
+            self._work().ask(0, what, row, None, done)
         else:
-            self._put(0, (table, name, value), done)
+            self._put(0, row, done)
 
     def _put(self, worker: int, row: Row, answer: Answer) -> None:
         self._changed([row])
@@ -76,13 +104,16 @@ class Tables:
 
     def _changed(self, rows: list[Row]) -> None:
         for table, name, value in rows:
-            before = self._known.get((table, name))
-            if value is None:
-                self._known.pop((table, name), None)
-            else:
-                self._known[table, name] = value
+            before = self._note(table, name, value)
             if value != before:
                 self._tables[table](value, before)
+
+    def _note(self, table: str, name: str, value: bytes | None) -> bytes | None:
+        """What there was before."""
+        before = self._known.pop((table, name), None)
+        if value is not None:
+            self._known[table, name] = value
+        return before
 
 
 def _done(found: object, error: RelayError | None) -> None:

@@ -1,0 +1,137 @@
+"""The procedures ``$raft.…`` at a worker beside worker 0, which answers them: the door is where the client is."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from zope.interface import implementer
+
+from relay import errors
+from relay.app_routes import routes_of
+from relay.cluster.messages.work import Answer, Work
+from relay.cluster.procedures import PREFIX, ClusterProcedures, KeyValueProcedures
+from relay.config.auth import Permit
+from relay.core.hub import Hub
+from relay.core.identity import Identity
+from relay.core.own_procedures import Door
+from relay.core.permissions import permissions_for
+from relay.core.realm import LocalDirectory, Realm
+from relay.core.session import Session
+from relay.interfaces import IAnswer, ILocalProvider
+from relay.wire import kinds
+from relay.wire.message import Message
+
+Asked = tuple[int, str, bytes, int]
+"""A number, and name, body and codec of the pull."""
+Said = tuple[bytes, int]
+
+
+@implementer(ILocalProvider)
+class FarProcedures:
+    """``local``: whether clients of this machine may call them."""
+
+    def __init__(self, hub: Hub, work: Work, local: bool) -> None:
+        self._work = work
+        self._open: dict[int, IAnswer] = {}
+        self._count = 0
+        hub.doors[PREFIX] = Door(PREFIX, local)
+        for kind in (KeyValueProcedures, ClusterProcedures):
+            found = routes_of(object.__new__(kind), "", True)  # for the names only
+            hub.provide({name: self for each in found for name in each.names})
+        work.take("raft goes on", tuple[int, Said], self._more)
+
+    def pull(self, session: Session, message: Message, answer: IAnswer) -> None:
+        """As ``ILocalProvider``."""
+        self._count = number = self._count + 1
+        self._open[number] = answer
+        answer.on_cancel = partial(self._work.tell, 0, "raft no more", number)
+
+        def done(said: Said | None, error: errors.RelayError | None) -> None:
+            self._say(self._open.pop(number), error or said, False)
+
+        self._work.ask(0, "raft", (number, message.name, message.body, message.codec), Said, done)
+
+    def push(self, session: Session, message: Message) -> None:
+        """As ``ILocalProvider``."""
+        raise errors.NoProvider(f"{message.name} accepts no pushes", temporary=False)
+
+    def _more(self, worker: int, told: tuple[int, Said], answer: Answer) -> None:
+        if told[0] in self._open:
+            self._say(self._open[told[0]], told[1], True)
+
+    @staticmethod
+    def _say(answer: IAnswer, said: Said | errors.RelayError | None, more: bool) -> None:
+        try:
+            if isinstance(said, tuple):
+                answer.reply(*said, more)
+            elif said is not None:
+                answer.fail(said)
+        except errors.RelayError as error:  # too large for a client
+            answer.fail(error)
+
+
+@implementer(IAnswer)
+class _Back:
+    """The way back to another worker."""
+
+    def __init__(self, more: Callable[[Said], object], end: Answer) -> None:
+        self.done = False
+        self.on_cancel: Callable[[], None] | None = None
+        self._more = more
+        self._end = end
+
+    def reply(self, body: bytes, codec: int, more: bool = False, fields: dict[int, Any] | None = None) -> None:
+        if more and not self.done:
+            self._more((body, codec))
+        elif not self.done:
+            self.done = True
+            self._end((body, codec), None)
+
+    def fail(self, error: errors.RelayError) -> None:
+        if not self.done:
+            self.done = True
+            self._end(None, error)
+
+    def cancel(self) -> None:
+        self.fail(errors.Cancelled())
+        if self.on_cancel is not None:
+            self.on_cancel()
+
+
+class ProceduresForWorkers:
+    """Worker 0's side."""
+
+    def __init__(self, hub: Hub, work: Work) -> None:
+        self._hub = hub
+        self._work = work
+        self._open: dict[tuple[int, int], _Back] = {}
+        nobody = Identity("", "default", permissions_for(Permit(), ""), "worker")
+        self._caller = Session(hub, "worker", nobody, Realm("default", LocalDirectory()), "", 0.0, lambda *_: None)
+        work.take("raft", Asked, self._asked)
+        work.take("raft no more", int, lambda worker, number, answer: self._cancel((worker, number)))
+
+    def lost(self, worker: int) -> None:
+        """Nobody waits there any more."""
+        for key in [key for key in self._open if key[0] == worker]:
+            self._cancel(key)
+
+    def _cancel(self, key: tuple[int, int]) -> None:
+        if key in self._open:
+            self._open[key].cancel()
+
+    def _asked(self, worker: int, asked: Asked, answer: Answer) -> None:
+        number, name, body, codec = asked
+        door = self._hub.doors[PREFIX]
+        assert isinstance(door, Door)
+        if door.closed:
+            raise errors.Unavailable(door.closed)
+
+        def end(said: Said | None, error: errors.RelayError | None) -> None:
+            del self._open[worker, number]
+            answer(said, error)
+
+        back = _Back(lambda said: self._work.tell(worker, "raft goes on", (number, said)), end)
+        self._open[worker, number] = back
+        self._hub.local[name].pull(self._caller, Message(kinds.PULL, name, body, codec, 0, 1), back)
