@@ -53,7 +53,7 @@ class Process:
         outer: Any = Links(world, own, False)
         self.under: Any = FurtherProcess(node_of(own), inner)
         if not worker_of(own):
-            self.under = FirstProcess(own, outer, world.clock, 0)  # type: ignore[arg-type]  # it has what is used
+            self.under = FirstProcess(own, outer, world.clock, 0)
             if WORKERS[own] > 1:
                 self.under.join(inner)
         self.under.start(Side(self.linked, self.unlinked, self.received))

@@ -73,7 +73,7 @@ class WorkerNodes(SynchronousTestCase):
             await each.subscribe("plain", heard[number])
             await each.register(f"who.{number}", partial(lambda number, call: number, number))
         for number, each in enumerate(clients):
-            await until_async(partial(each.publish, "plain", number), lambda found: found.reached == len(clients))
+            await until_async(partial(each.publish, "plain", number), lambda found: found and found.reached == 5)
         await until(lambda: all(set(each) == set(range(len(clients))) for each in heard))
         for each in clients:
             self.assertEqual([(await each.pull(f"who.{at}")).value for at in range(5)], list(range(5)))

@@ -157,7 +157,7 @@ class Keeping(Capability):
 
         core, hub, section = self._core, self._core.hub, self._node.config.cluster
         assert section is not None
-        known = Known(work, lambda: clients is None or clients.look())
+        known = Known(work, lambda: None if clients is None else clients.look())
         clients: QueueClients | None = None
         self.member = FarMember(known)
         FarProcedures(hub, work, section.api == "local")

@@ -53,7 +53,8 @@ class Tables:
 
         def put(worker: int, row: tuple[str, str, bytes], answer: Answer) -> None:
             def failed(failure: Failure) -> None:
-                failure.trap(RelayError)
+                if not isinstance(failure.value, RelayError):
+                    failure.raiseException()
                 answer(None, failure.value)
 
             Deferred.fromCoroutine(shared.put(*row)).addCallbacks(lambda _: answer(None, None), failed)
