@@ -119,7 +119,7 @@ class ClusterMember(Capability):
         self._service.startService()
         section = self._service.config
         within_s = math.inf if section.is_member else section.messages.meeting_s
-        self._exchange.delivery.meeting.begin(self._expected, within_s)
+        self.exchange.delivery.meeting.begin(self._expected, within_s)
 
     def _expected(self) -> list[int]:
         """The nodes for which clients wait at the start. A member waits for itself until it has joined, however long:
@@ -127,7 +127,7 @@ class ClusterMember(Capability):
         section, dialers = self._service.config, self._service.message_links.dialers
         if section.is_member:
             if self._joined_s is None:
-                slots = [] if self._stores is None else [each.number for each in self._stores.slots]
+                slots = [] if self.stores is None else [each.number for each in self._stores.slots]
                 if self._service.groups is None or not has_joined(self._service.groups, slots):
                     return [section.node]
                 self._joined_s = self._reactor.seconds()

@@ -291,6 +291,10 @@ class FurtherProcess:
         """``upper`` hears of all processes."""
         self._upper = upper
 
+    def expected(self) -> list[int]:
+        """Worker 0, and the processes of other nodes that it has named."""
+        return [self._node, *self._ways]
+
     def send(self, node: int, lane: int, frame: bytes) -> bool:
         """Queue a frame for a process."""
         if node_of(node) == self._node:

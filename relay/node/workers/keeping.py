@@ -27,7 +27,7 @@ from relay.core.channels.learnt_values import STEP, LearntValues
 from relay.core.occurrences import Occurrence
 from relay.core.queues.clients import QueueClients
 from relay.core.queues.host import QueueHost
-from relay.errors import RelayError
+from relay.errors import RelayError, Unavailable
 from relay.interfaces import IHistory, IQueueNodes, ISharedHistory
 from relay.node.capability import Capabilities, Capability
 from relay.node.core import Core
@@ -147,7 +147,11 @@ class Keeping(Capability):
             # Every node's worker 0 tells its own, when it has applied it.
             own = OwnHistory(stores.history, lambda _, done: self._telling.tell((), done), self._telling.when_known)
             own.serve("durable", work)
-            work.take("told", None, lambda worker, _, answer: stores.catch_up(lambda: answer(None, None)))
+
+            def told(worker: int, _: None, answer: Answer) -> None:
+                stores.catch_up(lambda done: answer(None, None if done else Unavailable("no majority answers")))
+
+            work.take("told", None, told)
 
     def _follow_cluster(self, work: Work) -> None:
         from relay.cluster.slots.memory_node import MemoryNode

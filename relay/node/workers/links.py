@@ -69,6 +69,7 @@ class Links(Capability):
         self.tables = Tables(node.place.number, node.place.count, sharing.tables, lambda: self.work)
         self._owns = section is None or not node.keeps_data
         """Whether the exchange is not the cluster's member's."""
+        self._meet: Callable[[], object] = _nothing
         if section is None:
             self.exchange = join(node, self._node, self._boot, links, options, self.tables)
             self.work = Work(self.exchange)
@@ -88,12 +89,14 @@ class Links(Capability):
         from relay.cluster.messages.processes import FurtherProcess
         from relay.node.cluster_member import ClusterMember, message_options
 
-        place = self._place
+        place, section = self._place, node.config.cluster
+        assert section is not None
         if self._owns:
             processes = FurtherProcess(place.node, self._links)
             number = process_of(place.node, place.number)
             self.exchange = join(node, number, self._boot, processes, message_options(node.config), self.tables)
             processes.start(self.exchange.neighbours)
+            self._meet = partial(self.exchange.delivery.meeting.begin, processes.expected, section.messages.meeting_s)
             self._links.use(processes.workers)
         else:
             self.exchange = node[ClusterMember].exchange
@@ -130,6 +133,7 @@ class Links(Capability):
         if self._owns:
             self.exchange.start()
         self._links.start()
+        self._meet()
 
     def _listen(self, address: str, factory: Factory) -> None:
         endpoint = serverFromString(self._reactor, f"{address}:mode=600:lockfile=0")
