@@ -108,6 +108,9 @@ class WorkerNodes(SynchronousTestCase):
             await surely(partial(each.pull, "$raft.put", {"key": "k", "value": str(number)}))
             found = await surely(partial(clients[number - 1].pull, "$raft.get", {"key": "k"}))
             self.assertEqual(found.value["value"], str(number))
+            await surely(partial(each.pull, "$config.put", {"name": "app", "text": f"[{number}]", "format": "json"}))
+            found = await surely(partial(clients[number - 1].pull, "$config.get", {"name": "app"}))
+            self.assertEqual(found.value["value"], [number])
 
     async def operators(self, clients: list[Client]) -> None:
         """They see three nodes, whichever process they ask."""

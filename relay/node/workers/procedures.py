@@ -1,4 +1,4 @@
-"""The procedures ``$raft.…`` at a worker beside worker 0, which answers them: the door is where the client is."""
+"""The procedures ``$raft.…`` and ``$config.…`` at another worker: worker 0 answers, the door is at the client."""
 
 from __future__ import annotations
 
@@ -20,11 +20,13 @@ from relay.core.permissions import permissions_for
 from relay.core.realm import LocalDirectory, Realm
 from relay.core.session import Session
 from relay.interfaces import IAnswer, ILocalProvider
+from relay.node.app_config import PREFIX as CONFIG_PREFIX
+from relay.node.app_config import AppConfig
 from relay.wire import kinds
 from relay.wire.message import Message
 
-Asked = tuple[int, str, bytes, int]
-"""A number, and name, body and codec of the pull."""
+Asked = tuple[int, str, bytes, int, str, str, Permit]
+"""A number; name, body and codec of the pull; realm, user and permissions of who asks."""
 Said = tuple[bytes, int]
 
 
@@ -36,8 +38,8 @@ class FarProcedures:
         self._work = work
         self._open: dict[int, IAnswer] = {}
         self._count = 0
-        hub.doors[PREFIX] = Door(PREFIX, local)
-        for kind in (KeyValueProcedures, ClusterProcedures):
+        hub.doors |= {each: Door(each, local) for each in (PREFIX, CONFIG_PREFIX)}
+        for kind in (KeyValueProcedures, ClusterProcedures, AppConfig):
             found = routes_of(object.__new__(kind), "", True)  # for the names only
             hub.provide({name: self for each in found for name in each.names})
         work.take("raft goes on", tuple[int, Said], self._more)
@@ -51,7 +53,8 @@ class FarProcedures:
         def done(said: Said | None, error: errors.RelayError | None) -> None:
             self._say(self._open.pop(number), error or said, False)
 
-        self._work.ask(0, "raft", (number, message.name, message.body, message.codec), Said, done)
+        who = session.realm.name, session.user, session.identity.permissions.permit
+        self._work.ask(0, "raft", (number, message.name, message.body, message.codec, *who), Said, done)
 
     def push(self, session: Session, message: Message) -> None:
         """As ``ILocalProvider``."""
@@ -107,8 +110,6 @@ class ProceduresForWorkers:
         self._hub = hub
         self._work = work
         self._open: dict[tuple[int, int], _Back] = {}
-        nobody = Identity("", "default", permissions_for(Permit(), ""), "worker")
-        self._caller = Session(hub, "worker", nobody, Realm("default", LocalDirectory()), "", 0.0, lambda *_: None)
         work.take("raft", Asked, self._asked)
         work.take("raft no more", int, lambda worker, number, answer: self._cancel((worker, number)))
 
@@ -122,8 +123,8 @@ class ProceduresForWorkers:
             self._open[key].cancel()
 
     def _asked(self, worker: int, asked: Asked, answer: Answer) -> None:
-        number, name, body, codec = asked
-        door = self._hub.doors[PREFIX]
+        number, name, body, codec, realm, user, permit = asked
+        door = self._hub.doors[name.partition(".")[0]]
         assert isinstance(door, Door)
         if door.closed:
             raise errors.Unavailable(door.closed)
@@ -134,4 +135,6 @@ class ProceduresForWorkers:
 
         back = _Back(lambda said: self._work.tell(worker, "raft goes on", (number, said)), end)
         self._open[worker, number] = back
-        self._hub.local[name].pull(self._caller, Message(kinds.PULL, name, body, codec, 0, 1), back)
+        identity = Identity(user, realm, permissions_for(permit, user), "worker")
+        caller = Session(self._hub, "worker", identity, Realm(realm, LocalDirectory()), "", 0.0, lambda *_: None)
+        self._hub.local[name].pull(caller, Message(kinds.PULL, name, body, codec, 0, 1), back)
