@@ -127,7 +127,7 @@ class ClusterMember(Capability):
         section, dialers = self._service.config, self._service.message_links.dialers
         if section.is_member:
             if self._joined_s is None:
-                slots = [] if self.stores is None else [each.number for each in self._stores.slots]
+                slots = [] if self.stores is None else [each.number for each in self.stores.slots]
                 if self._service.groups is None or not has_joined(self._service.groups, slots):
                     return [section.node]
                 self._joined_s = self._reactor.seconds()

@@ -215,7 +215,15 @@ class Keeping(Capability):
         work.take("last seen", tuple[str, str], last_seen)
         work.take("keep values", list[LastValue], keep)
         work.take("occurred", Occurrence, occurred)
-        work.take("values", None, lambda worker, _, answer: self._tell_values(worker, None, answer))
+        work.take("values", None, self._begins)
+
+    def _begins(self, worker: int, _: None, answer: Answer) -> None:
+        """It serves clients no sooner than worker 0, which may wait for its cluster, and for revoked tokens."""
+        meeting = self._exchange.delivery.meeting
+        if meeting.over:
+            self._tell_values(worker, None, answer)
+        else:
+            meeting.after(partial(self._tell_values, worker, None, answer))
 
     def _tell_values(self, worker: int, left: list[LastValue] | None, answer: Answer) -> None:
         """All last values, in steps."""
