@@ -24,6 +24,7 @@ and none passes another. Everything else that decides is in the command or in th
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -213,6 +214,10 @@ decode: Final = msgspec.msgpack.Decoder(Command).decode
 """Raises ``msgspec.DecodeError``."""
 
 
+_retention: Final = lru_cache(maxsize=256)(Retention)
+"""Publications have few different ones, and stores tell by identity that a channel's is still the same."""
+
+
 def appends_of(batch: Iterable[Append]) -> Appends:
     """The command for ``batch``."""
     return Appends([
@@ -268,7 +273,7 @@ def batch_of(operation: Operation) -> list[Any]:  # Any: Append, Put or Settle
         return []
     return [
         Append(
-            each.realm, each.channel, each.frame, each.at_ms, Retention(*each.retention), each.expires_ms, each.key,
+            each.realm, each.channel, each.frame, each.at_ms, _retention(*each.retention), each.expires_ms, each.key,
             0, each.retained, digest=each.digest,
         )
         for each in operation.rows

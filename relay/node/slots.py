@@ -150,10 +150,12 @@ class SlotStores:
         self._workers = told, values
         self.slots.on_skipped.append(lambda has: skipped())
 
-    def _told(self, realm: str, channel: str, epoch: str, publication: Publication) -> None:
-        if self._workers is not None:
-            self._workers[0](realm, channel, epoch, publication)
+    def _told(self, realm: str, channel: str, epoch: str, publication: Publication) -> object:
+        if self._workers is None:
+            return self._here(realm, channel, epoch, publication)
+        self._workers[0](realm, channel, epoch, publication)
         self._here(realm, channel, epoch, publication)
+        return True
 
     def _learn(self, values: Sequence[LastValue]) -> None:
         assert self._learnt is not None

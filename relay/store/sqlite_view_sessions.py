@@ -93,8 +93,8 @@ class ViewSessions:
         self._store = store
 
     def holders(self, done: Callable[[list[str] | RelayError], None]) -> None:
-        """All who hold a session."""
-        self._ask(lambda file: [holder for (holder,) in file.execute(_HOLDERS)], done)
+        """All who hold a session, as far as that is in the file: it is asked every second, and wakes no writer."""
+        self._read(lambda file: [holder for (holder,) in file.execute(_HOLDERS)], done)
 
     def held_by(self, holder: str, limit: int, done: Callable[[list[int] | RelayError], None]) -> None:
         """The numbers of some of its sessions."""
@@ -112,10 +112,10 @@ class ViewSessions:
         self._ask(lambda file: [found for each in numbers for found in _session(file, each, holder)], done)
 
     def _ask(self, ask: Callable[[sqlite3.Connection], object], done: Callable[[Any], None]) -> None:  # Any: of ask
-        def settled(_: object) -> None:
-            self._store.ask(Read(lambda reader: reader.at_one_moment(ask), done, lambda error: error))
+        self._store.submit(CallOp(lambda writer: None, lambda _: self._read(ask, done)))
 
-        self._store.submit(CallOp(lambda writer: None, settled))
+    def _read(self, ask: Callable[[sqlite3.Connection], object], done: Callable[[Any], None]) -> None:  # Any: of ask
+        self._store.ask(Read(lambda reader: reader.at_one_moment(ask), done, lambda error: error))
 
 
 def _session(file: sqlite3.Connection, number: int, holder: str) -> list[StoredSession]:

@@ -13,7 +13,8 @@ from relay.records import LastValue, Publication
 from relay.slot_commands import Appends, Values, values_of
 
 Told = Callable[[str, str, str, Publication], object]
-"""Hears the realm, channel and epoch of a publication that was stored, and the publication."""
+"""Hears the realm, channel and epoch of a publication that was stored, and the publication. False: nobody is there for
+those of the channel that are not retained."""
 
 
 @implementer(IFiledMachine)
@@ -65,10 +66,13 @@ class SlotMachine:
             again, self._again = self._again, None
             again()
         command = entry.command
+        unheard: set[tuple[str, str]] = set()
         for each in entry.batch if entry.taken and command and type(command.operation) is Appends else ():
-            if each.error is None and not each.repeated:
+            place = each.realm, each.channel
+            if each.error is None and not each.repeated and (each.retained or place not in unheard):
                 publication = Publication(each.offset, each.at_ms, each.expires_ms, each.frame, each.retained)
-                self._told(each.realm, each.channel, each.epoch, publication)
+                if self._told(each.realm, each.channel, each.epoch, publication) is False:
+                    unheard.add(place)
         values = command.operation if entry.taken and command else None
         if type(values) is Values and self.on_values is not None:
             self.on_values(values_of(values))

@@ -339,27 +339,29 @@ class Histories:
             deferred.callback(reached)
         self._answer(append, publishing.event, publishing.message, publisher, publishing.arrived or shared, reached)
 
-    def told(self, name: str, channel: str, epoch: str, publication: Publication) -> None:
-        """A shared history has a publication, of whatever node, in the realm ``name``: deliver it here."""
+    def told(self, name: str, channel: str, epoch: str, publication: Publication) -> bool:
+        """A shared history has a publication, of whatever node, in the realm ``name``: deliver it here. False: the
+        channel has no member here, and keeps no last value."""
         realm = self._hub.realms.get(name)
         rule = self._hub.rule(channel)
         history = rule.history
         retained = publication.retained or rule.retained or (history is not None and history.retained)
         if not retained and (realm is None or not receivers(realm, channel)):
-            return
+            return False
         event = event_of(publication, epoch, int(self._hub.wall() * 1000))
         if retained:
             event.fields = {**(event.fields or {}), kinds.KEPT: True}
             self.last_values.keep(name, event, publication.at_ms, publication.expires_ms)
         if realm is None:
-            return
+            return True
         if (name, channel) in self._skipped:
-            return  # else who comes back would ask for what is behind this one
+            return True  # else who comes back would ask for what is behind this one
         if not rule.timestamp and event.fields is not None:
             event.fields.pop(kinds.ACCEPTED_AT, None)
         skip = self._hub.sessions.get(event.get(kinds.FROM_SESSION, "")) if event.flags & kinds.NO_ECHO else None
         wanted = choose(realm, event, skip, rule.slow) if realm.selective else receivers(realm, channel)
         self._hub.deliver_accepted(event, wanted, skip, rule.slow)
+        return True
 
     def skipped(self, has: Callable[[str, str], bool], kind: str = "durable") -> None:
         """Shared histories have publications that ``told`` has not heard of, as this node was away or far behind;
