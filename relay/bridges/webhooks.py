@@ -37,13 +37,13 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.iweb import IAgent
 
-from relay.bridges.webhook_lanes import Entry, Group
-from relay.bridges.webhook_outbox import Outbox
+from relay.bridges.lanes import Entry, Group
+from relay.bridges.outbox import Outbox
 from relay.config.webhooks import Webhook as WebhookConfig
 from relay.core.auth.grant import secret_text
 from relay.core.fetch import FetchFailed, fetch
 from relay.core.log_limit import Seldom
-from relay.core.metrics import Metrics, WebhookCounts
+from relay.core.metrics import DeliveryCounts, Metrics
 from relay.core.occurrences import Occurrence, in_trace
 from relay.core.users import PREFIX as USER_PREFIX
 from relay.core.wheel import Call, Wheel
@@ -78,7 +78,7 @@ class Posting(Protocol):
 class Webhook:
     """One webhook: sends what waits in its outbox, by at most ``parallel_max`` requests at once."""
 
-    def __init__(self, config: WebhookConfig, shared: Webhooks, counts: WebhookCounts) -> None:
+    def __init__(self, config: WebhookConfig, shared: Webhooks, counts: DeliveryCounts) -> None:
         self.config = config
         self._shared = shared
         self._counts = counts
@@ -122,7 +122,7 @@ class Webhook:
         self._send()
 
     @property
-    def counts(self) -> WebhookCounts:
+    def counts(self) -> DeliveryCounts:
         """What became of its events."""
         return self._counts
 
@@ -294,7 +294,7 @@ class Webhooks(Service):
             if hook is not None:
                 hook.reconfigure(config)
                 continue
-            counts = self._metrics.webhooks[config.name] = WebhookCounts()
+            counts = self._metrics.webhooks[config.name] = DeliveryCounts()
             hook = self._hooks[key] = Webhook(config, self, counts)
             if self.running:
                 hook.start()

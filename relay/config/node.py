@@ -9,6 +9,7 @@ from msgspec import Meta
 
 from relay.config.api import Api
 from relay.config.auth import Auth
+from relay.config.bridges import Bridge, Bus
 from relay.config.cable import Cable
 from relay.config.centrifuge import Centrifuge
 from relay.config.cluster import Cluster
@@ -431,5 +432,11 @@ class Config(Section, frozen=True, kw_only=True):
     registry: Annotated[
         Registry | None, Meta(description="find nodes, services and the configuration in a registry")
     ] = None
+    bus: Annotated[
+        Bus | None, Meta(description="share messages with other nodes through NATS, Kafka, RabbitMQ or Redis")
+    ] = None
+    bridges: Annotated[
+        tuple[Bridge, ...], Meta(description="brokers from which relay takes messages, and to which it sends them")
+    ] = ()
     log: Log = Log()
     tracing: Annotated[Tracing | None, Meta(description="send traces of messages to OpenTelemetry")] = None

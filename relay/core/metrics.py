@@ -12,8 +12,8 @@ from typing import Final
 KIND_ROWS: Final = 256
 
 
-class WebhookCounts:
-    """Of one webhook: events delivered, requests that failed, events that wait, events dropped by reason."""
+class DeliveryCounts:
+    """Of a webhook or a bridge's route: events delivered, attempts that failed, events waiting, and dropped by reason."""
 
     __slots__ = ("delivered", "dropped", "failed", "waiting")
 
@@ -79,6 +79,6 @@ class Metrics:
         self.handler_seconds: defaultdict[str, float] = defaultdict(float)
         self.hook_seconds = defaultdict(float) if hook_seconds is None else hook_seconds
         self.hook_errors = defaultdict(int) if hook_errors is None else hook_errors
-        self.webhooks: dict[str, WebhookCounts] = {}
+        self.webhooks: dict[str, DeliveryCounts] = {}
         self.lag_s = 0.0
         self.lag_s_max = 0.0

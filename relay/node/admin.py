@@ -145,6 +145,10 @@ def _member(node: Capabilities) -> Member | None:
         from relay.node.cluster_member import ClusterMember
 
         return node[ClusterMember]
+    if node.config.bus is not None:
+        from relay.node.bus import BusMember
+
+        return node[BusMember]
     if node.config.redis is not None:
         from relay.node.redis import RedisParts
 

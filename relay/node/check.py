@@ -59,7 +59,7 @@ def problems(config: Config) -> list[str]:
     checks = (
         _listeners, _anonymous, _certificates, _authentication, _channels, _queues, _schedules, _webhooks,
         check_cluster, _redis, check_mesh, check_registry, _tracing, _numbers, _workers, _proxy, _others,
-        _turn, _tunnels,
+        _turn, _tunnels, _brokers,
     )  # fmt: skip
     for check in checks:
         found += check(config)
@@ -406,6 +406,13 @@ def _redis(config: Config) -> Iterator[str]:
             host_and_port(sentinel)
         except ValueError as error:
             yield f"redis.sentinels[{index}]: {error}"
+
+
+def _brokers(config: Config) -> Iterator[str]:
+    if config.bridges or config.bus is not None:
+        from relay.node import check_brokers  # for nodes that have one
+
+        yield from check_brokers.problems(config)
 
 
 def _numbers(config: Config) -> Iterator[str]:

@@ -128,3 +128,26 @@ def _group(status: GroupStatus, slots: int) -> GroupSeen:
 
 def _texts(nodes: Iterable[int]) -> tuple[str, ...]:
     return tuple(map(str, nodes))
+
+
+class Leaderless:
+    """What operators may ask of a cluster, for nodes that meet in another server."""
+
+    together: str
+    """What they do, for errors."""
+
+    def members(self) -> tuple[int, ...]:
+        """They come and go: nobody expects one."""
+        return ()
+
+    def leader(self) -> int:
+        """Nobody leads."""
+        return 0
+
+    def hand_over(self, node: int, number: int) -> Deferred[int]:
+        """Nobody can."""
+        return fail(Unsupported(f"nodes that {self.together} have no leader"))
+
+    def change(self, change: Change, node: int) -> Deferred[MembersChanged]:
+        """Nobody has to be told who is there."""
+        return fail(Unsupported(f"nodes that {self.together} come and go by themselves: only a cluster has members"))

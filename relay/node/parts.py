@@ -59,6 +59,14 @@ def capabilities(config: Config, place: Place | None = None) -> Iterator[type[Ca
 
         yield Links
         yield Keeping
+    if config.bus is not None:
+        from relay.node.bus import BusMember
+
+        yield BusMember
+    if config.bridges:
+        from relay.node.bridges import Bridges
+
+        yield Bridges
     yield Handlers
     yield DirectPaths
     yield ReverseProxy

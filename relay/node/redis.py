@@ -10,10 +10,7 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from twisted.internet.defer import Deferred, fail
-
-from relay.admin.cluster import Change
-from relay.admin.table.cluster import ClusterShown, MembersChanged, NodeSeen
+from relay.admin.table.cluster import ClusterShown, NodeSeen
 from relay.bridges.redis_history import told
 from relay.bridges.redis_links import RedisLinks
 from relay.bridges.redis_told import Place, RedisTold
@@ -21,9 +18,8 @@ from relay.bridges.redis_users import UsersInRedis
 from relay.cluster.messages.exchange import Exchange
 from relay.cluster.messages.neighbour import options_for
 from relay.core.channels.selection import receivers
-from relay.errors import Unsupported
 from relay.node.capability import Capabilities, Capability
-from relay.node.cluster_seen import others
+from relay.node.cluster_seen import Leaderless, others
 from relay.node.core import Core
 from relay.node.exchange import join
 from relay.node.message_metrics import MessageCollector
@@ -35,8 +31,10 @@ FEATURE: Final = "nodes-by-redis"
 """In the welcome: what reaches other nodes does so at most once, and not while their Redis is away."""
 
 
-class RedisParts(Capability):
+class RedisParts(Leaderless, Capability):
     """Where the configuration has the section ``redis``. ``users`` is None where it does not keep them."""
+
+    together = "share a Redis"
 
     def __init__(self, node: Capabilities) -> None:
         config = node.config.redis
@@ -102,22 +100,6 @@ class RedisParts(Capability):
             return ClusterShown(by="alone")
         own = NodeSeen(node=str(self._links.node), up=self._stores.commands.protocol is not None, here=True)
         return ClusterShown(by="redis", name=self._config.prefix, nodes=(own, *others(self._exchange)))
-
-    def members(self) -> tuple[int, ...]:
-        """They come and go: nobody expects one."""
-        return ()
-
-    def leader(self) -> int:
-        """Nobody leads."""
-        return 0
-
-    def hand_over(self, node: int, number: int) -> Deferred[int]:
-        """Nobody can."""
-        return fail(Unsupported("nodes that share a Redis have no leader"))
-
-    def change(self, change: Change, node: int) -> Deferred[MembersChanged]:
-        """Nobody has to be told who is there."""
-        return fail(Unsupported("nodes that share a Redis come and go by themselves: only a cluster has members"))
 
     def _online(self, user: str) -> bool:
         assert self._config.users is not None

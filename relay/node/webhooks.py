@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import random
 import time
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
 from relay.admin.table.webhooks import WebhookShown
 from relay.admin.webhooks import without_secrets
 from relay.config import Config
+from relay.core.occurrences import Occurrence
 from relay.node.capability import Capabilities, Capability
 from relay.node.core import Core
 from relay.node.stores import Storage
@@ -25,7 +27,13 @@ class WebhookCalls(Capability):
     def __init__(self, node: Capabilities) -> None:
         self._node = node
         self.webhooks: Webhooks | None = None
+        self._others: list[Callable[[Occurrence], None]] = []
         self.reconfigure(node.config)
+
+    def tell_also(self, take: Callable[[Occurrence], None]) -> None:
+        """Another part of the node hears what webhooks may; of several workers, that in the first."""
+        self._others.append(take)
+        self.reconfigure(self._node.config)
 
     def startService(self) -> None:
         """Send what waits from before, too."""
@@ -46,7 +54,7 @@ class WebhookCalls(Capability):
             from relay.node.workers.links import Links
 
             tell = partial(Links.occurred, self._node)
-            core.hub.on_occurrence = tell if config.webhooks else None
+            core.hub.on_occurrence = tell if config.webhooks or self._others else None
             return
         if self.webhooks is not None:
             self.webhooks.reconfigure(config.webhooks)
@@ -60,8 +68,9 @@ class WebhookCalls(Capability):
             )  # fmt: skip
             if self.running:
                 self.webhooks.startService()
+        takers = [*self._others, *([self.webhooks.take] if self.webhooks else ())]
         hub = core.hub
-        hub.on_occurrence = self.webhooks.take if self.webhooks else None
+        hub.on_occurrence = partial(_tell, takers) if takers else None
 
     def shown(self) -> tuple[WebhookShown, ...]:
         """All of them, for operators."""
@@ -72,6 +81,11 @@ class WebhookCalls(Capability):
         for each in self.webhooks or ():
             if (each.config.realm, each.config.name) == (realm, name):
                 each.hurry()
+
+
+def _tell(takers: list[Callable[[Occurrence], None]], occurrence: Occurrence) -> None:
+    for take in takers:
+        take(occurrence)
 
 
 def _shown(webhook: Webhook) -> WebhookShown:

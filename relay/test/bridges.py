@@ -1,20 +1,24 @@
 """Servers that nodes share, stopped, killed and restarted under load: what was acknowledged is there, once.
 
-    python -m relay.test.bridges [--rounds 20] [--engine redis] [--how killed,stopped,restarted] [--seed 1] [--json]
+    python -m relay.test.bridges [--rounds 20] [--engine NAME] [--how killed,stopped,restarted] [--seed 1] [--json]
 
-Two nodes without a cluster share the engine. On both, clients publish all the time to a channel whose history is there,
-again with the same key when nobody knows what became of a publication; others are subscribed on both. In each round one
-thing goes wrong, for up to a second, and is mended. Then the history is read and compared:
+The engine ``redis``: two nodes without a cluster share it. On both, clients publish all the time to a channel whose
+history is there, again with the same key when nobody knows what became of a publication; others are subscribed on both.
+In each round one thing goes wrong, for up to a second, and is mended. Then the history is read and compared:
 
 ==============  ======================================================================================================
 lost            acknowledged, and not in the history
 doubled         twice in the history
-silent gaps     a subscriber missed something within one epoch, or got it twice or out of order, and was not told
+out of order    a subscriber missed something within one epoch, or got it twice or out of order, and was not told
 sessions lost   clients that were disconnected
 back ms         from the repair to the first acknowledgement of a publication begun after it: median, longest
 ==============  ======================================================================================================
 
 The Redis syncs each write (``appendfsync always``); with its defaults it may lose the last second when it is killed.
+
+``kafka``, ``nats``, ``rabbitmq``, ``mqtt`` and ``redis-bus`` have a row for each way of ``relay.test.broker_faults``:
+the same is counted of what arrives at its other end, the order by each message's first arrival. ``allowed`` is what
+docs/bridges.md says may happen there. The engines run at the same time.
 """
 
 from __future__ import annotations
@@ -29,12 +33,15 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final
 
 from relay.client.aio import Client, connect
 from relay.client.events import Event
 from relay.errors import RelayError
+from relay.test.broker_faults import one_round, scene, ways
+from relay.test.broker_process import BrokerProcess
 from relay.test.node_process import NodeProcess
 from relay.test.redis_process import RedisProcess, sharing
 
@@ -46,8 +53,11 @@ WAIT_S: Final = 60.0
 PUBLISHERS: Final = 3
 """On each node."""
 KEEP: Final = {"messages_max": 0, "bytes_max": 0, "age_s_max": 0}
-COUNTED: Final = ("rounds", "acknowledged", "delivered", "lost", "doubled", "silent gaps")
+COUNTED: Final = ("rounds", "acknowledged", "delivered", "lost", "doubled", "out of order")
+WRONG: Final = ("lost", "doubled", "out of order", "sessions lost")
 SYNCED: Final = ("--appendonly", "yes", "--appendfsync", "always")
+
+Server = RedisProcess | BrokerProcess
 
 
 class Watcher:
@@ -146,21 +156,21 @@ class Round:
             await asyncio.sleep(0.01)
 
 
-async def stopped(redis: RedisProcess, hold_s: float) -> None:
+async def stopped(server: Server, hold_s: float) -> None:
     """SIGSTOP: it takes connections and commands, and answers nothing."""
-    redis.send(signal.SIGSTOP)
+    server.send(signal.SIGSTOP)
     await asyncio.sleep(hold_s)
-    redis.send(signal.SIGCONT)
+    server.send(signal.SIGCONT)
 
 
-async def ended(number: int, redis: RedisProcess, hold_s: float) -> None:
+async def ended(number: int, server: Server, hold_s: float) -> None:
     """A signal that ends it, and a new one on the same data."""
-    await asyncio.to_thread(redis.end, number)
+    await asyncio.to_thread(server.end, number)
     await asyncio.sleep(hold_s)
-    await asyncio.to_thread(redis.start)
+    await asyncio.to_thread(server.start)
 
 
-FAULTS: Final[dict[str, Callable[[RedisProcess, float], Any]]] = {  # Any: coroutines
+FAULTS: Final[dict[str, Callable[[Server, float], Any]]] = {  # Any: coroutines
     "stopped": stopped,
     "killed": partial(ended, signal.SIGKILL),
     "restarted": partial(ended, signal.SIGTERM),
@@ -189,22 +199,73 @@ async def campaign(
         row["delivered"] += sum(watcher.events for watcher in one.watchers)
         row["lost"] += sum(not found[text] for _, text in one.acknowledged)
         row["doubled"] += sum(count > 1 for count in found.values())
-        row["silent gaps"] += sum(watcher.wrong for watcher in one.watchers)
+        row["out of order"] += sum(watcher.wrong for watcher in one.watchers)
         now = [client.welcome.session for client in clients]
         lost[name] += sum(before != after for before, after in zip(sessions, now, strict=True))
         sessions = now
     for client in clients:
         await client.close()
     return [
-        {"engine": "redis", "fault": name, **rows[name], "sessions lost": lost[name],
-         "back ms": f"{statistics.median(back[name]):.0f}, {max(back[name]):.0f}"}
+        {"engine": "redis", "way": "history", "fault": name, **rows[name], "sessions lost": lost[name],
+         "back ms": _spread(back[name]), "allowed": ""}
         for name in how if back[name]
+    ]  # fmt: skip
+
+
+def _spread(times_ms: Sequence[float]) -> str:
+    return f"{statistics.median(times_ms):.0f}, {max(times_ms):.0f}"
+
+
+def allowed(kind: str, way: str, fault: str) -> str:
+    """What may happen, as the documentation says."""
+    if way == "bus":
+        return ""
+    if (kind, fault) == ("mqtt", "killed"):
+        return "lost, doubled, out of order"
+    if way == "in":
+        return "out of order" if kind == "nats" else ""
+    return "" if kind == "nats" else "doubled"
+
+
+def broker_campaign(
+    kind: str, rounds: int, how: Sequence[str], seed: int, pace: float = 1.0
+) -> list[dict[str, Any]]:  # Any: as above
+    """With a broker and nodes of its own."""
+    chance = random.Random(seed)
+    rows: dict[tuple[str, str], Counter[str]] = {}
+    back: dict[tuple[str, str], list[float]] = {}
+
+    async def run() -> list[str]:
+        clients = [await connect(node.tcp) for node in nodes]
+        found = await ways(clients, outside)
+        for number in range(rounds):
+            name = how[number % len(how)]
+            sessions = {client.welcome.session for client in clients}
+            fault = partial(FAULTS[name], server, chance.random() * HOLD_S * pace)
+            outcomes = await one_round(found, fault, "lost" in allowed(kind, "out", name))
+            lost = len(sessions - {client.welcome.session for client in clients})
+            for way, (figures, seconds) in zip(found, outcomes, strict=True):
+                rows.setdefault((way.name, name), Counter()).update({**figures, "sessions lost": lost})
+                back.setdefault((way.name, name), []).append(seconds * 1000)
+        for client in clients:
+            await client.close()
+        return [each.name for each in found]
+
+    with scene(kind) as (server, outside, nodes):
+        try:
+            names = asyncio.run(run())
+        except AssertionError as error:
+            raise AssertionError(f"{kind}: {error}\n{nodes[0].log[-3000:]}") from error
+    return [
+        {"engine": kind, "way": way, "fault": name, **{each: rows[way, name][each] for each in (*COUNTED, *WRONG)},
+         "back ms": _spread(back[way, name]), "allowed": allowed(kind, way, name)}
+        for way in names for name in how if (way, name) in rows
     ]  # fmt: skip
 
 
 def is_ok(rows: Sequence[dict[str, Any]]) -> bool:  # Any: as above
     """Nothing that must not be."""
-    return not any(row[name] for row in rows for name in ("lost", "doubled", "silent gaps", "sessions lost"))
+    return not any(row[name] for row in rows for name in WRONG if name not in row["allowed"].split(", "))
 
 
 def redis_campaign(rounds: int, how: Sequence[str], seed: int, pace: float = 1.0) -> list[dict[str, Any]]:
@@ -214,7 +275,11 @@ def redis_campaign(rounds: int, how: Sequence[str], seed: int, pace: float = 1.0
         return asyncio.run(campaign(redis, nodes, rounds, how, seed, pace))
 
 
-ENGINES: Final = {"redis": redis_campaign}
+ENGINES: Final[dict[str, Callable[[int, Sequence[str], int], list[dict[str, Any]]]]] = {  # Any: as above
+    "redis": redis_campaign,
+    "redis-bus": partial(broker_campaign, "redis"),
+    **{kind: partial(broker_campaign, kind) for kind in ("kafka", "nats", "rabbitmq", "mqtt")},
+}
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -229,7 +294,9 @@ def main(arguments: Sequence[str]) -> int:
     how = given.how.split(",")
     if unknown := set(how) - set(FAULTS):
         parser.error(f"--how: {', '.join(sorted(unknown))} is none of {', '.join(FAULTS)}")
-    rows = [row for name in given.engine or ENGINES for row in ENGINES[name](given.rounds, how, given.seed)]
+    with ThreadPoolExecutor(len(ENGINES)) as pool:
+        running = [pool.submit(ENGINES[name], given.rounds, how, given.seed) for name in given.engine or ENGINES]
+    rows = [row for each in running for row in each.result()]
     if given.json:
         print(json.dumps(rows))
     elif rows:
@@ -237,6 +304,7 @@ def main(arguments: Sequence[str]) -> int:
         widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
         for line in lines:
             print("  ".join(text.ljust(width) for text, width in zip(line, widths, strict=True)).rstrip())
+        print("ok" if is_ok(rows) else "NOT ok")
     return 0 if is_ok(rows) else 1
 
 

@@ -1,4 +1,4 @@
-"""The outbox of a webhook: order, failures, limits, restarts (``relay.bridges.webhook_outbox``)."""
+"""The outbox of a webhook: order, failures, limits, restarts (``relay.bridges.outbox``)."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.bridges.webhook_lanes import OVERHEAD_BYTES, Group
-from relay.bridges.webhook_outbox import LOAD_MAX, Outbox
+from relay.bridges.lanes import OVERHEAD_BYTES, Group
+from relay.bridges.outbox import LOAD_MAX, Outbox
 from relay.config.store import Store
-from relay.core.metrics import WebhookCounts
+from relay.core.metrics import DeliveryCounts
 from relay.core.wheel import Wheel
 from relay.errors import Full, RelayError, Unavailable
 from relay.records import Item, Put
@@ -40,7 +40,7 @@ class World:
 
     def start(self) -> None:
         """Another outbox on the same store, as after a restart."""
-        self.counts = WebhookCounts()
+        self.counts = DeliveryCounts()
         self.changes = 0
         self.outbox = Outbox(
             self.config, self.store, self.wheel, now_ms=self.now_ms, random=lambda: 1.0,

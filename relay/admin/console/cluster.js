@@ -9,10 +9,10 @@ import { h, named, put, update } from "./dom.js";
 import { bytes, count, several } from "./format.js";
 import { Polled } from "./polled.js";
 
-const ALONE = "This node works on its own. With a section cluster, mesh or redis in the configuration, several nodes are one: docs/cluster.md.";
+const ALONE = "This node works on its own. With a section cluster, mesh, bus or redis in the configuration, several nodes are one: docs/cluster.md.";
 
 /** @type {Record<string, string>} */
-const BY = { redis: ", over Redis", mesh: ", in a mesh", workers: ": the processes of this machine" };
+const BY = { redis: ", over Redis", bus: ", over a broker", mesh: ", in a mesh", workers: ": the processes of this machine" };
 
 export class Cluster extends Polled {
   constructor() {

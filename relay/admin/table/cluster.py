@@ -59,8 +59,8 @@ class ClusterShown(Reply, frozen=True, kw_only=True):
     """How the cluster stands."""
 
     by: Annotated[
-        Literal["alone", "cluster", "redis", "mesh", "workers"],
-        field(1, "the node is alone, in a cluster, shares a Redis, is in a mesh, or has several workers"),
+        Literal["alone", "cluster", "redis", "mesh", "workers", "bus"],
+        field(1, "the node is alone, in a cluster, shares a Redis, is in a mesh, has several workers, or is on a bus"),
     ]
     name: Annotated[str, field(2, "the cluster's name")] = ""
     nodes: Annotated[tuple[NodeSeen, ...], field(3, "this node first")] = ()

@@ -75,6 +75,7 @@ class Groups:
         self._turns: dict[str, int] = {}
         self._unfinished: dict[Session, Callable[[], Iterable[Message]]] = {}
         """Of members whose connection is gone: what they have not taken."""
+        self._taps: list[Callable[[str, Message], None]] = []
 
     def __len__(self) -> int:
         return len(self._groups)
@@ -164,9 +165,16 @@ class Groups:
 
     # --- messages -------------------------------------------------------------------------------------------------
 
+    def tap(self, take: Callable[[str, Message], None]) -> None:
+        """``take(realm, event)`` gets what is published on this node, once and when it is stored, as a group does."""
+        self._taps.append(take)
+        self._hub.grouped = True
+
     def publish(self, realm: str, event: Message, skip: Session | None) -> int:
         """``event``, which was published on this node, to one member of each of its groups, here or on another node;
         how many that are. What is for chosen receivers stays here."""
+        for take in self._taps:
+            take(realm, event)
         elsewhere = self._hub.elsewhere
         patterns = self._patterns.get(realm)
         here = patterns.match(event.name) if patterns is not None else ()

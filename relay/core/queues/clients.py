@@ -81,6 +81,10 @@ class QueueClients:
         for node in {each.node for each in self.sessions.get(session, {}).values() if each.node}:
             self._nodes.ask(node, session.realm.name, QueueAsk(what), Message(0, sender=session.sender))
 
+    def leads(self, realm: str, queue: str) -> bool:
+        """Whether the queue of that stored name is this node's."""
+        return self._nodes.leads(realm, queue)
+
     # --- what sessions ask ----------------------------------------------------------------------------------------
 
     def handle(self, session: Session, message: Message) -> None:

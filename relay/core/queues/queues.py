@@ -145,6 +145,15 @@ class Queues:
 
     # --- parts of this node ---------------------------------------------------------------------------------------
 
+    @property
+    def opened(self) -> bool:
+        """Whether it is known what the store holds."""
+        return self._early is None
+
+    def leads(self, realm: str, name: str) -> bool:
+        """Whether parts of this node can ``consume`` the queue now."""
+        return self.opened and (self.clients is None or self.clients.leads(realm, name))
+
     def put(
         self, realm: str, name: str, message: Message, done: Callable[[Put], None] | None = None, key: str = "",
         key_s: float = 0.0,

@@ -38,6 +38,8 @@ INBOX: Final = "$inbox"
 """A user's own queue, as the user and the rules call it."""
 WEBHOOKS: Final = "$webhook."
 """Begins the names of queues that webhooks keep by themselves: what is known of them here would not stay true."""
+SINKS: Final = "$bridge."
+"""The same of the outboxes of bridges."""
 
 NO_RULE: Final = QueueRule(pattern="**")
 
@@ -258,7 +260,7 @@ def take_over(desk: QueueDesk, states: Sequence[QueueState]) -> list[Queue]:
     """Queues are ``desk``'s from now on, as the store has them."""
     taken = []
     for state in states:
-        if state.queue.startswith(WEBHOOKS):
+        if state.queue.startswith((WEBHOOKS, SINKS)):
             continue
         queue = Queue(desk, state.realm, state.queue, desk.rule(state.queue))
         queue.waiting = state.waiting

@@ -52,6 +52,6 @@ def problems(config: Config) -> Iterator[str]:
     """Sentences for what does not go with several workers."""
     if not can_share() and config.workers != "auto":
         yield "workers: this system does not spread the connections of a port over processes (Linux does); set it to 1"
-    for name in ("mesh", "redis"):
+    for name in ("mesh", "redis", "bus"):
         if getattr(config, name) is not None and count_of(config) > 1:
             yield f"workers: does not go with the section {name}; run a node of its own for each core"

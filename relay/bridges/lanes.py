@@ -1,4 +1,4 @@
-"""The order of a webhook's events: lanes, and groups of events that one request carries.
+"""The order of an outbox's events: lanes, and groups of events that one request carries.
 
 A *lane* is what keeps its order: a channel, a user, a session. A *group* is what one request carries: the events at the
 head of some lanes, which it holds meanwhile; so a lane's events go one after the other, and lanes beside one another.

@@ -1,11 +1,11 @@
-"""The durable outbox of one webhook: what waits, in which order it may go, what becomes of it.
+"""The durable outbox of one destination (a webhook, a bridge's sink): what waits, its order, what becomes of it.
 
     take ─▶ store.put ─▶ lane (one for each channel) ─┐
                                                       ├─▶ Group ─▶ delivered ─▶ store.settle(ACKED)
     load ─▶ (what was there before the start) ────────┘     │
                                                          failed ─▶ store.settle(RETRY) ─▶ again
 
-What goes with what, and after what, is ``relay.bridges.webhook_lanes``. A group that the receiver refused is cut until
+What goes with what, and after what, is ``relay.bridges.lanes``. A group that the receiver refused is cut until
 the event that it was about is alone: that one waits and holds up its own lane, the others go on.
 
 Nothing here is lost by a crash once ``store.put`` has called back; what was sent and not settled is sent again.
@@ -15,13 +15,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Final, Protocol
 
 from twisted.logger import Logger
 
-from relay.bridges.webhook_lanes import Entry, Group, Lanes
-from relay.config.webhooks import Webhook
-from relay.core.metrics import WebhookCounts
+from relay.bridges.lanes import Entry, Group, Lanes
+from relay.core.metrics import DeliveryCounts
 from relay.core.queues.registry import WEBHOOKS
 from relay.core.wheel import Wheel
 from relay.errors import NotFound, RelayError, RemoteProtocolError
@@ -31,7 +30,7 @@ from relay.wire import kinds
 from relay.wire.binary import decode_frame, encode_frame
 from relay.wire.message import Message
 
-log = Logger()
+log = Logger(namespace="relay.bridges.webhook_outbox")
 
 LOAD_MAX: Final = 500
 """Events that are read from the store at once."""
@@ -43,22 +42,72 @@ DOUBLINGS_MAX: Final = 30
 """After so many the wait is longer than any that can be configured."""
 
 
+class Destination(Protocol):
+    """What an outbox has to know of where its events go; the settings are described in ``relay.config.webhooks``."""
+
+    @property
+    def name(self) -> str:
+        """Events are stored under it."""
+
+    @property
+    def realm(self) -> str:
+        """And in this realm."""
+
+    @property
+    def batch_max(self) -> int:
+        """Events in a group."""
+
+    @property
+    def pending_max(self) -> int:
+        """Events that wait."""
+
+    @property
+    def pending_bytes_max(self) -> int:
+        """And their bytes."""
+
+    @property
+    def attempts_max(self) -> int:
+        """For an event; 0: no limit."""
+
+    @property
+    def age_s_max(self) -> float:
+        """Longest wait of an event."""
+
+    @property
+    def retry_s_min(self) -> float:
+        """Wait after the first failure."""
+
+    @property
+    def retry_s_max(self) -> float:
+        """Longest wait after one."""
+
+
+def backoff_s(least_s: float, most_s: float, failures: int, random: float) -> float:
+    """How long to wait after so many failures in a row. ``random``: a number in [0, 1)."""
+    longest: float = min(most_s, least_s * 2.0 ** min(failures - 1, DOUBLINGS_MAX))
+    return longest * (0.5 + random / 2)
+
+
 class Outbox:
-    """``changed`` is called when there may be something to send. ``random``: a number in [0, 1) for each call."""
+    """``changed`` is called when there may be something to send. ``random``: a number in [0, 1) for each call.
+    ``prefix``: of the store's queues for this kind of destination."""
 
     def __init__(
         self,
-        config: Webhook,
+        config: Destination,
         store: IQueueStore,
         wheel: Wheel,
         *,
         now_ms: Callable[[], int],
         random: Callable[[], float],
         later: Callable[[Callable[[], None]], object],
-        counts: WebhookCounts,
+        counts: DeliveryCounts,
         changed: Callable[[], None],
+        prefix: str = WEBHOOKS,
     ) -> None:
         self.config = config
+        self._queue = prefix + config.name
+        self._label = f"{prefix.strip('$.')} {config.name}"
         self._store = store
         self._wheel = wheel
         self._now_ms = now_ms
@@ -78,10 +127,6 @@ class Outbox:
         self._stopped = False
         self._submitting = False
 
-    @property
-    def _queue(self) -> str:
-        return WEBHOOKS + self.config.name
-
     # --- in -------------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
@@ -96,7 +141,7 @@ class Outbox:
         self._stopped = True
 
     def take(self, lane: str, event: bytes, at_ms: int) -> None:
-        """Keep ``event``, the text of a JSON object, until it was told; over the limits it is dropped."""
+        """Keep ``event`` until it was told; over the limits it is dropped."""
         entry = Entry(lane, event, at_ms)
         config = self.config
         if self._counts.waiting >= config.pending_max or self._bytes + entry.size > config.pending_bytes_max:
@@ -142,7 +187,7 @@ class Outbox:
         if self._stopped:
             return
         if isinstance(items, RelayError):
-            log.error("webhook {name}: the store cannot be read: {error}", name=self.config.name, error=str(items))
+            log.error("{name}: the store cannot be read: {error}", name=self._label, error=str(items))
             self._wheel.after(RELOAD_S, self.start)
             return
         damaged = []
@@ -185,6 +230,15 @@ class Outbox:
         self._settle(group.entries)
         self._lanes.release(group.entries)
 
+    def finished(self, group: Group, entries: list[Entry], why: str = "") -> None:
+        """Some of a group are done with. ``why`` they are dropped; '': they were taken."""
+        if entries:
+            done = set(entries)
+            group.entries = [each for each in group.entries if each not in done]
+            self._counts.delivered += 0 if why else len(entries)
+            self._settle(entries, why)
+            self._lanes.release(entries, group.lanes())
+
     def failed(self, group: Group, refused: bool) -> None:
         """The receiver does not have it, as far as is known. ``refused``: it answered so to just this.
 
@@ -202,11 +256,7 @@ class Outbox:
         for entry in group.entries:
             entry.attempts += 1
         limit = self.config.attempts_max
-        spent = [each for each in group.entries if limit and each.attempts >= limit]
-        if spent:
-            group.entries = [each for each in group.entries if each.attempts < limit]
-            self._settle(spent, "attempts")
-            self._lanes.release(spent, group.lanes())
+        self.finished(group, [each for each in group.entries if limit and each.attempts >= limit], "attempts")
         if not group.entries:
             return
         realm, queue = self.config.realm, self._queue
@@ -225,9 +275,7 @@ class Outbox:
 
     def wait_s(self, failures: int) -> float:
         """How long to wait after so many failures in a row, in seconds."""
-        config = self.config
-        longest: float = min(config.retry_s_max, config.retry_s_min * 2.0 ** min(failures - 1, DOUBLINGS_MAX))
-        return longest * (0.5 + self._random() / 2)
+        return backoff_s(self.config.retry_s_min, self.config.retry_s_max, failures, self._random())
 
     def _over(self, group: Group) -> None:
         self.refused.discard(group)
@@ -237,11 +285,7 @@ class Outbox:
     def _drop_old(self, group: Group) -> bool:
         """Drop what has waited too long; whether anything is left."""
         oldest_ms = self._now_ms() - int(self.config.age_s_max * 1000)
-        old = [each for each in group.entries if each.at_ms <= oldest_ms]
-        if old:
-            group.entries = [each for each in group.entries if each.at_ms > oldest_ms]
-            self._settle(old, "age")
-            self._lanes.release(old, group.lanes())
+        self.finished(group, [each for each in group.entries if each.at_ms <= oldest_ms], "age")
         return bool(group.entries)
 
     # --- the end of an event --------------------------------------------------------------------------------------
@@ -258,8 +302,8 @@ class Outbox:
         errors = [each.error for each in batch if each.error is not None and not isinstance(each.error, NotFound)]
         if errors:
             log.error(
-                "webhook {name}: {count} events stay in the store and will be sent again: {error}",
-                name=self.config.name, count=len(errors), error=str(errors[0]),
+                "{name}: {count} events stay in the store and will be sent again: {error}",
+                name=self._label, count=len(errors), error=str(errors[0]),
             )  # fmt: skip
 
     def _forget(self, entry: Entry, why: str) -> None:
@@ -274,5 +318,5 @@ def _event_of(item: Item) -> bytes:
     try:
         return decode_frame(item.frame).body
     except RemoteProtocolError as error:
-        log.error("an event of a webhook in the store is damaged: {error}", error=str(error))
+        log.error("an event of an outbox in the store is damaged: {error}", error=str(error))
         return b""

@@ -1,0 +1,160 @@
+"""Three nodes with relay's own links, beside the same three on Redis and on NATS: ``relay bench engine``.
+
+======  ==============================================================================================================
+events  a client of the first node publishes, ``WINDOW`` unanswered; each other node has a subscriber. Counted: events
+        that arrive
+calls   a client of the first node calls a provider on the second, ``WINDOW`` at once
+call    the same, one at a time: the latency
+======  ==============================================================================================================
+
+The clients are Python's, in this process, and on a small machine they limit the rate; the processor time of the nodes
+and the engine for each message does not depend on them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import shutil
+import statistics
+import sys
+import time
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Final
+
+from relay.bench.server import START_S, Server, cpu_s, folder, free_port, node_config
+from relay.client.aio import Client, connect
+from relay.client.events import Event
+from relay.errors import ConfigError
+
+NODES: Final = 3
+WINDOW: Final = 100
+PAYLOAD_BYTES: Final = 128
+ENGINES: Final = {"cluster": "", "redis": "redis-server", "bus: redis": "redis-server", "bus: nats": "nats-server"}
+"""With the program that each needs."""
+COLUMNS: Final = ("engine", "load", "a second", "nodes µs", "engine µs", "median ms", "p99 ms", "lost")
+
+Row = dict[str, Any]  # Any: texts and numbers
+
+
+def measure(seconds: float, warmup: float, payload: int, reactor: str) -> dict[str, Any]:  # Any: JSON
+    """``rows``; ``missing``: engines that are not installed; ``ok``: all ran, and nothing was lost."""
+    rows: list[Row] = []
+    missing = []
+    for engine, program in ENGINES.items():
+        found = shutil.which(program) or shutil.which(program, path="/usr/sbin") or ""
+        if (program and not found) or ("redis" in engine and find_spec("txredisapi") is None):
+            missing.append(engine)
+            continue
+        with _running(engine, found, reactor) as (nodes, broker):
+            rows += [{"engine": engine} | each for each in asyncio.run(_loads(nodes, broker, seconds, warmup, payload))]
+    return {"rows": rows, "missing": missing, "ok": not missing and not any(each["lost"] for each in rows)}
+
+
+def table(figures: dict[str, Any]) -> Iterator[str]:  # Any: as above
+    """The lines for people."""
+    lines = [COLUMNS, *([str(row[each]) for each in COLUMNS] for row in figures["rows"])]
+    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+    for line in lines:
+        yield "  ".join(text.ljust(width) for text, width in zip(line, widths, strict=True)).rstrip()
+    for engine in figures["missing"]:
+        yield f"{engine}: left out; it needs {ENGINES[engine]}, and for Redis relay-messaging[redis]"
+    yield "ok: nothing was lost" if figures["ok"] else "NOT ok"
+
+
+@contextlib.contextmanager
+def _running(engine: str, program: str, reactor: str) -> Iterator[tuple[list[Server], Server | None]]:
+    """The nodes and their engine; all may use every core."""
+    port, ports = free_port(), [free_port() for _ in range(NODES)]
+    peers = [{"node": at + 1, "address": f"tcp:127.0.0.1:{each}"} for at, each in enumerate(ports)]
+    with contextlib.ExitStack() as stack:
+        broker = None
+        if program:
+            options = "--addr 127.0.0.1" if "nats" in engine else "--bind 127.0.0.1"
+            argv, where = [program, *options.split(), "--port", str(port)], {"tcp": f"tcp://127.0.0.1:{port}"}
+            broker = stack.enter_context(Server(argv, where, stack.enter_context(folder()), pinned=False))
+        nodes = []
+        for at in range(NODES):
+            home = stack.enter_context(folder())
+            config, urls = node_config(home, reactor)
+            if engine == "cluster":
+                config["cluster"] = {"node": at + 1, "listen": f"tcp:{ports[at]}:interface=127.0.0.1", "peers": peers}
+            elif engine == "redis":
+                config["redis"] = {"address": f"tcp:127.0.0.1:{port}"}
+            else:
+                config["bus"] = {"kind": engine.removeprefix("bus: "), "servers": [f"127.0.0.1:{port}"]}
+            (home / "relay.json").write_text(json.dumps(config))
+            twistd = shutil.which("twistd", path=Path(sys.executable).parent) or "twistd"
+            argv = [sys.executable, twistd, "--nodaemon", "--pidfile=", "relay", f"--config={home}/relay.json"]
+            nodes.append(stack.enter_context(Server(argv, urls, home, pinned=False)))
+        yield nodes, broker
+
+
+async def _loads(
+    nodes: Sequence[Server], broker: Server | None, seconds: float, warmup: float, payload: int
+) -> list[Row]:
+    first, *others = clients = [await connect(each.addresses["tcp"]) for each in nodes]
+    body = bytes(payload)
+    arrived = 0
+
+    def count(event: Event) -> None:
+        nonlocal arrived
+        arrived += len(event.value) == payload
+
+    await others[0].register("bench.far", lambda pull: pull.value)
+    for each in others:
+        await each.subscribe("bench", count)
+    await _linked(first)
+    loads: dict[str, tuple[int, Callable[[], Awaitable[object]]]] = {
+        "events": (WINDOW, lambda: first.publish("bench", body)),
+        "calls": (WINDOW, lambda: first.pull("bench.far", body)),
+        "call": (1, lambda: first.pull("bench.far", body)),
+    }
+    rows = []
+    for name, (window, ask) in loads.items():
+        warm = len(await _drive(ask, window, warmup))
+        before, began = _spent(nodes, broker), time.monotonic()
+        times = sorted(await _drive(ask, window, seconds))
+        took, after = time.monotonic() - began, _spent(nodes, broker)
+        done = len(times) * (len(others) if name == "events" else 1)
+        expected = done + warm * len(others) if name == "events" else 0
+        for _ in range(int(START_S * 100)):
+            if arrived < expected:
+                await asyncio.sleep(0.01)
+        nodes_us, engine_us = (round((b - a) / done * 1e6, 1) for a, b in zip(before, after, strict=True))
+        median_ms, p99_ms = round(statistics.median(times) * 1000, 2), round(times[len(times) * 99 // 100] * 1000, 2)
+        figures = name, round(done / took), nodes_us, engine_us, median_ms, p99_ms, max(0, expected - arrived)
+        rows.append(dict(zip(COLUMNS[1:], figures, strict=True)))
+    for each in clients:
+        await each.close()
+    return rows
+
+
+async def _linked(client: Client) -> None:
+    """Until its node reaches the subscribers of the others."""
+    end = time.monotonic() + START_S
+    while (await client.publish("bench", b"")).reached < NODES - 1:
+        if time.monotonic() > end:
+            raise ConfigError("the nodes have not found each other")
+        await asyncio.sleep(0.05)
+
+
+async def _drive(ask: Callable[[], Awaitable[object]], window: int, seconds: float) -> list[float]:
+    """How long each answer took."""
+    times: list[float] = []
+    end = time.monotonic() + seconds
+
+    async def one() -> None:
+        while (began := time.monotonic()) < end:
+            await ask()
+            times.append(time.monotonic() - began)
+
+    await asyncio.gather(*(one() for _ in range(window)))
+    return times
+
+
+def _spent(nodes: Sequence[Server], broker: Server | None) -> tuple[float, float]:
+    return sum(cpu_s(each.pid) for each in nodes), 0.0 if broker is None else cpu_s(broker.pid)

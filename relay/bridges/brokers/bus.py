@@ -1,0 +1,85 @@
+"""A node's place on the bus: its links, and a connection to the broker that carries them."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred
+from twisted.internet.task import LoopingCall, deferLater
+
+from relay.bridges.brokers.contracts import BrokerError, IBus, Site
+from relay.bridges.brokers.links import BusLinks
+from relay.bridges.brokers.staying import Staying
+from relay.config.bridges import Bus as BusConfig
+
+LOOK_S: Final = 0.5
+CHECK_S: Final = 0.1
+ACKNOWLEDGE_S: Final = 0.01
+"""What has come is acknowledged after this, unless a frame in the other direction has done it."""
+RETRY_S: Final = (0.05, 0.5)
+
+
+class Bus(Staying):
+    """``module``: of the broker. ``number`` and ``queue_bytes_max``: as ``BusLinks`` has them."""
+
+    def __init__(
+        self, config: BusConfig, site: Site, module: Any, number: int, queue_bytes_max: int
+    ) -> None:  # Any: see ``module_of``
+        super().__init__(site, f"{config.kind} bus", *RETRY_S)
+        self.links = BusLinks(
+            number, self._say, site.reactor.seconds, partial(self.report, "links"), queue_bytes_max, config.silent_s,
+            config.nodes_max,
+        )  # fmt: skip
+        self._module = module
+        self._look_s = min(LOOK_S, config.silent_s / 4, config.timeout_s / 4)
+        self._bus: IBus | None = None
+        self._acknowledging: Any = None  # Any: an IDelayedCall
+        self._looks = LoopingCall(self.links.look)
+        self._looks.clock = site.reactor
+
+    async def serve(self) -> None:
+        """A node hears what it says of itself: when that stays away, the connection is of no use."""
+        clock, timeout_s = self.site.reactor, self.site.broker.timeout_s
+        bus: IBus
+        async with self.connected(lambda site: self._module.Bus(site, self.links.node, self._heard)) as bus:
+            self._bus, since = bus, clock.seconds()
+            try:
+                self.links.look()
+                while True:
+                    await deferLater(clock, CHECK_S)
+                    bus.check()
+                    if self.links.echo_at > since:
+                        self.works()
+                    if clock.seconds() - max(since, self.links.echo_at) > timeout_s:
+                        raise BrokerError(f"no answer for {timeout_s:g} s")
+            finally:
+                self._bus = None
+
+    def _say(self, to: int, packet: bytes) -> None:
+        if self._bus is not None:
+            self._bus.say(to, packet)
+
+    def _heard(self, packet: bytes) -> None:
+        if self.running:
+            self.links.heard(packet)
+            if self._acknowledging is None:
+                self._acknowledging = self.site.reactor.callLater(ACKNOWLEDGE_S, self._acknowledge)
+
+    def _acknowledge(self) -> None:
+        self._acknowledging = None
+        self.links.acknowledge()
+
+    # --- IService
+
+    def startService(self) -> None:
+        super().startService()
+        self._looks.start(self._look_s, now=False)
+
+    def stopService(self) -> Deferred[None]:
+        if self._looks.running:
+            self._looks.stop()
+        if self._acknowledging is not None:
+            self._acknowledging.cancel()
+        self.links.leave()
+        return super().stopService()

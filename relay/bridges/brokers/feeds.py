@@ -1,0 +1,144 @@
+"""Where the records of a sink wait: in an outbox (publications, events), or in the queue that it consumes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from relay import errors
+from relay.bridges.brokers.contracts import Record, Refusal
+from relay.bridges.brokers.outgoing import Outgoing
+from relay.bridges.lanes import Entry, Group
+from relay.bridges.outbox import Outbox
+from relay.config.bridges import Sink
+from relay.core.metrics import DeliveryCounts
+from relay.core.queues.consumers import Delivery, LocalConsumer
+
+if TYPE_CHECKING:
+    from relay.core.queues.queues import Queues
+
+LEASE_TIMEOUTS: Final = 5
+"""A message waits for the batch before it, for its own, and for the dead letters of both."""
+_decode: Final = msgspec.msgpack.Decoder(Record).decode
+
+
+class OutboxFeed:
+    """A lane for each topic and key. A record that has to wait holds up its own lane only."""
+
+    def __init__(self, outbox: Outbox) -> None:
+        self.outbox = outbox
+        self._group: Group | None = None
+
+    def take(self, record: Record, at_ms: int) -> None:
+        """Keep it until the broker has it."""
+        self.outbox.take(f"{record.topic}\n{record.key}", msgspec.msgpack.encode(record), at_ms)
+
+    def next(self) -> list[Record]:
+        """As ``Feed``."""
+        while (group := self.outbox.next()) is not None:
+            records, damaged = [], []
+            for entry in group.entries:
+                try:
+                    records.append(_decode(entry.event))
+                except msgspec.DecodeError:
+                    damaged.append(entry)
+            self.outbox.finished(group, damaged, "damaged")
+            if records:
+                self._group = group
+                return records
+        return []
+
+    def settle(self, refusals: Sequence[Refusal | None], buried: Sequence[bool]) -> None:
+        """As ``Feed``. What is behind a record that has to wait is sent again behind it, though it was taken."""
+        group, self._group = self._group, None
+        assert group is not None
+        fates: dict[str, list[Entry]] = {}
+        waiting: set[str] = set()
+        for entry, refusal, dead in zip(group.entries, refusals, buried, strict=True):
+            if refusal is not None and not refusal.final:
+                waiting.add(entry.lane)
+            elif refusal is not None or entry.lane not in waiting:
+                fates.setdefault("" if refusal is None else "dead" if dead else "refused", []).append(entry)
+        for why, entries in fates.items():
+            self.outbox.finished(group, entries, why)
+        if group.entries:
+            self.outbox.failed(group, refused=True)
+
+    def interrupt(self) -> None:
+        """As ``Feed``."""
+        group, self._group = self._group, None
+        if group is not None:
+            self.outbox.again(group)
+
+
+class QueueFeed:
+    """A consumer while the broker is there, on the node that leads the queue. ``ring``: a message has come."""
+
+    def __init__(
+        self, config: Sink, queues: Queues, outgoing: Outgoing, timeout_s: float, counts: DeliveryCounts,
+        ring: Callable[[], None],
+    ) -> None:  # fmt: skip
+        self._config = config
+        self._queues = queues
+        self._outgoing = outgoing
+        self._lease_s = timeout_s * LEASE_TIMEOUTS
+        self._counts = counts
+        self._ring = ring
+        self._consumer: LocalConsumer | None = None
+        self._came: list[Delivery] = []
+        self._out: list[Delivery] = []
+
+    def next(self) -> list[Record]:
+        """As ``Feed``."""
+        config = self._config
+        if self._present() is None and self._queues.leads(config.realm, config.queue):
+            self._came = []
+            self._consumer = self._queues.consume(
+                config.realm, config.queue, self._take, config.batch_max, self._lease_s
+            )
+        self._out, self._came = self._came, []
+        return [self._outgoing.queued(each.message, each.number, each.at_ms) for each in self._out]
+
+    def settle(self, refusals: Sequence[Refusal | None], buried: Sequence[bool]) -> None:
+        """As ``Feed``. What can never be sent is a dead letter of its queue, unless the broker has it as one."""
+        out, self._out = self._out, []
+        consumer = self._present()
+        if consumer is None:
+            return  # the next leader sends them again
+        for delivery, refusal, dead in zip(out, refusals, buried, strict=True):
+            with suppress(errors.NotFound):  # it has expired, or an operator has removed it
+                if refusal is None:
+                    self._counts.delivered += 1
+                    consumer.ack(delivery.number)
+                elif not refusal.final:
+                    consumer.release(delivery.number, self._config.retry_s_max)
+                elif dead:
+                    self._counts.dropped["dead"] += 1
+                    consumer.ack(delivery.number)
+                else:
+                    self._counts.dropped["refused"] += 1
+                    consumer.nack(delivery.number, dead=True, reason=refusal.why)
+
+    def interrupt(self) -> None:
+        """As ``Feed``."""
+        consumer, self._consumer = self._present(), None
+        held, self._out, self._came = [*self._out, *self._came], [], []
+        if consumer is not None:
+            consumer.queue.stop(consumer)
+            for delivery in reversed(held):
+                with suppress(errors.NotFound):  # as above
+                    consumer.release(delivery.number)
+
+    def _take(self, delivery: Delivery) -> None:
+        self._came.append(delivery)
+        self._ring()
+
+    def _present(self) -> LocalConsumer | None:
+        """The consumer, unless another node has led its queue since."""
+        consumer, config = self._consumer, self._config
+        if consumer is not None and self._queues.desk.find(config.realm, config.queue) is not consumer.queue:
+            self._consumer, self._came = None, []
+        return self._consumer

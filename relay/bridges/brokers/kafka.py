@@ -1,0 +1,330 @@
+"""Kafka, by confluent-kafka (librdkafka). Its calls block, so each connection has a thread."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from confluent_kafka import OFFSET_END, Consumer, KafkaError, KafkaException, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient, NewTopic
+from zope.interface import implementer
+
+from relay.bridges.brokers.contracts import ALL, BrokerError, Heard, IBus, IReader, IWriter, Record, Refusal, Site
+from relay.bridges.brokers.transport import Aside
+from relay.config.bridges import Route, Sink, Source
+
+T = TypeVar("T")
+
+POLL_S: Final = 0.2
+"""The longest that a thread does not notice that its connection is closed."""
+SESSION_MS_MIN: Final = 6000
+"""Brokers refuse less."""
+BUS_RETENTION_MS: Final = 600_000
+NEVER: Final = frozenset((KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.TOPIC_EXCEPTION, KafkaError.INVALID_RECORD))
+NOT_NOW: Final = frozenset(
+    (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC, KafkaError.TOPIC_AUTHORIZATION_FAILED)
+)
+"""Of one topic; any other error is taken to be the connection's."""
+LOST: Final = frozenset((KafkaError._ALL_BROKERS_DOWN, KafkaError._AUTHENTICATION, KafkaError._SSL, KafkaError._FATAL))
+REBALANCED: Final = frozenset(
+    (
+        KafkaError.REBALANCE_IN_PROGRESS, KafkaError.ILLEGAL_GENERATION, KafkaError.UNKNOWN_MEMBER_ID,
+        KafkaError._ASSIGNMENT_LOST,
+    )
+)  # fmt: skip
+
+
+class _Client:
+    """What readers, writers and the bus have in common. Methods whose names end in ``_there`` run in the thread."""
+
+    def __init__(self, site: Site) -> None:
+        self._site = site
+        self._aside = Aside(site.reactor, f"kafka {site.name}")
+        self._error = ""
+        self._cause = ""
+        self._closed = threading.Event()
+
+    def check(self) -> None:
+        """Raises ``BrokerError`` when librdkafka has said that the brokers are away."""
+        if self._error:
+            raise BrokerError(self._error)
+
+    def _settings(self, own: dict[str, Any]) -> dict[str, Any]:  # Any: librdkafka's properties
+        broker, tls = self._site.broker, self._site.broker.tls
+        protocol = ("sasl_" if broker.username else "") + ("plaintext" if tls is None else "ssl")
+        found: dict[str, Any] = {  # Any: as above
+            "bootstrap.servers": ",".join(broker.servers), "client.id": self._site.own_name, "log_level": 0,
+            "security.protocol": protocol, "reconnect.backoff.max.ms": 1000, "socket.nagle.disable": True,
+            "topic.metadata.propagation.max.ms": 0, "error_cb": self._failed_there,
+        }  # fmt: skip
+        if broker.username:
+            found |= {"sasl.mechanism": "PLAIN", "sasl.username": broker.username, "sasl.password": broker.password}
+        if tls is not None:
+            files = {"ca": tls.ca, "certificate": tls.certificate, "key": tls.key}
+            found |= {f"ssl.{name}.location": file for name, file in files.items() if file}
+        return found | own | broker.options
+
+    def _failed_there(self, error: Any) -> None:  # Any: KafkaError
+        if error.code() != KafkaError._ALL_BROKERS_DOWN:
+            self._cause = error.str()
+        if error.code() in LOST:
+            self._error = self._error or self._cause or error.str()
+
+    def _reach_there(self, client: Any) -> None:  # Any: a Producer or a Consumer
+        """Until a broker answers."""
+        wait_s = POLL_S
+        while not self._closed.is_set():
+            try:
+                client.list_topics("__consumer_offsets", wait_s)
+            except KafkaException:
+                client.poll(0)
+                self.check()
+                wait_s = min(2 * wait_s, self._site.broker.timeout_s)
+            else:
+                return
+
+    async def _call(self, function: Callable[[], T]) -> T:
+        try:
+            return await self._aside.call(function)
+        except KafkaException as error:
+            raise BrokerError(error.args[0].str()) from None
+
+    async def close(self) -> None:
+        """As ``IConnection``."""
+        self._closed.set()
+        with suppress(KafkaException):
+            await self._aside.call(self._close_there, last=True)
+
+    def _close_there(self) -> None:
+        raise NotImplementedError
+
+
+def wrong_options(options: dict[str, str]) -> str:
+    """What librdkafka says against a name or a value of ``options``; '': nothing."""
+    for name, value in options.items():
+        try:
+            Producer({"log_level": 0, name: value, "bootstrap.servers": ""})
+        except KafkaException as error:
+            if error.args[0].str().startswith(("No such", "Invalid value", "Configuration property")):
+                return str(error.args[0].str())
+    return ""
+
+
+def _end(producer: Any) -> None:  # Any: a Producer
+    """With its threads, which would go on dialling until the garbage is collected. Nothing of it may arrive behind
+    what the next connection writes."""
+    producer.purge()
+    producer.close()
+
+
+def _batch(consumer: Any, batch_max: int) -> list[Any]:  # Any: a Consumer, its messages
+    """What there is as soon as there is anything: ``consume`` alone would wait for a full batch."""
+    first = consumer.poll(POLL_S)
+    if first is None:
+        return []
+    messages = [first, *(consumer.consume(batch_max - 1, 0) if batch_max > 1 else ())]
+    for each in messages:
+        if each.error() is not None:
+            raise KafkaException(each.error())
+    return messages
+
+
+@implementer(IReader)
+class Reader(_Client):
+    """A member of the consumer group ``GROUP-SOURCE``. Partitions move only while it reads, so a batch is committed
+    before its partitions are given up."""
+
+    def __init__(self, site: Site, config: Source) -> None:
+        super().__init__(site)
+        self._config = config
+        self._consumer: Any = None  # Any: a Consumer
+
+    async def open(self) -> None:
+        await self._call(self._open_there)
+
+    async def read(self) -> list[Record]:
+        return await self._call(self._read_there)
+
+    async def done(self, records: Sequence[Record]) -> None:
+        ends = {(each.topic, each.place[0]): each.place[1] + 1 for each in records}
+        await self._call(partial(self._commit_there, [TopicPartition(*where, end) for where, end in ends.items()]))
+
+    def _open_there(self) -> None:
+        session_ms = max(SESSION_MS_MIN, int(self._site.broker.timeout_s * 1000))
+        own = {
+            "group.id": self._site.shared_name, "enable.auto.commit": False, "auto.offset.reset": self._config.start,
+            "session.timeout.ms": session_ms, "heartbeat.interval.ms": 1000, "queued.max.messages.kbytes": 16_384,
+            "fetch.queue.backoff.ms": 10,
+        }  # fmt: skip
+        self._consumer = Consumer(self._settings(own))
+        self._reach_there(self._consumer)
+        self._consumer.subscribe([self._config.topic])
+
+    def _read_there(self) -> list[Record]:
+        messages = _batch(self._consumer, self._config.batch_max)
+        self.check()
+        return [_record(each) for each in messages]
+
+    def _commit_there(self, offsets: list[Any]) -> None:  # Any: TopicPartition
+        try:
+            self._consumer.commit(offsets=offsets, asynchronous=False)
+        except KafkaException as error:
+            if error.args[0].code() not in REBALANCED:  # then the next owner reads them again, under the same ids
+                raise
+
+    def _close_there(self) -> None:
+        if self._consumer is not None:
+            self._consumer.close()
+
+
+def _record(message: Any) -> Record:  # Any: confluent_kafka's
+    topic, place = message.topic(), (message.partition(), message.offset())
+    try:
+        headers = {name: (value or b"").decode("utf-8", "replace") for name, value in message.headers() or ()}
+    except (UnicodeDecodeError, SystemError):  # a name that is no UTF-8: the library gives none of them then
+        headers = {}
+    key = (message.key() or b"").decode("utf-8", "backslashreplace")
+    return Record(topic, message.value() or b"", key, headers, f"{topic}/{place[0]}/{place[1]}", place=place)
+
+
+@implementer(IWriter)
+class Writer(_Client):
+    """An idempotent producer with ``acks=all``; keys go to the partitions that Java's clients choose."""
+
+    def __init__(self, site: Site, config: Route) -> None:
+        super().__init__(site)
+        self._transactions = isinstance(config, Sink) and config.transactions
+        self._producer: Any = None  # Any: a Producer
+
+    async def open(self) -> None:
+        await self._call(self._open_there)
+
+    async def write(self, records: Sequence[Record]) -> list[Refusal | None]:
+        return await self._call(partial(self._write_there, records))
+
+    def _open_there(self) -> None:
+        own: dict[str, Any] = {  # Any: librdkafka's properties
+            "acks": "all", "enable.idempotence": True, "partitioner": "murmur2_random", "linger.ms": 5,
+        }  # fmt: skip
+        if self._transactions:
+            own["transactional.id"] = self._site.own_name
+        self._producer = Producer(self._settings(own))
+        self._reach_there(self._producer)
+        if self._transactions:
+            self._producer.init_transactions(self._site.broker.timeout_s)
+
+    def _write_there(self, records: Sequence[Record]) -> list[Refusal | None]:
+        producer, timeout_s = self._producer, self._site.broker.timeout_s
+        producer.poll(0)
+        self.check()
+        if not (records and self._transactions):
+            return self._produce_there(records)
+        producer.begin_transaction()
+        refusals = self._produce_there(records)
+        if not any(refusals):
+            producer.commit_transaction(timeout_s)
+            return refusals
+        producer.abort_transaction(timeout_s)
+        taken = [each for each, refusal in zip(records, refusals, strict=True) if refusal is None]
+        again = iter(self._write_there(taken))
+        return [refusal or next(again) for refusal in refusals]
+
+    def _produce_there(self, records: Sequence[Record]) -> list[Refusal | None]:
+        failed: dict[int, Any] = {}  # Any: KafkaError
+
+        def told(at: int, error: Any, message: object) -> None:  # Any: as above
+            if error is not None:
+                failed[at] = error
+
+        for at, each in enumerate(records):
+            try:
+                self._producer.produce(
+                    each.topic, each.value, each.key or None, headers=each.headers, on_delivery=partial(told, at)
+                )
+            except KafkaException as error:
+                failed[at] = error.args[0]
+        while self._producer.flush(POLL_S):
+            self.check()
+            if self._closed.is_set():
+                raise BrokerError("closed")
+        for why in failed.values():
+            if why.code() not in NEVER | NOT_NOW:
+                raise KafkaException(why)
+        return [
+            Refusal(failed[at].str(), failed[at].code() in NEVER) if at in failed else None
+            for at in range(len(records))
+        ]
+
+    def _close_there(self) -> None:
+        if self._producer is not None:
+            _end(self._producer)
+
+
+@implementer(IBus)
+class Bus(_Client):
+    """One partition of the topic ``GROUP-bus``, which all nodes read from its end; the key says whom it is for."""
+
+    def __init__(self, site: Site, number: int, heard: Heard) -> None:
+        super().__init__(site)
+        self._keys = (b"%d" % number, b"%d" % ALL)
+        self._heard = heard
+        self._producer: Any = None  # Any: a Producer
+        self._consumer: Any = None  # Any: a Consumer
+
+    async def open(self) -> None:
+        await self._call(self._open_there)
+        self._listen()
+
+    def say(self, to: int, packet: bytes) -> None:
+        try:
+            self._producer.produce(self._site.shared_name, packet, b"%d" % to, 0)
+        except KafkaException as error:
+            self._error = self._error or error.args[0].str()
+        except BufferError as error:
+            self._error = self._error or str(error)
+
+    def _listen(self) -> None:
+        def heard(packets: list[bytes]) -> None:
+            if not self._closed.is_set():
+                self._listen()
+                for each in packets:
+                    self._heard(each)
+
+        def failed(failure: Any) -> None:  # Any: a Failure
+            self._error = self._error or failure.getErrorMessage()
+
+        self._aside.call(self._hear_there).addCallbacks(heard, failed)
+
+    def _open_there(self) -> None:
+        topic, timeout_s = self._site.shared_name, self._site.broker.timeout_s
+        # The links send again what is lost, so one copy is enough.
+        self._producer = Producer(self._settings({"acks": 1, "linger.ms": 0}))
+        self._reach_there(self._producer)
+        if topic not in self._producer.list_topics(timeout=timeout_s).topics:
+            kept = {"retention.ms": str(BUS_RETENTION_MS), "segment.ms": str(BUS_RETENTION_MS)}
+            try:
+                with AdminClient(self._settings({})) as admin:
+                    admin.create_topics([NewTopic(topic, 1, config=kept)], request_timeout=timeout_s)[topic].result()
+            except KafkaException as error:
+                if error.args[0].code() != KafkaError.TOPIC_ALREADY_EXISTS:
+                    raise
+        own = {
+            "group.id": topic, "enable.auto.commit": False, "fetch.wait.max.ms": 100, "fetch.error.backoff.ms": 50,
+            "fetch.queue.backoff.ms": 10,
+        }  # fmt: skip
+        self._consumer = Consumer(self._settings(own))
+        self._consumer.assign([TopicPartition(topic, 0, OFFSET_END)])
+
+    def _hear_there(self) -> list[bytes]:
+        self._producer.poll(0)
+        return [each.value() or b"" for each in _batch(self._consumer, 1000) if each.key() in self._keys]
+
+    def _close_there(self) -> None:
+        if self._producer is not None:
+            self._producer.flush(POLL_S)  # the goodbye
+            _end(self._producer)
+        if self._consumer is not None:
+            self._consumer.close()

@@ -1,0 +1,206 @@
+"""Another broker of MQTT 5, by paho-mqtt. Its thread does the I/O; what it learns is handed to the reactor."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final
+
+from paho.mqtt.client import Client, MQTTv5
+from paho.mqtt.enums import CallbackAPIVersion
+from paho.mqtt.packettypes import PacketTypes
+from paho.mqtt.properties import Properties
+from paho.mqtt.subscribeoptions import SubscribeOptions
+from twisted.internet.defer import Deferred
+from zope.interface import implementer
+
+from relay.bridges.brokers.contracts import CONTENT_TYPE, ID, BrokerError, IReader, IWriter, Record, Refusal, Site
+from relay.bridges.brokers.staying import Arrivals
+from relay.bridges.brokers.transport import Aside
+from relay.config.bridges import Route, Source
+
+SESSION_S: Final = 7 * 24 * 3600
+"""So long the broker keeps a source's subscription, and what comes for it, while relay is away."""
+PACKET_BYTES_MAX: Final = 1 << 28
+FRAMING_BYTES: Final = 16
+"""More than a packet takes beside its topic, properties and payload."""
+NEVER: Final = (0x90, 0x99)
+"""Reason codes: the topic, or the payload, is invalid."""
+
+
+class _Line:
+    """One connection. ``answers``: the reason codes of requests, by their numbers."""
+
+    def __init__(self, site: Site, name: str, lost: Callable[[str], None] = lambda why: None) -> None:
+        self.error = ""
+        self.welcome: Any = None  # Any: paho's properties
+        self.answers: dict[int, Any] = {}  # Any: paho's reason codes
+        self._site = site
+        self._lost = lost
+        self._aside = Aside(site.reactor, f"mqtt {site.name}")
+        self._waiting: tuple[Callable[[], bool], Deferred[None]] | None = None
+        self._tell = site.reactor.callFromThread
+        self.client = Client(
+            CallbackAPIVersion.VERSION2, name, protocol=MQTTv5, reconnect_on_failure=False, manual_ack=True
+        )
+
+    async def open(self, wishes: Any, came: Callable[[Any], None] | None = None) -> None:  # Any: paho's
+        """``wishes``: the properties of CONNECT. With ``came``, which gets messages, the last session goes on."""
+        client, tell, broker = self.client, self._tell, self._site.broker
+        client.on_connect = lambda _, __, flags, code, said: tell(self._connected, code, said)
+        client.on_disconnect = lambda _, __, flags, code, said: tell(self._end, f"connection lost ({code})")
+        client.on_publish = lambda _, __, number, code, said: tell(self._answered, number, code)
+        client.on_subscribe = lambda _, __, number, codes, said: tell(self._answered, number, codes[0])
+        if came is not None:
+            client.on_message = lambda _, __, message: tell(came, message)
+        if broker.username:
+            client.username_pw_set(broker.username, str(broker.password))
+        client.connect_timeout = broker.timeout_s
+        try:
+            await self._aside.call(partial(self._connect_there, wishes, came is None))
+        except (OSError, ValueError) as error:
+            raise BrokerError(str(error)) from None
+        await self.until(lambda: self.welcome is not None)
+        # paho reads the limit where it sends, but its setter is for the time before a connection.
+        client._max_inflight_messages = getattr(self.welcome, "ReceiveMaximum", 0xFFFF)
+
+    async def until(self, so: Callable[[], bool]) -> None:
+        """Wait for answers until ``so`` holds."""
+        self.check()
+        if not so():
+            self._waiting = so, (waiting := Deferred[None]())
+            await waiting
+            self.check()
+
+    def check(self) -> None:
+        if self.error:
+            raise BrokerError(self.error)
+
+    async def close(self) -> None:
+        self._waiting = None
+        self._end("closed")
+        await self._aside.call(self._close_there, last=True)
+
+    def _connect_there(self, wishes: Any, clean: bool) -> None:  # Any: as above
+        broker = self._site.broker
+        if broker.tls is not None:
+            context = ssl.create_default_context(cafile=broker.tls.ca or None)
+            if broker.tls.certificate:
+                context.load_cert_chain(broker.tls.certificate, broker.tls.key)
+            self.client.tls_set_context(context)
+        self.client.connect(*self._site.server, round(broker.timeout_s), clean_start=clean, properties=wishes)
+        self.client.loop_start()
+
+    def _close_there(self) -> None:
+        self.client.disconnect()
+        self.client.loop_stop()
+
+    def _connected(self, code: Any, said: Any) -> None:  # Any: paho's
+        if code.is_failure:
+            self._end(f"it refuses the connection: {code}")
+        else:
+            self.welcome = said
+            self._look()
+
+    def _answered(self, number: int, code: Any) -> None:  # Any: paho's
+        self.answers[number] = code
+        self._look()
+
+    def _end(self, why: str) -> None:
+        if not self.error:
+            self.error = why
+            self._lost(why)
+            self._look()
+
+    def _look(self) -> None:
+        if self._waiting is not None and (self.error or self._waiting[0]()):
+            (_, waiting), self._waiting = self._waiting, None
+            waiting.callback(None)
+
+
+@implementer(IReader)
+class Reader:
+    """A subscription with QoS 1 in a session that lasts; a shared one, where there are several nodes."""
+
+    def __init__(self, site: Site, config: Source) -> None:
+        self._topic = f"$share/{site.shared_name}/{config.topic}" if site.several else config.topic
+        self._batch_max = config.batch_max
+        self._arrivals = Arrivals(site.reactor, config.batch_max)
+        self._line = _Line(site, site.own_name, self._arrivals.lost)
+
+    async def open(self) -> None:
+        line = self._line
+        wishes = Properties(PacketTypes.CONNECT)
+        wishes.SessionExpiryInterval = SESSION_S
+        wishes.ReceiveMaximum = 2 * self._batch_max
+        await line.open(wishes, self._came)
+        options = SubscribeOptions(1, retainAsPublished=True, retainHandling=SubscribeOptions.RETAIN_SEND_IF_NEW_SUB)
+        try:
+            line.client.subscribe(self._topic, options=options)
+        except ValueError as error:
+            raise BrokerError(f"{self._topic}: {error}") from None
+        await line.until(lambda: bool(line.answers))
+        _, code = line.answers.popitem()
+        if code.is_failure:
+            raise BrokerError(f"it refuses the subscription to {self._topic}: {code}")
+
+    async def read(self) -> list[Record]:
+        return await self._arrivals.read()
+
+    async def done(self, records: Sequence[Record]) -> None:
+        self._line.check()
+        for each in records:
+            self._line.client.ack(*each.place)
+
+    async def close(self) -> None:
+        await self._line.close()
+
+    def _came(self, message: Any) -> None:  # Any: paho's
+        headers = dict(getattr(message.properties, "UserProperty", ()))
+        if hasattr(message.properties, "ContentType"):
+            headers[CONTENT_TYPE] = message.properties.ContentType
+        id_, place = headers.get(ID, ""), (message.mid, message.qos)
+        self._arrivals.add(Record(message.topic, message.payload, "", headers, id_, message.retain, place))
+
+
+@implementer(IWriter)
+class Writer:
+    """Publications with QoS 1."""
+
+    def __init__(self, site: Site, config: Route) -> None:
+        self._line = _Line(site, f"{site.own_name}-out")
+
+    async def open(self) -> None:
+        await self._line.open(None)
+
+    async def write(self, records: Sequence[Record]) -> list[Refusal | None]:
+        line = self._line
+        line.check()
+        sent = [self._send(each) for each in records]
+        count = sum(isinstance(each, int) for each in sent)
+        await line.until(lambda: len(line.answers) >= count)
+        return [_outcome(line.answers.pop(each)) if isinstance(each, int) else each for each in sent]
+
+    async def close(self) -> None:
+        await self._line.close()
+
+    def _send(self, record: Record) -> int | Refusal:
+        """The number of its packet."""
+        welcome, headers = self._line.welcome, dict(record.headers)
+        properties = Properties(PacketTypes.PUBLISH)
+        if CONTENT_TYPE in headers:
+            properties.ContentType = headers.pop(CONTENT_TYPE)
+        properties.UserProperty = list(headers.items())
+        most = getattr(welcome, "MaximumPacketSize", PACKET_BYTES_MAX)
+        if len(record.topic.encode()) + len(properties.pack()) + len(record.value) + FRAMING_BYTES > most:
+            return Refusal(f"it is larger than the broker's limit of {most} bytes", final=True)
+        retain = record.retained and bool(getattr(welcome, "RetainAvailable", True))
+        try:
+            return self._line.client.publish(record.topic, record.value, 1, retain, properties).mid
+        except ValueError as error:
+            return Refusal(str(error), final=True)
+
+
+def _outcome(code: Any) -> Refusal | None:  # Any: paho's
+    return Refusal(str(code), code.value in NEVER) if code.is_failure else None

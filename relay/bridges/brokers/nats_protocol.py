@@ -1,0 +1,241 @@
+"""The client's side of NATS' protocol, as far as relay needs it. Its maker's client runs on asyncio alone.
+
+::
+
+    server   INFO {json} · MSG subject sid [reply] size · HMSG subject sid [reply] head size · PING · PONG · -ERR 'text'
+    client   CONNECT {json} · PUB subject [reply] size · HPUB subject [reply] head size · SUB subject [group] sid · PING
+
+Lines end with CR LF, and so do the ``size`` bytes behind one. The first ``head`` of these are ``NATS/1.0 [status]`` and
+headers as in HTTP.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import deque
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+import msgspec
+from twisted.internet.defer import Deferred, fail
+from twisted.internet.protocol import Protocol
+from twisted.python.failure import Failure
+
+from relay.bridges.brokers.contracts import BrokerError, Site
+from relay.bridges.brokers.transport import connect, tls_options
+
+LINE_BYTES_MAX: Final = 65_536
+MESSAGE_BYTES_MAX: Final = 64 << 20
+"""No server can be set to more."""
+_DENIED: Final = re.compile(r'Permissions Violation for Publish to "(.*)"')
+
+
+class Info(msgspec.Struct):
+    """What a server says of itself."""
+
+    max_payload: int = 1 << 20
+    tls_required: bool = False
+
+
+class Came(msgspec.Struct, gc=False):
+    """A message. ``status``: of one that the server has made, as ``503``; else ''."""
+
+    subject: str
+    reply: str
+    body: bytes
+    headers: dict[str, str]
+    status: str = ""
+
+
+class Nats(Protocol):
+    """One connection. ``lost(why)`` is called at its end; ``denied``: subjects that it may not publish to."""
+
+    def __init__(self, site: Site, lost: Callable[[str], None] = lambda why: None) -> None:
+        self.info = Info()
+        self.error = ""
+        self.denied: set[str] = set()
+        self.inbox = f"_INBOX.{os.urandom(12).hex()}"
+        self._site = site
+        self._lost = lost
+        self._pieces: list[bytes] = []
+        self._missing = 0
+        self._greeted = False
+        self._pongs: deque[Deferred[None]] = deque()
+        self._takers: list[Callable[[Came], None]] = []
+        self._asked: dict[str, Deferred[Came]] = {}
+        self._count = 0
+        self._line: Any = None  # Any: the transport, with TLS and TCP
+
+    async def open(self) -> None:
+        """Connect and log in. Raises ``BrokerError``."""
+        ready: Deferred[None] = Deferred()
+        self._pongs.append(ready)
+        ready.addErrback(lambda failure: failure.trap(BrokerError) and None)  # ``check`` says it
+        await connect(self._site, self, tls=False)
+        await ready
+        self.check()
+        self.subscribe(f"{self.inbox}.*", self._answered)
+
+    def close(self) -> None:
+        """Send what was written, and end."""
+        if self._line is not None and not self.error:
+            self._line.loseConnection()
+            self._site.reactor.callLater(0.1, self._line.abortConnection)  # a server that reads nothing
+        self._end("closed")
+
+    def check(self) -> None:
+        """Raises ``BrokerError`` when the connection is lost."""
+        if self.error:
+            raise BrokerError(self.error)
+
+    def subscribe(self, subject: str, take: Callable[[Came], None], group: str = "") -> None:
+        """``take`` gets the messages of ``subject``; of a ``group`` only one member does."""
+        self._line.write(f"SUB {subject} {group} {len(self._takers)}\r\n".encode())
+        self._takers.append(take)
+
+    def publish(self, subject: str, body: bytes, head: bytes = b"", reply: str = "") -> None:
+        """``head``: as ``head_of`` makes it."""
+        if head:
+            line = f"HPUB {subject} {reply} {len(head)} {len(head) + len(body)}\r\n"
+        else:
+            line = f"PUB {subject} {reply} {len(body)}\r\n"
+        if not self.error:
+            self._line.write(b"".join((line.encode(), head, body, b"\r\n")))
+
+    def ask(self, subject: str, body: bytes, head: bytes = b"") -> Deferred[Came]:
+        """Publish, and wait for one answer."""
+        if self.error:
+            return fail(BrokerError(self.error))
+        self._count += 1
+        reply = f"{self.inbox}.{self._count}"
+        answer = self._asked[reply] = Deferred(lambda _: self._asked.pop(reply, None))  # type: ignore[arg-type]  # None
+        self.publish(subject, body, head, reply)
+        return answer
+
+    def flush(self) -> Deferred[None]:
+        """Fires when the server has read all before."""
+        if self.error:
+            return fail(BrokerError(self.error))
+        self._pongs.append(pong := Deferred[None]())
+        self._line.write(b"PING\r\n")
+        return pong
+
+    # --- IProtocol
+
+    def connectionMade(self) -> None:
+        self._line = self.transport
+        self._line.setTcpNoDelay(True)
+
+    def dataReceived(self, data: bytes) -> None:
+        self._pieces.append(data)
+        self._missing -= len(data)
+        if self._missing > 0:
+            return
+        data = b"".join(self._pieces)
+        try:
+            used = self._parse(data)
+        except (ValueError, IndexError) as error:
+            self._give_up(f"it does not speak NATS: {error}")
+        else:
+            self._pieces = [data[used:]] if used < len(data) else []
+
+    def connectionLost(self, reason: Failure | None = None) -> None:
+        self._end("connection lost" if reason is None else reason.getErrorMessage().rstrip("."))
+
+    # ---
+
+    def _parse(self, data: bytes) -> int:
+        """How much of ``data`` is done with."""
+        at = self._missing = 0
+        while not self.error:
+            end = data.find(b"\r\n", at)
+            if end < 0:
+                if len(data) - at > LINE_BYTES_MAX:
+                    raise ValueError("a line without an end")
+                return at
+            line = data[at:end].decode("utf-8", "replace")
+            if not line.startswith(("MSG ", "HMSG ")):
+                at = end + 2
+                self._command(line)
+                continue
+            words = [each for each in line.split(" ") if each]
+            size = int(words.pop())
+            head = int(words.pop()) if words[0] == "HMSG" else 0
+            if not 0 <= head <= size <= MESSAGE_BYTES_MAX:
+                raise ValueError(f"a message of {size} bytes")
+            begin = end + 2
+            if begin + size + 2 > len(data):
+                self._missing = begin + size + 2 - len(data)
+                return at
+            at = begin + size + 2
+            status, headers = _read_head(data[begin : begin + head]) if head else ("", {})
+            reply = words[3] if len(words) > 3 else ""
+            self._takers[int(words[2])](Came(words[1], reply, data[begin + head : at - 2], headers, status))
+        return len(data)
+
+    def _command(self, line: str) -> None:
+        if line == "PING":
+            self._line.write(b"PONG\r\n")
+        elif line == "PONG":
+            self._pongs.popleft().callback(None)
+        elif line.startswith("INFO ") and not self._greeted:
+            self._greeted = True
+            self.info = msgspec.json.decode(line[5:], type=Info)
+            self._log_in()
+        elif line.startswith("-ERR"):
+            denied = _DENIED.search(line)
+            if denied is None or denied[1].startswith("$"):
+                self._give_up(line[5:].strip("' "))
+            else:
+                self.denied.add(denied[1])
+
+    def _log_in(self) -> None:
+        broker = self._site.broker
+        if broker.tls is not None:
+            try:
+                self._line.startTLS(tls_options(self._site))
+            except BrokerError as error:
+                self._give_up(str(error))
+                return
+        elif self.info.tls_required:
+            self._give_up("the server wants TLS: add the section `tls`")
+            return
+        hello = {"verbose": False, "headers": True, "no_responders": True, "name": self._site.own_name, "protocol": 1}
+        if broker.username:
+            hello |= {"user": broker.username, "pass": str(broker.password)}
+        elif broker.password:
+            hello["auth_token"] = str(broker.password)
+        self._line.write(b"CONNECT %b\r\nPING\r\n" % msgspec.json.encode(hello))
+
+    def _answered(self, came: Came) -> None:
+        answer = self._asked.pop(came.subject, None)
+        if answer is not None:
+            answer.callback(came)
+
+    def _give_up(self, why: str) -> None:
+        self._end(why)
+        self._line.abortConnection()
+
+    def _end(self, why: str) -> None:
+        if self.error:
+            return
+        self.error = why
+        waiting: list[Deferred[Any]] = [*self._pongs, *self._asked.values()]  # Any: what they would have got
+        self._pongs.clear()
+        self._asked.clear()
+        self._lost(why)
+        for each in waiting:
+            if not each.called:
+                each.errback(BrokerError(why))
+
+
+def head_of(headers: Mapping[str, str]) -> bytes:
+    """Headers as they are written; neither names nor values may have a line's end."""
+    return "".join(["NATS/1.0\r\n", *[f"{name}: {value}\r\n" for name, value in headers.items()], "\r\n"]).encode()
+
+
+def _read_head(head: bytes) -> tuple[str, dict[str, str]]:
+    first, *lines = head.decode("utf-8", "replace").split("\r\n")
+    pairs = (line.partition(":") for line in lines if line)
+    return first[8:].strip(), {name: value.strip() for name, _, value in pairs}

@@ -1,0 +1,252 @@
+"""RabbitMQ (AMQP 0-9-1), by pika's connection for Twisted: one channel on each connection."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+import pika
+from pika.adapters.twisted_connection import _TwistedConnectionAdapter
+from pika.exceptions import AMQPError
+from twisted.internet.defer import Deferred
+from twisted.internet.protocol import Protocol
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from relay.bridges.brokers.contracts import (
+    ALL,
+    CONTENT_TYPE,
+    BrokerError,
+    Heard,
+    IBus,
+    IReader,
+    IWriter,
+    Record,
+    Refusal,
+    Site,
+)
+from relay.bridges.brokers.staying import Arrivals
+from relay.bridges.brokers.transport import connect
+from relay.config.bridges import Route, Sink, Source
+
+KEY: Final = "relay-key"
+"""The header with a record's key: the routing key is its topic."""
+SHORT_BYTES_MAX: Final = 255
+"""Of a routing key or an id."""
+PERSISTENT: Final = 2
+BUS_QUEUE: Final = {"x-max-length-bytes": 64 << 20}
+"""A node that reads nothing does not fill the broker; the links send again what it misses."""
+
+
+class _Line(Protocol):
+    """One connection with one channel. ``lost(why)`` is called at the end of either."""
+
+    def __init__(self, site: Site, lost: Callable[[str], None] = lambda why: None) -> None:
+        self.channel: Any = None  # Any: pika's
+        self.error = ""
+        self._site = site
+        self._lost = lost
+        self._waiting: Deferred[Any] | None = None  # Any: pika's answer
+        broker = site.broker
+        login = pika.PlainCredentials(broker.username or "guest", broker.password or "guest")
+        parameters = pika.ConnectionParameters(
+            virtual_host=broker.virtual_host, credentials=login, heartbeat=round(broker.timeout_s),
+            client_properties={"connection_name": site.own_name},
+        )  # fmt: skip
+        self._connection = _TwistedConnectionAdapter(parameters, self._opened, self._ended, self._ended, site.reactor)
+
+    async def open(self) -> None:
+        await connect(self._site, self)
+        self.channel = await self.wait(lambda callback: None)
+
+    async def wait(self, request: Callable[..., object], *given: object, **more: object) -> Any:  # Any: as above
+        """The answer to a method of pika's that takes a ``callback``."""
+        self.check()
+        self._waiting = waiting = Deferred[Any]()
+        request(*given, callback=self.answered, **more)
+        return await waiting
+
+    def answered(self, answer: object) -> None:
+        waiting, self._waiting = self._waiting, None
+        if waiting is not None:
+            waiting.callback(answer)
+
+    def check(self) -> None:
+        if self.error:
+            raise BrokerError(self.error)
+
+    def close(self) -> None:
+        self._ended(None, "closed")
+        line: Any = self.transport  # Any: with ITCPTransport
+        if line is not None:
+            with suppress(AMQPError):  # it is closed already
+                self._connection.close()
+            self._site.reactor.callLater(0.1, line.abortConnection)
+
+    def _opened(self, connection: Any) -> None:  # Any: pika's
+        connection.channel(on_open_callback=self.answered).add_on_close_callback(self._ended)
+
+    def _ended(self, what: object, why: object) -> None:
+        if not self.error:
+            self.error = str(getattr(why, "reply_text", "") or why) or repr(why)
+            self._lost(self.error)
+            self.answered(Failure(BrokerError(self.error)))
+
+    # --- IProtocol
+
+    def connectionMade(self) -> None:
+        line: Any = self.transport  # Any: as above
+        line.setTcpNoDelay(True)
+        self._connection.connection_made(line)
+
+    def dataReceived(self, data: bytes) -> None:
+        self._connection.data_received(data)
+
+    def connectionLost(self, reason: Failure | None = None) -> None:
+        self._connection.connection_lost(reason)
+        self._ended(None, "connection lost")
+
+
+@implementer(IReader)
+class Reader:
+    """A consumer of the queue ``topic``; with an exchange, of the durable queue ``GROUP-SOURCE``, bound to it."""
+
+    def __init__(self, site: Site, config: Source) -> None:
+        self._name = site.shared_name
+        self._config = config
+        self._arrivals = Arrivals(site.reactor, config.batch_max)
+        self._line = _Line(site, self._arrivals.lost)
+
+    async def open(self) -> None:
+        config, line = self._config, self._line
+        await line.open()
+        channel, queue = line.channel, self._name if config.exchange else config.topic
+        if config.exchange:
+            await line.wait(channel.queue_declare, queue, durable=True)
+            await line.wait(channel.queue_bind, queue, config.exchange, config.topic)
+        await line.wait(channel.basic_qos, prefetch_count=2 * config.batch_max)
+        channel.add_on_cancel_callback(lambda frame: self._arrivals.lost(f"the queue {queue} is gone"))
+        await line.wait(channel.basic_consume, queue, self._came)
+
+    async def read(self) -> list[Record]:
+        return await self._arrivals.read()
+
+    async def done(self, records: Sequence[Record]) -> None:
+        self._line.check()
+        self._line.channel.basic_ack(records[-1].place, multiple=True)
+
+    async def close(self) -> None:
+        self._line.close()
+
+    def _came(self, channel: object, method: Any, properties: Any, body: bytes) -> None:  # Any: pika's
+        found = (properties.headers or {}).items()
+        headers = {_text(name): _text(value) for name, value in found if isinstance(value, str | bytes | int)}
+        if properties.content_type:
+            headers[CONTENT_TYPE] = _text(properties.content_type)
+        topic, id_ = _text(method.routing_key) or self._config.topic, _text(properties.message_id or "")
+        self._arrivals.add(Record(topic, body, headers.pop(KEY, ""), headers, id_, place=method.delivery_tag))
+
+
+def _text(value: str | bytes | int) -> str:
+    """pika gives bytes for what is no UTF-8."""
+    return value.decode("utf-8", "replace") if isinstance(value, bytes) else str(value)
+
+
+@implementer(IWriter)
+class Writer:
+    """Persistent messages, confirmed. One that is for a queue, or comes from one, has to reach a queue."""
+
+    def __init__(self, site: Site, config: Route) -> None:
+        self._config = config
+        self._line = _Line(site)
+        self._count = 0
+        self._open: set[int] = set()
+        """Numbers that are not confirmed yet."""
+        self._rejected: set[int] = set()
+        self._returned: set[str] = set()
+        """Routing keys that lead nowhere."""
+
+    async def open(self) -> None:
+        line = self._line
+        await line.open()
+        line.channel.add_on_return_callback(lambda _, method, *rest: self._returned.add(method.routing_key))
+        await line.wait(line.channel.confirm_delivery, self._confirmed)
+
+    async def write(self, records: Sequence[Record]) -> list[Refusal | None]:
+        self._line.check()
+        self._rejected.clear()
+        self._returned.clear()
+        numbers = [self._send(each) for each in records]
+        if self._open:
+            await self._line.wait(lambda callback: None)
+        return [self._outcome(each, number) for each, number in zip(records, numbers, strict=True)]
+
+    async def close(self) -> None:
+        self._line.close()
+
+    def _send(self, record: Record) -> int:
+        """Its number; 0: it cannot be sent."""
+        if len(record.topic.encode()) > SHORT_BYTES_MAX:
+            return 0
+        config = self._config
+        exchange = "" if record.topic == config.dead_topic else config.exchange
+        headers = record.headers | ({KEY: record.key} if record.key else {})
+        kind = headers.pop(CONTENT_TYPE, "").encode()[:SHORT_BYTES_MAX] or None
+        properties = pika.BasicProperties(
+            kind, headers=headers, delivery_mode=PERSISTENT, message_id=record.id.encode()[:SHORT_BYTES_MAX] or None
+        )
+        needed = not exchange or (isinstance(config, Sink) and bool(config.queue))
+        self._line.channel.basic_publish(exchange, record.topic, record.value, properties, mandatory=needed)
+        self._count += 1
+        self._open.add(self._count)
+        return self._count
+
+    def _confirmed(self, frame: Any) -> None:  # Any: pika's
+        last = frame.method.delivery_tag
+        numbers = {each for each in self._open if each <= last} if frame.method.multiple else {last}
+        self._open -= numbers
+        if isinstance(frame.method, pika.spec.Basic.Nack):
+            self._rejected |= numbers
+        if not self._open:
+            self._line.answered(None)
+
+    def _outcome(self, record: Record, number: int) -> Refusal | None:
+        if not number:
+            return Refusal(f"a routing key has at most {SHORT_BYTES_MAX} bytes", final=True)
+        if record.topic in self._returned:
+            return Refusal("no queue takes it; declare or bind one")
+        return Refusal("its queue is full, or has failed") if number in self._rejected else None
+
+
+@implementer(IBus)
+class Bus:
+    """The direct exchange ``GROUP-bus``; each node has a queue that ends with its connection."""
+
+    def __init__(self, site: Site, number: int, heard: Heard) -> None:
+        self._name = site.shared_name
+        self._number = number
+        self._heard = heard
+        self._line = _Line(site)
+
+    async def open(self) -> None:
+        line = self._line
+        await line.open()
+        channel = line.channel
+        await line.wait(channel.exchange_declare, self._name, "direct", durable=True)
+        queue = f"{self._name}-{os.urandom(9).hex()}"
+        await line.wait(channel.queue_declare, queue, exclusive=True, arguments=BUS_QUEUE)
+        for each in (self._number, ALL):
+            await line.wait(channel.queue_bind, queue, self._name, str(each))
+        await line.wait(channel.basic_consume, queue, lambda *came: self._heard(came[-1]), auto_ack=True)
+
+    def say(self, to: int, packet: bytes) -> None:
+        if not self._line.error and self._line.channel.is_open:
+            self._line.channel.basic_publish(self._name, str(to), packet)
+
+    def check(self) -> None:
+        self._line.check()
+
+    async def close(self) -> None:
+        self._line.close()

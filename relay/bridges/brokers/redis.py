@@ -1,0 +1,73 @@
+"""Redis as a bus: its channels ``GROUP-bus:NUMBER``. For histories in it, see the section ``redis``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from twisted.internet.defer import Deferred
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from relay.bridges.brokers.contracts import ALL, BrokerError, Heard, IBus, Site
+from relay.bridges.brokers.transport import endpoint_of
+from relay.bridges.redis_connection import Login, Outages, RedisConnection
+
+
+class _Once(Outages):
+    """Keeps the first failure, in place of the log: the next connection is not this one's to make."""
+
+    def __init__(self) -> None:
+        super().__init__("")
+        self.error = ""
+        self.ready: Deferred[None] = Deferred()
+
+    def failed(self, connection: RedisConnection, why: str) -> None:
+        self.error = self.error or why
+        self.go_on()
+
+    def go_on(self) -> None:
+        if not self.ready.called:
+            self.ready.callback(None)
+
+
+@implementer(IBus)
+class Bus:
+    """One connection publishes, the other is subscribed."""
+
+    def __init__(self, site: Site, number: int, heard: Heard) -> None:
+        self._site = site
+        self._number = number
+        self._heard = heard
+        self._once = _Once()
+        self._connections: list[RedisConnection] = []
+
+    async def open(self) -> None:
+        self._connect(lambda _: self._connect(self._subscribe, lambda channel, packet: self._heard(packet)), None)
+        await self._once.ready
+        self.check()
+
+    def say(self, to: int, packet: bytes) -> None:
+        self._connections[0].ask("PUBLISH", f"{self._site.shared_name}:{to}", packet).addErrback(self._failed)
+
+    def check(self) -> None:
+        if self._once.error:
+            raise BrokerError(self._once.error)
+
+    async def close(self) -> None:
+        for each in self._connections:
+            self._site.reactor.callLater(0.1, each.abort)  # a server that reads nothing
+            each.stop().addErrback(self._failed)
+
+    def _connect(self, up: Any, message: Any) -> None:  # Any: as ``RedisConnection`` takes them
+        site, broker = self._site, self._site.broker
+        login = Login(username=broker.username, password=str(broker.password), timeout_s=broker.timeout_s)
+        connection = RedisConnection(endpoint_of(site), login, self._once, site.reactor, up, lambda: None, message)
+        self._connections.append(connection)
+        connection.start()
+
+    def _subscribe(self, protocol: Any) -> None:  # Any: txredisapi's
+        channels = [f"{self._site.shared_name}:{each}" for each in (self._number, ALL)]
+        protocol.subscribe(channels).addCallbacks(lambda _: self._once.go_on(), self._failed)
+
+    def _failed(self, failure: Failure) -> None:
+        self._once.failed(self._connections[0], failure.getErrorMessage())

@@ -1,0 +1,125 @@
+"""From a broker into relay: read a batch, pass it on, and tell the broker when relay has stored all of it.
+
+relay takes it          done
+not now (full, away)    again after a wait, for as long as it takes; the broker keeps the rest
+never (name, size, …)   to the dead-letter topic, or counted and dropped
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred, DeferredList, fail, succeed
+from twisted.python.failure import Failure
+
+from relay import errors
+from relay.bridges.brokers.contracts import IDLE_S, ORIGIN, BrokerError, IReader, Record, Site
+from relay.bridges.brokers.sink import dead_letter
+from relay.bridges.brokers.staying import Staying
+from relay.config.bridges import Source as SourceConfig
+
+RECENT_BATCHES: Final = 4
+"""So many are remembered: a broker sends the last ones again when it has not heard that they are done, and a channel
+without a history knows no idempotency keys."""
+
+Take = Callable[[Record, bool], Deferred[object] | None]
+
+
+class Source(Staying):
+    """``module``: of the broker. ``take``: as ``Intake.take``."""
+
+    def __init__(self, config: SourceConfig, site: Site, module: Any, take: Take) -> None:  # Any: see ``module_of``
+        super().__init__(site, f"{site.broker.kind} source {config.name}", config.retry_s_min, config.retry_s_max)
+        self.config = config
+        self._module = module
+        self._take = take
+        self._recent: dict[tuple[str, int], None] = {}
+
+    async def serve(self) -> None:
+        reader: IReader
+        async with self.connected(lambda site: self._module.Reader(site, self.config)) as reader:
+            self.up = True
+            while True:
+                records = await self.in_time(reader.read(), self.site.broker.timeout_s + IDLE_S)
+                if records:
+                    await self._pass_on([each for each in records if self._is_news(each)])
+                    await self.in_time(reader.done(records))
+                self.works()
+
+    def _is_news(self, record: Record) -> bool:
+        if not self.config.own and record.headers.get(ORIGIN) == self.site.broker.group:
+            return False
+        return not record.id or _mark(record) not in self._recent
+
+    async def _pass_on(self, records: list[Record]) -> None:
+        """Until each is stored, or buried."""
+        dead: list[tuple[Record, str]] = []
+        failures = 0
+        while records:
+            self.counts.waiting = len(records)
+            outcomes = await DeferredList([self._one(each) for each in records], consumeErrors=True)
+            again = []
+            for record, (taken, failure) in zip(records, outcomes, strict=True):
+                if taken:
+                    self.counts.delivered += 1
+                    self._remember(record)
+                    continue
+                assert isinstance(failure, Failure)
+                error = failure.value
+                if not isinstance(error, errors.RelayError):
+                    failure.raiseException()
+                if error.temporary or error.outcome == "unknown":
+                    self.report("waits", f"relay does not take a message of {record.topic!r} now: {error}")
+                    again.append(record)
+                else:
+                    dead.append((record, str(error)))
+            records = again
+            if again:
+                failures += 1
+                await self.pause(failures)
+        self.counts.waiting = 0
+        if dead:
+            await self._bury(dead)
+
+    def _one(self, record: Record, keyed: bool = True) -> Deferred[object]:
+        try:
+            stored = self._take(record, keyed) or succeed(None)
+        except errors.RelayError as error:
+            stored = fail(error)
+
+        def other_content(failure: Failure) -> Deferred[object]:
+            """Its id was another record's: a topic was made anew, or a sender repeats its ids."""
+            failure.trap(errors.Conflict)
+            return self._one(record, keyed=False)
+
+        return stored.addErrback(other_content) if keyed else stored
+
+    def _remember(self, record: Record) -> None:
+        if record.id:
+            self._recent[_mark(record)] = None
+            if len(self._recent) > RECENT_BATCHES * self.config.batch_max:
+                del self._recent[next(iter(self._recent))]
+
+    async def _bury(self, dead: Sequence[tuple[Record, str]]) -> None:
+        config = self.config
+        record, why = dead[0]
+        fate = f"goes to {config.dead_topic}" if config.dead_topic else "is dropped (there is no dead_topic)"
+        self.report("dead", f"{record.id or 'a message'} of {record.topic!r} {fate}: {why}")
+        buried = 0
+        if config.dead_topic:
+            letters = [dead_letter(config.dead_topic, *each, self.site.broker.group) for each in dead]
+            async with self.connected(lambda site: self._module.Writer(site, config)) as writer:
+                refusals = await self.in_time(writer.write(letters))
+            for refusal in refusals:
+                if refusal is not None and not refusal.final:
+                    raise BrokerError(f"dead_topic {config.dead_topic}: {refusal.why}")
+            buried = refusals.count(None)
+        self.counts.dropped["dead"] += buried
+        self.counts.dropped["refused"] += len(dead) - buried
+        for record, _ in dead:
+            self._remember(record)
+
+
+def _mark(record: Record) -> tuple[str, int]:
+    return record.id, hash((record.topic, record.value))

@@ -1,0 +1,81 @@
+"""Names made of a message: ``orders.{key}``, ``{header.tenant}.{json.user.id}``.
+
+What comes from a message is one segment of a name, whatever it holds: nobody reaches another channel or topic by a dot
+or a wildcard in a key. ``{topic}`` and ``{name}`` keep their segments.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from relay.errors import BadBody, BadName
+
+IN_SOURCES: Final = ("topic", "key")
+IN_SINKS: Final = ("name", "user")
+WHOLE: Final = ("topic", "name")
+_PLACE: Final = re.compile(r"\{([^{}]*)\}")
+
+
+class Facts:
+    """What templates may name of one message."""
+
+    __slots__ = ("_body", "_headers", "_parsed", "_words")
+
+    def __init__(self, words: Mapping[str, str], headers: Mapping[str, str], body: bytes) -> None:
+        self._words = words
+        self._headers = headers
+        self._body = body
+        self._parsed: Any = None  # Any: JSON
+
+    def get(self, place: str) -> str:
+        """Raises ``BadBody`` when the message has nothing there."""
+        kind, _, rest = place.partition(".")
+        found = self._json(rest) if kind == "json" else self._headers.get(rest) if rest else self._words.get(kind)
+        if not found:
+            raise BadBody(f"the message has no {{{place}}}")
+        return found
+
+    def _json(self, path: str) -> str | None:
+        if self._parsed is None:
+            try:
+                self._parsed = msgspec.json.decode(self._body)
+            except (ValueError, RecursionError) as error:
+                raise BadBody(f"the body is no JSON: {error}") from None
+        found = self._parsed
+        for step in path.split("."):
+            found = found.get(step) if isinstance(found, dict) else None
+        return str(found) if type(found) in (str, int) else None
+
+
+class Template:
+    """``words``: what it may name beside headers and JSON. ``part`` and ``whole`` make what is filled in fit for its
+    place. Raises ``BadName``."""
+
+    def __init__(
+        self, text: str, words: Collection[str], part: Callable[[str], str] = str, whole: Callable[[str], str] = str
+    ) -> None:
+        self.text = text
+        pieces = _PLACE.split(text)
+        if any("{" in each or "}" in each for each in pieces[::2]):
+            raise BadName(f"a brace in {text!r} has no partner")
+        for place in pieces[1::2]:
+            if place not in words and not re.fullmatch(r"(header|json)\..+", place):
+                known = ", ".join(f"{{{each}}}" for each in (*words, "header.NAME", "json.FIELD"))
+                raise BadName(f"{{{place}}} is none of {known}")
+        self._first = pieces[0]
+        self._rest = [
+            (place, whole if place in WHOLE else part, after)
+            for place, after in zip(pieces[1::2], pieces[2::2], strict=True)
+        ]
+
+    def fill(self, facts: Facts) -> str:
+        """Raises ``BadBody``."""
+        return self._first + "".join([fit(facts.get(place)) + after for place, fit, after in self._rest])
+
+    def example(self) -> str:
+        """With a letter in each place."""
+        return _PLACE.sub("x", self.text)

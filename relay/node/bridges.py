@@ -1,0 +1,128 @@
+"""The sources and sinks of the section ``bridges``, joined to the core."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any
+
+from twisted.internet.defer import Deferred, gatherResults
+
+from relay.bridges.brokers.contracts import KINDS, Record, Site, module_of
+from relay.bridges.brokers.feeds import OutboxFeed, QueueFeed
+from relay.bridges.brokers.intake import Intake
+from relay.bridges.brokers.outgoing import Outgoing
+from relay.bridges.brokers.sink import Feed, Sink
+from relay.bridges.brokers.source import Source
+from relay.bridges.brokers.staying import Bell, Staying
+from relay.bridges.outbox import Outbox
+from relay.config import bridges
+from relay.core.metrics import DeliveryCounts
+from relay.core.occurrences import Occurrence, in_trace
+from relay.core.queues.registry import SINKS
+from relay.node.broker_metrics import BrokerCollector
+from relay.node.capability import Capabilities, Capability
+from relay.node.core import Core
+from relay.node.stores import Storage
+from relay.node.webhooks import WebhookCalls
+from relay.wire.message import Message
+
+
+class Bridges(Capability):
+    """Of several workers the first has the connections and the outboxes; the others hand it their publications."""
+
+    def __init__(self, node: Capabilities) -> None:
+        self._node = node
+        self._core = node[Core]
+        self._sources: list[Source] = []
+        self._sinks: list[Sink] = []
+        self._outboxes: dict[str, OutboxFeed] = {}
+        self._keep: Callable[[str, Record], None] = self._take if node.keeps_data else self._hand_over
+        if node.place is not None:
+            self._work().take("bridged", tuple[str, Record], lambda worker, both, answer: self._take(*both))
+        for number, bridge in enumerate(node.config.bridges):
+            for sink in bridge.sinks:
+                self._add_sink(sink, bridge, Outgoing(sink, bridge, number, self._core.hub))
+            for source in bridge.sources if node.keeps_data else ():
+                core = self._core
+                intake = Intake(source, number, KINDS[bridge.kind], core.hub, core.access, core.router.queues)
+                self._sources.append(Source(source, self._site(bridge, source), module_of(bridge.kind), intake.take))
+        self.collectors = (BrokerCollector("bridge", [*self._sources, *self._sinks]),)
+
+    def _site(self, bridge: bridges.Bridge, route: bridges.Route) -> Site:
+        config = self._node.config
+        several = any(each is not None for each in (config.cluster, config.mesh, config.redis, config.bus))
+        return Site(self._node.reactor, bridge, route.name, self._core.node_id, several)
+
+    def _add_sink(self, config: bridges.Sink, bridge: bridges.Bridge, outgoing: Outgoing) -> None:
+        node, core = self._node, self._core
+        if config.channel:
+            core.router.channels.groups.tap(partial(self._published, config.name, outgoing))
+        elif config.events:
+            node[WebhookCalls].tell_also(partial(self._occurred, config.name, outgoing))
+        if not node.keeps_data:
+            return
+        bell, counts = Bell(node.reactor), DeliveryCounts()
+        feed: Feed
+        if config.queue:
+            feed = QueueFeed(config, core.router.queues, outgoing, bridge.timeout_s, counts, bell.ring)
+        else:
+            outbox = Outbox(
+                config, node[Storage].queues, core.hub.wheel, now_ms=_now_ms, random=random.random,
+                later=partial(node.reactor.callLater, 0), counts=counts, changed=bell.ring, prefix=SINKS,
+            )  # fmt: skip
+            feed = self._outboxes[config.name] = OutboxFeed(outbox)
+        self._sinks.append(Sink(config, self._site(bridge, config), module_of(bridge.kind), feed, bell, counts))
+
+    def _published(self, sink: str, outgoing: Outgoing, realm: str, event: Message) -> None:
+        record = outgoing.published(realm, event)
+        if record is not None:
+            self._keep(sink, record)
+
+    def _occurred(self, sink: str, outgoing: Outgoing, occurrence: Occurrence) -> None:
+        record = outgoing.occurred(in_trace(occurrence))
+        if record is not None:
+            self._take(sink, record)
+
+    def _take(self, sink: str, record: Record) -> None:
+        self._outboxes[sink].take(record, _now_ms())
+
+    def _hand_over(self, sink: str, record: Record) -> None:
+        self._work().tell(0, "bridged", (sink, record))
+
+    def _work(self) -> Any:  # Any: ``Work``, which is loaded only where there are workers
+        from relay.node.workers.links import Links
+
+        return self._node[Links].work
+
+    # --- IService -----------------------------------------------------------------------------------------------------
+
+    def startService(self) -> None:
+        """Send what waits from before, too."""
+        super().startService()
+        for feed in self._outboxes.values():
+            feed.outbox.start()
+        for each in (*self._sinks, *self._sources):
+            each.startService()
+
+    def drain(self) -> Deferred[None]:
+        """Take nothing more from brokers: other nodes do, or this one after its next start."""
+        return _stop(self._sources)
+
+    def stopService(self) -> Deferred[None]:
+        """What was not sent stays in the store."""
+        super().stopService()
+        stopped = _stop((*self._sources, *self._sinks))
+        for feed in self._outboxes.values():
+            feed.outbox.stop()
+        return stopped
+
+
+def _stop(routes: Iterable[Staying]) -> Deferred[None]:
+    return gatherResults([each.stopService() for each in routes]).addCallback(lambda _: None)
+
+
+def _now_ms() -> int:
+    return int(time.time() * 1000)
