@@ -25,6 +25,7 @@ TRANSPORTS = ("tcp", "unix", "ws", "tls", "secure", "udp", "udps", "kcp", "quic"
 SCHEMES = ("tcp", "unix", "ws", "wss", "tls", "udp", "kcp", "quic")
 DIALECTS = {"binary": "relay", "json": "relay-json"}
 RAFT = "raft"
+ENGINE = "engine"
 CLUSTER_SHARE = 0.4
 """Of ``--seconds`` for each of the ten measurements of a round."""
 FIGURES = ("history", "recovery", "queues", "api", "proxy", "turn", "tunnel", "files", "cluster")
@@ -48,6 +49,7 @@ tunnel           bytes and requests through a tunnel with TLS; needs wrk
 files            2 GiB from client to client, and with ten kills
 turn             datagrams through TURN, memory of --connections allocations;
                  beside coturn, if it is installed
+engine           three nodes with their own links, on Redis and on NATS
 mixed            echo, fan-out-paced and one-to-one at once
 cluster          what three nodes cost beside one, and beside nats-server
 raft             writes to a cluster of three, 1, 100 and 1000 (or --window)
@@ -56,7 +58,7 @@ raft             writes to a cluster of three, 1, 100 and 1000 (or --window)
 
 
 @click.command(epilog=WORKLOADS)
-@click.argument("workload", type=click.Choice((*NAMES, *FIGURES, RAFT)))
+@click.argument("workload", type=click.Choice((*NAMES, *FIGURES, RAFT, ENGINE)))
 @click.option("--url", help="Address of a running node, as clients use it. Default: start one.")
 @click.option("--transport", type=click.Choice(TRANSPORTS), default="tcp", show_default=True)
 @click.option("--form", type=click.Choice(list(DIALECTS)), default="binary", show_default=True)
@@ -87,6 +89,9 @@ def bench(
     """
     if workload == RAFT:
         _raft(reactor, rounds, as_json, given)
+        return
+    if workload == ENGINE:
+        _engine(reactor, as_json, given)
         return
     if workload in FIGURES or (workload == "durable" and url is None):
         if url is not None:
@@ -141,6 +146,14 @@ def _raft(reactor: str, rounds: int, as_json: bool, given: dict[str, Any]) -> No
         click.echo(json.dumps({"workload": RAFT, **figures}))
     else:
         click.echo("\n".join(raft.table(figures)))
+
+
+def _engine(reactor: str, as_json: bool, given: dict[str, Any]) -> None:  # Any: values of the options
+    """The nodes of ``relay.bench.engine``, which are started here."""
+    from relay.bench import engine
+
+    figures = engine.measure(given["seconds"], given["warmup"], given["payload"] or engine.PAYLOAD_BYTES, reactor)
+    click.echo(json.dumps({"workload": ENGINE, **figures}) if as_json else "\n".join(engine.table(figures)))
 
 
 def _figures(

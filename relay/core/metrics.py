@@ -13,7 +13,7 @@ KIND_ROWS: Final = 256
 
 
 class DeliveryCounts:
-    """Of a webhook or a bridge's route: events delivered, attempts that failed, events waiting, and dropped by reason."""
+    """Of a webhook or a bridge's route: events delivered, attempts that failed, events waiting, dropped by reason."""
 
     __slots__ = ("delivered", "dropped", "failed", "waiting")
 

@@ -84,8 +84,8 @@ class Way:
         """Of what was acknowledged since the last time."""
         wanted, self._judged = set(self.acknowledged[self._judged :]), len(self.acknowledged)
         end = time.monotonic() + wait_s
-        while not wanted <= set(came := await self._came()) and time.monotonic() < end:
-            await asyncio.sleep(0.1)
+        while not wanted <= set(came := await self._came()) and time.monotonic() < end:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)  # nothing tells of what a broker has
         found = Counter(each for each in came if each in wanted)
         return Counter(
             {

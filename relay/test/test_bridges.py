@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.test.bridges import FAULTS, is_ok, redis_campaign
+from relay.test.bridges import FAULTS, broker_campaign, is_ok, redis_campaign
 
 
 class BridgeCampaigns(SynchronousTestCase):
@@ -18,3 +18,15 @@ class BridgeCampaigns(SynchronousTestCase):
         for row in rows:
             self.assertGreaterEqual(row["acknowledged"], 200)
             self.assertGreaterEqual(row["delivered"], 2 * row["acknowledged"])  # a subscriber on each node
+
+    def test_nats(self):
+        """The same of bridges and the bus, across a broker that is killed."""
+        rows = broker_campaign("nats", 1, ["killed"], seed=2, pace=0.3)
+        self.assertEqual([row["way"] for row in rows], ["in", "queue out", "out", "bus"])
+        self.assertTrue(is_ok(rows), rows)
+
+    def test_redis_as_bus(self):
+        """What is published while it is away arrives."""
+        rows = broker_campaign("redis", 1, ["killed"], seed=2, pace=0.3)
+        self.assertEqual([(row["way"], row["acknowledged"] > 0) for row in rows], [("bus", True)])
+        self.assertTrue(is_ok(rows), rows)

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import msgspec
+import yaml
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 from zope.interface.verify import verifyObject
 
+import relay
 from relay.bridges.brokers.contracts import KINDS, BrokerError, IReader, IWriter, Record, Refusal, Site
 from relay.bridges.brokers.feeds import OutboxFeed, QueueFeed
 from relay.bridges.brokers.intake import Intake
@@ -293,6 +297,15 @@ class SinkTests(SynchronousTestCase):
 
 class CheckTests(SynchronousTestCase):
     """Mistakes in the configuration are found before the start."""
+
+    def test_documentation(self):
+        """Its samples have none but the files that are not on this machine."""
+        page = (Path(relay.__file__).parents[1] / "docs" / "bridges.md").read_text("utf-8")
+        samples = re.findall(r"^```yaml\n((?:bridges|bus):.*?)^```", page, re.MULTILINE | re.DOTALL)
+        self.assertGreaterEqual(len(samples), 6)
+        for each in samples:
+            found = problems(msgspec.convert(yaml.safe_load(each), Config))
+            self.assertEqual([line for line in found if "cannot be read" not in line], [])
 
     def test_mistakes(self):
         """Each is told with its path."""
