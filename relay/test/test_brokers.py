@@ -11,7 +11,8 @@ import json
 import os
 import signal
 import socket
-from collections.abc import Callable, Iterable
+import time
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
@@ -23,7 +24,7 @@ from relay.test.broker_outside import OUTSIDES, Outside, Sent
 from relay.test.broker_process import BROKERS, BrokerProcess
 from relay.test.node_process import NodeProcess, running
 from relay.test.redis_process import linked
-from relay.test.test_redis_nodes import until
+from relay.test.test_redis_nodes import WAIT_S, until
 
 SOON = {"retry_s_max": 0.3}
 LARGE = b"x" * 1_040_000
@@ -33,6 +34,15 @@ LARGE = b"x" * 1_040_000
 def once(texts: Iterable[Any]) -> list[Any]:
     """By their first arrival: on a busy machine a sink may connect anew, and write again."""
     return list(dict.fromkeys(texts))
+
+
+async def until_by(condition: Callable[[], object], step: Callable[[], Awaitable[object]]) -> None:
+    """Do ``step`` again and again until ``condition`` holds."""
+    end = time.monotonic() + WAIT_S
+    while not condition():
+        assert time.monotonic() < end
+        await step()
+        await asyncio.sleep(0.02)
 
 
 class Scene:
@@ -187,13 +197,8 @@ class Scene:
         """Until this node knows what ``other`` has subscribed to and registered: its next event comes behind that."""
         back: list[Event] = []
         await self.client.subscribe("echo", back.append)
-        for _ in range(6000):
-            await other.publish("echo", "")
-            await self.client.publish("news", "")
-            if back and got:
-                return
-            await asyncio.sleep(0.01)
-        raise AssertionError("the nodes do not hear of each other")
+        await until_by(lambda: back, lambda: other.publish("echo", ""))
+        await until_by(lambda: got, lambda: self.client.publish("news", ""))
 
     async def restart(self) -> None:
         """What waits for the broker at a stop is sent after the next start, and a source goes on where it was."""
@@ -306,6 +311,28 @@ class BrokerTests(SynchronousTestCase):
     def test_mosquitto(self):
         sources = [{"name": "home-in", "topic": "home/#", "channel": "{topic}"}]
         Scene(self, "mqtt", sources=sources, sinks=[{"name": "home-out", "channel": "home.**"}]).run(both_ways)
+
+    def test_workers(self):
+        """What is published on any worker goes out, and what comes in reaches the clients of all."""
+        with contextlib.closing(BROKERS["nats"]()) as broker:
+            routes = {name: [each | {"jetstream": False} for each in found] for name, found in THROUGH.items()}
+            config = {"workers": 2, "bridges": [broker.start().section | {"timeout_s": 60} | routes]}
+
+            async def steps() -> None:
+                got: list[list[Event]] = [[] for _ in range(12)]
+                clients = [await connect(node.tcp) for _ in got]
+                for client, events in zip(clients, got, strict=True):
+                    await client.subscribe("from.**", events.append)
+                # Until the source is subscribed, and the first worker knows of everybody.
+                await until_by(lambda: all(got), lambda: clients[0].publish("news.a", ""))
+                for number, client in enumerate(clients):
+                    await client.publish("news.a", str(number))
+                await until(lambda: all(len({each.value for each in events if each.value}) == 12 for events in got))
+                for client in clients:
+                    await client.close()
+
+            with running(config) as node:
+                asyncio.run(steps())
 
     def test_kafka_away(self):
         """Attempts that fail leave none of librdkafka's threads behind."""

@@ -79,18 +79,24 @@ class _Line(Protocol):
 
     def close(self) -> None:
         self._ended(None, "closed")
-        line: Any = self.transport  # Any: with ITCPTransport
-        if line is not None:
+        if self.transport is not None:
             with suppress(AMQPError):  # it is closed already
                 self._connection.close()
-            self._site.reactor.callLater(0.1, line.abortConnection)
+            self._site.reactor.callLater(0.1, self._abort)
+
+    def _abort(self) -> None:
+        """A server that reads nothing. Twisted's TLS cannot abort what is closed."""
+        line: Any = self.transport  # Any: with ITCPTransport
+        if line is not None:
+            line.abortConnection()
 
     def _opened(self, connection: Any) -> None:  # Any: pika's
         connection.channel(on_open_callback=self.answered).add_on_close_callback(self._ended)
 
     def _ended(self, what: object, why: object) -> None:
         if not self.error:
-            self.error = str(getattr(why, "reply_text", "") or why) or repr(why)
+            text = str(getattr(why, "reply_text", "") or why) or repr(why)
+            self.error = text.partition(" (host=")[0]  # pika names its default, not where Twisted has connected
             self._lost(self.error)
             self.answered(Failure(BrokerError(self.error)))
 
@@ -105,6 +111,7 @@ class _Line(Protocol):
         self._connection.data_received(data)
 
     def connectionLost(self, reason: Failure | None = None) -> None:
+        self.transport = None
         self._connection.connection_lost(reason)
         self._ended(None, "connection lost")
 
