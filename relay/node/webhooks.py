@@ -70,7 +70,7 @@ class WebhookCalls(Capability):
                 self.webhooks.startService()
         takers = [*self._others, *([self.webhooks.take] if self.webhooks else ())]
         hub = core.hub
-        hub.on_occurrence = partial(_tell, takers) if takers else None
+        hub.on_occurrence = partial(_tell, takers) if len(takers) > 1 else next(iter(takers), None)
 
     def shown(self) -> tuple[WebhookShown, ...]:
         """All of them, for operators."""

@@ -29,10 +29,30 @@ NEVER: Final = (0x90, 0x99)
 """Reason codes: the topic, or the payload, is invalid."""
 
 
-class _Line:
-    """One connection. ``answers``: the reason codes of requests, by their numbers."""
+class _Client(Client):
+    """Has ``tell`` call the other functions in the reactor's thread."""
 
-    def __init__(self, site: Site, name: str, lost: Callable[[str], None] = lambda why: None) -> None:
+    def __init__(
+        self, name: str, tell: Callable[..., None], connected: Callable[..., None], answered: Callable[..., None],
+        ended: Callable[[str], None], came: Callable[..., None],
+    ) -> None:  # fmt: skip
+        super().__init__(
+            CallbackAPIVersion.VERSION2, name, protocol=MQTTv5, reconnect_on_failure=False, manual_ack=True
+        )
+        self.on_connect = lambda _, __, flags, code, said: tell(connected, code, said)
+        self.on_disconnect = lambda _, __, flags, code, said: tell(ended, f"connection lost ({code})")
+        self.on_publish = lambda _, __, number, code, said: tell(answered, number, code)
+        self.on_subscribe = lambda _, __, number, codes, said: tell(answered, number, codes[0])
+        self.on_message = lambda _, __, message: tell(came, message)
+
+
+class _Line:
+    """One connection. ``came`` gets messages; ``answers``: the reason codes of requests, by their numbers."""
+
+    def __init__(
+        self, site: Site, name: str, lost: Callable[[str], None] = lambda why: None,
+        came: Callable[..., None] = lambda message: None,
+    ) -> None:  # fmt: skip
         self.error = ""
         self.welcome: Any = None  # Any: paho's properties
         self.answers: dict[int, Any] = {}  # Any: paho's reason codes
@@ -40,25 +60,16 @@ class _Line:
         self._lost = lost
         self._aside = Aside(site.reactor, f"mqtt {site.name}")
         self._waiting: tuple[Callable[[], bool], Deferred[None]] | None = None
-        self._tell = site.reactor.callFromThread
-        self.client = Client(
-            CallbackAPIVersion.VERSION2, name, protocol=MQTTv5, reconnect_on_failure=False, manual_ack=True
-        )
+        self.client = _Client(name, site.reactor.callFromThread, self._connected, self._answered, self._end, came)
 
-    async def open(self, wishes: Any, came: Callable[[Any], None] | None = None) -> None:  # Any: paho's
-        """``wishes``: the properties of CONNECT. With ``came``, which gets messages, the last session goes on."""
-        client, tell, broker = self.client, self._tell, self._site.broker
-        client.on_connect = lambda _, __, flags, code, said: tell(self._connected, code, said)
-        client.on_disconnect = lambda _, __, flags, code, said: tell(self._end, f"connection lost ({code})")
-        client.on_publish = lambda _, __, number, code, said: tell(self._answered, number, code)
-        client.on_subscribe = lambda _, __, number, codes, said: tell(self._answered, number, codes[0])
-        if came is not None:
-            client.on_message = lambda _, __, message: tell(came, message)
+    async def open(self, wishes: Any) -> None:  # Any: paho's
+        """``wishes``: the properties of CONNECT; with them the last session goes on."""
+        client, broker = self.client, self._site.broker
         if broker.username:
             client.username_pw_set(broker.username, str(broker.password))
         client.connect_timeout = broker.timeout_s
         try:
-            await self._aside.call(partial(self._connect_there, wishes, came is None))
+            await self._aside.call(partial(self._connect_there, wishes, wishes is None))
         except (OSError, ValueError) as error:
             raise BrokerError(str(error)) from None
         await self.until(lambda: self.welcome is not None)
@@ -127,14 +138,14 @@ class Reader:
         self._topic = f"$share/{site.shared_name}/{config.topic}" if site.several else config.topic
         self._batch_max = config.batch_max
         self._arrivals = Arrivals(site.reactor, config.batch_max)
-        self._line = _Line(site, site.own_name, self._arrivals.lost)
+        self._line = _Line(site, site.own_name, self._arrivals.lost, self._came)
 
     async def open(self) -> None:
         line = self._line
         wishes = Properties(PacketTypes.CONNECT)
         wishes.SessionExpiryInterval = SESSION_S
         wishes.ReceiveMaximum = 2 * self._batch_max
-        await line.open(wishes, self._came)
+        await line.open(wishes)
         options = SubscribeOptions(1, retainAsPublished=True, retainHandling=SubscribeOptions.RETAIN_SEND_IF_NEW_SUB)
         try:
             line.client.subscribe(self._topic, options=options)
