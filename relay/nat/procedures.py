@@ -61,7 +61,7 @@ class Procedures:
 
     @app.pull
     def result(self, ctx: app.Context, call: Name, caller: Kind, callee: Kind, method: Method, opened: bool) -> None:
-        """How an attempt of a call has ended. Only its first few count: one client cannot outvote the others."""
+        """How an attempt of a call has ended. Only its first few count. Lies can only change the order."""
         leg = self._calls.leg(ctx.session, call)
         leg.results += 1
         if leg.results <= RESULTS_MAX:

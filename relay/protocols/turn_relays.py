@@ -19,7 +19,7 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from relay.nat.ice.turn_allocation import Allocation, Relay
-from relay.protocols.datagrams import DATAGRAM_BYTES_MAX, Sending
+from relay.protocols.datagrams import DATAGRAM_BYTES_MAX, Batch, Sending
 
 log = Logger()
 
@@ -106,21 +106,23 @@ class Relays:
         return int(self._selector.fileno())
 
     def doRead(self) -> None:
-        """Read the ports that have something."""
-        for key, _ in self._selector.select(0):
-            allocation = key.data
-            receive, batch = allocation.relay.socket.recvfrom, []
-            try:
-                for _ in range(READS_MAX):
-                    batch.append(receive(DATAGRAM_BYTES_MAX))  # noqa: PERF401 - what was read stays when this raises
-            except OSError:
-                pass  # nothing more
-            if batch and len(batch[0][1]) > 2:
-                batch = [(data, place[:2]) for data, place in batch]
-            try:
-                allocation.from_peers(batch)
-            except Exception:  # noqa: BLE001 - logged; the reactor would close the ports of all for one mistake
-                log.failure("relayed datagrams met an error")
+        """Read the ports that have something. Most have one datagram: asking the selector once more costs less than
+        hearing from each of them that it has no second."""
+        batches: dict[Allocation, Batch] = {}
+        for reads in (range(1), range(READS_MAX)):
+            for key, _ in self._selector.select(0):
+                receive, batch = key.data.relay.socket.recvfrom, batches.setdefault(key.data, [])
+                try:
+                    for _ in reads:
+                        batch.append(receive(DATAGRAM_BYTES_MAX))
+                except OSError:
+                    pass  # nothing more
+        try:
+            for allocation, batch in batches.items():
+                six = batch and len(batch[0][1]) > 2
+                allocation.from_peers([(data, place[:2]) for data, place in batch] if six else batch)
+        except Exception:  # noqa: BLE001 - logged; the reactor would close the ports of all for one mistake
+            log.failure("relayed datagrams met an error")
 
     def connectionLost(self, reason: Any) -> None:  # Any: as in Twisted
         """The reactor stops."""

@@ -150,6 +150,17 @@ class Matrix:
             outcomes += [each.result() for each in calls]
         return outcomes
 
+    def neighbours(self, kind: str) -> str:
+        """What opens a path between two clients in one home."""
+        host, client = self._homes["caller", kind]
+
+        async def call() -> str:
+            async with await self._connect("neighbour"), await client.direct("neighbour") as direct:
+                await until(lambda: any(each.opened for each in direct.attempts), "a path in one home")
+                return next(each.method for each in direct.attempts if each.opened)
+
+        return host.run(call())
+
     def at(self, kind: str, argv: Sequence[str]) -> list[str]:
         """The command line that runs ``argv`` in a caller's home."""
         return self.lab.at_home(self._numbers["caller", kind], argv)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import json
 import random
-import socket
 from collections.abc import Callable, Coroutine
 from typing import Any
 
@@ -16,6 +16,7 @@ from twisted.internet.threads import deferToThread
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
 from relay import errors
+from relay.bench.turn import free_port_of_both
 from relay.client import aio, tx
 from relay.client.api import Client
 from relay.client.direct.conversation import Direct
@@ -26,17 +27,10 @@ WAIT_S = 60.0
 RELAYED = ClientOptions(direct=DirectSettings(attempts=False))
 
 
-def free_udp_port() -> int:
-    """A loopback port that nobody has now."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
-
-
 def start_node() -> NodeProcess:
     """With a port for STUN."""
     node = NodeProcess({"auth": {"allow_anonymous": True}})
-    address = f"udp:127.0.0.1:{free_udp_port()}"
+    address = f"udp:127.0.0.1:{free_port_of_both()}"
     node.config["listeners"].append({"name": "stun", "address": address, "transport": "stun"})
     return node.start()
 
@@ -86,7 +80,8 @@ class Scenes:
 
     async def all(self) -> None:
         """Each scene, with clients of its own."""
-        for scene in (self.talk, self.bytes_in_bulk, self.pause, self.greeting, self.refusals, self.leaving):
+        bad = self.refusals, self.bad_signals, self.leaving
+        for scene in (self.talk, self.bytes_in_bulk, self.pause, self.greeting, *bad):
             try:
                 await scene()
             finally:
@@ -183,6 +178,21 @@ class Scenes:
         stop()
         with self.case.assertRaisesRegex(errors.Refused, "takes direct paths"):
             await ann.direct("bob", info="please")
+
+    async def bad_signals(self) -> None:
+        """They end that conversation with a sentence, and nothing else."""
+        ann, bob = await self.client("ann"), await self.client("bob")
+        taken: list[Direct] = []
+        bob.on_direct(taken.append)
+        offer = {"generation": 1, "offer": {"key": "", "profile": {}}}
+        hasty = [{"generation": number} for number in range(1, 17)]
+        for signals, words in (([[]], "Expected `object`"), ([offer], "offer.key"), (hasty, "16 attempts")):
+            await ann.pull("$direct.call", {"user": "bob", "ways": ["punch"]})
+            await self.until(lambda: taken)
+            direct = taken.pop()
+            for signal in signals:
+                direct.paths.signalled(json.dumps(signal).encode())
+            self.case.assertIn(words, str(await direct.wait_closed()))
 
     async def leaving(self) -> None:
         """When the other client closes, who waits for an answer is told."""

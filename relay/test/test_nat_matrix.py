@@ -35,8 +35,8 @@ class MatrixTests(SynchronousTestCase):
     """One lab for all, as it takes seconds to build."""
 
     def test_all_pairs_then_a_cut(self):
-        """Each of the 28 pairs talks at once and finds the path that its NATs allow; no message is lost when a path
-        dies; ``relay nat`` names each kind."""
+        """Each of the 28 pairs talks at once and finds the path that its NATs allow, as do two in one home; no
+        message is lost when a path dies; ``relay nat`` names each kind."""
         why = faults_network.missing()
         if why:
             raise SkipTest(why)
@@ -45,9 +45,10 @@ class MatrixTests(SynchronousTestCase):
             outcomes = matrix.run(range(4))
             self.assertEqual(len({frozenset((each.caller, each.callee)) for each in outcomes}), 28)
             self.assertEqual([each.fault for each in outcomes if each.fault], [])
+            self.assertEqual([matrix.neighbours(kind) for kind in ("sym", "port")], ["dial", "dial"])
             self.assertEqual(matrix.cut()[1], MESSAGES)
             for kind, network in matrix.networks({kind: says(words) for kind, words in WORDS.items()}).items():
                 self.assertTrue(says(WORDS[kind])(network), (kind, network))
             command = [str(Path(sys.executable).with_name("relay")), "nat", "--url", matrix.lab.url, "--timeout=90"]
             done = subprocess.run(matrix.at("blocked", command), capture_output=True, text=True, check=False)
-            self.assertIn("No answer came over UDP", done.stdout, done.stderr)
+            self.assertEqual((done.stdout.partition(":")[0], done.stderr), ("No answer came over UDP", ""))

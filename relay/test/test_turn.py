@@ -265,6 +265,7 @@ class GuardTests(SynchronousTestCase):
         never = [
             "0.0.0.0", "0.1.2.3", "224.0.0.1", "255.255.255.255", "::", "ff02::1", "::ffff:10.0.0.1", "::10.0.0.1",
             "::ffff:93.184.1.1", "64:ff9b::a00:1", "2002:a00:1::", "2001:0:1::1", "127.0.0.1", "::1", ALSO_OWN, "name",
+            "2606:2800::1%a",
         ]  # fmt: skip
         everything = ("0.0.0.0/0", "::/0")
         self.assertEqual(self.verdicts(inside + never), {"refused"})

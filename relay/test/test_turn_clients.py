@@ -18,11 +18,11 @@ from aioice import turn as aioice_turn
 from twisted.trial.unittest import SkipTest, SynchronousTestCase
 
 from relay.bench.certificates import make_certificate
+from relay.bench.turn import free_port_of_both
 from relay.client.aio import connect
 from relay.client.options import ClientOptions, TlsFiles
 from relay.nat.ice.turn_accounts import credentials
 from relay.test.node_process import NodeProcess, free_port
-from relay.test.test_direct_client import free_udp_port
 
 HOST = "127.0.0.1"
 SECRET = "secret of the test"
@@ -56,7 +56,7 @@ class ForeignClients(SynchronousTestCase):
         folder = self.stack.enter_context(tempfile.TemporaryDirectory())
         self.certificate, key = make_certificate(folder)
         tls = {"certificate": self.certificate, "key": key}
-        self.udp, self.tcp, self.tls = free_udp_port(), free_port(), free_port()
+        self.udp, self.tcp, self.tls = free_port_of_both(), free_port(), free_port()
         turn = {"addresses": [HOST], "allow": [HOST], "secret": SECRET}
         self.node = NodeProcess({"auth": {"allow_anonymous": True}, "direct": {"turn": turn}})
         port = f"udp:{HOST}:{self.udp}"

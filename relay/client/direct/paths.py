@@ -30,6 +30,8 @@ AGAIN_S: Final = (0.5, 2.0, 4.0, 8.0, 15.0, 30.0, 60.0, 120.0, 300.0)
 REPEAT_S: Final = 1.0
 """After the node has refused a batch for the moment; also between two looks at the session."""
 ATTEMPTS_KEPT: Final = 16
+HASTE_S: Final = 4.0
+"""No caller that keeps its pauses begins ``ATTEMPTS_KEPT`` in this time; each costs the callee sockets and probes."""
 
 
 class Listener(Protocol):
@@ -70,6 +72,7 @@ class Paths:
         self._relayed = True  # the node knows the call
         self._way: Way | None = None
         self._generation = 0
+        self._begun: deque[float] = deque(maxlen=ATTEMPTS_KEPT)
         self._failures = 0
         self._flushing = False
 
@@ -85,12 +88,15 @@ class Paths:
             signal = msgspec.json.decode(text, type=dict[str, Any])
             generation = msgspec.convert(signal.get("generation"), int)
             if generation > self._generation and not self._calling:
+                self._begun.append(now := self._driver.runtime.now())
+                if len(self._begun) == ATTEMPTS_KEPT and now - self._begun[0] < HASTE_S:
+                    raise RemoteProtocolError(f"{ATTEMPTS_KEPT} attempts within {HASTE_S:g} s")
                 self._generation = generation - 1
                 self._attempt()
             if generation == self._generation and self._way is not None:
                 self._way.signalled(signal)
         except (msgspec.MsgspecError, RemoteProtocolError) as error:
-            self.end(RemoteProtocolError(f"a signal of the conversation is damaged: {error}"))
+            self.end(RemoteProtocolError(f"the other side's signals are refused: {error}"))
 
     def unreachable(self, error: RelayError | None = None) -> None:
         """The node has forgotten the call."""

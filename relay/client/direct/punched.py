@@ -124,7 +124,7 @@ class Punched:
         try:
             said = msgspec.convert(signal, Signal)
         except msgspec.ValidationError as error:
-            raise RemoteProtocolError(f"a signal of the conversation is damaged: {error}") from None
+            raise RemoteProtocolError(str(error)) from None
         if said.offer is not None and self._other is None:
             self._other = said.offer
             if self._guide.calling and self._own is not None:

@@ -41,6 +41,8 @@ def scope_of(host: str) -> Scope:
     if isinstance(address, IPv6Address):
         if address.sixtofour or address.teredo:
             return "never"
+        if address.scope_id and not address.is_link_local:
+            return "never"
         if address.is_site_local:
             return "private"
     if address.is_link_local:
