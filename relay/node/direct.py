@@ -13,7 +13,7 @@ from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamil
 from prometheus_client.registry import Collector
 from twisted.internet.defer import Deferred
 
-from relay.config import Config
+from relay.config import Config, Listener
 from relay.config.direct import Turn
 from relay.errors import ConfigError, Unsupported
 from relay.nat.ice.methods import Experience
@@ -107,16 +107,21 @@ class DirectPaths(Capability):
         if self.turn is None or config is None:
             raise Unsupported("this node has no TURN server: its configuration needs a section direct.turn")
         urls: dict[str, None] = {}
-        for listener in self._node.config.listeners:
+        for listener in self._listeners():
             found = endpoint(listener.address)
             if listener.transport == "stun" and "port" in found.options:
                 scheme, over = "turn" if listener.tls is None else "turns", "udp" if found.kind == "udp" else "tcp"
                 urls[f"{scheme}::{found.options['port']}?transport={over}"] = None
         return Credentials(tuple(urls), *self.turn.credentials(realm, user), config.credentials_s)
 
+    def _listeners(self) -> tuple[Listener, ...]:
+        """Of the whole node: the configuration of a further worker has only those that it serves."""
+        place = self._node.place
+        return place.sockets.listeners if place is not None and place.number else self._node.config.listeners
+
     def _servers(self) -> tuple[tuple[str, ...], bool]:
         """Where clients may ask for their outside address: ports of this node, under the name that they know it by."""
-        listeners = [each for each in self._node.config.listeners if each.address.startswith("udp:")]
+        listeners = [each for each in self._listeners() if each.address.startswith("udp:")]
         ports = [datagram_address(each.address)[1] for each in listeners if each.transport in ("udp", "stun")]
         return tuple(dict.fromkeys(f"stun::{port}" for port in ports if port)), self.turn is not None
 

@@ -7,6 +7,7 @@ import hashlib
 import json
 import random
 from collections.abc import Callable, Coroutine
+from contextlib import AsyncExitStack
 from typing import Any
 
 from twisted.internet import reactor
@@ -16,20 +17,21 @@ from twisted.internet.threads import deferToThread
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
 from relay import errors
-from relay.bench.turn import free_port_of_both
+from relay.bench.turn import Visitor, free_port_of_both
 from relay.client import aio, tx
 from relay.client.api import Client
 from relay.client.direct.conversation import Direct
 from relay.client.options import ClientOptions, DirectSettings
 from relay.test.node_process import NodeProcess
+from relay.test.test_workers import apart
 
 WAIT_S = 60.0
 RELAYED = ClientOptions(direct=DirectSettings(attempts=False))
 
 
-def start_node() -> NodeProcess:
+def start_node(**config: Any) -> NodeProcess:
     """With a port for STUN."""
-    node = NodeProcess({"auth": {"allow_anonymous": True}})
+    node = NodeProcess({"auth": {"allow_anonymous": True}, **config})
     address = f"udp:127.0.0.1:{free_port_of_both()}"
     node.config["listeners"].append({"name": "stun", "address": address, "transport": "stun"})
     return node.start()
@@ -246,3 +248,28 @@ class Conversations(TestCase):
     def test_on_twisted(self):
         """On the reactor of the tests."""
         return Deferred.fromCoroutine(OnTwisted(self, self.node.tcp).all())
+
+
+class WithWorkers(SynchronousTestCase):
+    """STUN and TURN are worker 0's alone."""
+
+    def test_each_worker_names_them(self):
+        """Clients of two workers talk; both are told the servers, and TURN takes the credentials of both."""
+        node = start_node(workers=2, direct={"turn": {"addresses": ["127.0.0.1"], "allow": ["127.0.0.1"]}})
+        self.addCleanup(node.close)
+        asyncio.run(asyncio.wait_for(self.on_both(node), 3 * WAIT_S))
+
+    async def on_both(self, node: NodeProcess) -> None:
+        async with AsyncExitStack() as stack:
+            await self.talk(*await apart(stack, node.tcp, node.tcp, user="ann"))
+
+    async def talk(self, one: Client, other: Client) -> None:
+        other.on_direct(lambda direct: direct.register("echo", lambda pull: pull.value))
+        direct = await one.direct(session=other.welcome.session)
+        self.assertEqual((await direct.pull("echo", b"\xff")).value, b"\xff")
+        for client in (one, other):
+            (url,) = (await client.pull("$direct.servers")).value["stun"]
+            given = (await client.pull("$turn.credentials")).value
+            visitor = Visitor(("127.0.0.1", int(url.rpartition(":")[2])), given["username"], given["credential"])
+            self.addCleanup(visitor.socket.close)
+            visitor.join(visitor.socket.getsockname())

@@ -113,6 +113,7 @@ def taken(note: Note, files: list[int], sockets: Sockets) -> Config:
     """The configuration in a note, and the sockets that come with it."""
     sockets.give({key: socket.socket(fileno=file) for key, file in zip(note.listeners, files[1:], strict=True)})
     config = read(files[0])
+    sockets.listeners = config.listeners
     # What worker 0 has said already.
     levels = dict.fromkeys(SAID, "warn") | config.log.levels
     return msgspec.structs.replace(

@@ -33,6 +33,8 @@ class Sockets:
     """Of one process: worker 0 makes those of all ``count``; another one has what it was ``given``."""
 
     def __init__(self, count: int = 0, given: dict[Key, socket.socket] | None = None) -> None:
+        self.listeners: tuple[Listener, ...] = ()
+        """In a further worker: all of the node, also those that are worker 0's alone."""
         self._count = count
         self._given = given or {}
         self._made: dict[Key, list[socket.socket]] = {}
