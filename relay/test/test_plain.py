@@ -17,9 +17,10 @@ from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.errors import RelayError
-from relay.wire import binary, kinds, plain
-from relay.wire.binary import BinaryDecoder, encode_frame, encode_stream
+from relay.wire import binary, kinds, plain, websocket
+from relay.wire.binary import BinaryDecoder, encode_frame, encode_stream, encode_websocket
 from relay.wire.message import Message, Sender
+from relay.wire.websocket import WebSocketMachine, client_frame
 
 HEADER = struct.Struct(">IBBHIBBH")
 
@@ -43,6 +44,16 @@ frames = st.builds(
     st.sampled_from([0, 0, 0, 0, 0, 0, -1, 1, -13, 2**31, 2**32]),
 )
 streams = st.lists(st.one_of(frames, frames, frames, st.binary(max_size=20)), max_size=6).map(b"".join)
+payloads = st.one_of(
+    st.binary(max_size=20), st.text(max_size=9).map(str.encode), st.sampled_from([125, 126, 65_535, 65_536]).map(bytes)
+)
+masked = st.builds(client_frame, st.sampled_from([1, 1, 2, 2, 2, 0, 9]), payloads, st.binary(min_size=4, max_size=4))
+NOT_SHORTEST = b"\x82\xfe\x00\x01mask!", b"\x82\xff" + (126).to_bytes(8) + bytes(130), b"\x82\xff" + b"\xff" * 12
+websockets = st.lists(
+    st.one_of(masked, masked, masked, masked.map(lambda frame: bytes([frame[0] & 0x7F]) + frame[1:]),
+              st.sampled_from(NOT_SHORTEST), st.binary(max_size=12)),
+    max_size=5,
+).map(b"".join)  # fmt: skip
 
 
 def plain_take(data: bytes, at: int, length_max: int, make: Callable[..., Any], messages: list[Any]) -> int:
@@ -146,10 +157,31 @@ class PlainTests(SynchronousTestCase):
     @example(Message(1, "n", bytearray(b"x")))  # type: ignore[arg-type]  # what is not exactly bytes
     def test_encode(self, message: Message) -> None:
         """Any message, also one that cannot be written: the same bytes, or the same error."""
-        for encode in (encode_stream, encode_frame):
+        for encode in (encode_stream, encode_frame, encode_websocket):
             short = outcome(partial(encode, message))
             with mock.patch.object(binary, "compiled_frame", None):
                 self.assertEqual(short, outcome(partial(encode, message)))
+
+    def test_sizes_in_a_websocket(self) -> None:
+        """At each border between the forms of a length."""
+        for size in (125, 126, 65_535, 65_536):
+            message = Message(kinds.EVENT, "", bytes(size - 12))
+            self.assertEqual(encode_websocket(message), websocket.server_frame(websocket.BINARY, encode_frame(message)))
+
+    @settings(max_examples=200, deadline=None)
+    @given(websockets, st.lists(st.integers(0, 200), max_size=3), st.sampled_from([10, 125, 1 << 20]))
+    def test_websocket(self, data: bytes, cuts: list[int], size_max: int) -> None:
+        """A server's side with compiled code and one without: the same events and error, however the bytes come."""
+        edges = [0, *sorted(min(cut, len(data)) for cut in cuts), len(data)]
+
+        def read() -> tuple[Any, ...]:
+            machine = WebSocketMachine(True, size_max)
+            found = [machine.receive(data[at:to]) for at, to in itertools.pairwise(edges) if machine.failed is None]
+            return found, str(machine.failed), machine.close_code, machine.owed()
+
+        short = read()
+        with mock.patch.multiple(websocket, compiled_mask=None, compiled_messages=None):
+            self.assertEqual(short, read())
 
     def test_usual_messages_are_compiled(self) -> None:
         """A message without fields needs no Python, in either direction; nor does an event or answer with a place."""
