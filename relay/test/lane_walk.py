@@ -7,9 +7,10 @@
 from __future__ import annotations
 
 import argparse
+import bisect
+import itertools
 import random
 import time
-from collections import Counter
 
 import msgspec
 from twisted.logger import LogEvent, LogLevel, formatEvent, globalLogBeginner
@@ -29,6 +30,8 @@ HANDLERS = ("echo", "echo", "large", "upper", "tagged", "refuses", "who", "later
 NARROW = Permit(publish=("room",), subscribe=("**",), push=("ann", "{user}"), call=("add", "own.echo"), bind=("**",))
 SIZES = (0, 1, 20, 20, 20, 100, 113, 114, 300, 2100)
 CLIENTS = 7
+MUTATED = 0.01
+"""The part of a walk's frames that has bytes changed: many of them end their connection."""
 
 
 def configuration(rng: random.Random) -> Config:
@@ -44,12 +47,11 @@ def configuration(rng: random.Random) -> Config:
 
 
 class Walk:
-    """``sent``: frames so far. ``mutated``: the part of them that has bytes changed."""
+    """``sent``: frames so far."""
 
-    def __init__(self, seed: int, mutated: float = 0.01, alone: bool = False) -> None:
+    def __init__(self, seed: int, alone: bool = False) -> None:
         rng = self.rng = random.Random(seed)
         self.twins = Twins(configuration(rng), alone)
-        self.mutated = mutated
         self.sent = 0
         self.seq = 0
         self.clients = [self.arrive() for _ in range(CLIENTS)]
@@ -88,7 +90,7 @@ class Walk:
         if client.form == "json":
             told = message.kind in (kinds.PUBLISH, kinds.PUSH, kinds.PULL, kinds.REPLY)
             return client.written(msgspec.structs.replace(message, codec=kinds.RAW) if told else message)
-        if rng.random() >= self.mutated:
+        if rng.random() >= MUTATED:
             return client.written(message)
         outside = rng.random() < 0.05
         data = bytearray(client.written(message) if outside else encode_frame(message))
@@ -174,8 +176,58 @@ class Walk:
         )))  # fmt: skip
 
 
+def mutate(seed: int, reads: int = 10_000) -> int:
+    """Give the lane of a node that is at work reads of frames that each have a byte changed, some cut short, too; how
+    many it has looked at. What it leaves to the decoder is passed over, which would end the connection."""
+    walk = Walk(seed, alone=True)
+    for _ in range(20):
+        walk.step()
+    rng, side, seen = walk.rng, walk.twins.sides[0], 0
+    clients = [each for each in walk.clients if each.form != "json"]
+    good = [each for client in clients for _ in range(20) for each in walk.streak(client)[:3] if len(each.body) < 400]
+    for number in range(reads if clients else 0):
+        client = clients[number % len(clients)]
+        connection = side.transports[client.number].protocol.connection
+        if connection is None or connection.session is None:
+            for transport in side.transports:
+                transport.clear()
+            side.transports[client.number].lose()
+            anew = clients[number % len(clients)] = walk.twins.client(client.form, rng.choice(USERS))
+            anew.feed(anew.written(*(walk.interest() for _ in range(6))))
+            continue
+        answers = [Message(kinds.REPLY, seq=seq) for seq in itertools.islice(connection.session.pending, 4)]
+        frames = [_changed(client, each, rng) for each in (*answers, *rng.choices(good, k=rng.choice((1, 2, 12))))]
+        while frames and not connection.peer.ended:
+            at = compiled.run(side.core.gate.lane, connection, b"".join(frames), 100_000, client.form == "ws")
+            taken = 1 + bisect.bisect_right(list(itertools.accumulate(map(len, frames))), at)
+            seen += min(taken, len(frames))
+            del frames[:taken]
+        if number % 50 == 0:
+            side.core.store()
+            side.core.pass_time(0.05)
+            for each in side.core.hub.sessions.values():
+                each.acknowledge(each.sent)
+    return seen
+
+
+def _changed(client: Client, message: Message, rng: random.Random) -> bytes:
+    """Its frame, with another byte in or near its header, or in what the transport has put before it."""
+    frame = bytearray(client.written(message))
+    chance = rng.getrandbits(32)
+    frame[(chance >> 8) % min(len(frame), 40)] ^= chance & 0xFF or 1
+    return bytes(frame[: (chance >> 16) % len(frame) + 1] if chance >> 26 == 0 else frame)
+
+
+def agree(seed: int) -> int:
+    """One walk; how many frames were sent."""
+    walk = Walk(seed)
+    for _ in range(200):
+        walk.step()
+    return walk.sent
+
+
 def main() -> None:
-    """Walk, and say how many frames took which way."""
+    """Run a campaign."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--walks", type=int, default=200)
     parser.add_argument("--seed", type=int, default=0)
@@ -186,19 +238,15 @@ def main() -> None:
     failures: list[LogEvent] = []
     observer = lambda event: failures.append(event) if event["log_level"] == LogLevel.critical else None  # noqa: E731
     globalLogBeginner.beginLoggingTo([observer], redirectStandardIO=False)  # type: ignore[list-item]  # any callable
-    frames: Counter[str] = Counter()
-    seed = asked.seed
-    while frames["sent"] < asked.mutated if asked.mutated else seed < asked.seed + asked.walks:
-        walk = Walk(seed, 1.0, True) if asked.mutated else Walk(seed)
+    frames, seed = 0, asked.seed
+    while frames < asked.mutated if asked.mutated else seed < asked.seed + asked.walks:
         try:
-            for _ in range(200):
-                walk.step()
+            frames += mutate(seed) if asked.mutated else agree(seed)
             assert not failures, formatEvent(failures[0]) + failures[0]["log_failure"].getTraceback()
         except AssertionError as error:
             raise SystemExit(f"FAILED with --seed {seed}: {error}") from error
-        frames.update(sent=walk.sent)
         seed += 1
-    print(f"passed: {frames['sent']} frames in {seed - asked.seed} walks, {time.process_time():.0f} s")
+    print(f"passed: {frames} frames with {seed - asked.seed} seeds, {time.process_time():.0f} s of processor time")
 
 
 if __name__ == "__main__":

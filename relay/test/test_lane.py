@@ -25,7 +25,7 @@ from relay.core.permissions import permissions_for
 from relay.core.session import NOTHING_KEPT, Session
 from relay.core.witnesses import Witness
 from relay.test.lane_twins import Client, Side, Twins, slots_of
-from relay.test.lane_walk import Walk
+from relay.test.lane_walk import Walk, mutate
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -430,6 +430,10 @@ class SafetyTests(LaneCase):
                     self.assertIn(compiled.run(lane, connection, data, 1000, masked), (0, len(data)))
         if before:
             setattr(thing, name, *before)
+
+    def test_mutated_frames(self) -> None:
+        """Nothing is raised, and nothing logged."""
+        self.assertGreater(mutate(1, 1500), 3000)
 
     def test_no_leak(self) -> None:
         """Neither memory nor references."""
