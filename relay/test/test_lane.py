@@ -183,8 +183,14 @@ class TakenTests(LaneCase):
                 before = self.twins.sides[0].routed
                 self.ann.feed(data[:cut])
                 self.ann.feed(data[cut:])
-                self.assertLessEqual(self.twins.sides[0].routed - before, 2)  # and one that brings a report
+                self.assertLessEqual(self.twins.sides[0].routed - before, 1)
             self.twins.agree()
+
+    def test_reports(self) -> None:
+        """The sender is told what has arrived at the same frames as without the lane, none of which leaves it."""
+        self.meet(config=Config(timing=Timing(resume_ack_bytes=500)))
+        self.assertEqual(self.ann.send(*[PUSH] * 9, *(self.pull(name) for name in ("add", "own.echo") * 4)), 0)
+        self.assertEqual([each.get(kinds.RECEIVED) for each in self.ann.got if each.kind == kinds.PONG], [4, 8, 12, 16])
 
     def test_resume(self) -> None:
         """What the lane has sent is sent again after a resume, also in another form."""

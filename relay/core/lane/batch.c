@@ -39,6 +39,24 @@ PyObject *shortcut(PyObject *peer)
     return plain ? AT(outbox, Outbox, _write) : NULL;
 }
 
+/* Whether Session.count_bytes tells the client what has arrived when it has counted `more`. */
+static bool is_report_due(const struct run *run, size_t more)
+{
+    const int64_t before = count_of(AT(run->session, Session, received_bytes));
+    return AT(run->session, Session, unacked) != Py_None && (before < 0 || before + (int64_t)more >= run->report_bytes);
+}
+
+/* Whether it does so at `frame`, behind those of the batch. */
+bool brings_report(const struct run *run, const struct frame *frame)
+{
+    const struct batch *batch = &run->batch;
+    const size_t all = batch->body_bytes + frame->body_bytes + (batch->count + 1) * KEPT_OVERHEAD;
+    const size_t first = batch->count ? batch->first.body_bytes + KEPT_OVERHEAD : 0;
+    if (first && is_report_due(run, first))
+        return (int64_t)(all - first) >= run->report_bytes; /* the count begins anew behind that one */
+    return is_report_due(run, all);
+}
+
 /* The sender's fields of the frames that leave by `route`; replies have none. */
 static PyObject *stamp_of(const struct run *run, PyObject *route)
 {
@@ -61,6 +79,8 @@ enum outcome make_room(struct run *run, const struct frame *frame, PyObject *to,
         return LEFT; /* with its head it may be more than a length can say */
     if (batch->count)
         return TAKEN;
+    if (to == run->session && frame->kind && brings_report(run, frame))
+        return LEFT; /* behind the report its peer may take no more */
     PyObject *stamp = stamp_of(run, route);
     if (route != NULL && (!IS_BYTES(stamp) || PyBytes_GET_SIZE(stamp) > FIELD_SECTION_BYTES_MAX / 2))
         return LEFT;
@@ -68,7 +88,6 @@ enum outcome make_room(struct run *run, const struct frame *frame, PyObject *to,
     Py_XSETREF(batch->route, Py_XNewRef(route));
     batch->skip = NULL;
     batch->kind = kind;
-    batch->came_as = frame->kind;
     batch->first = *frame;
     return TAKEN;
 }
@@ -198,18 +217,29 @@ static int count_in_row(PyObject *row, unsigned kind, int64_t more)
     return -1;
 }
 
-/* What Connection.receive counts of frames that bring no report; -1 with an exception. */
-int count_arrived(struct run *run, unsigned kind, size_t frames, size_t body_bytes)
+/* What Connection.receive counts of frames of one kind, of which none but the first brings a report; -1 with an
+ * exception. */
+int count_arrived(struct run *run, const struct frame *first, size_t frames, size_t body_bytes)
 {
     PyObject *session = run->session, *metrics = AT(run->hub, Hub, metrics);
-    const size_t unreported = AT(session, Session, unacked) == Py_None ? 0 : body_bytes + frames * KEPT_OVERHEAD;
+    PyObject *row = IS(metrics, Metrics) ? AT(metrics, Metrics, frames_in) : NULL;
     Py_XSETREF(AT(run->connection, Connection, heard), Py_NewRef(Py_True));
-    const bool failed = count_in_row(IS(metrics, Metrics) ? AT(metrics, Metrics, frames_in) : NULL, kind,
-                                     (int64_t)frames) < 0 ||
-                        count_in_row(AT(metrics, Metrics, bytes_in), kind, (int64_t)body_bytes) < 0 ||
-                        increase(&AT(session, Session, received), (int64_t)frames) < 0 ||
-                        increase(&AT(session, Session, received_bytes), (int64_t)unreported) < 0;
-    return failed ? -1 : 0;
+    if (count_in_row(row, first->kind, (int64_t)frames) < 0 ||
+        count_in_row(AT(metrics, Metrics, bytes_in), first->kind, (int64_t)body_bytes) < 0)
+        return -1;
+    if (is_report_due(run, first->body_bytes + KEPT_OVERHEAD)) {
+        PyObject *size = increase(&AT(session, Session, received), 1) < 0 ? NULL : PyLong_FromSize_t(first->body_bytes);
+        const int failed = size == NULL ? -1 : done(CALL(count_bytes, session, size));
+        Py_XDECREF(size);
+        if (failed)
+            return -1;
+        frames--;
+        body_bytes -= first->body_bytes;
+    }
+    const size_t unreported = AT(session, Session, unacked) == Py_None ? 0 : body_bytes + frames * KEPT_OVERHEAD;
+    if (increase(&AT(session, Session, received), (int64_t)frames) < 0)
+        return -1;
+    return increase(&AT(session, Session, received_bytes), (int64_t)unreported);
 }
 
 static int count_left(const struct run *run, int64_t sessions, int64_t bytes_out)
@@ -289,7 +319,7 @@ int64_t settle(struct run *run)
     made.kept_bytes = (int64_t)(batch->body_bytes + batch->count * KEPT_OVERHEAD);
     PyObject *sender = Py_NewRef(stamp_of(run, batch->route) == NULL ? Py_None : AT(run->session, Session, sender));
     run->looked = false;
-    int64_t reached = batch->came_as ? count_arrived(run, batch->came_as, batch->count, batch->body_bytes) : 0;
+    int64_t reached = batch->first.kind ? count_arrived(run, &batch->first, batch->count, batch->body_bytes) : 0;
     if (reached == 0 && batch->to == Py_None)
         reached = store(run, sender);
     else if (reached == 0)

@@ -76,7 +76,7 @@ static enum outcome ask_handler(struct run *run, const struct frame *frame, PyOb
         PyBytes_FromStringAndSize((const char *)frame->body, (Py_ssize_t)frame->body_bytes),
         PyLong_FromLong(frame->codec),
     };
-    if (asked[0] && asked[1] && count_arrived(run, PULL, 1, frame->body_bytes) == 0)
+    if (asked[0] && asked[1] && count_arrived(run, frame, 1, frame->body_bytes) == 0)
         result = PyObject_Vectorcall(direct, asked, 2, NULL);
     enum outcome outcome = result == NULL ? FAILED : send_result(run, session, number, frame->seq, result);
     if (outcome == LEFT)
@@ -181,7 +181,7 @@ static enum outcome ask_one_of(struct run *run, const struct frame *frame, PyObj
         return FAILED;
     enum outcome outcome = ask_provider(run, frame, number, deadline_ms, chosen);
     if (outcome == LEFT && chosen != Py_None)
-        outcome = count_arrived(run, PULL, 1, frame->body_bytes) < 0
+        outcome = count_arrived(run, frame, 1, frame->body_bytes) < 0
                       ? FAILED
                       : go_on_in_python(run, shapes.ask, run->session, chosen, run->route, frame, deadline_ms);
     Py_DECREF(chosen);

@@ -7,7 +7,7 @@ from typing import Final
 
 from relay.wire.plain import compiled
 
-VERSION: Final = 2
+VERSION: Final = 3
 
 _module: Final = compiled("relay.core.lane._lane", VERSION)
 prepare: Callable[[dict[str, type]], None] | None = _module and _module.prepare

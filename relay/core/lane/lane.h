@@ -1,5 +1,5 @@
 /* The lane: the frames that most traffic consists of, from the bytes of one read to the outboxes of their receivers,
- * on the core's own tables. relay/core/lane/routes.py says what it is for and decides; docs/architecture.md has the map.
+ * on the core's own tables. relay/core/lane/routes.py decides; docs/speed.md has the whole.
  *
  * What holds in all of its files:
  *
@@ -53,7 +53,7 @@ enum { KEPT_OVERHEAD = 128 };              /* relay/core/session.py */
 /* Names of the methods and attributes that are asked for by name. */
 #define NAMES(X)                                                                                                      \
     X(receive) X(decode) X(refresh) X(learn) X(permits) X(members) X(choose) X(ask) X(watch) X(rest) X(answer)         \
-    X(conclude) X(store) X(before_message) X(after_message)
+    X(conclude) X(store) X(count_bytes) X(before_message) X(after_message)
 
 struct shapes {
 #define X(type) PyTypeObject *type;
@@ -81,7 +81,10 @@ extern struct shapes shapes;
     PyObject_VectorcallMethod(shapes.name, (PyObject *[]){__VA_ARGS__},                                                \
                               sizeof((PyObject *[]){__VA_ARGS__}) / sizeof(PyObject *), NULL)
 
-static inline bool is_exactly(PyObject *object, PyTypeObject *type) { return object != NULL && Py_TYPE(object) == type; }
+static inline bool is_exactly(PyObject *object, PyTypeObject *type)
+{
+    return object != NULL && Py_TYPE(object) == type;
+}
 
 static inline bool is_kind_of(PyObject *object, PyTypeObject *type)
 {
@@ -149,8 +152,8 @@ struct batch {
     PyObject *to;    /* owned: a session, a dict of them, or None for a store; NULL while the batch is empty */
     PyObject *route; /* owned; NULL for replies */
     PyObject *skip;  /* who of `to` gets none */
-    unsigned kind, came_as; /* came_as 0: what caused them is counted already */
-    struct frame first;
+    unsigned kind;
+    struct frame first; /* as it came; of kind 0 where that is counted already */
     size_t body_bytes;
     struct entry entries[ENTRIES_MAX];
 };
@@ -192,7 +195,8 @@ PyObject *straight(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max
 PyObject *shortcut(PyObject *peer);
 enum outcome make_room(struct run *run, const struct frame *frame, PyObject *to, PyObject *route, unsigned kind);
 void add_entry(struct run *run, const struct frame *frame, uint32_t seq, PyObject *number, bool with_fields);
-int count_arrived(struct run *run, unsigned kind, size_t frames, size_t body_bytes);
+bool brings_report(const struct run *run, const struct frame *frame);
+int count_arrived(struct run *run, const struct frame *first, size_t frames, size_t body_bytes);
 int64_t settle(struct run *run);
 void empty(struct batch *batch);
 

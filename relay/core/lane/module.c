@@ -4,7 +4,7 @@
 
 #include <structmember.h>
 
-#define VERSION 2 /* relay/core/lane/compiled.py takes this one only */
+#define VERSION 3 /* relay/core/lane/compiled.py takes this one only */
 
 struct shapes shapes;
 

@@ -110,16 +110,6 @@ enum outcome permitted(struct run *run, PyObject *user)
     return done(verdict) < 0 ? FAILED : allowed ? TAKEN : LEFT;
 }
 
-/* Whether this is the frame at which Session.count_bytes tells the client what has arrived. */
-static bool brings_report(const struct run *run, const struct frame *frame)
-{
-    if (AT(run->session, Session, unacked) == Py_None)
-        return false;
-    const int64_t before = count_of(AT(run->session, Session, received_bytes));
-    const size_t more = run->batch.body_bytes + frame->body_bytes + (run->batch.count + 1) * KEPT_OVERHEAD;
-    return before < 0 || before + (int64_t)more >= run->report_bytes;
-}
-
 static enum outcome attempt(struct run *run, const struct frame *frame)
 {
     const unsigned kind = frame->kind;
@@ -129,8 +119,10 @@ static enum outcome attempt(struct run *run, const struct frame *frame)
         return LEFT; /* other nodes have to be told */
     if (!run->looked && look(run) < 0)
         return FAILED;
-    if (run->session == NULL || (run->storing && kind != PUBLISH) || brings_report(run, frame))
+    if (run->session == NULL || (run->storing && kind != PUBLISH))
         return LEFT;
+    if (run->batch.count && brings_report(run, frame))
+        return AGAIN; /* it begins a batch, and the report leaves before that */
     return kind == PULL ? pull(run, frame) : kind == REPLY ? reply(run, frame) : tell(run, frame);
 }
 
