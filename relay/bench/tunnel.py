@@ -65,7 +65,9 @@ def _turn(way: Way, seconds: int, arguments: tuple[str, ...]) -> list[float]:
     """Requests a second, and for each process requests in a second of its processor time."""
     before = [cpu_s(pid) for pid in way.pids]
     load = counted(start_wrk(way.port, seconds, *arguments))
-    if load.failed or not load.requests:
+    if not load.requests:
+        raise ConfigError(f"no request ended within {seconds} s: the machine is too busy, or give more --seconds")
+    if load.failed:
         raise ConfigError(f"{load.failed} of {load.requests} requests failed")
     spent = [max(cpu_s(pid) - began, 0.01) for pid, began in zip(way.pids, before, strict=True)]
     return [load.requests / each for each in (load.seconds, *spent)]
