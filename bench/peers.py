@@ -16,7 +16,8 @@ from pathlib import Path
 import attrs
 
 from relay.bench import load
-from relay.bench.server import Server, bare_echo, folder, free_port, node, process
+from relay.bench.ports import free_port
+from relay.bench.server import Server, bare_echo, folder, node, process
 from relay.errors import RelayError
 
 HERE = Path(__file__).parent

@@ -26,7 +26,8 @@ from typing import Any, Final
 import attrs
 
 from relay.bench.load import NATS_VERSION, Load, LoadFailed, Result, generator, go_program, run_all
-from relay.bench.server import START_S, Server, folder, free_port, node, node_config, process
+from relay.bench.ports import free_port
+from relay.bench.server import START_S, Server, folder, node, node_config, process
 from relay.bench.target import Figure
 from relay.client.aio import connect
 from relay.cluster.messages.batches import frame_of, have_record, read_have, records_of

@@ -25,7 +25,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
-from relay.bench.server import START_S, Server, cpu_s, folder, free_port, node_config
+from relay.bench.ports import free_port
+from relay.bench.server import START_S, Server, cpu_s, folder, node_config
 from relay.client.aio import Client, connect
 from relay.client.events import Event
 from relay.errors import ConfigError

@@ -19,7 +19,8 @@ from math import ceil
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from relay.bench.server import START_S, Server, cpu_s, folder, free_port
+from relay.bench.ports import free_port
+from relay.bench.server import START_S, Server, cpu_s, folder
 from relay.bench.target import Figure
 from relay.bench.wrk import LARGE_BYTES, Load, backend, counted, start_wrk
 from relay.errors import ConfigError

@@ -24,7 +24,8 @@ from pathlib import Path
 from typing import IO, Any, Final
 
 from relay.bench.load import Load, generator, run_all
-from relay.bench.server import START_S, Server, cpu_s, folder, free_port, is_open
+from relay.bench.ports import free_port
+from relay.bench.server import START_S, Server, cpu_s, folder, is_open
 from relay.client.aio import connect
 from relay.errors import ConfigError, Unavailable
 

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from relay.bench.ports import free_port
 from relay.errors import ConfigError
 
 START_S: Final = 30.0
@@ -36,13 +37,6 @@ def pin(to: set[int]) -> None:
     """Keep this process on those cores, where the system can."""
     if to:
         os.sched_setaffinity(0, to)
-
-
-def free_port() -> int:
-    """A loopback port that nobody listens on now."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 def cpu_s(pid: int) -> float:

@@ -18,7 +18,8 @@ from math import ceil
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from relay.bench.server import Server, cores, cpu_s, folder, free_port, node
+from relay.bench.ports import free_port
+from relay.bench.server import Server, cores, cpu_s, folder, node
 from relay.bench.target import Figure
 from relay.bench.wrk import LARGE_BYTES, backend, counted, start_wrk
 from relay.errors import ConfigError

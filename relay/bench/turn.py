@@ -23,7 +23,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, Final
 
-from relay.bench.server import Server, cores, cpu_s, folder, free_port, pin, resident_bytes
+from relay.bench.ports import free_port
+from relay.bench.server import Server, cores, cpu_s, folder, pin, resident_bytes
 from relay.bench.target import Figure
 from relay.errors import Unavailable
 from relay.nat.ice import stun

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Final, Self
 
 from relay.bench.certificates import make_certificate
-from relay.test.node_process import free_port
+from relay.bench.ports import free_port
 
 START_S: Final = 240.0
 """A JVM or Erlang on a machine that is busy with much else."""

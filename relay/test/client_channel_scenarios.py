@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from relay.bench.ports import free_port
 from relay.client.effects import Changed
 from relay.client.events import Event
 from relay.client.link import CannotConnect
 from relay.client.options import ClientOptions
 from relay.test.client_scenarios import Check, Scenarios, Shell, first
-from relay.test.node_process import free_port
 from relay.wire.handshake import Members
 
 RETAINED = ("retained",)

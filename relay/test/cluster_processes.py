@@ -11,10 +11,11 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from relay.bench.ports import free_port
 from relay.cli.raft_run import Answer, ask
 from relay.client.aio import Client, connect
 from relay.errors import RelayError, Unavailable
-from relay.test.node_process import NodeProcess, free_port, merged
+from relay.test.node_process import NodeProcess, merged
 
 LEADER_S = 60.0
 

@@ -19,12 +19,13 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from relay.bench.ports import free_port
 from relay.cli.raft_run import Answer
 from relay.client.aio import connect
 from relay.client.options import ClientOptions
 from relay.errors import RelayError
 from relay.test.faults_network import Network
-from relay.test.node_process import free_port, merged
+from relay.test.node_process import merged
 
 PORT: Final = 7400
 WAIT_S: Final = 90.0

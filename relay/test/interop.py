@@ -28,9 +28,9 @@ from typing import Any, Final
 import attrs
 
 import relay
+from relay.bench.ports import free_port
 from relay.client.options import KcpSettings
 from relay.test.kcp_peer import EchoLine, echoed
-from relay.test.node_process import free_port
 
 BENCH: Final = Path(relay.__file__).parent.parent / "bench"
 BINARY: Final = BENCH / ".build" / "kcp"

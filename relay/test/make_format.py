@@ -26,9 +26,10 @@ from pathlib import Path
 from threading import Thread
 from typing import Any
 
+from relay.bench.ports import free_port
 from relay.client import aio
 from relay.client.api import Client
-from relay.test.node_process import NodeProcess, free_port
+from relay.test.node_process import NodeProcess
 
 BEGINNING = 1_735_689_600
 """When the node believes to start, in Unix time."""

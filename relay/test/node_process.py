@@ -23,16 +23,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from relay.bench.ports import free_port
+
 START_S = 60.0
 STOP_S = 30.0
 WAIT_S = 60.0
-
-
-def free_port() -> int:
-    """A loopback port that nobody listens on now."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 def merged(base: dict[str, Any], over: dict[str, Any]) -> dict[str, Any]:  # Any: a configuration as JSON

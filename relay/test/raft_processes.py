@@ -17,7 +17,6 @@ import os
 import selectors
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -25,17 +24,15 @@ import time
 from pathlib import Path
 from typing import Any, BinaryIO, cast
 
+from relay.bench.ports import free_port
+
 ANSWER_S = 60.0
 CLOCK_TICKS = os.sysconf("SC_CLK_TCK")
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports of loopback that were free a moment ago."""
-    with contextlib.ExitStack() as stack:
-        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for each in sockets:
-            each.bind(("127.0.0.1", 0))
-        return [each.getsockname()[1] for each in sockets]
+    """So many, each as ``free_port`` gives it."""
+    return [free_port() for _ in range(count)]
 
 
 class NodeProcess:

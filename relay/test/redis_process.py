@@ -14,7 +14,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from relay.test.node_process import NodeProcess, free_port, merged
+from relay.bench.ports import free_port
+from relay.test.node_process import NodeProcess, merged
 
 START_S = 30.0
 

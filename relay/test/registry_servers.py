@@ -16,8 +16,8 @@ from typing import Any, Final
 
 from twisted.trial.unittest import SkipTest
 
+from relay.bench.ports import free_port
 from relay.test.interop import BENCH
-from relay.test.node_process import free_port
 
 START_S: Final = 120.0
 CONSUL: Final = "consul=1.7.3"

@@ -13,7 +13,8 @@ import grpc
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.keys import hash_of
-from relay.test.node_process import NodeProcess, free_port
+from relay.bench.ports import free_port
+from relay.test.node_process import NodeProcess
 from relay.test.test_cable import ACCEPTED, KICKED, PING, PONG, TO_CHANNEL, TO_USER, connect
 from relay.wire.protobuf_fields import flat
 

@@ -12,8 +12,9 @@ import yaml
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.keys import hash_of
+from relay.bench.ports import free_port
 from relay.cli.exits import CANNOT_CONNECT, USAGE
-from relay.test.node_process import NodeProcess, free_port
+from relay.test.node_process import NodeProcess
 
 PROGRAM = "from relay.cli.main import main; main()"
 

@@ -19,6 +19,7 @@ from click.testing import CliRunner, Result
 from twisted.trial.unittest import SynchronousTestCase
 
 import relay
+from relay.bench.ports import free_port
 from relay.cli import raft_run
 from relay.cli.operate import cluster
 from relay.cli.raft import raft
@@ -27,7 +28,6 @@ from relay.errors import ConfigError, Denied, RelayError, Unavailable
 from relay.node.check import problems
 from relay.test import handover
 from relay.test.cluster_processes import ClusterProcesses
-from relay.test.node_process import free_port
 
 EXAMPLES = Path(relay.__file__).parent.parent / "docs" / "examples" / "cluster"
 

@@ -7,6 +7,7 @@ import socket
 from pathlib import Path
 from typing import Literal
 
+from relay.bench.ports import free_port
 from relay.cli.config_check import examine
 from relay.config import Config
 from relay.config.endpoints import endpoint_for
@@ -16,7 +17,6 @@ from relay.config.types import Sent
 from relay.errors import ConfigError
 from relay.node.obstacles import moved, ports
 from relay.test.config_fixture import ConfigCase
-from relay.test.node_process import free_port
 
 
 class ReviewCase(ConfigCase):

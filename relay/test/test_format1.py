@@ -23,10 +23,11 @@ from typing import Any, ClassVar
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.bench.ports import free_port
 from relay.client import aio
 from relay.client.api import Client
 from relay.test.make_format import BEGINNING, LATER_S, PASSWORD, Written, families, meet, place, relay, set_clock
-from relay.test.node_process import NodeProcess, free_port
+from relay.test.node_process import NodeProcess
 
 FORMAT = Path(__file__).with_name("data") / "format1"
 WAIT_S = 60.0

@@ -13,8 +13,8 @@ from pathlib import Path
 from selenium.common.exceptions import WebDriverException
 from twisted.trial.unittest import SkipTest, SynchronousTestCase
 
+from relay.bench.ports import free_port
 from relay.test import browsers, npm
-from relay.test.node_process import free_port
 
 EXAMPLE = Path(__file__).parent.parent.parent / "docs" / "examples" / "greenhouse"
 PACKAGES = npm.CENTRIFUGE | npm.MQTT | {"autobahn-browser": npm.AUTOBAHN["autobahn-browser"]}

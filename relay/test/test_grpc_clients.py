@@ -32,9 +32,10 @@ from twisted.trial.unittest import SkipTest, SynchronousTestCase
 
 from relay.admin.grpc import schema
 from relay.admin.keys import hash_of
+from relay.bench.ports import free_port
 from relay.test.console_world import Talker
 from relay.test.make_proto import DOCS
-from relay.test.node_process import NodeProcess, free_port
+from relay.test.node_process import NodeProcess
 from relay.test.test_doc_samples import samples as samples_of
 from relay.test.test_proxies import Proxy
 from relay.test.test_tls import Authority

@@ -10,9 +10,10 @@ from typing import Any
 
 from twisted.trial.unittest import SkipTest, SynchronousTestCase
 
+from relay.bench.ports import free_port
 from relay.client.aio import connect
 from relay.test import faults_network
-from relay.test.node_process import NodeProcess, free_port
+from relay.test.node_process import NodeProcess
 from relay.test.redis_process import linked
 
 SECRET = "a secret of the test's nodes"

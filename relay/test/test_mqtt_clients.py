@@ -14,8 +14,9 @@ import jwt
 from twisted.trial.unittest import SkipTest, SynchronousTestCase
 
 from relay.bench.certificates import make_certificate
+from relay.bench.ports import free_port
 from relay.test import npm
-from relay.test.node_process import NodeProcess, free_port
+from relay.test.node_process import NodeProcess
 from relay.test.token_fixture import SECRET
 from relay.test.vectors import BROWSER_MODULE
 

@@ -20,10 +20,11 @@ from twisted.trial.unittest import SkipTest, SynchronousTestCase
 
 import relay
 from relay.bench.certificates import make_certificate
+from relay.bench.ports import free_port
 from relay.client import aio
 from relay.client.options import ClientOptions, TlsFiles
 from relay.errors import Expired, Unauthenticated
-from relay.test.node_process import NodeProcess, free_port
+from relay.test.node_process import NodeProcess
 from relay.test.test_proxies import Proxy
 
 EXAMPLES = Path(relay.__file__).parent.parent / "docs" / "examples" / "production"

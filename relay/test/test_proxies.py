@@ -15,8 +15,9 @@ import jwt
 from twisted.trial.unittest import SkipTest, SynchronousTestCase
 
 import relay
+from relay.bench.ports import free_port
 from relay.test.entrance_fixture import request_head
-from relay.test.node_process import NodeProcess, free_port
+from relay.test.node_process import NodeProcess
 from relay.wire import kinds
 from relay.wire.websocket import TEXT, client_frame
 

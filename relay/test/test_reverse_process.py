@@ -25,9 +25,10 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.keys import hash_of
 from relay.bench.certificates import make_certificate
+from relay.bench.ports import free_port
 from relay.cli.main import cli
 from relay.test.console_world import BOSS, operate
-from relay.test.node_process import WAIT_S, NodeProcess, free_port
+from relay.test.node_process import WAIT_S, NodeProcess
 
 LARGE = 20_000_000
 PLUGIN = '''

@@ -17,6 +17,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.admin.drain import DrainOperations
 from relay.admin.loggers import LoggerOperations
 from relay.admin.table.listeners import StartListener
+from relay.bench.ports import free_port
 from relay.cli.main import cli
 from relay.config import Config, Listener, Log
 from relay.config.api import Api as ApiConfig
@@ -27,7 +28,7 @@ from relay.node.run_time import Switched
 from relay.test.api_fixture import ApiCase
 from relay.test.console_world import BOSS, CONFIG, VIEWER, Talker, operate
 from relay.test.core_fixture import Guest
-from relay.test.node_process import NodeProcess, free_port, merged
+from relay.test.node_process import NodeProcess, merged
 from relay.wire import kinds
 
 

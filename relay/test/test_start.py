@@ -19,11 +19,12 @@ from typing import Any
 
 from twisted.trial.unittest import SkipTest, SynchronousTestCase
 
+from relay.bench.ports import free_port
 from relay.config import Config, Listener, Timing
 from relay.config.auth import Auth, Jwt
 from relay.core.gate import GOODBYES_S_MAX
 from relay.node.banner import banner
-from relay.test.node_process import NodeProcess, free_port
+from relay.test.node_process import NodeProcess
 from relay.test.test_tls import Authority
 
 DOCKER_STOP_S = 10.0

@@ -16,6 +16,7 @@ import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
+from relay.bench.ports import free_port
 from relay.client.api import Client
 from relay.client.tunnels import flows
 from relay.client.tunnels.forward import Forwards
@@ -23,7 +24,6 @@ from relay.client.tunnels.options import Exposure, Forward, target_of
 from relay.client.tunnels.tunnels import Tunnel, Tunnels
 from relay.config import Config
 from relay.node.check import problems
-from relay.test.node_process import free_port
 from relay.test.tunnel_fixture import (
     Line,
     Reader,

@@ -18,11 +18,12 @@ from aioice import turn as aioice_turn
 from twisted.trial.unittest import SkipTest, SynchronousTestCase
 
 from relay.bench.certificates import make_certificate
+from relay.bench.ports import free_port
 from relay.bench.turn import free_port_of_both
 from relay.client.aio import connect
 from relay.client.options import ClientOptions, TlsFiles
 from relay.nat.ice.turn_accounts import credentials
-from relay.test.node_process import NodeProcess, free_port
+from relay.test.node_process import NodeProcess
 
 HOST = "127.0.0.1"
 SECRET = "secret of the test"

@@ -23,6 +23,7 @@ from paho.mqtt.enums import CallbackAPIVersion
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bench.certificates import make_certificate
+from relay.bench.ports import free_port
 from relay.client.aio import connect
 from relay.client.api import Client
 from relay.client.options import ClientOptions, TlsFiles
@@ -34,7 +35,7 @@ from relay.node.check import problems
 from relay.node.workers import place
 from relay.node.workers.place import count_of
 from relay.test.bad_network import BadNetwork
-from relay.test.node_process import NodeProcess, free_port
+from relay.test.node_process import NodeProcess
 from relay.test.test_moving_nodes import Moving
 
 WORKERS = 2

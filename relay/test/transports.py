@@ -12,16 +12,16 @@ quic     QUIC with a certificate of the test
 
 from __future__ import annotations
 
-import socket
 from argparse import ArgumentParser
 from typing import Any, Final
 
 import attrs
 
 from relay.bench.certificates import make_certificate
+from relay.bench.ports import free_port
 from relay.client.options import ClientOptions, KcpSettings, TlsFiles
 from relay.client.plan import FIRST_USE
-from relay.test.node_process import NodeProcess, free_port
+from relay.test.node_process import NodeProcess
 
 KCP: Final = KcpSettings(key="campaign", profile="game")
 DATAGRAMS: Final = frozenset({"udp", "udps", "kcp", "quic"})
@@ -51,13 +51,6 @@ def client_options(node: NodeProcess, **more: Any) -> ClientOptions:  # Any: of 
     return ClientOptions(kcp=KCP, tls=TlsFiles(ca=str(node.folder / "certificate.pem")), **more)
 
 
-def free_datagram_port() -> int:
-    """A loopback port for UDP that nobody has now."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
-
-
 def plain_ways(node: NodeProcess) -> list[Way]:
     """Those that every node has."""
     return [Way("tcp", node.stream, "tcp://127.0.0.1:{}"), Way("ws", node.web, "ws://127.0.0.1:{}/ws")]
@@ -66,7 +59,7 @@ def plain_ways(node: NodeProcess) -> list[Way]:
 def every_transport(node: NodeProcess, **limits: Any) -> dict[str, Way]:  # Any: keys of the section ``kcp``
     """Add the listeners to ``node``, which has not started; the ways to it by name."""
     secure = free_port()
-    udp, udps, kcp, quic = (free_datagram_port() for _ in range(4))
+    udp, udps, kcp, quic = (free_port() for _ in range(4))
     certificate, key = make_certificate(str(node.folder))
     node.config["listeners"] += [
         {"name": "secure", "address": f"tcp:{secure}:interface=127.0.0.1", "protocols": ["relay"], "secure": {}},

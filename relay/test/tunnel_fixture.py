@@ -18,13 +18,13 @@ import jwt
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bench.certificates import make_certificate
+from relay.bench.ports import free_port
 from relay.client.aio import Client, ClientOptions, connect
 from relay.client.options import TlsFiles
 from relay.client.tunnels.options import Exposure
 from relay.client.tunnels.tunnels import Tunnel, Tunnels
 from relay.errors import RelayError
-from relay.test.node_process import NodeProcess, free_port
-from relay.test.test_direct_client import free_udp_port
+from relay.test.node_process import NodeProcess
 from relay.test.token_fixture import SECRET
 
 WAIT_S: Final = 60.0
@@ -56,7 +56,7 @@ class TunnelNode(NodeProcess):
             {"name": "tls", "address": f"tcp:{self.tls}:{local}", "tls": tls},
             {"name": "secure", "address": f"tcp:{self.secure}:{local}", "secure": {}},
             {"name": "edge", "address": f"tcp:{self.edge}:{local}", "protocols": ["proxy"]},
-            {"name": "stun", "address": f"udp:127.0.0.1:{free_udp_port()}", "transport": "stun"},
+            {"name": "stun", "address": f"udp:127.0.0.1:{free_port()}", "transport": "stun"},
         ]
 
 
