@@ -164,6 +164,19 @@ class ICalls(Interface):
         stops it. Raises ``RelayError``."""
 
 
+class IRooms(Interface):
+    """This node's parts of rooms (``relay.core.rooms``); ``Hub.rooms`` is None on a node without."""
+
+    def input(session: Any, message: Message) -> None:  # Any: core's Session
+        """A client's push to ``$room.input``. Raises ``RelayError``."""
+
+    def told(node: int, realm: str, target: Target, message: Message) -> None:
+        """Something from ``node``, a bit, for a room here or for a session here."""
+
+    def asked(realm: str, message: Message, reply: Callable[[Message], object]) -> None:
+        """A question of another node."""
+
+
 class IShared(Interface):
     """Small tables that all nodes of a cluster have; ``Hub.shared`` is None on a node on its own."""
 

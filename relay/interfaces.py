@@ -32,6 +32,7 @@ from relay.elsewhere import IElsewhere as IElsewhere
 from relay.elsewhere import IHere as IHere
 from relay.elsewhere import IOperators as IOperators
 from relay.elsewhere import IQueueNodes as IQueueNodes
+from relay.elsewhere import IRooms as IRooms
 from relay.elsewhere import IShared as IShared
 from relay.inside import INode as INode
 from relay.inside import IRelayPlugin as IRelayPlugin

@@ -103,12 +103,18 @@ def _changes(node: Proxied, ports: tuple[int, int], rate: float) -> Load:
     try:
         for number in range(1, CHANGES + 1):
             time.sleep(max(0.0, began + number * seconds / (CHANGES + 2) - time.monotonic()))
-            body = json.dumps({"table": _table(ports[number % 2])}).encode()
-            url = f"http://127.0.0.1:{node.api}/api/v1/proxy.set"
-            urllib.request.urlopen(urllib.request.Request(url, body, {"Content-Type": "application/json"})).close()
+            _set(node.api, ports[number % 2])
     finally:
         load = counted(wrk)
+    if load.requests < REQUESTS_LEAST and not load.failed:
+        return _changes(node, ports, load.requests / load.seconds)  # the machine has become slower
     return load
+
+
+def _set(api: int, service: int) -> None:
+    body, kind = json.dumps({"table": _table(service)}).encode(), {"Content-Type": "application/json"}
+    asked = urllib.request.Request(f"http://127.0.0.1:{api}/api/v1/proxy.set", body, kind)
+    urllib.request.urlopen(asked, timeout=START_S).close()
 
 
 def _table(port: int) -> dict[str, object]:
@@ -132,6 +138,6 @@ def _node(reactor: str, driver: str, service: int) -> Iterator[Proxied]:
         (at / "relay.json").write_text(json.dumps(config))
         twistd = str(Path(sys.executable).with_name("twistd"))
         command = [sys.executable, twistd, "--nodaemon", "--pidfile=", "relay", f"--config={at}/relay.json"]
-        with Server(command, {"http": f"http://127.0.0.1:{port}"}, at) as server:
-            urllib.request.urlopen(f"http://127.0.0.1:{port}/", timeout=START_S).close()
+        with Server(command, {"http": f"http://127.0.0.1:{api}"}, at) as server:
+            _set(api, service)  # is answered when the driver goes by the table
             yield Proxied(server, port, api)

@@ -185,6 +185,10 @@ def add_transport(config: dict[str, Any], urls: dict[str, str], at: Path, name: 
         "udp": ({**datagrams, "transport": "udp"}, f"udp://127.0.0.1:{port}"),
         "udps": ({**datagrams, "transport": "udp", "secure": {}}, f"udp://127.0.0.1:{port}?key=first-use"),
         "kcp": ({**datagrams, "transport": "kcp", "kcp": {"key": "bench"}}, f"kcp://127.0.0.1:{port}?key=bench"),
+        "kcp-game": (
+            {**datagrams, "transport": "kcp", "kcp": {"key": "bench", "profile": "game"}},
+            f"kcp://127.0.0.1:{port}?key=bench&profile=game",
+        ),
         "quic": ({**datagrams, "transport": "quic", **tls}, f"quic://127.0.0.1:{port}"),
     }[name]
     config["listeners"].append(listener)

@@ -28,7 +28,7 @@ RAFT = "raft"
 ENGINE = "engine"
 CLUSTER_SHARE = 0.4
 """Of ``--seconds`` for each of the ten measurements of a round."""
-FIGURES = ("history", "recovery", "queues", "api", "proxy", "turn", "tunnel", "files", "cluster")
+FIGURES = ("history", "recovery", "queues", "api", "proxy", "rooms", "turn", "tunnel", "files", "cluster")
 """Measured in this process, not by a load generator; so is ``durable`` when it starts its own node."""
 WORKLOADS = """\b
 echo             calls to a handler in the node
@@ -45,6 +45,7 @@ recovery         10 000 publications sent to who comes back
 queues           a start with 100 000 queues of one message each
 api              publish over HTTP, and in batches, beside the protocol
 proxy            the reverse proxy beside HAProxy and nginx; needs wrk
+rooms            16 players: processor time, and delay on a bad network
 tunnel           bytes and requests through a tunnel with TLS; needs wrk
 files            2 GiB from client to client, and with ten kills
 turn             datagrams through TURN, memory of --connections allocations;
@@ -84,7 +85,7 @@ def bench(
     Without --url a node is started, on a core of its own where there are two. Transports: secure is a stream in the
     secure channel, udps UDP in it; for tls and quic at a --url RELAY_CA names the PEM file of the authority. The key of
     kcp:// may stand in RELAY_KCP_KEY.
-    history, recovery, queues, api, proxy, tunnel and files take none of the options but --reactor, --seconds and
+    history, recovery, queues, api, proxy, rooms, tunnel and files take none of the options but --reactor, --seconds and
     --json.
     """
     if workload == RAFT:
@@ -161,7 +162,7 @@ def _figures(
 ) -> None:  # fmt: skip
     """Figures with what must be reached, each workload by its module."""
     # Imported here: the stores and the core are a third of a second that no other workload needs.
-    from relay.bench import api, files, history, proxy, stored, tunnel
+    from relay.bench import api, files, history, proxy, rooms, stored, tunnel
 
     seconds: float = given["seconds"]
     load_before = os.getloadavg()[0] if hasattr(os, "getloadavg") else None
@@ -183,6 +184,8 @@ def _figures(
         found = tunnel.measure(reactor, seconds)
     elif workload == "files":
         found = files.measure(reactor)
+    elif workload == "rooms":
+        found = rooms.measure(reactor, seconds)
     elif workload == "proxy":
         found = proxy.measure(reactor, seconds)
     else:

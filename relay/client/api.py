@@ -8,6 +8,7 @@ it may have been done.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import cached_property
 from typing import Any, Literal, Self, TypedDict, Unpack, overload
 
 import msgspec
@@ -23,6 +24,7 @@ from relay.client.inbox import Callback, Handler, Pushes, Registration, Replies
 from relay.client.options import ClientOptions, Identity
 from relay.client.plan import Address, parse, preferred
 from relay.client.queues import QueueCalls
+from relay.client.rooms import Rooms
 from relay.client.runtime import Runtime
 from relay.client.times import set_due
 from relay.errors import ConfigError, RelayError
@@ -184,6 +186,11 @@ class Client(DirectCalls, QueueCalls):
             self._core.calls.pulls.remove(pattern, route)
 
         return stop
+
+    @cached_property
+    def rooms(self) -> Rooms:
+        """Rooms for games: ``await client.rooms.join_or_create("arena.*")`` (``docs/rooms.md``)."""
+        return Rooms(self._driver, self._pull_node)
 
     # --- the session ----------------------------------------------------------------------------------------------
 

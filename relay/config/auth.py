@@ -14,7 +14,8 @@ DuplicateDevice = Literal["replace", "refuse"]
 class Permit(Section, frozen=True, kw_only=True):
     """The names that each action is allowed for, as patterns; everything else is denied.
 
-    In a pattern `*` stands for one segment and a last `**` for all that follow; `{user}` is the session's own user.
+    In a pattern `*` stands for one segment and a last `**` for all that follow; `{user}` is the session's own user,
+    `{room}` a room that it is in.
     """
 
     publish: Annotated[tuple[Name, ...], Meta(description="channels to publish to")] = ()

@@ -29,6 +29,7 @@ from relay.config.queues import PushRule, QueueLimits, QueueRule
 from relay.config.quic import Quic
 from relay.config.redis import Redis
 from relay.config.registry import Registry
+from relay.config.rooms import Rooms
 from relay.config.schedules import Schedule
 from relay.config.sessions import StoredSessions
 from relay.config.store import Store
@@ -86,6 +87,10 @@ class Http(Section, frozen=True, kw_only=True):
     """HTTP on a listener."""
 
     page: Annotated[bool, Meta(description="serve the page at / and the browser's module /relay.js")] = True
+    files: Annotated[
+        str,
+        Meta(description="directory whose files are served at /; its index.html replaces relay's page; empty: none"),
+    ] = ""
     metrics: Annotated[
         Literal["off", "local", "public"],
         Meta(
@@ -422,6 +427,7 @@ class Config(Section, frozen=True, kw_only=True):
     proxy: Proxy = Proxy()
     files: Annotated[FileStore | None, Meta(description="store files for users who are away")] = None
     tunnels: Annotated[Tunnels | None, Meta(description="let clients make their services reachable here")] = None
+    rooms: Rooms = Rooms()
     cluster: Annotated[Cluster | None, Meta(description="makes this node a member of a cluster")] = None
     mesh: Annotated[Mesh | None, Meta(description="find other nodes and serve clients together, without a cluster")] = (
         None

@@ -15,7 +15,7 @@ import msgspec
 
 from relay.config import Config
 from relay.config.auth import Jwt
-from relay.config.node import Log
+from relay.config.node import Http, Log
 from relay.config.proxy import Acme
 from relay.config.registry import OutsideService, Registry
 from relay.config.tls import Tls
@@ -25,7 +25,7 @@ from relay.errors import ConfigError
 READ: Final[dict[type, tuple[str, ...]]] = {
     Tls: ("certificate", "key", "client_ca", "directory"), Jwt: ("public_key_file",), SecretRef: ("file",),
     Registry: ("ca",), OutsideService: ("ca",),
-    Acme: ("webroot",),
+    Acme: ("webroot",), Http: ("files",),
 }  # fmt: skip
 """The settings that name files which have to be there."""
 MADE: Final[dict[type, tuple[str, ...]]] = {Config: ("data",), Log: ("file",)}

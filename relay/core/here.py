@@ -58,6 +58,11 @@ class Here:
     def tell(self, realm: str, target: Target, message: Message) -> tuple[int, int] | Deferred[int]:
         """Do with a message what ``target`` says; how many sessions were addressed, reached. Raises ``RelayError``."""
         what = target.what
+        if what == remote.ROOM:
+            node, self.source.node = self.source.node, 0
+            if self._hub.rooms is not None:
+                self._hub.rooms.told(node, realm, target, message)
+            return 0, 0
         if what in ALONE:
             self.source.node = 0
         if target.audience is not None:
@@ -167,6 +172,11 @@ class Here:
             if self._hub.operators is None:
                 raise errors.Unavailable("the node is starting")
             return self._hub.operators.pull(message, reply)
+        if target.what == remote.ROOM:
+            if self._hub.rooms is None:
+                raise errors.Unsupported("a node has no rooms: rooms.classes has to be the same on all nodes")
+            self._hub.rooms.asked(realm, message, reply)
+            return lambda *part: None
         if target.what == remote.DIRECT and self._hub.calls is not None:
             return self._hub.calls.pull(realm, target.text, message, reply)
         place = self._hub.realms.get(realm)

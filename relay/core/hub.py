@@ -27,7 +27,7 @@ from relay.core.outbox import DISCONNECT, DROPPABLE, EACH, LOOSE_SHIFT, POLICIES
 from relay.core.session import Session, kept_bytes
 from relay.core.wheel import Wheel
 from relay.core.witnesses import Witnesses
-from relay.interfaces import ICalls, IDirectory, IElsewhere, ILocalProvider, IOperators, IShared
+from relay.interfaces import ICalls, IDirectory, IElsewhere, ILocalProvider, IOperators, IRooms, IShared
 from relay.wire import kinds, names
 from relay.wire.contracts import DISCLOSE, Frame
 from relay.wire.filters import unwrap
@@ -97,6 +97,7 @@ class Hub:
         "on_stored",
         "operators",
         "realms",
+        "rooms",
         "sessions",
         "shared",
         "topics",
@@ -164,6 +165,7 @@ class Hub:
         self.operators: IOperators | None = None
         """Carries out what operators have asked other nodes. The administration puts it here."""
         self.calls: ICalls | None = None
+        self.rooms: IRooms | None = None
         self._rules: dict[str, ChannelRule] = {}
 
     def reconfigure(self, config: Config) -> None:

@@ -11,6 +11,8 @@ all dialects write a text that becomes a name (``relay.wire.names``), ``%``, ``.
 ``%2A``, and ``$`` as ``%24`` where it would begin the pattern. So users called ``ann.admin``, ``**`` or ``$sys`` reach
 nothing that a user called ``ann`` could not. While a session is unbound, patterns with ``{user}`` allow nothing.
 
+``{room}`` stands for the name of each room that the session is in (``relay.rooms``), in the actions ``IN_ROOMS``.
+
 Users are named as they are, not escaped: :meth:`Permissions.allows_user` takes the permission's patterns over the
 segments of the user's name, and the pattern ``{user}`` alone is the session's own user.
 
@@ -39,6 +41,9 @@ SHOWN_MAX: Final = 10
 # Compiled permits that name no user are shared by all sessions that have them.
 SHARED_MAX: Final = 1024
 OWN_NAME: Final = "{user}"
+OWN_ROOM: Final = "{room}"
+IN_ROOMS: Final = ("publish", "subscribe", "presence", "push", "call")
+"""The others would leave something behind that outlasts the seat."""
 
 
 def user_segment(user: str) -> str:
@@ -124,12 +129,16 @@ class Rule:
 class Permissions:
     """A ``Permit`` for one user. Made once per identity; sessions with the same permit may share one object."""
 
-    __slots__ = ("_rules", "permit", "user")
+    __slots__ = ("_rules", "permit", "rooms", "user")
 
-    def __init__(self, permit: Permit, user: str = "") -> None:
+    def __init__(self, permit: Permit, user: str = "", rooms: tuple[str, ...] = ()) -> None:
         self.permit = permit
         self.user = user
-        self._rules: dict[str, Rule] = {action: Rule(getattr(permit, action), user) for action in ACTIONS}
+        self.rooms = rooms
+        self._rules: dict[str, Rule] = {
+            action: Rule(_with_rooms(getattr(permit, action), rooms if action in IN_ROOMS else ()), user)
+            for action in ACTIONS
+        }
 
     def allows(self, action: Action, name: str) -> bool:
         """Whether ``action`` on ``name`` is allowed. For ``subscribe`` and ``register``, ``name`` may be a pattern."""
@@ -151,6 +160,18 @@ class Permissions:
     def bound_to(self, user: str) -> Permissions:
         """The same permit for another user: what a session has after ``bind``."""
         return permissions_for(self.permit, user)
+
+    def in_rooms(self, rooms: tuple[str, ...]) -> Permissions:
+        """The same for a session that is in ``rooms``; this very one where that changes nothing."""
+        if rooms == self.rooms:
+            return self
+        if any(OWN_ROOM in pattern for action in IN_ROOMS for pattern in getattr(self.permit, action)):
+            return Permissions(self.permit, self.user, rooms)
+        return self
+
+
+def _with_rooms(patterns: tuple[str, ...], rooms: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(each.replace(OWN_ROOM, room) for each in patterns for room in (rooms if OWN_ROOM in each else ("",)))
 
 
 @functools.lru_cache(maxsize=SHARED_MAX)

@@ -36,6 +36,7 @@ from relay.wire import kinds, remote
 from relay.wire.handshake import SubscribeOptions, read
 from relay.wire.message import Message
 from relay.wire.remote import Target
+from relay.wire.rooms import INPUT as ROOM_INPUT
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -289,7 +290,15 @@ class Router:
     def push(self, session: Session, message: Message) -> None:
         """Tell a user, a session, all, a queue, or a procedure."""
         hub = self._hub
-        hub.rule(message.name)
+        try:
+            hub.rule(message.name)
+        except errors.Denied:
+            # The one name of the server's own that takes pushes; looked for here, where it costs the others nothing.
+            if hub.rooms is None or message.name != ROOM_INPUT:
+                raise
+            hub.rooms.input(session, hub.for_handler(message))
+            hub.answer(session, message.seq, {kinds.ADDRESSED: 1, kinds.REACHED: 1})
+            return
         fields = message.fields
         # Most pushes have nothing to do with queues: three looks say so.
         if (

@@ -408,6 +408,9 @@ class Sessions:
         before = self._server_side(session)
         self.proofs.unwatch(session)
         last = session.realm.leave(session)
+        if session.identity.permissions.rooms:
+            permissions = identity.permissions.in_rooms(session.identity.permissions.rooms)
+            identity = attrs.evolve(identity, permissions=permissions)
         session.bind(identity)
         first = session.realm.enter(session)
         self.proofs.watch(session)

@@ -164,6 +164,8 @@ def _spoken(listener: Listener, path: str) -> Iterator[str]:
         yield f"{path}.grpc: has no effect without grpc in {path}.protocols"
     if listener.http != Http() and not {"http", PROXY} & set(listener.protocols):
         yield f"{path}.http: has no effect without http in {path}.protocols"
+    if listener.http.files and not Path(listener.http.files).is_dir():
+        yield f"{path}.http.files: there is no directory {listener.http.files}"
     if {"http", "websocket"} <= set(listener.protocols) and _is_own(listener.websocket.path):
         yield f"{path}.websocket.path: {listener.websocket.path} is used by http; choose another path, such as /ws"
     if listener.secure is not None and listener.tls is not None:

@@ -17,6 +17,7 @@ from relay.admin.site import local_only, site
 from relay.config import Config, Listener
 from relay.dialects.table import CABLE, GRPC, PROXY
 from relay.errors import ConfigError
+from relay.http import folder
 from relay.node import emulation
 from relay.node.admin import Administration
 from relay.node.capability import Capabilities, Capability
@@ -139,6 +140,8 @@ class Listeners(Capability, MultiService):
                 limit = config.api.request_bytes_max
                 api += cable.routes(core.desk, administration.api.keys, limit, lambda: self._ready()[0] == 200)
             api += self._node[StoredFiles].routes()
+            if listener.http.files:
+                api += folder.routes(listener.http.files)
             path = listener.websocket.path
             root = site(listener.http.page, metrics, self._healthy, self._ready, api, path)
         direct = self._node[DirectPaths]

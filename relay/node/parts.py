@@ -73,6 +73,10 @@ def capabilities(config: Config, place: Place | None = None) -> Iterator[type[Ca
     yield Tunneling
     yield StoredFiles
     yield Clients
+    if config.rooms.classes:
+        from relay.node.rooms import GameRooms
+
+        yield GameRooms
     if place is not None:
         from relay.node.workers.counts import Counts
 

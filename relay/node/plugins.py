@@ -59,9 +59,9 @@ def look_beside(path: str | None) -> None:
         sys.path.append(folder)
 
 
-def _named(reference: str) -> Any:  # Any: as above
-    """The object behind ``module:attribute``."""
-    where = f"handlers.plugins, {reference!r}"
+def attribute_of(reference: str, setting: str) -> Any:  # Any: as above
+    """What ``module:attribute`` in ``setting`` names. Raises ``ConfigError``."""
+    where = f"{setting}, {reference!r}"
     module_name, _, attribute = reference.partition(":")
     if not module_name or not attribute:
         raise ConfigError(f"{where}: write it as module:attribute")
@@ -76,13 +76,19 @@ def _named(reference: str) -> Any:  # Any: as above
             hint = f", did you mean {close[0]!r}?" if close else ""
             raise ConfigError(f"{where}: {module_name} has no {attribute!r}{hint}")
         found = getattr(found, part)
+    return found
+
+
+def _named(reference: str) -> Any:  # Any: as above
+    """The plugin that ``reference`` names, or one of that class."""
+    found = attribute_of(reference, "handlers.plugins")
     if not isinstance(found, type):
         return found
     try:
         return found()
     except MISTAKES as error:
         log.failure("making {reference} failed", reference=reference)
-        raise ConfigError(f"{where}: {type(error).__name__}: {error}") from error
+        raise ConfigError(f"handlers.plugins, {reference!r}: {type(error).__name__}: {error}") from error
 
 
 def _check(plugin: Any) -> None:  # Any: as above

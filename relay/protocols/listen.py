@@ -250,7 +250,7 @@ class ListenerService(Service):
             return False
         if (listener.tls is None) != (old.tls is None) or listener.protocols != old.protocols:
             return False
-        routes = ("page", "metrics", "api", "events")
+        routes = ("page", "metrics", "api", "events", "files")
         if any(getattr(listener.http, name) != getattr(old.http, name) for name in routes):
             return False  # other routes
         if entrance.pages is not None and listener.websocket.path != old.websocket.path:

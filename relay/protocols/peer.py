@@ -51,7 +51,7 @@ class Peer(Outlet):
 
     __slots__ = (
         "_deadline", "_entrance", "_forgotten_bytes", "_io", "_line", "_orderly", "_pauses", "address", "apart",
-        "certificate", "dialect", "fresh", "key", "listener", "local", "loose", "machine", "transport",
+        "certificate", "dialect", "fits", "fresh", "key", "listener", "local", "loose", "machine", "transport",
     )  # fmt: skip
 
     carrier = 0
@@ -79,6 +79,8 @@ class Peer(Outlet):
         self.local = arrival.local
         self.loose: Callable[[bytes, str | None], bool | None] | None = None
         self.apart = 0
+        self.fits = 0
+        """The largest frame that the transport carries; 0: any."""
         self.ended = ""
         self.fresh = False
         self._orderly = False

@@ -142,5 +142,6 @@ def _opened(transport: UdpTransport, arrival: Arrival) -> None:
     dialect = DatagramFrames()
     peer = Peer(arrival, transport, "udp", dialect)
     peer.loose, peer.apart = transport.loosely, kinds.UNRELIABLE
+    peer.fits = transport.link.frame_bytes_max
     transport.protocol = stream = Stream(arrival.entrance, peer, dialect)
     stream.makeConnection(transport)

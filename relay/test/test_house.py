@@ -6,7 +6,7 @@ floor   modules
 0       errors
 1       config, wire, dialects, cluster.raft, cluster.kv, nat.ice, client.core and its parts
 2       interfaces
-3       core, app, hooks, http, http2, clock
+3       core, app, rooms, hooks, http, http2, clock
 4       protocols, store, cluster, nat, bridges, admin, plugins
 5       tap, node, the configuration's reader, client
 6       cli, bench
@@ -61,6 +61,7 @@ FLOORS: Final = {
     "relay.app_context": 3,
     "relay.app_routes": 3,
     "relay.hooks": 3,
+    "relay.rooms": 3,
     "relay.http": 3,
     "relay.http2": 3,
     "relay.protocols": 4,

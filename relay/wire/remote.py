@@ -30,7 +30,8 @@ OFFER: Final = 17
 BEHIND: Final = 18
 ARRIVED: Final = 19
 DIRECT: Final = 24
-TO_NODES: Final = frozenset((PROCEDURE, GROUP, TAKE, MARK, MARKED, FRAME_OF, OFFER, DIRECT))
+ROOM: Final = 40
+TO_NODES: Final = frozenset((PROCEDURE, GROUP, TAKE, MARK, MARKED, FRAME_OF, OFFER, DIRECT, ROOM))
 """Their targets name the nodes, as bits."""
 
 
@@ -61,6 +62,7 @@ class Target(msgspec.Struct, array_like=True, frozen=True):
     frame_of   the client of the session ``name``, which was here, has sent this: it is about a pull that still is
     offer      no message: take the session ``name`` over, its node is about to stop; without a name only say whether
                yours goes on
+    room       between the room ``name`` and the session ``text``; a pull: about rooms (``relay.core.rooms``)
     direct     a pull: a step of a call between two clients, for the session ``text`` (``relay.nat.signaling``)
     behind     no message: answer when the sessions have left that are about to (``relay.core.moves.order``)
     arrived    no message: answer when those have arrived that are about to
@@ -96,6 +98,8 @@ LED: Final = "led"
 """Likewise when histories in memory are on the leaders of groups."""
 ORDER: Final = "order"
 """Likewise when it knows the targets ``behind`` and ``arrived``, and names of moves."""
+ROOMS: Final = "rooms"
+"""Likewise when it takes the target ``room``."""
 
 
 NODE_BITS: Final = 53

@@ -25,7 +25,16 @@ from relay.wire import remote
 from relay.wire.message import Message
 from relay.wire.remote import Target
 
-KNOWS: Final = ("moves", remote.ERRANDS, remote.PARTS, remote.CALLS, remote.SESSIONS, remote.LED, remote.ORDER)
+KNOWS: Final = (
+    "moves",
+    remote.ERRANDS,
+    remote.PARTS,
+    remote.CALLS,
+    remote.SESSIONS,
+    remote.LED,
+    remote.ORDER,
+    remote.ROOMS,
+)
 """What nodes of earlier versions do not."""
 WATCHERS: Final = Target(remote.WATCHERS)
 

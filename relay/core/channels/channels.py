@@ -340,7 +340,9 @@ class Channels:
 
     def revoke(self, session: Session, name: str, why: errors.RelayError, prefix: str = "") -> bool:
         """End a subscription, and tell the client so; False: there was none."""
-        if not self._keeps_others(session, name, prefix) and not self.part(session, name):
+        if not (
+            self._keeps_others(session, name, prefix) or self.part(session, name) or self.groups.part(session, name)
+        ):
             return False
         message = error_message(why, 0, name)
         message.kind = kinds.UNSUBSCRIBE

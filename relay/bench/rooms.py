@@ -1,0 +1,160 @@
+"""Rooms: what 16 players at 20 steps a second cost a node, and how long an input takes to the others' picture.
+
+For the cost each player sends 20 inputs a second. For the delay each sends 4, so that no newer one hides the loss of
+another; they come at any moment between two steps, and each datagram is delayed by 30 ms and lost with a chance of 3 %,
+each way. An input has arrived when another player has a state that follows from it, or from a newer one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import random
+import socket
+import time
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable
+from typing import Final
+
+from relay.bench.server import Server, cores, cpu_s, node, pin
+from relay.bench.target import Figure
+from relay.client.aio import connect
+from relay.client.rooms import Joined
+from relay.wire.rooms import State
+
+PLAYERS: Final = 16
+DELAY_S: Final = 0.03
+LOSS: Final = 0.03
+CORE_PERCENT_MOST: Final = 15.0
+P99_MS_MOST: Final = 150.0
+SETTLE_S: Final = 1.0
+DATAGRAM_BYTES_MAX: Final = 2048
+SETTINGS: Final[dict[str, object]] = {"rooms": {"classes": ["relay.bench.rooms_game:Field"]}}
+
+Place = tuple[str, int]
+
+
+def measure(reactor: str, seconds: float) -> list[Figure]:
+    """The figures, of nodes that are started for them; ``seconds`` for each."""
+    usable = set(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else set()
+    figures = []
+    for transport in ("ws", "udp", "kcp-game"):
+        with node(reactor, transport=transport, more=SETTINGS) as server:
+            pin(cores()[1])
+            try:
+                figures += asyncio.run(_figures(server, transport, seconds))
+            finally:
+                pin(usable)
+    return figures
+
+
+async def _figures(server: Server, transport: str, seconds: float) -> list[Figure]:
+    url = server.addresses[transport] + ("?form=json" if transport == "ws" else "")
+    async with _game(url, 20) as game:
+        before, began = cpu_s(server.pid), time.monotonic()
+        await asyncio.sleep(seconds)
+        percent = 100 * (cpu_s(server.pid) - before) / (time.monotonic() - began)
+    figures = [Figure(f"{PLAYERS} players by {transport}", percent, "% of a core", most=CORE_PERCENT_MOST)]
+    if transport == "ws":
+        return figures
+    port = int(url.partition("?")[0].rpartition(":")[2])
+    with contextlib.closing(BadWay(port)) as way:
+        async with _game(url.replace(f":{port}", f":{way.port}"), 4) as game:
+            used, began = time.process_time(), time.monotonic()
+            await asyncio.sleep(seconds)
+            percent = 100 * (time.process_time() - used) / (time.monotonic() - began)
+    delays = sorted(game.delays)
+    name = f"input to the others' picture by {transport}, {len(delays)} times,"
+    return [
+        *figures, Figure(f"{name} p50", 1000 * delays[len(delays) // 2], "ms"),
+        Figure(f"{name} p99", 1000 * delays[len(delays) * 99 // 100], "ms", most=P99_MS_MOST),
+        Figure("meanwhile the players' process; near 100 it adds to the delay", percent, "% of a core"),
+    ]  # fmt: skip
+
+
+class Game:
+    """``delays``: in seconds, for each input and each other player."""
+
+    def __init__(self) -> None:
+        self.delays: list[float] = []
+        self._sent: defaultdict[str, list[float]] = defaultdict(list)
+
+    async def steer(self, room: Joined, rate: float) -> None:
+        """One player's inputs."""
+        sent = self._sent[room.member]
+        while True:
+            await asyncio.sleep(random.uniform(0.5, 1.5) / rate)
+            sent.append(time.monotonic())
+            room.input((round(random.uniform(-1, 1), 2), round(random.uniform(-1, 1), 2), len(sent)))
+
+    async def watch(self, room: Joined) -> None:
+        """One player's pictures."""
+        seen: defaultdict[str, int] = defaultdict(int)
+        state: State
+        async for state in room:
+            now = time.monotonic()
+            for member, player in state["players"].items():
+                if member != room.member:
+                    self.delays += [now - each for each in self._sent[member][seen[member] : player["mark"]]]
+                    seen[member] = player["mark"]
+
+
+@contextlib.asynccontextmanager
+async def _game(url: str, rate: float) -> AsyncIterator[Game]:
+    game = Game()
+    async with contextlib.AsyncExitStack() as stack:
+        clients = [await stack.enter_async_context(await connect(url, user=f"p{each}")) for each in range(PLAYERS)]
+        name = f"field.{rate:.0f}"
+        seats = await asyncio.gather(*(each.rooms.join_or_create(name) for each in clients))
+        tasks = [asyncio.create_task(work) for each in seats for work in (game.steer(each, rate), game.watch(each))]
+        await asyncio.sleep(SETTLE_S)
+        game.delays.clear()
+        try:
+            yield game
+        finally:
+            for task in tasks:
+                if not task.cancel():
+                    task.result()  # it has failed
+
+
+class BadWay:
+    """Passes datagrams to a port of this machine, for each client from a socket of its own, and back.
+
+    asyncio's own endpoints read one datagram a turn, which would be a delay that nobody has ordered.
+    """
+
+    def __init__(self, port: int) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._node = "127.0.0.1", port
+        self._far: dict[Place, socket.socket] = {}
+        self._near = self._open(self._from_client)
+        self.port: int = self._near.getsockname()[1]
+
+    def close(self) -> None:
+        """All sockets."""
+        for each in (self._near, *self._far.values()):
+            self._loop.remove_reader(each)
+            each.close()
+
+    def _open(self, received: Callable[[bytes, Place], None]) -> socket.socket:
+        made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        made.setblocking(False)
+        made.bind(("127.0.0.1", 0))
+
+        def read() -> None:
+            with contextlib.suppress(BlockingIOError):
+                while True:
+                    received(*made.recvfrom(DATAGRAM_BYTES_MAX))
+
+        self._loop.add_reader(made, read)
+        return made
+
+    def _from_client(self, data: bytes, client: Place) -> None:
+        if client not in self._far:
+            self._far[client] = self._open(lambda answer, _: self._pass(self._near, answer, client))
+        self._pass(self._far[client], data, self._node)
+
+    def _pass(self, way: socket.socket, data: bytes, to: Place) -> None:
+        if random.random() >= LOSS:
+            self._loop.call_later(DELAY_S, lambda: way.fileno() < 0 or way.sendto(data, to))

@@ -1,0 +1,65 @@
+"""The game of ``relay bench rooms``: players move among things, and see all players and the things near them."""
+
+from __future__ import annotations
+
+import random
+from typing import Final
+
+from msgspec import Struct
+
+from relay.rooms import Member, Room
+
+SIZE: Final = 1600
+SIGHT: Final = 700
+THINGS: Final = 150
+SPEED: Final = 10.0
+
+
+class Thing(Struct):
+    """Lies there; with each step one goes elsewhere."""
+
+    x: int
+    y: int
+
+
+class Player(Struct):
+    """``mark``: of its last input."""
+
+    x: float
+    y: float
+    mark: int = 0
+
+
+class Field(Room):
+    """See the module."""
+
+    pattern = "field.*"
+
+    def created(self) -> None:
+        self._ways: dict[str, tuple[float, float]] = {}
+        self.state = {"players": {}, "things": {str(number): Thing(*_somewhere()) for number in range(THINGS)}}
+
+    def joined(self, player: Member) -> None:
+        self.state["players"][player.id] = Player(*_somewhere())
+        self._ways[player.id] = 1.0, 0.0
+
+    def left(self, player: Member, reason: str) -> None:
+        del self.state["players"][player.id], self._ways[player.id]
+
+    def input(self, player: Member, value: tuple[float, float, int]) -> None:
+        dx, dy, self.state["players"][player.id].mark = value
+        self._ways[player.id] = dx, dy
+
+    def step(self, tick: int, now: float) -> None:
+        for member, each in self.state["players"].items():
+            dx, dy = self._ways[member]
+            each.x, each.y = round((each.x + dx * SPEED) % SIZE, 1), round((each.y + dy * SPEED) % SIZE, 1)
+        self.state["things"][str(tick % THINGS)] = Thing(*_somewhere())
+
+    def view(self, member: Member) -> object:
+        own = self.state["players"][member.id]
+        return {"players": self.state["players"], "things": self.near(self.state["things"], own.x, own.y, SIGHT)}
+
+
+def _somewhere() -> tuple[int, int]:
+    return random.randrange(SIZE), random.randrange(SIZE)

@@ -1,0 +1,218 @@
+// Rooms for the browser module (and node): join one, get its state, send input.
+//
+//   import { connect } from "/relay.js";
+//   import { Rooms } from "/relay-rooms.js";
+//   const room = await new Rooms(await connect({ user: "ann" })).joinOrCreate("arena.*");
+//   room.input({ dx: 1, dy: 0 });                                     // the room gets this, or a newer one
+//   const { before, after, part } = room.around(0.1);                 // for drawing smoothly
+//
+// A new session takes up its seats by itself. Types are in relay-rooms.d.ts; the protocol is in docs/rooms.md.
+
+import { RelayError } from "./relay-form.js";
+
+const KEPT = 128; // states: more than a room may build on
+const DRIFT = 0.01; // the room's time is judged by the fastest picture; by so much each later one corrects that
+const CONFIRM_S = 0.1;
+const LOOK_MS = 250;
+const FIRST_S = 30;
+const EARLY_MAX = 1000;
+const CONFLICT = 36;
+const GONE = 37;
+
+const seconds = () => performance.now() / 1000;
+const isObject = (value) => typeof value === "object" && value !== null && !Array.isArray(value);
+
+/** `old` with `changes` laid over it. Keys may be users' texts, `__proto__` too: nothing is assigned by key. */
+function laidOver(old, changes) {
+  const entries = new Map(Object.entries(old));
+  for (const [key, value] of Object.entries(changes)) {
+    const before = entries.get(key);
+    entries.set(key, isObject(value) && isObject(before) ? laidOver(before, value) : value);
+  }
+  return Object.fromEntries(entries);
+}
+
+function without(state, [key, ...rest]) {
+  const entries = new Map(Object.entries(state));
+  if (rest.length) entries.set(key, without(entries.get(key), rest));
+  else entries.delete(key);
+  return Object.fromEntries(entries);
+}
+
+/** A seat in a room. */
+class Joined {
+  constructor(owner, seat, options) {
+    const { room: name, member, key, code, spectator, rate, properties } = seat;
+    Object.assign(this, { name, member, key, code, spectator, rate, properties, reason: "", taken: 0 });
+    Object.assign(this, { _owner: owner, _options: options, _stills: [], _events: [], _seq: 0, _value: null });
+    this._behind = Infinity;
+    this._saidAt = -Infinity;
+    this._began = seconds();
+    this._session = owner.client.session;
+    this._first = new Promise((resolve, reject) => (this._waiting = { resolve, reject }));
+    this._timer = setInterval(() => this._look(), LOOK_MS);
+  }
+
+  get state() {
+    return this._stills.at(-1).state;
+  }
+
+  get tick() {
+    return this._stills.at(-1)?.tick ?? 0;
+  }
+
+  /** The room's time, in seconds, of a state that would arrive at this moment. */
+  now() {
+    return seconds() - this._behind;
+  }
+
+  /** The states before and after `now() - delayS`, and how far between them that is, from 0 to 1. */
+  around(delayS) {
+    const time = this.now() - delayS;
+    const at = this._stills.findLastIndex((each) => each.time <= time);
+    const before = this._stills[Math.max(at, 0)];
+    const after = this._stills[at + 1] ?? before;
+    const span = after.time - before.time;
+    return { before: before.state, after: after.state, part: span > 0 ? (time - before.time) / span : 0 };
+  }
+
+  /** What the player wants from now on. Returns its number. */
+  input(value) {
+    if (this.spectator) throw new TypeError("a spectator has no input");
+    this._value = JSON.parse(JSON.stringify(value ?? null));
+    this._seq += 1;
+    this._say();
+    return this._seq;
+  }
+
+  /** Resolves with what the room's `asked` answers. */
+  ask(name, value) {
+    return this._owner.client.pull("$room.ask", { room: this.name, name, value });
+  }
+
+  async leave() {
+    if (this.reason) return;
+    try {
+      await this._owner.client.pull("$room.leave", { room: this.name, member: this.member });
+    } finally {
+      this._end("left");
+    }
+  }
+
+  _take(what, said) {
+    if (what === "left") this._end(said.name);
+    else if (what === "state") this._picture(said);
+    else if (this._events.length < EARLY_MAX) this._events.push(said);
+    while (this._events.length && this._stills.length) {
+      const { name, value } = this._events.shift();
+      this._options.onEvent?.(name, value);
+    }
+  }
+
+  _picture({ tick, time, state, base = 0, gone = [], input = 0 }) {
+    const old = base ? this._stills.findLast((each) => each.tick === base) : null;
+    if (tick <= this.tick || old === undefined) return;
+    this._stills.push({ tick, time, state: old ? gone.reduce(without, laidOver(old.state, state)) : state });
+    if (this._stills.length > KEPT) this._stills.shift();
+    this.taken = input;
+    const behind = seconds() - time;
+    this._behind = behind < this._behind ? behind : this._behind + (behind - this._behind) * DRIFT;
+    if (seconds() - this._saidAt >= CONFIRM_S) this._say();
+    this._waiting.resolve();
+    this._options.onState?.(this.state);
+  }
+
+  _say() {
+    const { client } = this._owner;
+    if (this.reason || client.state !== "open") return;
+    const input = this._seq > this.taken ? { seq: this._seq, value: this._value } : {};
+    const options = { ack: false, flags: ["unreliable", "latest"], conflation_key: this.name };
+    this._saidAt = seconds();
+    // One that finds the client's queue full is said again.
+    client.push({}, "$room.input", { room: this.name, tick: this.tick, ...input }, options).catch(() => {});
+  }
+
+  _look() {
+    const { client } = this._owner;
+    if (client.state === "closed" || (!this.tick && seconds() - this._began > FIRST_S)) this._end("lost");
+    else if (client.state === "open" && ![client.session, "asking"].includes(this._session)) this._takeUp();
+    else if (this._seq > this.taken && seconds() - this._saidAt >= LOOK_MS / 1000) this._say();
+  }
+
+  async _takeUp() {
+    let { session } = this._owner.client;
+    this._session = "asking";
+    try {
+      await this._owner._seat({ room: this.name, key: this.key }, () => this);
+    } catch (error) {
+      if (error.temporary) session = "";
+      else if (error.code !== CONFLICT) this._end("expired"); // a conflict: an earlier try has come through
+    }
+    this._session = session;
+  }
+
+  _end(reason) {
+    if (this.reason) return;
+    this.reason = reason;
+    clearInterval(this._timer);
+    if (this._owner.joined.get(this.name) === this) this._owner.joined.delete(this.name);
+    if (this.tick) this._options.onLeft?.(reason);
+    else this._waiting.reject(new RelayError(`the seat in ${this.name} has ended: ${reason}`, GONE, false, "not_done"));
+  }
+}
+
+/** The rooms of one client; make one for each. What joins resolves when the first state is there. */
+export class Rooms {
+  constructor(client) {
+    Object.assign(this, { client, joined: new Map(), _early: [], _asking: 0, _abandoned: "" });
+    for (const what of ["state", "event", "left"]) client.onPush(`$room.${what}`, ({ value }) => this._handOn(what, value));
+  }
+
+  /** The fullest room of a pattern with these properties and a free seat, or that of a name; else a new one. */
+  joinOrCreate(room, { properties, ...options } = {}) {
+    return this._join({ room, create: true, properties }, options);
+  }
+
+  /** One that exists. `code`: of a private one; `key`: of a seat that is held. */
+  join(room, { properties, code, spectator, key, ...options } = {}) {
+    return this._join({ room, properties, code, spectator, key }, options);
+  }
+
+  /** A new one. Others come into a private one by its `name` and `code` only. */
+  create(room, { properties, private: hidden, ...options } = {}) {
+    return this._join({ room, join: false, create: true, properties, private: hidden }, options);
+  }
+
+  /** Those that are not private, the fullest first. */
+  list(pattern, { properties } = {}) {
+    return this.client.pull("$room.list", { room: pattern, properties });
+  }
+
+  async _join(wish, { info, ...options }) {
+    const joined = await this._seat({ ...wish, info }, (seat) => new Joined(this, seat, options));
+    await joined._first;
+    return joined;
+  }
+
+  /** A room's first picture and events may overtake the answer. */
+  async _seat(wish, seated) {
+    this._asking += 1;
+    const joined = seated(await this.client.pull("$room.join", wish).finally(() => (this._asking -= 1)));
+    this.joined.set(joined.name, joined);
+    for (const [what, said] of this._early.splice(0)) this._handOn(what, said);
+    return joined;
+  }
+
+  _handOn(what, said) {
+    const { room, member } = said;
+    const joined = this.joined.get(room);
+    if (joined && ["", joined.member].includes(member)) joined._take(what, said);
+    else if (this._asking) {
+      if (this._early.push([what, said]) > EARLY_MAX) this._early.shift();
+    } else if (what === "state" && member !== this._abandoned) {
+      // Of a join that was given up: the seat is not to stay taken. If this fails, the next picture tries again.
+      this._abandoned = member;
+      this.client.pull("$room.leave", { room, member }).catch(() => (this._abandoned = ""));
+    }
+  }
+}

@@ -1,0 +1,286 @@
+"""Rooms, as a client has them: ``client.rooms.join_or_create("arena.*")``. See ``docs/rooms.md``.
+
+A room's first picture and events may overtake the answer to a join; they wait in ``Rooms`` until it is there.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import AsyncIterator, Callable
+from typing import TYPE_CHECKING, Any, Final, TypedDict, Unpack
+
+import msgspec
+
+from relay import errors
+from relay.client.api_direct import Pulling
+from relay.client.events import Event
+from relay.client.inbox import Pushes
+from relay.client.pictures import Pictures
+from relay.client.runtime import Moment, Task
+from relay.wire import kinds, rooms
+from relay.wire.bodies import encode_body
+from relay.wire.message import Message
+from relay.wire.rooms import Input, Listed, Picture, Properties, Seat, State, Told, Wish
+
+if TYPE_CHECKING:
+    from relay.client.driver import Driver
+
+CONFIRM_S: Final = 0.1
+"""Pictures are confirmed at most so often."""
+LOOK_S: Final = 0.25
+"""So often an input is said again that the room has not taken, and a new session takes up its seats."""
+AGAIN_S: Final = 0.01
+LOSSY: Final = ("udp", "quic")
+"""Over these an input is said a second time after ``AGAIN_S``."""
+EARLY_MAX: Final = 1000
+FIRST_S: Final = 30.0
+"""For the first picture."""
+
+_picture: Final = msgspec.json.Decoder(Picture).decode
+_told: Final = msgspec.json.Decoder(Told).decode
+
+
+class Joining(TypedDict, total=False):
+    """``info``: for the room's ``admit``. ``on_state(state)``, ``on_event(name, value)``, ``on_left(reason)``."""
+
+    info: Any  # Any: JSON
+    on_state: Callable[[State], Any] | None
+    on_event: Callable[[str, Any], Any] | None
+    on_left: Callable[[str], Any] | None
+
+
+class Rooms:
+    """Those of one client. What joins returns when the first state is there, and raises ``RelayError``."""
+
+    def __init__(self, driver: Driver, pull: Pulling) -> None:
+        self.driver = driver
+        self.pull = pull
+        self.joined: dict[str, Joined] = {}
+        self._early: deque[Picture | tuple[str, Told]] = deque(maxlen=EARLY_MAX)
+        self._pieces = rooms.Pieces()
+        self._asking = 0
+        self._abandoned = ""
+        Pushes(driver, f"{rooms.PREFIX}.*", self._pushed)
+
+    async def join_or_create(self, room: str, properties: Properties | None = None, **more: Unpack[Joining]) -> Joined:
+        """The fullest room of the pattern ``room`` with these properties and a free seat, or that of this name; else a
+        new one."""
+        return await self._join(Wish(room, create=True, properties=properties or {}), more)
+
+    async def join(
+        self, room: str, properties: Properties | None = None, *, code: str = "", spectator: bool = False,
+        key: str = "", **more: Unpack[Joining],
+    ) -> Joined:  # fmt: skip
+        """One that exists. ``code``: of a private one; ``key``: of a seat that is held."""
+        return await self._join(Wish(room, properties=properties or {}, code=code, spectator=spectator, key=key), more)
+
+    async def create(
+        self, room: str, properties: Properties | None = None, *, private: bool = False, **more: Unpack[Joining]
+    ) -> Joined:
+        """A new one. Others come into a private one by its ``name`` and ``code`` only."""
+        return await self._join(Wish(room, join=False, create=True, properties=properties or {}, private=private), more)
+
+    async def list(self, pattern: str, properties: Properties | None = None) -> list[Listed]:
+        """Those that are not private, the fullest first."""
+        reply = await self.pull(rooms.LIST, {"room": pattern, "properties": properties})
+        return msgspec.json.decode(reply.body, type=list[Listed])
+
+    async def seat(self, wish: Wish, seated: Callable[[Seat], Joined]) -> Joined:
+        """Ask for a seat; what ``seated`` makes of it gets what came before the answer."""
+        self._asking += 1
+        try:
+            joined = seated(msgspec.json.decode((await self.pull(rooms.JOIN, wish)).body, type=Seat))
+            self.joined[joined.name] = joined
+            early, self._early = self._early, deque(maxlen=EARLY_MAX)
+        finally:
+            self._asking -= 1
+        for each in early:
+            self._hand_on(each)
+        return joined
+
+    async def _join(self, wish: Wish, more: Joining) -> Joined:
+        wish = msgspec.structs.replace(wish, info=more.get("info"))
+        joined = await self.seat(wish, lambda seat: Joined(self, seat, more))
+        try:
+            await joined.first.wait()
+        except BaseException:
+            joined.end("left")  # the room hears of it with its next picture
+            raise
+        return joined
+
+    def _pushed(self, event: Event) -> None:
+        whole = self._pieces.add(event.body) if event.name == rooms.PIECE else (event.name, event.body)
+        if whole is not None and whole[0] in (rooms.STATE, rooms.EVENT, rooms.LEFT):
+            name, body = whole
+            self._hand_on(_picture(body) if name == rooms.STATE else (name, _told(body)))
+
+    def _hand_on(self, said: Picture | tuple[str, Told]) -> None:
+        about = said if isinstance(said, Picture) else said[1]
+        joined = self.joined.get(about.room)
+        if joined is not None and about.member in ("", joined.member):
+            joined.take(said)
+        elif self._asking:
+            self._early.append(said)
+        elif isinstance(said, Picture) and about.member != self._abandoned:
+            # Of a join that was given up: the seat is not to stay taken.
+            self._abandoned = about.member
+            leaving = self.pull(rooms.LEAVE, {"room": about.room, "member": about.member})
+            self.driver.callbacks.spawn(leaving, f"leaving {about.room}")
+
+
+class Joined:
+    """A seat in a room. ``member``: one's id there. ``reason``: why it has ended; '' while it lasts.
+
+    ``async for state in room`` gives the newest state whenever there is a newer one, until the seat ends.
+    """
+
+    def __init__(self, owner: Rooms, seat: Seat, more: Joining) -> None:
+        self.name, self.member, self.key, self.code = seat.room, seat.member, seat.key, seat.code
+        self.spectator, self.rate, self.properties = seat.spectator, seat.rate, seat.properties
+        self.reason = ""
+        self._owner = owner
+        self._more = more
+        self._driver = driver = owner.driver
+        self.first = Moment(driver.runtime)
+        self._next = Moment(driver.runtime)
+        self._pictures = Pictures()
+        self._events: deque[Told] = deque(maxlen=EARLY_MAX)
+        self._seq = 0
+        self._value = msgspec.Raw(b"null")
+        self._said_at = float("-inf")
+        self._began = driver.runtime.now()
+        self._session = self._session_now()
+        self._timer: Task = driver.runtime.call_at(self._began + LOOK_S, self._look)
+
+    @property
+    def state(self) -> State:
+        """The newest; not to be changed."""
+        return self._pictures.stills[-1].state
+
+    @property
+    def tick(self) -> int:
+        """Of ``state``."""
+        return self._pictures.stills[-1].tick
+
+    @property
+    def taken(self) -> int:
+        """The number of the last input that ``state`` follows from."""
+        return self._pictures.input
+
+    def now(self) -> float:
+        """The room's time, as its ``step`` has it, of a state that would arrive at this moment."""
+        return self._pictures.time(self._driver.runtime.now())
+
+    def around(self, delay_s: float) -> tuple[State, State, float]:
+        """For drawing smoothly: the states before and after ``now() - delay_s``, and how far between them that is."""
+        return self._pictures.around(self.now() - delay_s)
+
+    def input(self, value: object) -> int:
+        """What the player wants from now on; the room gets this, or a newer one. Returns its number."""
+        if self.spectator:
+            raise errors.Denied("a spectator has no input")
+        self._value = msgspec.Raw(encode_body(value, kinds.JSON))
+        self._seq += 1
+        self._say()
+        state, runtime, seq = self._driver.state, self._driver.runtime, self._seq
+        if state is not None and state.address.scheme in LOSSY:
+            runtime.call_at(runtime.now() + AGAIN_S, lambda: self._say() if seq == self._seq else None)
+        return self._seq
+
+    async def ask(self, name: str, value: object = None) -> Any:  # Any: JSON
+        """What the room's ``asked`` answers. Raises ``RelayError``."""
+        return (await self._owner.pull(rooms.ASK, {"room": self.name, "name": name, "value": value})).value
+
+    async def leave(self) -> None:
+        """Give up the seat. Raises ``RelayError``."""
+        if not self.reason:
+            try:
+                await self._owner.pull(rooms.LEAVE, {"room": self.name, "member": self.member})
+            finally:
+                self.end("left")
+
+    async def __aiter__(self) -> AsyncIterator[State]:
+        tick = 0
+        while tick != self.tick or not self.reason:
+            if tick == self.tick:
+                await self._next.wait()
+            else:
+                tick = self.tick
+                yield self.state
+
+    # --- for Rooms --------------------------------------------------------------------------------------------------
+
+    def take(self, said: Picture | tuple[str, Told]) -> None:
+        """What the room has sent. Events wait for the first state."""
+        call, now = self._driver.callbacks.call, self._driver.runtime.now()
+        if isinstance(said, Picture):
+            if not self._pictures.add(said, now):
+                return
+            if now - self._said_at >= CONFIRM_S:
+                self._say()
+            call(self._more.get("on_state"), self.state)
+            self.first.happen()
+            waiting, self._next = self._next, Moment(self._driver.runtime)
+            waiting.happen()
+        elif said[0] == rooms.LEFT:
+            self.end(said[1].name)
+        else:
+            self._events.append(said[1])
+        while self._events and self._pictures.stills:
+            event = self._events.popleft()
+            call(self._more.get("on_event"), event.name, event.value)
+
+    def end(self, reason: str) -> None:
+        """The seat is no more."""
+        if self.reason:
+            return
+        self.reason = reason
+        self._timer.cancel()
+        if self._owner.joined.get(self.name) is self:
+            del self._owner.joined[self.name]
+        self.first.happen(errors.Gone(f"the seat in {self.name} has ended before its first state: {reason}"))
+        self._next.happen()
+        if self._pictures.stills:
+            self._driver.callbacks.call(self._more.get("on_left"), reason)
+
+    # --- inside -----------------------------------------------------------------------------------------------------
+
+    def _session_now(self) -> str:
+        """'' while the client is not connected."""
+        state, welcome = self._driver.state, self._driver.core.link.welcome
+        return welcome.session if welcome is not None and state is not None and state.state == "ready" else ""
+
+    def _say(self) -> None:
+        """Confirm the newest picture, and say the input that the room has not taken."""
+        core, pictures = self._driver.core, self._pictures
+        if self.reason or not self._session_now() or core.requests.closed is not None or not core.outbound.roomy:
+            return
+        said = Input(self.name, pictures.stills[-1].tick if pictures.stills else 0)
+        if self._seq > pictures.input:
+            said.seq, said.value = self._seq, self._value
+        flags, fields = kinds.UNRELIABLE | kinds.LATEST, {kinds.CONFLATION_KEY: self.name}
+        message = Message(kinds.PUSH, rooms.INPUT, msgspec.json.encode(said), kinds.JSON, flags, 0, fields)
+        self._said_at = self._driver.runtime.now()
+        self._driver.run(lambda now: core.requests.tell(message, now))
+
+    def _look(self) -> None:
+        now, session = self._driver.runtime.now(), self._session_now()
+        self._timer = self._driver.runtime.call_at(now + LOOK_S, self._look)
+        if self._driver.closed is not None:
+            self.end("left" if self._driver.closed.error is None else "lost")
+        elif not self._pictures.stills and now - self._began > FIRST_S:
+            self.end("lost")
+        elif session and self._session not in (session, "asking"):
+            self._session = "asking"
+            self._driver.callbacks.spawn(self._take_up(session), f"joining {self.name} again")
+        elif self._seq > self._pictures.input and now - self._said_at >= LOOK_S:
+            self._say()
+
+    async def _take_up(self, session: str) -> None:
+        try:
+            await self._owner.seat(Wish(self.name, key=self.key), lambda seat: self)
+        except errors.RelayError as error:
+            if not error.temporary and not isinstance(error, errors.Conflict):  # that: an earlier try has come through
+                self.end("expired")
+            session = "" if error.temporary else session
+        self._session = session

@@ -1,0 +1,247 @@
+"""The rooms that live on this node, and how they leave it.
+
+    running ──the node drains──▶ stopped ── Arrive ─▶ there: made, but waits ── Go ─▶ there: running
+                                    │ questions wait                                  here: questions are passed on
+                                    └── no node takes it: running again
+
+A room never runs twice: the other node starts it only on ``Go``, and once that is sent this one never does again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+
+from relay import errors
+from relay.core.rooms import moving, records
+from relay.core.rooms.kinds import Kinds
+from relay.core.rooms.matching import emptiest, survey
+from relay.core.rooms.nodes import HERE
+from relay.core.rooms.records import Arrive, Ask, Enter, Find, Found, Go, Leave
+from relay.core.rooms.stage import House, Stage
+from relay.wire import kinds, rooms
+from relay.wire.message import Message
+from relay.wire.rooms import Input, Listed, Seat, Wish
+
+log = Logger(namespace="relay.rooms")
+
+Key = tuple[str, str]
+"""Realm and name."""
+
+TRACE_TURNS: Final = 4
+"""For so many times ``nodes_timeout_s`` a node remembers where a room has gone, and keeps one that waits for ``Go``."""
+ANSWERS: Final[dict[type, Any]] = {Enter: Seat, Ask: bytes, Leave: None}  # Any: types
+
+_input: Final = msgspec.json.Decoder(Input).decode
+
+
+class Host:
+    """``draining()``: whether this node is to have no rooms. ``moved``: how many have left it."""
+
+    def __init__(self, house: House, classes: Kinds, draining: Callable[[], bool]) -> None:
+        self.stages: dict[Key, Stage] = {}
+        self.moved = 0
+        self._house = house
+        self._kinds = classes
+        self._draining = draining
+        self._leaving: dict[Key, list[Deferred[None]]] = {}
+        self._arrived: dict[Key, Stage] = {}
+        self._gone: dict[Key, tuple[int, Listed]] = {}
+
+    def told(self, realm: str, room: str, session: str, message: Message) -> None:
+        """Something of a session. What comes for a room that moves is lost, and said again."""
+        stage = self.stages.get((realm, room))
+        sitter = None if stage is None else stage.sitters.get(session)
+        if stage is None or sitter is None or (self._leaving and (realm, room) in self._leaving):
+            return
+        if message.name == rooms.INPUT:
+            said = _input(message.body)
+            sitter.confirmed(said.tick)
+            if said.seq > sitter.seq and not sitter.member.spectator:
+                sitter.seq, sitter.value = said.seq, said.value
+        else:
+            stage.present(sitter, message.name == records.BACK)
+
+    def find(self, realm: str, find: Find) -> Found:
+        """See ``Find``."""
+        wish, limits = find.wish, self._house.hub.config.rooms
+        if wish.room.rpartition(".")[0] + ".*" not in self._kinds.by_pattern:
+            return Found([], None)
+        if wish.room in self._kinds.by_pattern:
+            stages = [each for each in self.stages.values() if each.realm == realm and _fits(each, find)]
+            found = sorted(map(_listed, stages), key=lambda each: -each.players)[: limits.listed_max]
+        elif (realm, wish.room) in self.stages:
+            found = [_listed(self.stages[realm, wish.room])]
+        else:
+            found = [self._gone[realm, wish.room][1]] if (realm, wish.room) in self._gone else []
+        return Found(found, len(self.stages) if self._has_room() else None)
+
+    async def answer(self, realm: str, question: Enter | Ask | Leave) -> object:
+        """Raises ``RelayError``."""
+        key = realm, question.room
+        while key in self._leaving:
+            self._leaving[key].append(Deferred())
+            await self._leaving[key][-1]
+        stage = self.stages.get(key)
+        if isinstance(question, Enter) and question.new:
+            return self._create(realm, question)
+        if stage is None and key in self._gone:
+            return await self._house.nodes.ask(self._gone[key][0], realm, question, ANSWERS[type(question)])
+        if stage is None or stage.closing:
+            raise errors.NotFound(f"there is no room {question.room}")
+        if isinstance(question, Enter):
+            return stage.enter(question.match)
+        sitter = stage.sitters.get(question.session)
+        if isinstance(question, Leave):
+            if sitter is not None and sitter.member.id == question.member:
+                stage.remove(sitter, "left")
+            return None
+        if sitter is None:
+            raise errors.NotFound(f"this session is not in {question.room}")
+        if not stage.kind.answers:
+            raise errors.NoProvider(f"{question.room} answers no questions", temporary=False)
+        value, room = msgspec.json.decode(question.value), stage.room
+        return stage.call(
+            "asked", function=lambda: msgspec.json.encode(room.asked(sitter.member, question.name, value))
+        )
+
+    def beat(self, all_of_them: bool) -> None:
+        """Tell gateways that their rooms are here; without ``all_of_them`` only those of members who are away."""
+        for key, stage in list(self.stages.items()):
+            for sitter in list(stage.sitters.values()):
+                away = sitter.member.away
+                if away or all_of_them:
+                    beat = Message(kinds.PUSH, records.BEAT_AWAY if away else records.BEAT)
+                    reached = self._house.nodes.to_session(*key, sitter.session, beat)
+                    if not reached and key not in self._leaving and sitter.session in stage.sitters:
+                        stage.present(sitter, False)
+
+    def end(self) -> None:
+        """Close all."""
+        for stage in list(self.stages.values()):
+            stage.end()
+
+    # --- moves ------------------------------------------------------------------------------------------------------
+
+    async def move_all(self) -> None:
+        """One after the other, as long as this node drains and others take them."""
+        for key, stage in list(self.stages.items()):
+            if not self._draining():
+                return
+            found = await survey(self._house.nodes, key[0], Find(Wish(key[1])), patient=False)
+            others = [node for node in emptiest(found) if node != HERE]
+            if others and self.stages.get(key) is stage and not stage.closing:
+                await self._move(key, stage, others)
+
+    def arrive(self, realm: str, arrive: Arrive) -> None:
+        """Raises ``RelayError``."""
+        key = realm, arrive.room
+        stage = self._stage(*key)
+        moving.unpack(stage, arrive)
+        self._arrived[key] = stage
+        self._for_a_while(self._arrived, key)
+
+    def go(self, realm: str, go: Go) -> None:
+        """Raises ``RelayError``."""
+        stage = self._arrived.pop((realm, go.room), None)
+        if stage is None or (realm, go.room) in self.stages:
+            raise errors.Gone(f"{go.room} does not wait here")
+        self._run(stage)
+        for session, sitter in list(stage.sitters.items()):
+            beat = Message(kinds.PUSH, records.BEAT_AWAY if sitter.member.away else records.BEAT)
+            self._house.nodes.to_session(realm, go.room, session, beat)
+
+    async def _move(self, key: Key, stage: Stage, others: list[int]) -> None:
+        stage.stop()
+        self._leaving[key] = []
+        try:
+            node = await self._offer(stage, others)
+            await self._hand_over(key, stage, node)
+        except errors.RelayError as error:
+            if stage.stays != str(error):
+                stage.stays = str(error)
+                log.warn("room {room} cannot move to another node: {error}", room=stage.name, error=stage.stays)
+        finally:
+            if self.stages.get(key) is stage:
+                stage.start()
+            for waiting in self._leaving.pop(key):
+                waiting.callback(None)
+
+    async def _offer(self, stage: Stage, others: list[int]) -> int:
+        """The node that has taken it. Raises ``RelayError``."""
+        arrive, most = moving.packed(stage), self._house.hub.config.rooms.move_bytes_max
+        if len(stage.call("save", function=lambda: msgspec.msgpack.encode(arrive))) > most:
+            raise errors.LimitExceeded(f"it has more than {most} bytes (rooms.move_bytes_max)")
+        for node in others:
+            try:
+                await self._house.nodes.ask(node, stage.realm, arrive, type(None))
+            except errors.RelayError:
+                if node == others[-1]:
+                    raise
+            else:
+                break
+        return node
+
+    async def _hand_over(self, key: Key, stage: Stage, node: int) -> None:
+        if self.stages.pop(key, None) is None:
+            return  # the node has stopped meanwhile
+        self._gone[key] = node, _listed(stage)
+        self._for_a_while(self._gone, key)
+        await self._house.nodes.ask(node, key[0], Go(key[1]), type(None))
+        self.moved += 1
+
+    # --- inside -----------------------------------------------------------------------------------------------------
+
+    def _has_room(self) -> bool:
+        return not self._draining() and len(self.stages) + len(self._arrived) < self._house.hub.config.rooms.rooms_max
+
+    def _stage(self, realm: str, name: str) -> Stage:
+        if (realm, name) in self.stages:
+            raise errors.Conflict(f"the room {name} exists already")
+        if not self._has_room():
+            raise errors.Unavailable("the node drains, or has as many rooms as it may (rooms.rooms_max)")
+        return Stage(self._house, self._kinds.of(name), realm, name, lambda: self.stages.pop((realm, name), None))
+
+    def _run(self, stage: Stage) -> None:
+        self._gone.pop((stage.realm, stage.name), None)
+        self.stages[stage.realm, stage.name] = stage
+        stage.start()
+
+    def _create(self, realm: str, enter: Enter) -> Seat:
+        stage, wish = self._stage(realm, enter.room), enter.match.wish
+        stage.room.properties = dict(wish.properties)
+        stage.code = self._house.word(9) if wish.private else ""
+        stage.call("created")
+        self._run(stage)
+        try:
+            knowing = msgspec.structs.replace(wish, code=stage.code)
+            return stage.enter(msgspec.structs.replace(enter.match, wish=knowing))
+        except errors.RelayError:
+            stage.end()
+            raise
+
+    def _for_a_while(self, table: dict[Key, Any], key: Key) -> None:  # Any: of either table
+        hub, value = self._house.hub, table[key]
+        hub.wheel.after(
+            TRACE_TURNS * hub.config.rooms.nodes_timeout_s, lambda: table.get(key) is value and table.pop(key)
+        )
+
+
+def _listed(stage: Stage) -> Listed:
+    room = stage.room
+    return Listed(stage.name, len(room.players), room.seats, len(room.watchers), room.locked, dict(room.properties))
+
+
+def _fits(stage: Stage, find: Find) -> bool:
+    room, wish = stage.room, find.wish
+    if stage.kind.pattern != wish.room or stage.code or stage.closing or find.session in stage.sitters:
+        return False
+    if any(name not in room.properties or room.properties[name] != value for name, value in wish.properties.items()):
+        return False
+    if wish.spectator:
+        return len(room.watchers) < room.spectators
+    return not find.session or (not room.locked and len(room.players) < room.seats)

@@ -1,0 +1,76 @@
+"""Rooms for games (``relay.rooms``), on a node whose configuration names classes of them."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Iterator
+
+from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+from twisted.internet.defer import Deferred
+
+from relay.core.rooms.host import Host
+from relay.core.rooms.kinds import Kinds
+from relay.core.rooms.rooms import Rooms
+from relay.node.capability import Capabilities, Capability
+from relay.node.clients import Clients
+from relay.node.core import Core
+from relay.node.plugins import attribute_of
+
+
+class GameRooms(Capability):
+    """They leave a node that stops before its clients do."""
+
+    def __init__(self, node: Capabilities) -> None:
+        core, gate = node[Core], node[Clients].gate
+        classes = Kinds(attribute_of(each, "rooms.classes") for each in node.config.rooms.classes)
+        self._alone = node.config.cluster is None and node.config.mesh is None and node.config.redis is None
+        self._rooms = Rooms(
+            core.hub, core.access, core.router.channels, classes,
+            lambda: node.draining or (gate.draining.on and not self._alone), os.urandom,
+        )  # fmt: skip
+        self.collectors = (RoomCounts(self._rooms.host, classes),)
+        core.provide(self._rooms.procedures)
+
+    def startService(self) -> None:
+        """Begin to beat."""
+        super().startService()
+        self._rooms.start()
+
+    def drain(self) -> Deferred[None]:
+        """Move the rooms; those that no node takes close, while their players can still be told."""
+        return Deferred.fromCoroutine(self._drain())
+
+    def stopService(self) -> None:
+        """End for good."""
+        super().stopService()
+        self._rooms.stop()
+
+    async def _drain(self) -> None:
+        if not self._alone:
+            await self._rooms.move()
+        self._rooms.host.end()
+
+
+class RoomCounts(Collector):
+    """On ``/metrics``."""
+
+    def __init__(self, host: Host, classes: Kinds) -> None:
+        self._host = host
+        self._classes = classes
+
+    def collect(self) -> Iterator[Metric]:
+        """All families."""
+        rooms = GaugeMetricFamily("relay_rooms", "Rooms on this node.", labels=["pattern"])
+        members = GaugeMetricFamily("relay_room_members", "Players and spectators in them.", labels=["pattern"])
+        counted: Counter[str] = Counter()
+        seated: Counter[str] = Counter()
+        for stage in self._host.stages.values():
+            counted[stage.kind.pattern] += 1
+            seated[stage.kind.pattern] += len(stage.sitters)
+        for pattern in self._classes.by_pattern:
+            rooms.add_metric([pattern], counted[pattern])
+            members.add_metric([pattern], seated[pattern])
+        yield from (rooms, members)
+        yield CounterMetricFamily("relay_rooms_moved", "Rooms that have gone to another node.", value=self._host.moved)
