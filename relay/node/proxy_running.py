@@ -104,6 +104,10 @@ class Running:
         """Raises ``ConfigError``."""
         if self._node.keeps_data:
             self._take_file(self._config)
+            try:
+                self.check(self.versions.newest.table)  # under other limits, or for another driver, than it was set
+            except errors.BadBody as error:
+                raise errors.ConfigError(f"the proxy's table in the data directory (tables.json): {error}") from None
             self.proxy.use(self.versions.newest.table)
         if self.driver is not None:
             self.driver.start()

@@ -107,7 +107,7 @@ class ProxyNode(SynchronousTestCase):
         node.config["listeners"].append(
             {"name": "edge", "address": f"tcp:{own}:interface=127.0.0.1", "protocols": ["proxy"]}
         )
-        node.config["proxy"] = {"driver": driver, **self.table(self.a)}
+        node.config["proxy"] = {"driver": driver, "drain_s": WAIT_S, **self.table(self.a)}
         if driver != "builtin":
             self.port = free_port()
             node.config["listeners"][-1]["proxies"] = {"trusted": ["127.0.0.1"]}
@@ -159,10 +159,19 @@ class DriverTests(ProxyNode):
     """One node for each driver goes through everything."""
 
     def test_builtin(self):
-        """No request fails while the table changes."""
+        """No request fails while the table changes, nor one that is under way when the node stops."""
         self.everything("builtin")
         self.changes()
-        self.assertEqual(self.node.stop(), 0)
+        link = http.client.HTTPConnection("127.0.0.1", self.port, timeout=WAIT_S)
+        self.addCleanup(link.close)
+        link.request("POST", "/", b"half", {"Host": "app.example", "Content-Length": "8"})
+        self.node.wait_until(lambda: self.node.metrics()['relay_proxy_requests_active{pool="app"}'] == 1)
+        self.node.signal()
+        self.node.wait_until(lambda: self.ask() == 0)
+        link.send(b"more")
+        self.assertEqual(link.getresponse().read(), b"halfmore")
+        assert self.node.process is not None
+        self.assertEqual(self.node.process.wait(WAIT_S), 0)
 
     def test_haproxy(self):
         """Neither here, where HAProxy is the same process all along; for a new kind of pool it reloads."""

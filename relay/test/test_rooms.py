@@ -321,6 +321,10 @@ class FarMatchTests(MatchTests):
 
     count = 3
 
+    def test_huge_number(self):
+        """It cannot pass between nodes."""
+        self.assertRaises(errors.BadBody, self.player("ann").join, properties={"level": 10**30})
+
     def test_waiting(self):
         """Joins that wait for their turn are limited."""
         self.start(joins_waiting_max=1)

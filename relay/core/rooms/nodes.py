@@ -91,6 +91,10 @@ class Nodes:
         elsewhere = self._hub.elsewhere
         if elsewhere is None or node not in self.all():
             raise errors.NoReceiver("the node of the room cannot be reached", temporary=True)
+        try:
+            asked = Message(kinds.PULL, "room", msgspec.msgpack.encode(question), kinds.MSGPACK)
+        except OverflowError:
+            raise errors.BadBody("whole numbers in properties and info have at most 64 bits") from None
         reply: Deferred[Message | None] = Deferred()
         timeout_s = self._hub.config.rooms.nodes_timeout_s * turns
 
@@ -100,7 +104,6 @@ class Nodes:
 
         silent = errors.DeadlineExceeded(f"a node has not answered within {timeout_s:g} s (rooms.nodes_timeout_s)")
         late = self._hub.wheel.after(timeout_s, lambda: heard(Failure(silent)))
-        asked = Message(kinds.PULL, "room", msgspec.msgpack.encode(question), kinds.MSGPACK)
         forget = elsewhere.pull(node, realm, Target(remote.ROOM, node=node), asked, None, heard)
         try:
             said = await reply
