@@ -41,6 +41,32 @@ def capabilities(config: Config, place: Place | None = None) -> Iterator[type[Ca
         yield RedisParts
     yield Authenticators
     yield WebhookCalls
+    yield from _with_others(config, place)
+    yield Handlers
+    yield DirectPaths
+    yield ReverseProxy
+    yield Tunneling
+    yield StoredFiles
+    yield Clients
+    if config.rooms.classes:
+        from relay.node.rooms import GameRooms
+
+        yield GameRooms
+    if place is not None:
+        from relay.node.workers.counts import Counts
+
+        yield Counts
+    yield TracingSpans
+    yield Administration
+    yield Listeners
+    if place is not None and not place.number:
+        from relay.node.workers.crew import Crew
+
+        yield Crew
+
+
+def _with_others(config: Config, place: Place | None) -> Iterator[type[Capability]]:
+    """What joins this process to other workers, nodes and systems."""
     if config.registry is not None:
         from relay.node.registry import Registered
 
@@ -67,24 +93,3 @@ def capabilities(config: Config, place: Place | None = None) -> Iterator[type[Ca
         from relay.node.bridges import Bridges
 
         yield Bridges
-    yield Handlers
-    yield DirectPaths
-    yield ReverseProxy
-    yield Tunneling
-    yield StoredFiles
-    yield Clients
-    if config.rooms.classes:
-        from relay.node.rooms import GameRooms
-
-        yield GameRooms
-    if place is not None:
-        from relay.node.workers.counts import Counts
-
-        yield Counts
-    yield TracingSpans
-    yield Administration
-    yield Listeners
-    if place is not None and not place.number:
-        from relay.node.workers.crew import Crew
-
-        yield Crew

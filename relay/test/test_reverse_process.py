@@ -147,12 +147,14 @@ class ProxyNode(SynchronousTestCase):
             link.close()
         return answer.status if answer.status != 200 else data if body else json.loads(data)
 
+    def answers(self, **headers: str) -> str | int:
+        """Which backend does, or the status. For a while after a reload that may be a worker of nginx from before."""
+        found = self.ask("/", "app.example", None, **headers)
+        return found if isinstance(found, int) else str(found["name"])
+
     def until(self, *names: str | int) -> None:
         """Wait until app.example is answered by these backends, or with these statuses."""
-        def answering() -> set[str | int]:
-            return {each if isinstance(each, int) else each["name"] for each in (self.ask() for _ in range(6))}
-
-        self.node.wait_until(lambda: answering() == set(names))
+        self.node.wait_until(lambda: {self.answers() for _ in range(6)} == set(names))
 
 
 class DriverTests(ProxyNode):
@@ -213,11 +215,11 @@ class DriverTests(ProxyNode):
         self.until("b")
         self.assertEqual(self.do("show")["backends"][0]["error"], "its check of /health: status 500")
         self.do("set", table=self.table(self.a, self.b, policy="cookie"))
-        self.node.wait_until(lambda: self.ask()["name"] == "a" and bool(self.cookie))
+        self.node.wait_until(lambda: self.answers() == "a" and bool(self.cookie))
         cookie = self.cookie
         self.do("drain", pool="app", backend=self.a)
         self.until("b")
-        self.assertEqual((self.ask(Cookie=cookie)["name"], self.cookie), ("a", ""))
+        self.node.wait_until(lambda: self.answers(Cookie=cookie) == "a" and not self.cookie)
         websocket.sendall(b"\x89\x82\0\0\0\0hi")
         self.assertEqual(websocket.recv(4, socket.MSG_WAITALL), b"\x8a\x02hi")
         websocket.close()
