@@ -23,6 +23,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.endpoints import HostnameEndpoint, connectProtocol, wrapClientTLS
 from twisted.internet.protocol import Protocol, connectionDone
 from twisted.internet.ssl import optionsForClientTLS
+from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from relay import errors
@@ -38,7 +39,13 @@ SERVING: Final = b"\x08\x01"
 """``grpc.health.v1.HealthCheckResponse`` of one that is well."""
 STREAM_ID_MAX: Final = 2**30
 """A connection that has got so far takes no new calls; at twice as much it could not."""
+AGAIN_S: Final = 0.01
+"""Before a call that was not begun is offered again; twice as long each time, within the time limit of a call."""
 TEMPORARY: Final = (status.UNAVAILABLE, status.RESOURCE_EXHAUSTED)
+
+
+class _NotBegun(NotReached):
+    """The instance is there, and may take the call in a moment, or on another connection."""
 
 
 @attrs.define(eq=False)
@@ -138,7 +145,7 @@ class _Connection(Protocol):
         elif isinstance(event, events.StreamReset):
             del self._calls[call.stream]
             begun = event.error_code != ErrorCodes.REFUSED_STREAM
-            call.done.errback(errors.ProviderLost("the service broke off") if begun else NotReached("it refuses calls"))
+            call.done.errback(errors.ProviderLost("the service broke off") if begun else _NotBegun("it refuses calls"))
 
     def _go_away(self, last: int) -> None:
         """The calls up to ``last`` are still answered."""
@@ -146,7 +153,7 @@ class _Connection(Protocol):
         left, self._waiting = self._waiting, []
         left += [self._calls.pop(stream) for stream in list(self._calls) if stream > last]
         for call in left:
-            call.done.errback(NotReached("it is going away"))
+            call.done.errback(_NotBegun("it is going away"))
 
     def _cancel(self, call: _Call) -> None:
         if call in self._waiting:
@@ -232,6 +239,19 @@ class GrpcCalls:
         self.keep(())
 
     async def _ask(self, address: str, path: str, more: dict[bytes, bytes], body: bytes) -> bytes:
+        """A server counts a stream until its handler has ended, which is later than its answer; and many end each
+        connection after a time. Neither says that it is not well."""
+        wait_s = AGAIN_S
+        while True:
+            try:
+                return await self._ask_once(address, path, more, body)
+            except _NotBegun:
+                if 2 * wait_s > self._service.timeout_s:
+                    raise
+            await deferLater(self._reactor, wait_s)
+            wait_s *= 2
+
+    async def _ask_once(self, address: str, path: str, more: dict[bytes, bytes], body: bytes) -> bytes:
         service = self._service
         headers = [
             (b":method", b"POST"), (b":scheme", b"https" if service.tls else b"http"), (b":path", path.encode()),
