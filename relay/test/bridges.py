@@ -31,6 +31,7 @@ import signal
 import statistics
 import sys
 import time
+import traceback
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -295,8 +296,12 @@ def main(arguments: Sequence[str]) -> int:
     if unknown := set(how) - set(FAULTS):
         parser.error(f"--how: {', '.join(sorted(unknown))} is none of {', '.join(FAULTS)}")
     with ThreadPoolExecutor(len(ENGINES)) as pool:
-        running = [pool.submit(ENGINES[name], given.rounds, how, given.seed) for name in given.engine or ENGINES]
-    rows = [row for each in running for row in each.result()]
+        running = {name: pool.submit(ENGINES[name], given.rounds, how, given.seed) for name in given.engine or ENGINES}
+    failed = {name: error for name, each in running.items() if (error := each.exception()) is not None}
+    for name, error in failed.items():
+        print(f"{name} did not get through its rounds:", *traceback.format_exception(error), file=sys.stderr)
+    rows = [row for name, each in running.items() if name not in failed for row in each.result()]
+    ok = is_ok(rows) and not failed
     if given.json:
         print(json.dumps(rows))
     elif rows:
@@ -304,8 +309,8 @@ def main(arguments: Sequence[str]) -> int:
         widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
         for line in lines:
             print("  ".join(text.ljust(width) for text, width in zip(line, widths, strict=True)).rstrip())
-        print("ok" if is_ok(rows) else "NOT ok")
-    return 0 if is_ok(rows) else 1
+        print("ok" if ok else "NOT ok")
+    return 0 if ok else 1
 
 
 if __name__ == "__main__":
