@@ -64,6 +64,9 @@ SKIPS_MIN: Final = 64
 SKIP: Final = 0x40
 """Internal: the entry stands for frames that were left out; its ``key`` is None and its count is in ``count``."""
 
+_NO_FRAMES: Final[list[bytes]] = []
+"""Of all outboxes that collect none until they are paused; never appended to."""
+
 
 class Flusher:
     """The outboxes that were written to in this turn of the reactor; flushed once, at its end.
@@ -147,7 +150,7 @@ class Outbox:
         self.skipped = 0
         self._ahead = 0  # of ``queued_bytes``, what does not count against the peer
         self._dirty = False
-        self._frames: list[bytes] = []
+        self._frames = _NO_FRAMES if isinstance(self, StraightOutbox) else []
         self._held: deque[_Held] | None = None
         self._large: _Held | None = None
         self._latest: dict[str, _Held] | None = None
@@ -342,6 +345,7 @@ class Outbox:
             if 0 < held.flags >> UNTIL_SHIFT <= now_ms:
                 self._skip(held)
         self._merge_skips()
+        self._frames = [*self._frames]  # a list of its own
         for held in self._held:
             if held.flags != SKIP:
                 self._frames.append(held.frame)
