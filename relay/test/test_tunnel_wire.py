@@ -5,13 +5,13 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
-from hypothesis import given, settings
+from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.errors import Full, RemoteProtocolError
 from relay.protocols import proxy
-from relay.wire.tunnels import announce, frames, shortcut
+from relay.wire.tunnels import announce, frames, mux, shortcut
 from relay.wire.tunnels.frames import HEAD, PAYLOAD_BYTES_MAX, WINDOW_BYTES, Opening
 from relay.wire.tunnels.mux import CONTROL_BYTES_MAX, Mux
 from relay.wire.tunnels.shortcut import Shortcut
@@ -310,7 +310,25 @@ class Lies(SynchronousTestCase):
         pings = HEAD.pack(frames.PING, 0, 0) * (CONTROL_BYTES_MAX // HEAD.size + 10_000)
         self.assertRaises(RemoteProtocolError, pair.node.mux.receive, pings)
 
-    @settings(max_examples=200, deadline=None, derandomize=True)
+    def test_confirms_without_reading(self) -> None:
+        """Answers do not pile up in a connection that is full; one that empties now and then stays."""
+        self.patch(mux, "CONTROL_BYTES_MAX", 10_000)
+        pair = Pair()
+        node, written = pair.node, pair.client.mux.received
+
+        def ask() -> None:
+            nonlocal written
+            node.mux.receive(HEAD.pack(frames.RECEIVED, 0, written) + HEAD.pack(frames.PING, 0, 0) * 1000)
+            written += len(node.take())
+
+        for _ in range(3):
+            node.mux.writable(True)
+            node.mux.writable(False)
+            ask()
+        ask()
+        self.assertIn("reads none", str(self.assertRaises(RemoteProtocolError, ask)))
+
+    @settings(max_examples=200, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
     @given(st.lists(st.tuples(st.integers(0, 12), st.integers(0, 2), st.integers(0, 9), st.binary(max_size=9))))
     def test_garbage(self, parts: list[tuple[int, int, int, bytes]]) -> None:
         """Nothing but ``RemoteProtocolError`` comes of it."""

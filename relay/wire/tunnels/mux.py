@@ -165,6 +165,9 @@ class Mux:
             self._confirm()
         if self.pipe.kept_bytes > self._kept_bytes_max + CONTROL_BYTES_MAX:
             raise RemoteProtocolError("the other side asks for answers and confirms none")
+        # Confirmations can be made up, so they do not show that the connection's buffer empties.
+        if self.pipe.surplus_bytes > CONTROL_BYTES_MAX:
+            raise RemoteProtocolError("the other side asks for answers and reads none")
 
     # --- for streams ------------------------------------------------------------------------------------------------
 

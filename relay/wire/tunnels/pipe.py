@@ -20,16 +20,17 @@ Soon = Callable[[Callable[[], object]], object]
 
 
 class Pipe:
-    """``ready``: there is a connection, it takes more, and less than ``kept_bytes_max`` are unconfirmed."""
+    """``ready``: there is a connection, it takes more, and less than ``kept_bytes_max`` are unconfirmed.
+    ``surplus_bytes``: what was written since the connection has said that it is full."""
 
     __slots__ = (
         "_confirmed", "_due", "_full", "_kept", "_kept_bytes_max", "_out", "_out_bytes", "_soon", "_write",
-        "kept_bytes", "ready",
+        "kept_bytes", "ready", "surplus_bytes",
     )  # fmt: skip
 
     def __init__(self, soon: Soon, kept_bytes_max: int) -> None:
         self.ready = False
-        self.kept_bytes = 0
+        self.kept_bytes = self.surplus_bytes = 0
         self._soon = soon
         self._kept_bytes_max = kept_bytes_max
         self._write: Callable[[bytes], object] | None = None
@@ -67,6 +68,8 @@ class Pipe:
         if self.kept_bytes >= self._kept_bytes_max:
             self.ready = False
         if self._write is not None:
+            if self._full:
+                self.surplus_bytes += len(data)
             self._write(data)
 
     def confirm(self, received: int) -> None:
@@ -88,7 +91,7 @@ class Pipe:
         if received < self._confirmed:
             raise RemoteProtocolError("the other side asks for bytes that it has confirmed")
         self.confirm(received)
-        self._write, self._full = write, False
+        self._write, self._full, self.surplus_bytes = write, False, 0
         again = b"".join(self._kept)[received - self._confirmed :]
         if again:
             write(again)
@@ -102,6 +105,8 @@ class Pipe:
     def writable(self, yes: bool) -> None:
         """The connection takes more, or not."""
         self._full = not yes
+        if yes:
+            self.surplus_bytes = 0
         self._look()
 
     def _look(self) -> None:
