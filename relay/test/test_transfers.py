@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from twisted.internet.defer import maybeDeferred
+from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
@@ -335,6 +335,34 @@ class Shelves(SynchronousTestCase):
         self.now += IDLE_S
         self.successResultOf(shelf.sweep())
         self.successResultOf(shelf.write(second, Part.have))
+
+    def test_only_arriving_files_hold_places(self) -> None:
+        """More for a file that is deleted, or whole, keeps nobody from uploading."""
+        shelf = self.shelf(uploads_max=1)
+        deleted, whole, other = (self.successResultOf(self.begin(shelf, "ann", name, 0)) for name in "abc")
+        self.successResultOf(shelf.remove(deleted))
+        self.successResultOf(shelf.finish(whole))
+        self.failureResultOf(shelf.write(deleted, Part.have), errors.NotFound)
+        self.failureResultOf(shelf.write(whole, Part.have), errors.Conflict)
+        self.successResultOf(shelf.finish(other))
+
+    def test_no_descriptor_at_the_end(self) -> None:
+        """What has come stays, and is finished later; a file with another root does not."""
+        shelf = self.shelf()
+        kept = self.successResultOf(self.begin(shelf, "ann", "a", 5))
+        self.successResultOf(shelf.write(kept, lambda part: part.append(b"12345")))
+
+        def fail(*_: object) -> None:
+            raise OSError(errno.EMFILE, "Too many open files")
+
+        patch = self.patch(Path, "open", fail)
+        refused = Deferred.fromCoroutine(shelf.finish(kept))
+        patch.restore()
+        self.failureResultOf(refused, errors.Refused)
+        self.successResultOf(shelf.finish(kept))
+        false = self.successResultOf(self.begin(shelf, "ann", "b", 0, root="0" * 64))
+        self.failureResultOf(shelf.finish(false), errors.Refused)
+        self.assertEqual(list(shelf.files.values()), [kept])
 
     def test_room_for_the_rest_of_the_node(self) -> None:
         """A file that would take it is refused, and leaves nothing."""

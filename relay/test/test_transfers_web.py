@@ -81,6 +81,16 @@ class Http(Transfers):
         self.assertEqual(answers[5].getheader("Upload-Offset"), "2")
         self.assertEqual(self.ask("OPTIONS", "/files", Origin="https://other.example").status, 403)
 
+    def test_an_offset_that_is_told_is_kept(self) -> None:
+        """Also that of a request which has not ended: a node that starts again goes on there."""
+        path = "/" + self.create(5).getheader("Location")
+        stalled = http.client.HTTPConnection("127.0.0.1", self.node.web, WAIT_S)
+        self.addCleanup(stalled.close)
+        more = {"Authorization": f"Bearer {token_of('ann')}", "Content-Length": "5"}
+        stalled.request("PATCH", path, b"12", {**PATCH, **more})
+        self.node.wait_until(lambda: self.ask("HEAD", path, "ann", b"", **TUS).getheader("Upload-Offset") == "2")
+        self.assertEqual(json.loads((self.node.folder / f"data{path}.json").read_bytes())["offset"], 2)
+
     @scene
     async def test_downloads(self) -> None:
         """For sender, receiver and who has the key; ranges as RFC 9110 has them; never as a page."""

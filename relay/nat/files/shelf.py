@@ -7,6 +7,7 @@ quotas with its whole size from the moment it is offered.
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -31,6 +32,8 @@ PATH: Final = "/files"
 IDLE_S: Final = 60.0
 """An unfinished file that gets nothing for so long is closed."""
 LIST_MAX: Final = 1000
+DELETED: Final = "the file was deleted meanwhile"
+WHOLE: Final = "the file is whole already"
 
 InThread = Callable[[Callable[[], Any]], Deferred[Any]]  # Any: what the function gives
 
@@ -146,6 +149,11 @@ class Shelf:
 
     async def write(self, kept: Kept, work: Callable[[Part], T]) -> T:
         """``work`` on an unfinished file, in its turn."""
+        # Else files that count for no quota, or that need nothing more, would hold the places of ``uploads_max``.
+        if kept.record.id not in self.files:
+            raise errors.NotFound(DELETED)
+        if kept.record.whole:
+            raise errors.Conflict(WHOLE, temporary=True)
         if kept not in self._open and len(self._open) >= self.config.uploads_max:
             text = f"{len(self._open)} files are arriving, the node's limit (files.uploads_max)"
             raise errors.LimitExceeded(text, temporary=True)
@@ -156,7 +164,7 @@ class Shelf:
 
         def run() -> T:
             if record.whole:
-                raise errors.Conflict("the file is whole already", temporary=True)
+                raise errors.Conflict(WHOLE, temporary=True)
             if kept.part is None:
                 kept.part = Part(self._folder / record.id, record.size)
                 if not record.root:
@@ -190,8 +198,10 @@ class Shelf:
             return
         try:
             await self.write(kept, seal)
-        except errors.Refused:
-            await self.remove(kept)
+        except errors.Refused as error:
+            # A lack of descriptors passes; after any other failure the content cannot be trusted.
+            if getattr(error.__cause__, "errno", 0) not in (errno.EMFILE, errno.ENFILE):
+                await self.remove(kept)
             raise
         await self._close(kept)
         self._arrived(record)
@@ -262,7 +272,7 @@ class Shelf:
     async def _run(self, kept: Kept, function: Callable[[], T]) -> T:
         def run() -> T:
             if kept.removed:
-                raise errors.NotFound("the file was deleted meanwhile")
+                raise errors.NotFound(DELETED)
             return function()
 
         # A caller that is cancelled must not pass the turn on while the thread is still at the file.

@@ -129,7 +129,7 @@ class Web:
             return await self._get(request)
         shelf, kept = self._shelf, await self._upload(request)
         record = kept.record
-        offset = record.size if record.whole else await shelf.write(kept, lambda part: part.offset)
+        offset = record.size if record.whole else await shelf.note(kept)
         if offset == record.size:
             await shelf.finish(kept)  # the request that brought the last bytes may have broken off
         headers = [(b"Upload-Offset", b"%d" % offset), (b"Upload-Length", b"%d" % record.size), NO_STORE]
