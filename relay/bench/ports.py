@@ -16,7 +16,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-PORTS: Final = range(20_000, 32_000)
+PORTS: Final = range(23_000, 32_000)
+"""Those from 20 000 up to here are for tunnels, whose nodes take them without asking for the lock."""
 
 
 def free_port() -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from hypothesis import given, settings
+from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from relay import errors
@@ -135,7 +135,7 @@ class AnswerTests(ProxyCase):
         """The client's connection and the backend's."""
         return self.get(*given, **more), self.asked()[1]
 
-    @settings(max_examples=40, deadline=None, database=None)
+    @settings(max_examples=40, deadline=None, database=None, suppress_health_check=[HealthCheck.too_slow])
     @given(st.lists(st.integers(1, 30), min_size=1, max_size=8))
     def test_any_pieces(self, sizes):
         """However an answer arrives, the client gets the same."""

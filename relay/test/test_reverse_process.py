@@ -107,7 +107,7 @@ class ProxyNode(SynchronousTestCase):
         node.config["listeners"].append(
             {"name": "edge", "address": f"tcp:{own}:interface=127.0.0.1", "protocols": ["proxy"]}
         )
-        node.config["proxy"] = {"driver": driver, "drain_s": WAIT_S, **self.table(self.a)}
+        node.config["proxy"] = {"driver": driver, "drain_s": WAIT_S, "connect_s": WAIT_S, **self.table(self.a)}
         if driver != "builtin":
             self.port = free_port()
             node.config["listeners"][-1]["proxies"] = {"trusted": ["127.0.0.1"]}
@@ -265,7 +265,10 @@ class DriverTests(ProxyNode):
     def programs(self, pid: int = 0) -> list[int]:
         """The processes below the node."""
         pid = pid or self.node.pid
-        children = map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())
+        try:
+            children = map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())
+        except (FileNotFoundError, ProcessLookupError):  # a worker from before a reload has ended just now
+            return []
         return [each for child in children for each in (child, *self.programs(child))]
 
     def killed_and_stopped(self) -> None:

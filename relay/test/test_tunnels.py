@@ -19,12 +19,14 @@ from relay import errors
 from relay.bench.ports import free_port
 from relay.client.api import Client
 from relay.client.tunnels import flows
+from relay.client.tunnels import service as services
 from relay.client.tunnels.forward import Forwards
 from relay.client.tunnels.options import Exposure, Forward, target_of
 from relay.client.tunnels.tunnels import Tunnel, Tunnels
 from relay.config import Config
 from relay.node.check import problems
 from relay.test.tunnel_fixture import (
+    WAIT_S,
     Line,
     Reader,
     Scene,
@@ -332,6 +334,7 @@ class Balancing(Scene):
     @scene
     async def test_health(self) -> None:
         """A client whose service fails its checks gets no visitors until it passes them again."""
+        self.patch(services, "CHECK_S", WAIT_S)
         status = [b"200"]
 
         async def checked(reader: Reader, writer: Writer) -> None:

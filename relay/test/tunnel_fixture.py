@@ -48,7 +48,8 @@ class TunnelNode(NodeProcess):
     def __init__(self, config: dict[str, Any] | None = None) -> None:  # Any: a configuration as JSON
         auth = {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}], "order": ["jwt", "anonymous"]}
         tunnels = {"quota": {"ports": ["20000-21199"]}, "quotas": QUOTAS, "flows_max": 4}
-        super().__init__({"auth": auth, "tunnels": tunnels, "files": {"free_bytes_min": 0}, **(config or {})})
+        others = {"timing": {"handshake_timeout_s": 600}, "files": {"free_bytes_min": 0}}
+        super().__init__({"auth": auth, "tunnels": tunnels, **others, **(config or {})})
         self.tls, self.secure, self.edge = free_port(), free_port(), free_port()
         self.ca, key = make_certificate(str(self.folder))
         tls, local = {"certificate": self.ca, "key": key}, "interface=127.0.0.1"
