@@ -294,6 +294,17 @@ class FailureTests(RaceTestCase):
         self.all.settle()
         self.assertEqual(self.eve.answer(seq).get(kinds.OUTCOME), "unknown")
 
+    def test_it_dies_with_a_call_of_its_own(self):
+        """The end of the move ends the call, too, which that node asked for later; nothing is left of either."""
+        self.ann.leave()
+        release = self.hold(1, 2)
+        self.knock(2)
+        self.bob.send(kinds.PULL, "work", b"?", user="ann")
+        self.all.settle()
+        release()
+        self.all.kill(2)
+        self.assertEqual(len(self.all.messages[1].delivery.calls), 0)
+
     def test_an_earlier_hello(self):
         """It does not take the session from the client's later connection."""
         self.ann.leave()

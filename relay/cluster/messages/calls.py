@@ -119,7 +119,7 @@ class Calls:
             if heard is not None:
                 heard(None)
         for key in [key for key in self._theirs if key[0] == bit]:
-            self._theirs.pop(key)()
+            self._theirs.pop(key, _nothing)()  # the end of one may have been that of others
 
 
 def _nothing(part: Message | None = None) -> None:
