@@ -137,7 +137,7 @@ async def _loads(
 async def _linked(client: Client) -> None:
     """Until its node reaches the subscribers of the others."""
     end = time.monotonic() + START_S
-    while (await client.publish("bench", b"")).reached < NODES - 1:
+    while (done := await client.publish("bench", b"")) is None or done.reached < NODES - 1:
         if time.monotonic() > end:
             raise ConfigError("the nodes have not found each other")
         await asyncio.sleep(0.05)

@@ -18,7 +18,7 @@ from twisted.internet.interfaces import IReactorTime
 from relay.interfaces import IHistory
 from relay.records import Page, Publication, Range
 
-Tell = Callable[[str, str, str, Publication], None]
+Tell = Callable[[str, str, str, Publication], object]
 Place = tuple[str, str]
 """A realm and a channel."""
 

@@ -179,6 +179,6 @@ def scene(kind: str) -> Iterator[tuple[BrokerProcess | RedisProcess, Outside | N
             stack.callback(each.close)
             each.start()
         for each in nodes:
-            each.wait_until(lambda each=each: linked(each) == len(nodes) - 1)  # type: ignore[misc]  # its default
+            each.wait_until(lambda each=each: linked(each) == len(nodes) - 1)
         nodes[0].wait_until(lambda: outside is None or len(routes_up(nodes[0])) == len(BRIDGED))
         yield server, outside, nodes

@@ -281,7 +281,7 @@ async def both_ways(scene: Scene) -> None:
 
 
 BY_HEADER = {"name": "routed", "channel": "to.*", "topic": "{header.to}"}
-THROUGH = {
+THROUGH: dict[str, list[dict[str, Any]]] = {
     "sources": [{"name": "from", "topic": "news.*", "channel": "from.{topic}", "own": True}],
     "sinks": [{"name": "news", "channel": "news.*"}],
 }

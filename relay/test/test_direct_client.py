@@ -6,7 +6,7 @@ import asyncio
 import hashlib
 import json
 import random
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack
 from typing import Any
 
@@ -188,6 +188,7 @@ class Scenes:
         bob.on_direct(taken.append)
         offer = {"generation": 1, "offer": {"key": "", "profile": {}}}
         hasty = [{"generation": number} for number in range(1, 17)]
+        signals: Sequence[object]
         for signals, words in (([[]], "Expected `object`"), ([offer], "offer.key"), (hasty, "16 attempts")):
             await ann.pull("$direct.call", {"user": "bob", "ways": ["punch"]})
             await self.until(lambda: taken)

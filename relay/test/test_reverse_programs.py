@@ -14,6 +14,7 @@ from twisted.internet.testing import StringTransport
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
+from relay.bench.ports import free_port
 from relay.config.proxy import Acme, Outside, Table
 from relay.config.proxy import Proxy as Options
 from relay.core.wheel import Wheel
@@ -23,7 +24,6 @@ from relay.nat.proxy.programs import found
 from relay.nat.proxy.proxy import Proxy
 from relay.nat.proxy.ways import Dialled
 from relay.protocols.entrance import pass_on
-from relay.test.node_process import free_port
 
 
 class IncludedTests(TestCase):

@@ -13,12 +13,13 @@ from typing import Any
 from twisted.trial.unittest import SkipTest, SynchronousTestCase
 
 from relay import errors
+from relay.bench.ports import free_port
 from relay.client.aio import connect
 from relay.client.options import ClientOptions
 from relay.client.rooms import Joined
 from relay.config.load import load
 from relay.test import browsers
-from relay.test.node_process import WAIT_S, NodeProcess, free_port
+from relay.test.node_process import WAIT_S, NodeProcess
 from relay.test.redis_process import linked
 
 ARENA = Path(__file__).parents[2] / "docs" / "examples" / "arena"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 import attrs
 from twisted.internet.task import Clock
@@ -51,7 +51,7 @@ class Timed(SynchronousTestCase):
             Tunnels(quota=quota or Quota()), node, wheel, lambda call: self.clock.callLater(0, call),
             lambda name, ports: door, os.urandom, bool,
         )  # fmt: skip
-        self.session: Any = Session()
+        self.session = cast(Any, Session())
         self.ticket = self.registry.lease(self.session, "").ticket
         self.carrier = self.registry.carriers[self.ticket]
         self.client = End(Windows(), self.clock.seconds)
