@@ -20,7 +20,7 @@ from typing import Any, ClassVar, Final, Self
 from relay.bench.certificates import make_certificate
 from relay.bench.ports import free_port
 
-START_S: Final = 240.0
+START_S: Final = 400.0
 """A JVM or Erlang on a machine that is busy with much else."""
 USER: Final = "guest"
 PASSWORD: Final = "guest"
