@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import zlib
+
 from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
@@ -108,6 +110,20 @@ class CodecTests(SynchronousTestCase):
                 stun.decode(datagram)
             except RemoteProtocolError:
                 self.assertIsNone(answer(datagram, ("192.0.2.1", 1)))
+
+    def test_work_is_bounded(self):
+        """A long message cannot have thousands of attributes, or its fingerprint computed again and again."""
+
+        def with_peers(count: int) -> bytes:
+            peers = {stun.XOR_PEER_ADDRESS: [("192.0.2.1", 1)] * count}
+            return stun.encode(stun.Stun(stun.CREATE_PERMISSION, stun.REQUEST, bytes(12), peers))
+
+        stun.decode(with_peers(stun.ATTRIBUTES_MAX - 1), 65_535)
+        self.assertRaises(RemoteProtocolError, stun.decode, with_peers(stun.ATTRIBUTES_MAX), 65_535)
+        twice = stun.HEADER.pack(1, 16, stun.COOKIE, bytes(12))
+        for _ in range(2):
+            twice += stun.ATTRIBUTE.pack(stun.FINGERPRINT, 4) + (zlib.crc32(twice) ^ stun.FINGERPRINT_XOR).to_bytes(4)
+        self.assertRaises(RemoteProtocolError, stun.decode, twice)
 
 
 class AnswerTests(SynchronousTestCase):

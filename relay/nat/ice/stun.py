@@ -9,7 +9,7 @@ The type has a method and a class, mixed: ``method bits 11-7 · C1 · method bit
 that are addresses, port and address are combined with cookie and transaction id by exclusive or ("XOR-…").
 
 MESSAGE-INTEGRITY is an HMAC over all before it, with the length as if the message ended right behind it; FINGERPRINT
-is a CRC over all before it. What follows MESSAGE-INTEGRITY is ignored but for the fingerprint.
+is a CRC over all before it, and last. What follows MESSAGE-INTEGRITY is ignored but for the fingerprint.
 """
 
 from __future__ import annotations
@@ -35,6 +35,8 @@ ATTRIBUTE: Final = struct.Struct(">HH")
 TRANSACTION_BYTES: Final = 12
 MESSAGE_BYTES_MAX: Final = 1280
 """Longer ones are not read unless they carry TURN's data: no path may lose one for its size."""
+ATTRIBUTES_MAX: Final = 128
+"""A stranger's message is read before anything of it is proved, and a datagram has room for 16 000."""
 FINGERPRINT_XOR: Final = 0x5354554E
 
 BINDING: Final = 0x001
@@ -225,9 +227,12 @@ def decode(datagram: bytes, bytes_max: int = MESSAGE_BYTES_MAX) -> Stun:
     method = (type_ & 0x3E00) >> 2 | (type_ & 0xE0) >> 1 | type_ & 0xF
     kind = (type_ & 0x100) >> 7 | (type_ & 0x10) >> 4
     attributes: dict[int, Any] = {}  # Any: as in Stun
-    signed = 0
+    signed = count = 0
     at = HEADER.size
     while at < len(datagram):
+        count += 1
+        if count > ATTRIBUTES_MAX or FINGERPRINT in attributes:
+            raise RemoteProtocolError(f"more than {ATTRIBUTES_MAX} STUN attributes, or one behind the fingerprint")
         number, size = ATTRIBUTE.unpack_from(datagram, at)
         value = datagram[at + ATTRIBUTE.size : at + ATTRIBUTE.size + size]
         if len(value) != size:
