@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 import msgspec
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred, execute
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
@@ -135,11 +135,17 @@ class Calls:
         """Hand ``CALL rest`` to the other side of that call. Raises ``NoReceiver``, or fails with a ``RelayError``."""
         leg = self.leg(sender, _call_in(text))
         message = Message(kinds.PUSH, name, text, kinds.RAW if codec == kinds.RAW else kinds.TEXT, sender=sender.sender)
+
+        def gone(failure: Failure) -> Failure:
+            """A node that is lost says no end: without this the call would count for its session for ever."""
+            if failure.check(errors.NoReceiver):
+                self._forget(leg)
+            return failure
+
         if leg.other not in self._calls[leg.call]:
             for node in self._nodes(sender.realm.name, Target(remote.SESSION, leg.other)):
-                return self._far(node, sender.realm.name, leg.other, message)
-        self._hand(leg.other, message)
-        return succeed(None)
+                return self._far(node, sender.realm.name, leg.other, message).addErrback(gone)
+        return execute(self._hand, leg.other, message).addErrback(gone)
 
     def describe(self, session: Session) -> Ring:
         """What the other side of a call would be told of ``session``."""

@@ -272,3 +272,11 @@ class AcrossNodes(CallTestCase):
         self.cluster.part(2)
         self.cluster.settle(10)
         self.refused(self.ann, seq, Unavailable)
+
+    def test_other_node_is_gone(self):
+        """Who is told that the other side is gone has that call no more: it does not count for its limit."""
+        call = self.connected().encode()
+        self.cluster.part(2)
+        self.cluster.settle(20)
+        self.refused(self.ann, self.ann.send(kinds.PULL, "$direct.send", call + b" x"), NoReceiver)
+        self.assertEqual(len(self.of[1]), 0)
