@@ -20,7 +20,9 @@ from relay import errors
 from relay.bench.turn import Visitor, free_port_of_both
 from relay.client import aio, tx
 from relay.client.api import Client
+from relay.client.direct import conversations
 from relay.client.direct.conversation import Direct
+from relay.client.events import Event
 from relay.client.options import ClientOptions, DirectSettings
 from relay.test.node_process import NodeProcess
 from relay.test.test_workers import apart
@@ -83,7 +85,7 @@ class Scenes:
     async def all(self) -> None:
         """Each scene, with clients of its own."""
         bad = self.refusals, self.bad_signals, self.leaving
-        for scene in (self.talk, self.bytes_in_bulk, self.pause, self.greeting, *bad):
+        for scene in (self.talk, self.bytes_in_bulk, self.pause, self.greeting, self.beside_a_refusal, *bad):
             try:
                 await scene()
             finally:
@@ -163,6 +165,23 @@ class Scenes:
         direct.on_push("**", lambda event: got.append((event.value, event.sender_user)))
         await self.until(lambda: got)
         self.case.assertEqual(got, [("first", "bob")])
+
+    async def beside_a_refusal(self) -> None:
+        """What comes before a call's answer is kept for it when another call fails meanwhile."""
+        ann, bob = await self.client("ann", RELAYED), await self.client("bob", RELAYED)
+        bob.on_direct(lambda direct: direct.tell("hello"))
+
+        async def pull(name: str, body: Any, **options: Any) -> Event:
+            reply = await ann.pull(name, body, **options)
+            await self.until(lambda: any(b"hello" in each.message.body for each in calls._early))
+            with self.case.assertRaises(errors.NoReceiver):
+                await calls.call({"user": "nobody"}, WAIT_S)
+            return reply
+
+        calls = conversations.Conversations(ann._driver, pull)
+        got: list[Event] = []
+        (await calls.call({"user": "bob"}, WAIT_S)).on_push("hello", got.append)
+        await self.until(lambda: got)
 
     async def refusals(self) -> None:
         """Each reason has its error."""

@@ -51,8 +51,10 @@ class Conversations:
         finally:
             self._ringing -= 1
             early = list(self._early)
-            self._early.clear()
+            if not self._ringing:
+                self._early.clear()
         direct = self._begin(handshake.read(reply.message, Ring), True)
+        self._early.clear()  # what is for calls that still ring comes back
         for event in early:
             self.deliver(event)
         direct.begin()
