@@ -171,6 +171,16 @@ class PuncherTests(SynchronousTestCase):
         second = round(1 / TICK_S)
         self.assertLessEqual(max(after - before for before, after in zip(counts, counts[second:], strict=False)), 400)
 
+    def test_birthday_at_the_first_socket(self):
+        """Once in 385 it is the one that is hit."""
+        puncher, outlet = self.begun("birthday-caller", side(THERE), THERE, "opened")
+        transaction = stun.decode(outlet.sent[0][1]).transaction
+        for _ in range(punch.BIRTHDAY_TICK):
+            puncher.tick()
+        answer = stun.encode(stun.Stun(stun.BINDING, stun.SUCCESS, transaction), THERE.encode())
+        puncher.receive(0, answer, (THERE, 5000))
+        self.assertEqual(puncher.found, punch.Found(0, (THERE, 5000), "birthday"))
+
     def test_chance_of_a_miss(self):
         """As the docs and the matrix count on."""
         ports, chance = punch.PORT_MAX + 1 - punch.PORT_MIN, 1.0

@@ -183,7 +183,9 @@ class Puncher:
         elif message.kind == stun.SUCCESS and self.found is None:
             if self._asked.get(message.transaction) == socket and stun.is_signed(datagram, message, self._other.key):
                 how = "predict" if self._plan.method == "predict" else "dial"
-                self.found = Found(socket, source, "birthday" if socket or source[1] in self._tried else how)
+                # Socket 0 has a port open to the other side, too, which is hit as often as each of the many.
+                hit = socket or source[1] in self._tried or ("many" in self._said and source == self._guessed)
+                self.found = Found(socket, source, "birthday" if hit else how)
 
     def _predicted(self) -> Iterator[Place]:
         """The next ports of a stepping NAT. Between two of them one side takes every second: its probe number i meets
