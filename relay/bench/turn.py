@@ -73,11 +73,14 @@ class Visitor:
     def _ask(self, method: int, wishes: dict[int, Any]) -> Stun:  # Any: as in Stun
         asked = Stun(method, stun.REQUEST, os.urandom(stun.TRANSACTION_BYTES), wishes | self._proof)
         for _ in range(TRIES):
-            self.socket.send(stun.encode(asked, self._key))
             try:
+                self.socket.send(stun.encode(asked, self._key))
                 while (answer := stun.decode(self.socket.recv(2048))).transaction != asked.transaction:
                     pass
             except TimeoutError:
+                continue
+            except ConnectionRefusedError:  # a server may listen on TCP, by which it counts as started, before UDP
+                time.sleep(1.0)
                 continue
             return answer
         raise Unavailable("the TURN server does not answer")
