@@ -210,14 +210,21 @@ class OfferTests(ProxyCase):
         """Nobody takes another's place, and there is a limit."""
         self.use([{"host": "a", "pool": "p"}, {"host": "b", "path": "/api", "pool": "p"}], [{"name": "p"}])
         self.options(routes_max=2)
-        self.proxy.offer("one", [], Route(host="a", path="/one", pool="one"))
+        self.proxy.offer("one", [], Route(host="b", path="/one", pool="one"))
         for host, path, error in (
-            ("a", "/one/", errors.Conflict), ("a", "/", errors.Conflict), ("b", "/api/x", errors.Conflict),
-            ("-x", "/", errors.BadName), ("c", "/../x", errors.BadName),
+            ("b", "/one/", errors.Conflict), ("a", "/", errors.Conflict), ("b", "/api/x", errors.Conflict),
+            ("a", "/login", errors.Conflict), ("-x", "/", errors.BadName), ("c", "/../x", errors.BadName),
         ):  # fmt: skip
             self.assertRaises(error, self.proxy.offer, "two", [], Route(host=host, path=path, pool="two"))
         self.proxy.offer("two", [])
         self.assertRaises(errors.LimitExceeded, self.proxy.offer, "three", [])
+
+    def test_the_table_comes_later(self):
+        """An offer gets no requests while the table has its place."""
+        self.proxy.offer("demo", [Way("one", self.place(B))], Route(host="h", path="/login", pool="demo"))
+        for host, wanted in (("h", A), ("other", B)):
+            self.use([{"host": host, "pool": "p"}], [{"name": "p", "backends": [{"address": A}]}])
+            self.assertEqual(self.served("/login"), wanted)
 
 
 class ProblemTests(SynchronousTestCase):

@@ -57,6 +57,8 @@ class Proxy:
         self.now = clock.seconds()
         self.table = config.Table()
         self.routes = Routes()
+        self.own = Routes()
+        """Those of the table alone."""
         self.pools: dict[str, Pool] = {}
         self.offers: dict[str, Offer] = {}
         self.leaving: list[tuple[Pool, Backend]] = []
@@ -84,6 +86,7 @@ class Proxy:
         for options in table.pools:
             self._fill(options)
         self._entries = [Entry(route, self.pools[route.pool]) for route in table.routes]
+        self.own = Routes(self._entries)
         self._swap()
 
     def offer(
@@ -150,22 +153,25 @@ class Proxy:
     def _check(self, label: str, route: config.Route) -> None:
         for problem in tables.of_route(route):
             raise errors.BadName(problem)
-        host, path = place = tables.place_of(route)
-        other = self._offered.get(place)
+        other = self._offered.get(tables.place_of(route))
         if other is not None and other.pool.name != label:
-            raise errors.Conflict(f"another tunnel has {host}{route.path}")
-        for each in self._entries:
-            # A route for a whole host leaves room for paths below it; one for a path keeps all that is below.
-            if each.route.host == host and (each.prefix == path or (each.prefix and path.startswith(each.below))):
-                raise errors.Conflict(f"{host}{route.path} belongs to a route of the proxy's table")
+            raise errors.Conflict(f"another tunnel has {route.host}{route.path}")
+        if self._taken(route):
+            raise errors.Conflict(f"{route.host}{route.path} belongs to a route of the proxy's table")
+
+    def _taken(self, route: config.Route) -> bool:
+        """A route of the table that names a host keeps all that is below its path."""
+        host, path = tables.place_of(route)
+        return any(each.route.host == host and (path + "/").startswith(each.below) for each in self.own.of_host(host))
 
     def _unroute(self, offer: Offer | None) -> None:
         if offer is not None and offer.route is not None:
             del self._offered[tables.place_of(offer.route)]
 
     def _swap(self) -> None:
-        # Of equal ranks the first wins: the operator's.
-        self.routes = Routes([*self._entries, *self._offered.values()])
+        # The table may have got the place of an offer since that was made.
+        offered = (each for each in self._offered.values() if not self._taken(each.route))
+        self.routes = Routes([*self._entries, *offered])
         self._changed()
 
     def _changed(self) -> None:
