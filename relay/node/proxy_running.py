@@ -146,7 +146,7 @@ class Running:
         self.proxy.tick(now_s)
         acme = self.proxy.options.acme
         if acme is not None and self._node.keeps_data and any(self._contexts()):
-            self._orders.look(acme, self.proxy.routes.hosts())
+            self._orders.look(acme, self.proxy.own.hosts(), self.proxy.routes.hosts())
         if self.driver is not None:
             self.driver.tick()
 

@@ -95,3 +95,14 @@ class OrderTests(SynchronousTestCase):
         clock.runs[0][1].processEnded(Failure(ProcessDone(0)))
         self.assertEqual((look(0), look(10), len(clock.signals)), ("ab", "ab", 1))
         self.assertEqual((look(HOUR_S), look(10), look(HOUR_S)), ("abc", "abc", "abca"))
+
+    def test_tunnels(self):
+        """Their hosts come last, and however many there are, they leave runs for the operator's."""
+        clock = Spawning()
+        acme = Acme(webroot=".", command=("true", "{host}"), command_s=5, runs_per_hour_max=4)
+        orders = Orders(clock, lambda host: False, lambda: None)
+        for own in (["a.example"], ["a.example", "b.example"]):
+            for _ in range(5):
+                orders.look(acme, own, [*(f"t{number}.example" for number in range(9)), *own])
+                clock.advance(10)
+        self.assertEqual("".join(host[0] for host, _ in clock.runs), "attb")

@@ -48,22 +48,27 @@ class Orders:
         self._covered = covered
         self._done = done
         self._tried: dict[str, float] = {}
-        self._runs: deque[float] = deque()
+        self._runs: deque[tuple[float, bool]] = deque()
+        """When each of the last hour began, and whether it was for a tunnel."""
         self._running: Deferred[Ended] | None = None
 
-    def look(self, acme: Acme, hosts: Iterable[str]) -> None:
-        """Begin a run, if one of ``hosts`` needs it and the limits allow."""
+    def look(self, acme: Acme, own: Iterable[str], tunnels: Iterable[str] = ()) -> None:
+        """Begin a run, if a host needs it and the limits allow. Users choose the hosts of ``tunnels``: those come after
+        the operator's ``own``, and get half of the runs at most."""
         now = self._reactor.seconds()
-        while self._runs and self._runs[0] <= now - HOUR_S:
+        while self._runs and self._runs[0][0] <= now - HOUR_S:
             self._runs.popleft()
         if not acme.command or self._running is not None or len(self._runs) >= acme.runs_per_hour_max:
             return
         self._tried = {host: when for host, when in self._tried.items() if when > now - acme.again_s}
-        for host in hosts:
+        hosts = dict.fromkeys(own, False)
+        if 2 * sum(for_tunnel for _, for_tunnel in self._runs) < acme.runs_per_hour_max:
+            hosts |= {host: True for host in tunnels if host not in hosts}
+        for host, for_tunnel in hosts.items():
             # No authority has certificates for a name of one word, or by this challenge for an address.
             if host not in self._tried and "." in host and not host[-1].isdigit() and not self._covered(host):
                 self._tried[host] = now
-                self._runs.append(now)
+                self._runs.append((now, for_tunnel))
                 command = [word.replace("{host}", host) for word in acme.command]
                 self._running = run(self._reactor, command, acme.command_s)
                 self._running.addCallback(self._ended, host)
