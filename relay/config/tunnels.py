@@ -79,4 +79,4 @@ class Tunnels(Section, frozen=True, kw_only=True):
         Count, Meta(description="by how much the windows of one client's streams may grow together")
     ] = 67_108_864
     flows_max: Annotated[Positive, Meta(description="addresses that send to one UDP port")] = 1024
-    flow_idle_s: Annotated[PositiveSeconds, Meta(description="such an address is forgotten after this long")] = 60.0
+    flow_idle_s: Annotated[PositiveSeconds, Meta(description="such an address is forgotten after this silence")] = 60.0

@@ -20,6 +20,7 @@ from relay.nat.tunnels.accounts import DAY_S
 from relay.nat.tunnels.names import INWARDS
 from relay.nat.tunnels.passage import Passage
 from relay.nat.tunnels.registry import Registry
+from relay.node.tunnels import udp
 from relay.test.test_tunnel_wire import End, Taker
 from relay.wire.tunnels.frames import WELCOME
 from relay.wire.tunnels.mux import SILENCE_S
@@ -146,6 +147,23 @@ class Timed(SynchronousTestCase):
         """They are dropped."""
         self.begin(bytes_per_s_max=4000)
         self.assertEqual([self.tunnel.lets_pass(INWARDS, 600) for _ in range(3)], [True, True, False])
+
+    def test_answers_keep_no_flow(self) -> None:
+        """Only what the visitor sends does."""
+        self.begin()
+        sent: list[bytes] = []
+        socket = SimpleNamespace(start=tuple, send=lambda packets, place: sent.extend(packets))
+        self.patch(udp, "bound_socket", str)
+        self.patch(udp, "DatagramSocket", lambda *_: socket)
+        wheel = Wheel(self.clock)
+        wheel.start()
+        door = udp.UdpDoor(self.tunnel.name, 1, None, wheel, lambda: Tunnels(flow_idle_s=5))
+        for visitor_sends, answer in ((True, b"a"), (True, b"b"), (False, b"c"), (False, b"d")):
+            if visitor_sends:
+                door._receive([(b"?", ("192.0.2.1", 5))])
+            door.answer(self.tunnel, 1, answer)
+            self.run_for(4)
+        self.assertEqual(sent, [b"a", b"b", b"c"])
 
     def test_a_new_day(self) -> None:
         """The bytes of the day are there again."""

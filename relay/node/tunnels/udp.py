@@ -78,7 +78,6 @@ class UdpDoor(Timed):
         """Only to who has sent to this very client."""
         found = self._by_id.get(flow)
         if found is not None and found.tunnel is tunnel and tunnel.lets_pass(OUTWARDS, len(data)):
-            found.used_at = self._wheel.clock.seconds()
             self._socket.send([data], found.place)
 
     def close(self) -> None:
@@ -87,7 +86,7 @@ class UdpDoor(Timed):
         self._socket.close()
 
     def expire(self) -> None:
-        """Forget flows that are silent."""
+        """Forget flows whose visitor is silent. Answers do not count: the address may be forged."""
         oldest = self._wheel.clock.seconds() - self._config().flow_idle_s
         self._keep(lambda flow: flow.used_at > oldest)
         self._wheel.add(self, SWEEP_S)
