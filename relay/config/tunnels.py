@@ -29,6 +29,7 @@ class Quota(Section, frozen=True, kw_only=True):
         tuple[Text, ...],
         Meta(description="hosts for HTTP beside those below `domain`: `example.org`, `*.example.org`"),
     ] = ()
+    clients_max: Annotated[Positive, Meta(description="clients at once, also those that are away")] = 64
     tunnels_max: Annotated[Count, Meta(description="tunnels at once")] = 16
     streams_max: Annotated[Positive, Meta(description="connections at once")] = 2048
     bytes_per_s_max: Annotated[Count, Meta(description="bytes per second in each direction; 0: no limit")] = 0

@@ -32,9 +32,9 @@ STEP_S = 0.05
 class Session:
     """What the registry looks at."""
 
-    def __init__(self) -> None:
-        self.identity = Identity("ann", "default", Permissions(EVERYTHING), "test")
-        self.user, self.realm, self.ended = "ann", SimpleNamespace(name="default"), False
+    def __init__(self, user: str = "ann") -> None:
+        self.identity = Identity(user, "default", Permissions(EVERYTHING), "test")
+        self.user, self.realm, self.ended = user, SimpleNamespace(name="default"), False
 
 
 class Timed(SynchronousTestCase):
@@ -121,6 +121,18 @@ class Timed(SynchronousTestCase):
         self.run_for(46)
         self.assertEqual(visitor.events, ["closed the client was away for too long (tunnels.away_s)"])
         self.assertEqual((self.registry.names, self.registry.carriers, self.tunnel.account.streams), ({}, {}, 0))
+
+    def test_clients_of_one_user(self) -> None:
+        """They leave room for other users; who comes back needs no new place, and who goes frees one."""
+        self.begin(Quota(clients_max=1))
+        again: Any = Session()
+        bob: Any = Session("bob")
+        error = self.assertRaises(errors.LimitExceeded, self.registry.lease, again, "")
+        self.assertIn("clients_max of the quota", str(error))
+        self.registry.lease(bob, "")
+        self.assertEqual(self.registry.lease(again, self.ticket).ticket, self.ticket)
+        self.carrier.close("gone")
+        self.assertNotEqual(self.registry.lease(self.session, "").ticket, self.ticket)
 
     def test_a_quiet_connection_stays(self) -> None:
         """Pings keep it."""

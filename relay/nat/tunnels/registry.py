@@ -73,9 +73,7 @@ class Registry:
         if before is not None and before is not carrier:
             before.close("the session has asked for another carrier")
         if carrier is None:
-            if len(self.carriers) >= config.clients_max:
-                text = f"the node has {len(self.carriers)} clients with tunnels, its limit (tunnels.clients_max)"
-                raise errors.LimitExceeded(text, temporary=True)
+            self._check_room(session)
             windows = Windows(config.streams_max, config.window_bytes_max, config.windows_bytes_max)
             lease = Lease(self._random_bytes(TICKET_BYTES // 2).hex(), config.away_s, windows)
             carrier = self.carriers[lease.ticket] = Carrier(
@@ -156,6 +154,18 @@ class Registry:
                 self.close(tunnel)
         else:
             carrier.cut()
+
+    def _check_room(self, session: Session) -> None:
+        """For one more carrier. Raises ``LimitExceeded``."""
+        if len(self.carriers) >= self.accounts.config.clients_max:
+            text = f"the node has {len(self.carriers)} clients with tunnels, its limit (tunnels.clients_max)"
+            raise errors.LimitExceeded(text, temporary=True)
+        now = self._wheel.clock.seconds()
+        account = self.accounts.of(session.identity, now)
+        alike = (each.identity for each in self.carriers.values() if each.identity.user == session.user)
+        if sum(self.accounts.of(each, now) is account for each in alike) >= account.quota.clients_max:
+            text = f"at most {account.quota.clients_max} clients with tunnels (clients_max of the quota)"
+            raise errors.LimitExceeded(text, temporary=True)
 
     def _ended(self, carrier: Carrier) -> None:
         del self.carriers[carrier.lease.ticket]
