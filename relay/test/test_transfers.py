@@ -266,6 +266,21 @@ class Liars(Transfers):
         third = receiver.offered("ann", Offer("c", 1, root_of(b"")))
         await self.refused(errors.LimitExceeded, "2 files at once", third)
 
+    @scene
+    async def test_unanswered_offers(self) -> None:
+        """Those of one sender leave room for others; when they are declined, it has its places again."""
+        verdict = asyncio.get_running_loop().create_future()
+        receiver = Receiver(await self.client("l8"), self.inbox, lambda incoming: incoming.user == "ann" or verdict)
+        await self.stack.enter_async_context(receiver)
+        offers = [Offer(f"f{number}", 1, root_of(b"")) for number in range(receiving.TRANSFERS_MAX)]
+        waiting = [asyncio.create_task(receiver.offered("eve", each)) for each in offers]
+        await self.refused(errors.LimitExceeded, "8 files of one sender", waiting[-1])
+        await receiver.offered("ann", offers[0])
+        verdict.set_result(False)
+        ends = await asyncio.gather(*waiting, return_exceptions=True)
+        self.assertEqual([type(each) for each in ends], [errors.Refused] * 8 + [errors.LimitExceeded] * 8)
+        await self.refused(errors.Refused, "declined", receiver.offered("eve", offers[-1]))
+
 
 class InTheStore(Transfers):
     """The receiver is away."""

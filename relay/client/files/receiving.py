@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 
 TRANSFERS_MAX: Final = 16
 """Files that arrive or wait to be accepted, at once."""
+SENDER_TRANSFERS_MAX: Final = 8
+"""Of these, from one user."""
 IDLE_S: Final = 30.0
 """A transfer that gets nothing for so long gives way to another."""
 DIRECT_WINDOW_BYTES: Final = 4_194_304
@@ -88,6 +90,8 @@ class Receiver:
         self._window_bytes = window_bytes
         self._transfers: dict[str, _Transfer] = {}
         self._opening: dict[str, asyncio.Task[_Transfer | None]] = {}
+        self._offered_by: dict[str, str] = {}
+        """The sender of each that is opening."""
         self._stops: list[Callable[[], object]] = []
 
     async def __aenter__(self) -> Self:
@@ -138,9 +142,10 @@ class Receiver:
             transfer = None
         if transfer is None:
             if mark not in self._opening:
-                self._make_room()
+                self._make_room(user)
+                self._offered_by[mark] = user
                 task = self._opening[mark] = asyncio.create_task(self._open(mark, user, offer))
-                task.add_done_callback(lambda _: (self._opening.pop(mark), task.cancelled() or task.exception()))
+                task.add_done_callback(lambda _: self._opened(mark))
             # A sender that breaks off meanwhile and offers again gets the same answer.
             transfer = await asyncio.shield(self._opening[mark])
         session = self._client.welcome.session
@@ -185,12 +190,22 @@ class Receiver:
         oldest = time.monotonic() - IDLE_S
         return self._window_bytes // max(1, sum(each.used_at > oldest for each in self._transfers.values()))
 
-    def _make_room(self) -> None:
+    def _opened(self, mark: str) -> None:
+        del self._offered_by[mark]
+        task = self._opening.pop(mark)
+        if not task.cancelled():
+            task.exception()  # it is for the sender, who may have gone
+
+    def _make_room(self, user: str) -> None:
         oldest = time.monotonic() - IDLE_S
         for mark in [mark for mark, each in self._transfers.items() if each.used_at < oldest and not each.finishing]:
             self._transfers.pop(mark).part.close()
-        if len(self._transfers) + len(self._opening) >= TRANSFERS_MAX:
+        senders = self._offered_by | {mark: each.user for mark, each in self._transfers.items()}
+        if len(senders) >= TRANSFERS_MAX:
             raise errors.LimitExceeded(f"the receiver takes {TRANSFERS_MAX} files at once", temporary=True)
+        if list(senders.values()).count(user) >= SENDER_TRANSFERS_MAX:
+            text = f"the receiver takes {SENDER_TRANSFERS_MAX} files of one sender at once"
+            raise errors.LimitExceeded(text, temporary=True)
 
     async def _open(self, mark: str, user: str, offer: Offer) -> _Transfer | None:
         """None: the file is here already."""
