@@ -204,6 +204,8 @@ class DriverTests(ProxyNode):
         self.assertEqual(
             (refused, self.ask("/", "other"), self.ask("/admin", "app.example/x")), ([403] * 3 + [400] * 2, 404, 400)
         )
+        self.assertEqual([self.ask(each) for each in ("/admin;x", "/;x/admin")], [400, 400])
+        self.assertEqual(self.ask("/x;y")["path"], "/x;y")
         body = os.urandom(1000) * (LARGE // 1000)
         self.assertEqual(hashlib.sha256(self.ask(body=body)).digest(), hashlib.sha256(body).digest())
         websocket = self.websocket()

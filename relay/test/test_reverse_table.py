@@ -51,6 +51,13 @@ class RouteTests(ProxyCase):
         self.assertEqual(status(self.get("/admin", address="10.1.0.1")), 403)
         self.assertEqual((self.served("/admin", address="10.2.0.1"), self.served("/.x/a..b")), ("r1:1", "r0:1"))
 
+    def test_parameters(self):
+        """Some backends read ``/a;x/b`` as ``/a/b``. Behind a route's path they are the backend's matter."""
+        self.routes({}, {"path": "/a/b", "allow": ["10.0.0.0/8"]})
+        for path in ("/a/b;x", "/a/b;", "/a/b%3Bx/c", "/a;x/b", "/;x/a/b", "/a;x%2fy/b"):
+            self.assertEqual(status(self.get(path)), 400, path)
+        self.assertEqual((status(self.get("/a/b/c;x")), self.served("/a/c;x")), (403, "r0:1"))
+
     def test_strip_prefix(self):
         """The rest stays as it was written."""
         self.routes({"path": "/api", "strip_prefix": True})

@@ -260,7 +260,7 @@ class HAProxy(Driver):
         for rule in plan.rules:
             host = pattern_of(rule.host).replace("*", "[^/]+") or "[^/]*"
             slot = "node" if rule.pool == NODE else self._slots[rule.pool]
-            lines.append(f"^{host}{pattern_of(rule.prefix)}(/|$) {slot}|{rule.prefix.count('/') * rule.strip}\n")
+            lines.append(f"^{host}{rule.pattern()} {slot}|{rule.prefix.count('/') * rule.strip}\n")
         return lines
 
 

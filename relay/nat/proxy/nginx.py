@@ -127,7 +127,7 @@ def rendered(plan: Plan, options: config.Proxy) -> Iterator[str]:
         yield from (f"    {each}" for each in options.outside.directives)
         fitting = set(patterns_of(host))
         for rule in [*(each for each in plan.rules if each.host in fitting), Rule("", "", NODE)]:
-            yield f'    location ~ "^{pattern_of(rule.prefix)}(/|$)" {{'
+            yield f'    location ~ "^{rule.pattern()}" {{'
             yield from (f"        {each}" for each in _location(rule, plan, upstreams))
             yield "    }"
             if not rule.prefix:

@@ -53,6 +53,12 @@ class Rule(NamedTuple):
     pool: str
     strip: bool = False
 
+    def pattern(self) -> str:
+        """A regular expression for the beginning of its paths. Whether a path with ``;`` leads to a route of the
+        node's, only the node can tell."""
+        plain = f"{pattern_of(self.prefix)}(/|$)"
+        return f"({plain}|/[^;]*;)" if self.pool == NODE and self.prefix else plain
+
 
 class Server(NamedTuple):
     """A backend. ``name``: what its cookie says; ``share``: its weight of the moment."""

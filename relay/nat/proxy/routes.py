@@ -2,6 +2,7 @@
 
 Paths are compared as a backend would read them, with ``%61`` as ``a`` and ``//`` as ``/``; so no other spelling leads
 around a route's ``allow``. A path with ``.`` or ``..`` as a segment is refused, because backends differ on what it is.
+They differ on ``;`` too, so a path is refused that has another route when its parameters are left out.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ EXACT: Final = 1000
 """How exact a host without ``*`` is: more than the longest one with."""
 
 _SLASHES: Final = re.compile(r"//+")
+_PARAMETERS: Final = re.compile(r";[^/]*")
 _DOTS: Final = re.compile(r"[/\\]\.\.?(?:[/\\;]|\Z)")
 
 Rank = tuple[int, int, int]
@@ -103,7 +105,17 @@ class Routes:
 
 def first_for(entries: list[Entry], path: str) -> Entry | None:
     """The first of ``entries`` that takes ``path``. Raises ``Refused``."""
-    path = plain_path(path)
+    plain = plain_path(path)
+    entry = _first(entries, plain)
+    if ";" in plain:
+        # A backend may take parameters off before it decodes, or after.
+        for bare in (plain_path(_PARAMETERS.sub("", path)), _SLASHES.sub("/", _PARAMETERS.sub("", plain))):
+            if _first(entries, bare) is not entry:
+                raise Refused(HTTPStatus.BAD_REQUEST, "the path has ; in a segment that chooses its route")
+    return entry
+
+
+def _first(entries: list[Entry], path: str) -> Entry | None:
     for entry in entries:
         if path.startswith(entry.below) or path == entry.prefix:
             return entry
