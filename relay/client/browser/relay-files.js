@@ -16,6 +16,7 @@ const WINDOW = 3 * PIECE * 1.5; // base64 makes it 768 KiB
 const HEAD = 48;
 const SIZE_MAX = 2 ** 40;
 const TRANSFERS_MAX = 16;
+const SENDER_TRANSFERS_MAX = 8;
 const BEGUN_MAX = 8;
 const DAMAGED_MAX = 3;
 const IDLE_MS = 30_000;
@@ -199,7 +200,7 @@ class Chunks {
 
 class Receiver {
   constructor(client, chunks, options) {
-    Object.assign(this, { client, chunks, options, transfers: new Map(), opening: 0 });
+    Object.assign(this, { client, chunks, options, transfers: new Map(), opening: new Set() });
   }
 
   async offered(user, offer) {
@@ -224,12 +225,14 @@ class Receiver {
 
   async admit(incoming, missing) {
     for (const [mark, each] of this.transfers) if (performance.now() - each.usedAt > IDLE_MS) this.transfers.delete(mark);
-    if (this.transfers.size + this.opening >= TRANSFERS_MAX) throw failure("limit", `the receiver takes ${TRANSFERS_MAX} files at once`, true);
-    this.opening += 1;
+    if (this.transfers.size + this.opening.size >= TRANSFERS_MAX) throw failure("limit", `the receiver takes ${TRANSFERS_MAX} files at once`, true);
+    const own = [...this.transfers.values(), ...this.opening].filter((each) => each.user === incoming.user);
+    if (own.length >= SENDER_TRANSFERS_MAX) throw failure("limit", `the receiver takes ${SENDER_TRANSFERS_MAX} files of one sender at once`, true);
+    this.opening.add(incoming);
     try {
       if (!(await this.options.accept(incoming))) throw failure("refused", `the receiver has declined ${incoming.name}`);
     } finally {
-      this.opening -= 1;
+      this.opening.delete(incoming);
     }
     const { quota = Infinity, usage = 0 } = (await navigator.storage?.estimate()) ?? {};
     if (missing > quota - usage) throw failure("limit", "the receiver's disk has no room for the file");
