@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final, Protocol
 
 from twisted.logger import Logger
@@ -181,14 +182,14 @@ class Outbox:
 
     def _load(self, after: int) -> None:
         if not self._stopped:
-            self._store.load(self.config.realm, self._queue, after, LOAD_MAX, False, self._found)
+            self._store.load(self.config.realm, self._queue, after, LOAD_MAX, False, partial(self._found, after))
 
-    def _found(self, items: Sequence[Item] | RelayError) -> None:
+    def _found(self, after: int, items: Sequence[Item] | RelayError) -> None:
         if self._stopped:
             return
         if isinstance(items, RelayError):
             log.error("{name}: the store cannot be read: {error}", name=self._label, error=str(items))
-            self._wheel.after(RELOAD_S, self.start)
+            self._wheel.after(RELOAD_S, partial(self._load, after))
             return
         damaged = []
         for item in items:

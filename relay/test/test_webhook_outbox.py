@@ -11,7 +11,7 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bridges.lanes import OVERHEAD_BYTES, Group
-from relay.bridges.outbox import LOAD_MAX, Outbox
+from relay.bridges.outbox import LOAD_MAX, RELOAD_S, Outbox
 from relay.config.store import Store
 from relay.core.metrics import DeliveryCounts
 from relay.core.wheel import Wheel
@@ -276,6 +276,18 @@ class RestartTests(SynchronousTestCase):
         world.clock.advance(0)
         self.assertEqual(world.counts.waiting, count)
         self.assertEqual(len(told(world.next())), 100)
+
+    def test_a_later_part_cannot_be_read(self):
+        """Reading goes on where it failed: the parts before are not told twice."""
+        world = World()
+        world.take(*["ax"] * (LOAD_MAX + 7))
+        world.outbox.stop()
+        world.start()
+        failing = self.patch(world.store, "load", lambda *args: args[-1](Unavailable("busy")))
+        world.clock.advance(0)
+        failing.restore()
+        world.clock.pump([RELOAD_S, 1, 1])
+        self.assertEqual(world.counts.waiting, LOAD_MAX + 7)
 
     def test_store_cannot_be_read(self):
         """The store is asked again; meanwhile events are kept in memory."""
