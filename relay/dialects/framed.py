@@ -25,6 +25,9 @@ ANSWERS: Final = (kinds.REPLY, kinds.ERROR)
 TOLD: Final = (kinds.PUSH, kinds.EVENT)
 KINDS: Final = {"call": kinds.PULL, "push": kinds.PUSH, "publish": kinds.PUBLISH}
 """What a table of the configuration may make of a frame."""
+UNPACKED_BYTES_FREE: Final = 65_536
+"""So much may come of a frame of any size: small bodies pack very well."""
+UNPACK_LIMITS: Final = "limits.frame_bytes_max, limits.inflate_ratio_max"
 
 
 class _Said(msgspec.Struct):
@@ -81,6 +84,11 @@ class Framed(Machine, Generic[Note]):
                 at += size
         except RemoteProtocolError as error:
             self.failed = error
+
+    def unpacked_max(self, frame: bytes) -> int:
+        """How many bytes what is compressed in ``frame`` may become."""
+        by_ratio = max(len(frame) * self.setting.limits.inflate_ratio_max, UNPACKED_BYTES_FREE)
+        return min(by_ratio, self.frame_bytes_max)
 
     def ask(self, note: Note) -> int:
         """The ``seq`` of a request to the core."""

@@ -161,6 +161,12 @@ class Peers(FramedCase):
         self.core.guest("bob").send(kinds.PUSH, "push.status", "x", session=list(self.core.hub.sessions)[-2])
         self.assertEqual(self.said(new), STATUS)
 
+    def test_packed_too_well(self) -> None:
+        """A small frame does not make the node unpack a large one."""
+        client = self.door.connect()
+        self.said(client, frames.write(V6, Frame(PUSH, b"1", "/heartbeat", JSON, bytes(500_000), pipe=b"g")))
+        self.assertEqual(client.ended, "half")
+
     def test_channels_and_users(self) -> None:
         """By routes and metadata of relay's own."""
         client = self.door.connect()

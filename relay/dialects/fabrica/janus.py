@@ -56,13 +56,13 @@ class Janus(Packs):
         """As ``Framed``."""
         pack = frame[LENGTH_BYTES:]
         if not self._answer:
-            return (self._handshake(packets.from_protobuf(pack, self.frame_bytes_max)),)
+            return (self._handshake(packets.from_protobuf(pack, self.unpacked_max(pack))),)
         if not self._welcomed:
             raise RemoteProtocolError("a pack before the answer to the handshake")
         plain = pack if self._cipher is None else unsealed(self._cipher, pack)
         if plain is None:
             raise RemoteProtocolError("a pack is not sealed by the key of the handshake")
-        packet = packets.from_protobuf(plain, self.frame_bytes_max)
+        packet = packets.from_protobuf(plain, self.unpacked_max(pack))
         if self._cipher is not None and packet.index != self._index:
             raise RemoteProtocolError(f"a packet has the index {packet.index}, not {self._index}")
         self._index += 1

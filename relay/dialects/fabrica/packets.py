@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from relay.dialects.framed import whole
+from relay.dialects.framed import UNPACK_LIMITS, whole
 from relay.errors import FrameTooLarge, RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -70,7 +70,7 @@ def from_protobuf(pack: bytes, bytes_max: int) -> Packet:
         except zlib.error as error:
             raise RemoteProtocolError(f"the data of a packet: {error}") from None
         if len(data) > bytes_max:
-            raise FrameTooLarge(f"a packet unpacks to more than {bytes_max} bytes (limits.frame_bytes_max)")
+            raise FrameTooLarge(f"a packet unpacks to more than {bytes_max} bytes ({UNPACK_LIMITS})")
         if not unpacking.eof:
             raise RemoteProtocolError("the compressed data of a packet have no end")
     return Packet(data=data, **{key: fields.number(number) for key, number in NUMBERS.items()})

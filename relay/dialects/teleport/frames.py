@@ -26,7 +26,7 @@ from urllib.parse import parse_qsl, quote
 
 import msgspec
 
-from relay.dialects.framed import text_of
+from relay.dialects.framed import UNPACK_LIMITS, text_of
 from relay.errors import FrameTooLarge, LimitExceeded, RemoteProtocolError
 
 CALL: Final = 1
@@ -229,7 +229,7 @@ def _inflated(data: bytes, bytes_max: int) -> bytes:
     except zlib.error as error:
         raise RemoteProtocolError(f"gzip: {error}") from None
     if len(data) > bytes_max:
-        raise FrameTooLarge(f"a frame unpacks to more than {bytes_max} bytes (limits.frame_bytes_max)")
+        raise FrameTooLarge(f"a frame unpacks to more than {bytes_max} bytes ({UNPACK_LIMITS})")
     return data
 
 

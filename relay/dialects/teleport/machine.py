@@ -75,8 +75,8 @@ class Teleport(Framed[Frame]):
     def take(self, data: bytes) -> Iterable[Message]:
         """As ``Framed``."""
         if self._version is None:
-            self._version = frames.version_of(data, self.frame_bytes_max)
-        frame = frames.read(self._version, data, self.frame_bytes_max)
+            self._version = frames.version_of(data, self.unpacked_max(data))
+        frame = frames.read(self._version, data, self.unpacked_max(data))
         if not self._greeted:
             return self._log_in(frame)
         if frame.type in (CALL, PUSH):
