@@ -75,7 +75,8 @@ def _of(shape: inspect.Type) -> Strategy:
             return st.sampled_from(found.values)
         case inspect.StrType():
             if found.pattern is not None:
-                return st.from_regex(found.pattern).filter(lambda each: "\n" not in each)
+                least = found.min_length or 0
+                return st.from_regex(found.pattern).filter(lambda each: "\n" not in each and len(each) >= least)
             return st.text(min_size=found.min_length or 0, max_size=12)
         case inspect.IntType():
             return st.integers(found.ge if found.ge is not None else 1, found.le)
