@@ -239,3 +239,22 @@ class RefusedElsewhere(SynchronousTestCase):
         seq = guest.send(kinds.ACK, "jobs", offset=7)
         cluster.run()
         self.assertEqual((guest.answer(seq).kind, [each.user for each in refusals]), (kinds.ERROR, ["ann"]))
+
+
+class SettledLate(SynchronousTestCase):
+    """The store answers when the queue is another node's."""
+
+    def test_acknowledgement(self):
+        """It is answered, and the message does not come again."""
+        cluster = Cluster(2, QueueRule(pattern="**"), leader=1)
+        guest = cluster.nodes[1].core.guest("ann")
+        guest.send(kinds.CONSUME, "jobs")
+        guest.send(kinds.PUSH, "job", b"x", queue="jobs")
+        cluster.run(0.1)
+        (got,) = guest.take(kinds.PUSH)
+        seq = guest.send(kinds.ACK, "jobs", offset=got.get(kinds.OFFSET))
+        cluster.lead(0)
+        cluster.run(0.1)
+        cluster.lead(2)
+        cluster.run(2.0)
+        self.assertEqual((guest.answer(seq).kind, guest.take(kinds.PUSH)), (kinds.REPLY, []))

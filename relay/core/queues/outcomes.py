@@ -164,9 +164,8 @@ class Outcomes:
         """The store has a settlement, or could not take it."""
         queue, desk, error = entry.queue, self._desk, settle.error
         queue.settling -= 1
-        if settle.action != RETRY and entry.state == SETTLING:
-            window = queue.window
-            assert window is not None
+        window = queue.window  # None: another node leads the queue by now
+        if settle.action != RETRY and entry.state == SETTLING and window is not None:
             if error is None or isinstance(error, errors.NotFound):
                 window.settled(entry, queue.reading)
                 if queue.waiting:
