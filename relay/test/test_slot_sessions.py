@@ -183,6 +183,18 @@ class JoiningTests(Case):
         self.all.kill(1)
         self.assertEqual(self.payloads(self.connected(3, "ann", clean=False)), [b"1"])
 
+    def test_unknown_version(self):
+        """The first session waits for a node that was not heard: an earlier version would lose its place in the log."""
+        self.begin()
+        self.all.kill(3)
+        self.all.kill(1)
+        self.all.restart(1)
+        self.away()
+        self.all.run(3)
+        self.assertFalse(self.all.orphans[2].any_held)
+        self.all.restart(3)
+        self.all.until(lambda: self.all.orphans[2].any_held)
+
 
 class WillTests(Case):
     """Of sessions that are not stored."""

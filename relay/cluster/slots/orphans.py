@@ -49,6 +49,8 @@ class Orphans:
         self, slots: Slots, exchange: Exchange, clock: IReactorTime, holder: str,
         adopted: Callable[[StoredSession], object],
     ) -> None:  # fmt: skip
+        self.any_held = False
+        """Whether a session was ever seen in a group."""
         self._slots = slots
         self._neighbours = exchange.neighbours
         self._clock = clock
@@ -104,6 +106,7 @@ class Orphans:
     def _holders(self, slot: Slot, holders: list[str] | RelayError) -> None:
         if isinstance(holders, RelayError) or self._next is None:
             return
+        self.any_held = self.any_held or bool(holders)
         now_s, number = self._clock.seconds(), slot.number
         seen, before = self._seen.get(number, ()), self._due.get(number, {})
         there = self._seen[number] = set(filter(self._there, holders))

@@ -22,6 +22,7 @@ from relay.cluster.slots.orphans import Orphans, slot_of
 from relay.cluster.slots.pieces import PIECE_BYTES, PIECE_ITEMS
 from relay.cluster.slots.ports import Applied
 from relay.cluster.slots.slots import Slot, Slots
+from relay.config.cluster import MEMBERS
 from relay.errors import RelayError, Unavailable
 from relay.lasting import ISessionHolder, ISessionStore, ISharedSessions
 from relay.records import Change, Held, StoredSession
@@ -105,7 +106,9 @@ class SlotSessions:
         self.on_lost: list[Callable[[int], object]] = []
         """Hear the numbers of sessions that another node has taken, as the core does."""
         self._slots = slots
-        self._knows = exchange.delivery.knows
+        self._exchange = exchange
+        self._readers = {exchange.delivery.node}
+        """The nodes that have said that they know sessions."""
         self._holder = holder
         self._bytes_max = command_bytes_max
         self._own = own
@@ -119,6 +122,7 @@ class SlotSessions:
         self._core: ISessionHolder | None = None
         self._orphans = Orphans(slots, exchange, clock, holder, self._adopted)
         slots.on_other.append(self._other)
+        exchange.follow(lambda node: None, self._met)
 
     def serve(self, core: ISessionHolder) -> Orphans:
         """``core`` hears of sessions that come and go, once what is returned is started."""
@@ -166,12 +170,11 @@ class SlotSessions:
             elif each.ended:
                 self._leave_own(each.number)
         known = [each for each in batch if each.number in self._devices]
-        if known and not self._knows(SESSIONS):
-            raise Unavailable("a node of the cluster is of an earlier version, which does not keep sessions")
         limit = min(PIECE_BYTES, self._bytes_max // 2)
         for each in known:
             slot = slot_of(self._slots, self._devices[each.number])
             if slot.number not in groups:
+                self._check_versions(slot)
                 groups[slot.number] = slot, _Commands(holder, limit, self._bytes_max - 2 * ROW_BYTES)
             groups[slot.number][1].add(each, each.number in self._new)
         refused = None
@@ -184,6 +187,23 @@ class SlotSessions:
             yield from ((slot, each) for each in commands.all)
         if refused is not None:
             raise refused
+
+    def _met(self, node: int) -> None:
+        about = self._exchange.neighbours.by_node[node].about
+        if about is not None and SESSIONS in about.knows and node not in MEMBERS:
+            self._readers.add(node)
+
+    def _check_versions(self, slot: Slot) -> None:
+        """Raises ``Unavailable`` unless all who have the group can read these commands. One who cannot would pass over
+        all later ones of this node, publications too, as if they stood behind a gap."""
+        if not self._exchange.delivery.knows(SESSIONS):
+            raise Unavailable("a node of the cluster is of an earlier version, which does not keep sessions")
+        if self._orphans.any_held:
+            return  # who stored the first one has made sure
+        status = slot.group.status()
+        for node in (*status.voters, *status.learners):
+            if node not in self._readers and node not in MEMBERS:
+                raise Unavailable(f"node {node} may be of an earlier version: start it, upgrade it or remove it")
 
     def _stored(
         self, batch: _Batch, command: Sessions, unknown: set[int], entry: Applied | None, error: RelayError | None
