@@ -24,7 +24,7 @@ from relay.cluster.messages.ways import HUB, LEAF, Path
 from relay.cluster.tokens import Ticket, make_token, read_token, ticket_of
 from relay.config import Config
 from relay.config.cluster import MEMBERS, Cluster, ClusterMembers, ClusterPeer
-from relay.errors import Conflict, NotFound, Unavailable
+from relay.errors import Conflict, NotFound, RelayError, Unavailable
 from relay.node.check_nodes import check_cluster
 from relay.test.cluster_processes import ClusterProcesses
 from relay.test.group_cluster import GroupCluster
@@ -214,9 +214,7 @@ class Nodes(SynchronousTestCase):
         one, other = self.member(secret=SECRET.decode()), self.member(token=made.output.strip())
         groups = self.ask("show", at=other)["groups"]
         self.assertEqual([bool(each["learners"]) for each in groups], [True] * 4, "it is ready when it has joined")
-        views = self.well(5)["views"]
-        leaves = [each for view in views for each in view["sees"]["nodes"] if each["via"] and not each["address"]]
-        self.assertEqual([each["member"] for each in leaves], ["member"] * 2, "who has a token is reached by a hub")
+        self.first.wait_until(lambda: self.behind_hubs() == ["member"] * 2)  # who has a token is reached by a hub
         asyncio.run(self.talk(one, other))
         shown = self.command("--wait", "60")
         self.assertEqual(shown.returncode, 0, shown.stdout + shown.stderr)
@@ -227,6 +225,11 @@ class Nodes(SynchronousTestCase):
         known = json.loads((self.first.folder / "data" / "cluster" / "identity.json").read_text())["known"]
         self.assertEqual(sorted(known), ["2", "3"])
         self.replace_a_voter()
+
+    def behind_hubs(self) -> list[str]:
+        """What those are that a node does not dial; for a moment also a member that a voter has yet to dial back."""
+        seen = [each for view in self.well(5)["views"] for each in view["sees"]["nodes"]]
+        return [each["member"] for each in seen if each["via"] and not each["address"]]
 
     def replace_a_voter(self) -> None:
         """The status fails from the loss of a node until no group counts it any more, on any node."""
@@ -240,7 +243,8 @@ class Nodes(SynchronousTestCase):
         groups = [each for view in self.well(3)["views"] for each in view["sees"]["groups"]]
         self.assertEqual([each["voters"] for each in groups], [["1", "2", "4"]] * 12)
         self.first.wait_until(lambda: self.tried("transfer", node=4, group=3) == {"leader": "4"})
-        self.assertRaises(NotFound, self.ask, "transfer", node=4, group=9)
+        with self.assertRaises(NotFound):
+            self.first.wait_until(lambda: self.tried("transfer", node=4, group=9) is not None)
 
     def changed(self, change: str, node: int, voters: str) -> bool:
         """Ask for a change of the first group; whether it is so, by this call or an earlier one."""
@@ -249,10 +253,12 @@ class Nodes(SynchronousTestCase):
         return "".join(keys["voters"]) == voters and "4" in keys["voters"] + keys["learners"]
 
     def tried(self, operation: str, **request: Any) -> Any:  # Any: JSON
-        """None when it was refused: a node has to catch up first, or there is an election."""
+        """None when it was refused: a node has to catch up first, there is an election, or the leader is late."""
         try:
             return self.ask(operation, **request)
-        except (Conflict, Unavailable):
+        except RelayError as error:
+            if not (isinstance(error, Conflict | Unavailable) or error.outcome == "unknown"):
+                raise
             time.sleep(0.1)
             return None
 

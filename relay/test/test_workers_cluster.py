@@ -84,7 +84,7 @@ class WorkerNodes(SynchronousTestCase):
             heard: list[list[Any]] = [[] for _ in clients]
             for number, each in enumerate(clients):
                 await surely(partial(each.publish, f"{name}.first", 0))
-                await each.subscribe(name, heard[number].append)
+                await surely(partial(each.subscribe, name, heard[number].append))
             await asyncio.gather(*(
                 surely(partial(each.publish, name, at, idempotency_key=f"k{at}")) for at, each in enumerate(clients)
             ))  # fmt: skip
