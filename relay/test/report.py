@@ -14,6 +14,7 @@ from __future__ import annotations
 import faulthandler
 import importlib.util
 import os
+import signal
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -79,6 +80,8 @@ def arguments(given: Sequence[str], environ: Mapping[str, str]) -> list[str]:
 def main() -> None:
     """Run trial; exits with its status."""
     faulthandler.dump_traceback_later(float(os.environ.get("RELAY_TEST_HANG_S") or HANG_S_DEFAULT), exit=True)
+    # A shell's background job ignores SIGINT, and so would the programs that tests end by it.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     sys.argv[1:] = arguments(sys.argv[1:], os.environ)
     scripts: Any = trial  # Any: trial.run makes its options by this module attribute, the one way to give it others
     scripts.Options = Options

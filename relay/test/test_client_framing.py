@@ -231,6 +231,7 @@ class PageTests(unittest.TestCase):
         for name in ClientOptions.__struct_fields__:
             default = getattr(ClientOptions(), name)
             words = {"filters": "none", "tls": "thesystem's", "secure": "nokey", "kcp": "nokey", "tracing": "none"}
+            words["direct"] = "seethere"
             shown = str(default).lower() if isinstance(default, bool) else words.get(name) or f"{default:.10g}"
             self.assertEqual(told.get(name), shown, name)
 
