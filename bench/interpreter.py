@@ -57,7 +57,7 @@ def go_on_in_quickest(build: Path) -> None:
     os.environ[CHOSEN] = wanted
     if os.path.samefile(wanted, sys.executable):
         return
-    home = build / "python"
+    home = build / "interpreter"
     subprocess.run([wanted, "-m", "venv", "--clear", "--without-pip", str(home)], check=True)
     packages = Path(sysconfig.get_path("purelib", vars={"base": str(home)}))
     (packages / "relay-bench.pth").write_text(f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})\n")
