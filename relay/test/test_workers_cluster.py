@@ -52,7 +52,7 @@ class WorkerNodes(SynchronousTestCase):
 
     def test_nodes(self):
         """Messages, histories, queues, keys, operators and wills."""
-        with cluster(before=with_workers, channels=CHANNELS) as self.nodes:
+        with cluster(before=with_workers, channels=CHANNELS, cluster={"profile": "wan"}) as self.nodes:
             asyncio.run(self.all())
 
     async def all(self) -> None:
