@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -14,6 +15,7 @@ from relay.config import Config
 from relay.config.cluster import Cluster, ClusterPeer
 from relay.config.mesh import Mesh
 from relay.config.redis import Redis
+from relay.config.rooms import Rooms
 from relay.errors import ConfigError
 from relay.node.capability import Capabilities, Capability
 from relay.node.parts import capabilities
@@ -96,4 +98,6 @@ class CapabilitiesTests(SynchronousTestCase):
         peers = (ClusterPeer(node=1, address="tcp:a:1"),)
         cluster = Cluster(name="c", node=1, listen="tcp:1", peers=peers)
         config = Config(redis=Redis(), cluster=cluster, mesh=Mesh(secret="s"))
+        anything: Any = (None,)  # Any: only whether a section is there is looked at
+        config = replace(config, registry=anything, bus=anything, bridges=anything, rooms=Rooms(classes=("a:B",)))
         self.assertEqual(rows, [each.__name__ for each in capabilities(config, Place(0, 2, Sockets(2)))])

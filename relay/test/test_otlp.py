@@ -38,13 +38,14 @@ class CollectorTests(TestCase):
 
     async def test_taken(self) -> None:
         """What was made arrives before the end, by one thread, which ends too."""
-        before = threading.active_count()
+        before = set(threading.enumerate())
         way = self.begin()
         self.make(way, 1000)
-        self.assertEqual(threading.active_count(), before + 1)
+        # The collector has one for each request.
+        (own,) = (each for each in set(threading.enumerate()) - before if "process_request" not in each.name)
         await way.close()
         self.assertEqual((len(self.server.spans), way.counts), (1000, (1000, 0)))
-        await self.until(lambda: threading.active_count() == before)
+        await self.until(lambda: not own.is_alive())
 
     async def test_full(self) -> None:
         """Spans that have no room are left out and counted; the log has one line about it."""
