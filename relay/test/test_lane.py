@@ -437,6 +437,25 @@ class SafetyTests(LaneCase):
         if before:
             setattr(thing, name, *before)
 
+    def test_mistake_of_a_dialect(self) -> None:
+        """It costs that one message: neither those behind it, which count as arrived, nor their sender's connection."""
+        self.meet(bob="json", alone=True)
+        side = self.twins.sides[0]
+        peer: Any = session_of(side, "bob").peer
+        encode = peer.encode
+
+        def mistaken(message: Message) -> Any:
+            if message.body == b"bad":
+                raise ZeroDivisionError
+            return encode(message)
+
+        peer.encode = mistaken
+        self.ann.send(asking(kinds.SUBSCRIBE, "room"))
+        self.assertEqual(self.ann.send(*(Message(kinds.PUBLISH, "room", body) for body in (b"a", b"bad", b"b"))), 0)
+        self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
+        self.assertEqual([each.body for each in self.bob.take()], [b"a", b"b"])
+        self.assertFalse(side.transports[self.ann.number].ended)
+
     def test_mutated_frames(self) -> None:
         """Nothing is raised, and nothing logged."""
         self.assertGreater(mutate(1, 1500), 3000)

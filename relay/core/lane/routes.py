@@ -15,6 +15,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
+from twisted.logger import Logger
+
 from relay import errors
 from relay.core.channels import series
 from relay.core.channels.selection import receivers
@@ -36,6 +38,8 @@ from relay.wire.message import Message, Sender
 if TYPE_CHECKING:
     from relay.core.permissions import Action, Permissions
     from relay.core.router import Router
+
+log = Logger()
 
 COMPILED: Final = compiled.prepare is not None
 ACTIONS: Final[dict[int, Action]] = {kinds.PULL: "call", kinds.PUSH: "push", kinds.PUBLISH: "publish"}
@@ -138,7 +142,11 @@ class Lane:
 
     def rest(self, message: Message, others: dict[Session, None]) -> int:
         """Deliver what others have got already to those who need a closer look; how many it reached."""
-        return self.hub.deliver_accepted(message, others, None, None)
+        try:
+            return self.hub.deliver_accepted(message, others, None, None)
+        except Exception:  # noqa: BLE001 - our mistake: one message fails, those behind it in the batch go on
+            log.failure("delivering to {name} has failed", name=message.name)
+            return 0
 
     def store(self, session: Session, route: Route, frames: list[bytes], seqs: list[int]) -> None:
         """Go on with publications to a durable channel; ``frames``: their events."""
