@@ -207,8 +207,8 @@ class Scenes:
         bob.on_direct(taken.append)
         offer = {"generation": 1, "offer": {"key": "", "profile": {}}}
         hasty = [{"generation": number} for number in range(1, 17)]
-        signals: Sequence[object]
-        for signals, words in (([[]], "Expected `object`"), ([offer], "offer.key"), (hasty, "16 attempts")):
+        wrong: dict[str, Sequence[object]] = {"Expected `object`": [[]], "offer.key": [offer], "16 attempts": hasty}
+        for words, signals in wrong.items():
             await ann.pull("$direct.call", {"user": "bob", "ways": ["punch"]})
             await self.until(lambda: taken)
             direct = taken.pop()
