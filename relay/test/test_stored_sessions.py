@@ -197,7 +197,8 @@ class Restarts(SynchronousTestCase):
         node.core.clock.advance(0)
         again = Node(self.disk, -20 * 365 * 86_400.0)
         self.assertEqual(len(again.core.hub.sessions), 1)
-        again.core.pass_time(AWAY_S + 1)
+        again.core.clock.advance(AWAY_S)
+        again.core.pass_time(1)
         again.core.clock.advance(0)
         self.assertEqual((again.core.hub.sessions, self.disk.sessions), ({}, {}))
 
