@@ -9,7 +9,7 @@ from relay.admin.desk import Caller, Desk
 from relay.admin.table import node as table
 from relay.admin.table.node import CheckConfig, ConfigChanges, ConfigShown, ReloadConfig, SettingShown, ShowConfig
 from relay.config.types import Sent
-from relay.errors import BadBody, ConfigError, Unsupported
+from relay.errors import BadBody, ConfigError, Conflict, Unsupported
 
 Changes = tuple[list[str], list[str]]
 """Settings that a running node takes over, and those for which it has to be started again."""
@@ -57,5 +57,6 @@ class ConfigOperations:
         try:
             live, restart = what(self._file)
         except ConfigError as error:
-            raise BadBody(str(error)) from None
+            # A text with a mistake is a good request: no schema can say what a configuration is.
+            raise (Conflict if sent else BadBody)(str(error)) from None
         return ConfigChanges(live=tuple(live), restart=tuple(restart))

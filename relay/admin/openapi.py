@@ -26,6 +26,8 @@ ABOUT: Final = (
 NAME_SCHEMA: Final = {"pattern": NAME_PATTERN, "maxLength": NAME_BYTES_MAX}
 BODIES: Final = (("body", "text"), ("body", "data"), ("text", "data"))
 """Fields that exclude one another."""
+PARAMETER_LETTERS_MAX: Final = 4096
+"""A field that may be longer has no room in an address."""
 
 
 def _given(*names: str) -> Schema:
@@ -143,7 +145,7 @@ def _get(operation: Operation[Any, Any], schema: Schema, answered: Schema) -> Sc
     parameters = [
         {"name": name, "in": "query", "required": name in schema.get("required", ()), "schema": each}
         for name, each in schema["properties"].items()
-        if each.get("type") != "object"
+        if each.get("type") != "object" and each.get("maxLength", 0) <= PARAMETER_LETTERS_MAX
     ]
     return {**_common(operation, answered, ".get"), "parameters": parameters}
 

@@ -43,8 +43,6 @@ SHOWN_MAX: Final = 250
 """Rows of a list that are made before others have their turn."""
 CHANGED_MAX: Final = 20
 """Sessions that are changed before others have their turn."""
-CODE_MIN: Final = 3000
-"""What is lower belongs to WebSocket itself."""
 NAMES_MAX: Final = 100
 """Channels and procedures that are named of one session."""
 
@@ -64,12 +62,12 @@ class SessionOperations:
 
     async def _list(self, wanted: ListSessions, caller: Caller) -> SessionPage:
         """Sessions, the newest first; from where ``wanted.after`` says on, whatever has ended meanwhile."""
+        newest = Newest(wanted.after, wanted.limit)
         if wanted.order == "waiting":
             slow: list[Session] = []
             async for found in self._find(wanted, caller):
                 slow = heapq.nlargest(wanted.limit, [*slow, *found], _waiting)
             return SessionPage(sessions=await self._all_shown(slow))
-        newest = Newest(wanted.after, wanted.limit)
         async for found in self._find(wanted, caller, newest):
             for session in found:
                 newest.take(session)
@@ -87,8 +85,8 @@ class SessionOperations:
 
     async def _end(self, wanted: EndSessions, caller: Caller) -> SessionsChanged:
         """Close sessions as ``kicked``."""
-        if wanted.code and wanted.code < CODE_MIN:
-            raise errors.BadBody(f"code must be {CODE_MIN} to {table.CODE_MAX}")
+        if wanted.code and wanted.code < table.CODE_MIN:
+            raise errors.BadBody(f"code must be {table.CODE_MIN} to {table.CODE_MAX}")
         sessions = await self._chosen(wanted, caller)
         if wanted.code:
             sessions = list(sessions)

@@ -66,10 +66,13 @@ class ProxyOperations:
 
     async def _set(self, wanted: table.SetProxyTable, caller: Caller) -> table.ProxyVersion:
         running = self._for(caller)
-        new = read_part(whole(wanted.table), "table", "{routes: [...], pools: [...]}", "proxy").proxy
+        try:
+            new = read_part(whole(wanted.table), "table", "{routes: [...], pools: [...]}", "proxy").proxy
+        except errors.BadBody as error:
+            raise errors.Conflict(str(error)) from None
         found = Table(routes=new.routes, pools=new.pools)
         if new != type(new)(routes=new.routes, pools=new.pools):
-            raise errors.BadBody("table: expected routes and pools only; other settings belong in the configuration")
+            raise errors.Conflict("table: expected routes and pools only; other settings belong in the configuration")
         newest = running.versions.newest
         if wanted.if_version not in (0, newest.number):
             raise errors.Conflict(f"version {newest.number} of the table is in force, not {wanted.if_version}")

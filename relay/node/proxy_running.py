@@ -106,7 +106,7 @@ class Running:
             self._take_file(self._config)
             try:
                 self.check(self.versions.newest.table)  # under other limits, or for another driver, than it was set
-            except errors.BadBody as error:
+            except errors.Conflict as error:
                 raise errors.ConfigError(f"the proxy's table in the data directory (tables.json): {error}") from None
             self.proxy.use(self.versions.newest.table)
         if self.driver is not None:
@@ -122,12 +122,12 @@ class Running:
             self.proxy.use(self.versions.newest.table)
 
     def check(self, table: Table) -> None:
-        """Raises ``BadBody`` for a table that cannot be used."""
+        """Raises ``Conflict`` for a table that cannot be used."""
         found = list(tables.problems(table, self.proxy.options))
         if not found and self.driver is not None:
             found = list(self.driver.problems(table))
         if found:
-            raise errors.BadBody("; ".join(found[:PROBLEMS_MAX]))
+            raise errors.Conflict("; ".join(found[:PROBLEMS_MAX]))
 
     async def change(self, table: Table, by: str, what: str) -> Version:
         """Go by ``table``; returns when the driver does. Raises ``RelayError``."""

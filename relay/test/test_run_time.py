@@ -231,7 +231,7 @@ class NodeTests(SynchronousTestCase):
         text = self.node.file.read_text()
         self.assertEqual(operate(self.node, "node.check", {"text": text}), operate(self.node, "node.check", {}))
         wrong = "limits:\n  frame_byte_max: 1\nlisteners:\n- {address: 'tcp:0', protocols: [relay]}\n"
-        told = self.refused(422, "node.check", {"text": wrong})
+        told = self.refused(409, "node.check", {"text": wrong})
         self.assertIn("configuration:2: limits.frame_byte_max", told)
         self.assertIn("configuration:4: listeners[0].address: other machines can reach", told)
         with self.assertRaises(urllib.error.HTTPError) as caught:

@@ -23,6 +23,8 @@ from relay.admin.table.row import (
 )
 from relay.config.types import SECONDS_MAX, WHOLE_MAX
 
+CODE_MIN: Final = 3000
+"""What is lower belongs to WebSocket itself."""
 CODE_MAX: Final = 4999
 
 
@@ -140,8 +142,12 @@ class EndSessions(Sessions, frozen=True, kw_only=True):
     everybody: Annotated[bool, field(20, "all sessions; needed if no other option selects some")] = False
     text: Annotated[str, field(21, "text for the clients", max_length=TEXT_LETTERS_MAX)] = ""
     code: Annotated[
-        int, field(22, "code for clients of Centrifuge, 3000 to 4999; 0: 3503, and they stay away", ge=0, le=CODE_MAX)
-    ] = 0
+        int,
+        field(
+            22, "code for clients of Centrifuge, 3000 to 4999; 0: 3503, and they stay away", ge=0, le=CODE_MAX,
+            extra_json_schema={"anyOf": [{"const": 0}, {"minimum": CODE_MIN}]},
+        ),
+    ] = 0  # fmt: skip
 
 
 class RefreshSessions(Sessions, frozen=True, kw_only=True):
