@@ -217,7 +217,7 @@ class Console(SynchronousTestCase):
 
         tab.driver.get(node.page + "console#/trace?channel=orders.*")
         tab.wait(lambda: tab.texts(".trace .tools .main") == [] and "Waiting" in tab.one(".trace .under").text)
-        courier.tell(kind="subscribe", name="orders.1")
+        courier.ask(kind="subscribe", name="orders.1")
         tab.driver.switch_to.new_window("tab")
         tab.driver.get(node.page + "console#/channels/orders.1")
         tab.wait(lambda: tab.texts("#say") == [""])
@@ -226,9 +226,11 @@ class Console(SynchronousTestCase):
         tab.wait(lambda: tab.texts(".detail .line") == ['{"order":17}'])
         tab.driver.switch_to.window(tab.driver.window_handles[0])
         tab.wait(lambda: "publish" in tab.texts(".ways .kind"))
+        self.assertEqual(tab.texts(".ways .kind")[0], "publish")
         tab.one(".ways summary").send_keys(Keys.ENTER)
+        tab.wait(lambda: bool(tab.texts(".way th")))
         steps = ["accepted", "stored as number 1", "delivered to 1 session", "answered: number 1"]
-        tab.wait(lambda: tab.texts(".way th") == steps)
+        self.assertEqual(tab.texts(".way th"), steps)
 
         tab.driver.get(node.page + "console#/tokens")
         tab.wait(lambda: bool(tab.texts("#token-user")))
