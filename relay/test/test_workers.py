@@ -33,14 +33,16 @@ from relay.config.mesh import Mesh
 from relay.errors import ConfigError, RelayError
 from relay.node.check import problems
 from relay.node.workers import place
+from relay.node.workers.counts import STEP_S
 from relay.node.workers.place import count_of
 from relay.test.bad_network import BadNetwork
-from relay.test.node_process import NodeProcess
+from relay.test.node_process import NodeProcess, running
 from relay.test.test_moving_nodes import Moving
 
 WORKERS = 2
 CHANNELS = 'relay_channels{realm="default"}'
-WAIT_S = 20.0
+SESSIONS = 'relay_sessions{dialect="relay.binary",transport="tcp"}'
+WAIT_S = 60.0
 PREFIX_LETTERS = 12
 """Of a session's id: the node and the number of the worker."""
 PORTS = {name: free_port() for name in ("udp", "kcp", "quic", "proxied", "hook")}
@@ -59,6 +61,7 @@ def node() -> NodeProcess:
     made = NodeProcess({
         "workers": WORKERS,
         "limits": {"connections_per_address_max": PER_ADDRESS_MAX},
+        "timing": {"handshake_timeout_s": 2 * WAIT_S},  # test_limit_of_an_address never logs in
         "channels": [kept, {"pattern": "lobby.**", "history": {}}],
         "webhooks": [hook | {"events": ["session_started"], "retry_s_min": 0.1, "retry_s_max": 0.2}],
     })  # fmt: skip
@@ -140,6 +143,13 @@ async def asked(ask: Callable[[], Awaitable[T]], condition: Callable[[T], Any]) 
         await asyncio.sleep(0.01)
 
 
+async def settled() -> None:
+    """Until the workers have had some turns and told each other what they know, however long one of them stalls."""
+    for _ in range(4):
+        await asked(partial(asyncio.to_thread, node().metrics), lambda found: found["relay_workers"] == WORKERS)
+        await asyncio.sleep(STEP_S)
+
+
 def tried(body: Callable[[AsyncExitStack], Awaitable[None]]) -> None:
     """Run it, and close what it has opened."""
 
@@ -160,6 +170,7 @@ class WorkerTests(SynchronousTestCase):
             one, two = await apart(stack, node().tcp, node().websocket)
             got: list[Any] = []
             await two.subscribe("room.a", lambda event: got.append(event.value))
+            await settled()  # the reply waits 0.2 s at most for the other worker
             published = await one.publish("room.a", "to the channel")
             self.assertEqual(published and published.reached, 1)
             two.on_push("note", lambda push: got.append(push.value))
@@ -172,6 +183,7 @@ class WorkerTests(SynchronousTestCase):
                 return 2 * int(call.value)
 
             await two.register("double", double)
+            await settled()
             self.assertEqual((await one.pull("double", 21)).value, 42)
 
         tried(body)
@@ -180,7 +192,7 @@ class WorkerTests(SynchronousTestCase):
         """HTTP is the same at every worker: the first answers."""
         answers = set()
         for _ in range(8):
-            with urllib.request.urlopen(node().page + "readyz", timeout=5) as answer:
+            with urllib.request.urlopen(node().page + "readyz", timeout=WAIT_S) as answer:
                 answers.add(answer.read())
         self.assertEqual(len(answers), 1, answers)
 
@@ -190,16 +202,19 @@ class WorkerTests(SynchronousTestCase):
             for number in range(6):
                 client = mqtt.Client(VERSION2, f"lasting-{way}", clean_session=False, transport=way)  # type: ignore[arg-type]
                 client.ws_set_options(path="/mqtt")
+                client.manual_ack_set(True)  # or the goodbye may overtake the acknowledgement
                 present: Queue[bool] = Queue()
-                got: Queue[bytes] = Queue()
+                got: Queue[mqtt.MQTTMessage] = Queue()
                 client.on_connect = lambda *given, to=present: to.put(given[2].session_present)
                 client.on_subscribe = lambda *given, to=present: to.put(True)
-                client.on_message = lambda *given, to=got: to.put(given[2].payload)
+                client.on_message = lambda *given, to=got: to.put(given[2])
                 client.connect("127.0.0.1", port)
                 client.loop_start()
                 self.assertEqual(present.get(timeout=WAIT_S), number > 0, (way, number))
                 if number:
-                    self.assertEqual(got.get(timeout=WAIT_S), b"%d" % number)
+                    message = got.get(timeout=WAIT_S)
+                    client.ack(message.mid, message.qos)
+                    self.assertEqual(message.payload, b"%d" % number)
                 else:
                     client.subscribe(f"lasting/{way}", 1)
                     present.get(timeout=WAIT_S)
@@ -231,17 +246,19 @@ class WorkerTests(SynchronousTestCase):
     def test_metrics(self):
         """They are those of all workers."""
 
+        def counts() -> list[float | None]:
+            found = own.metrics()
+            return [found.get(each) for each in (SESSIONS, CHANNELS, "relay_workers")]
+
         async def body(stack: AsyncExitStack) -> None:
-            clients = [*await apart(stack), *await apart(stack)]
-            others = (await asyncio.to_thread(node().metrics))[CHANNELS]  # of sessions that may come back
+            clients = [*await apart(stack, own.tcp), *await apart(stack, own.tcp)]
             for each in clients:
                 await each.subscribe("counted")
                 await each.subscribe(f"counted.{worker_of(each)}")
-            found = await asyncio.to_thread(node().metrics)
-            self.assertEqual(found['relay_sessions{dialect="relay.binary",transport="tcp"}'], len(clients))
-            self.assertEqual((found[CHANNELS] - others, found["relay_workers"]), (3, WORKERS))
+            await asked(partial(asyncio.to_thread, counts), lambda found: found == [len(clients), 3, WORKERS])
 
-        tried(body)
+        with running({"workers": WORKERS}) as own:  # at the shared one, sessions of other tests end at any time
+            tried(body)
 
     def test_operators(self):
         """Lists, levels of the log, listeners and a drain are about all workers, whichever is asked."""
@@ -280,7 +297,7 @@ class WorkerTests(SynchronousTestCase):
             reader, writer = await asyncio.open_connection("127.0.0.1", PORTS["proxied"])
             writers.append(writer)
             writer.write(b"PROXY TCP4 192.0.2.1 192.0.2.2 1000 2000\r\n")
-            await asyncio.sleep(0.1)  # the workers tell each other
+            await settled()
             return not reader.at_eof()
 
         async def body(stack: AsyncExitStack) -> None:
@@ -288,7 +305,7 @@ class WorkerTests(SynchronousTestCase):
             for each in writers:
                 each.close()
             writers.clear()
-            await asyncio.sleep(0.1)
+            await settled()
             self.assertTrue(await connected())
             writers[0].close()
 
@@ -489,7 +506,7 @@ class DatagramTests(SynchronousTestCase):
             session = client.welcome.session
             for number in range(8):
                 await nat.move()
-                self.assertIsNotNone(await client.publish("room.moved", number, timeout_s=5))
+                self.assertIsNotNone(await client.publish("room.moved", number, timeout_s=WAIT_S))
             self.assertEqual(client.welcome.session, session)
 
         tried(body)
