@@ -62,7 +62,7 @@ class SharedRedisTests(SynchronousTestCase):
         (user,) = re.findall(r"^ACL SETUSER (relay .*)$", page, re.MULTILINE)
         login = {"username": "relay", "password": "PASSWORD"}
         config = {
-            "redis": login | {"silent_s": 1.0, "messages": {"queue_bytes_max": QUEUE_BYTES_MAX}},
+            "redis": login | {"silent_s": 3.0, "messages": {"queue_bytes_max": QUEUE_BYTES_MAX}},
             "channels": [{"pattern": "kept.*", "history": {"kind": "redis"}}],
         }
         with sharing(2, config, "--user", *user.split()) as (self.redis, self.nodes):

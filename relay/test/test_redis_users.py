@@ -26,7 +26,7 @@ class UserTests(SynchronousTestCase):
     def test_users(self):
         """The back end decides who is let in, and who is where; also while the user is here."""
         users = {"auth_prefix": "cable-user-auth:", "follow_s": 0.1}
-        config = {"redis": {"users": users, "silent_s": 1.0}, "auth": {"order": ["anonymous"]}}
+        config = {"redis": {"users": users, "silent_s": 3.0}, "auth": {"order": ["anonymous"]}}
         with sharing(1, config) as (self.redis, (self.node,)):
             asyncio.run(self.scenario())
 

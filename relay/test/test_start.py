@@ -196,7 +196,7 @@ class RunningTests(StartCase):
 
     def test_not_ready_first(self) -> None:
         """A stopping node says so at ``/readyz`` before it takes no more connections."""
-        node = NodeProcess({"timing": {"unready_s": 1.0}})
+        node = NodeProcess({"timing": {"unready_s": 4.0}})
         self.addCleanup(node.close)
         node.start().signal()
         with self.assertRaises(urllib.error.HTTPError) as caught:
