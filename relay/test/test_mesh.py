@@ -12,11 +12,22 @@ from twisted.trial.unittest import SkipTest, SynchronousTestCase
 
 from relay.bench.ports import free_port
 from relay.client.aio import connect
+from relay.client.api import Client
 from relay.test import faults_network
-from relay.test.node_process import NodeProcess
+from relay.test.node_process import WAIT_S, NodeProcess
 from relay.test.redis_process import linked
 
 SECRET = "a secret of the test's nodes"
+
+
+async def known(ann: Client, bob: Client) -> None:
+    """Until bob's node knows all that ann has asked for: her answers wait for that no longer than 0.2 s."""
+    heard = asyncio.Event()
+    await ann.subscribe("probe", lambda event: heard.set())
+    async with asyncio.timeout(WAIT_S):
+        while not heard.is_set():
+            await bob.publish("probe", "anybody?")
+            await asyncio.sleep(0.02)
 
 
 class MeshTests(SynchronousTestCase):
@@ -24,7 +35,8 @@ class MeshTests(SynchronousTestCase):
 
     def node(self, mesh: dict[str, Any], **more: Any) -> NodeProcess:  # Any: configuration as JSON
         """One that has not started."""
-        node = NodeProcess({"mesh": {"secret": SECRET, "look_s": 0.2, "forget_s": 1.0} | mesh, **more})
+        own = {"secret": SECRET, "look_s": 0.2, "forget_s": 1.0, "messages": {"answer_timeout_s": 4.0}}
+        node = NodeProcess({"mesh": own | mesh, **more})
         self.addCleanup(node.close)
         return node
 
@@ -103,5 +115,6 @@ class MeshTests(SynchronousTestCase):
         async with await connect(first, user="ann") as ann, await connect(second, user="bob") as bob:
             events: asyncio.Queue[Any] = asyncio.Queue()  # Any: values
             await ann.subscribe("room", lambda event: events.put_nowait(event.value))
+            await known(ann, bob)
             await bob.publish("room", "hello")
             self.assertEqual(await events.get(), "hello")

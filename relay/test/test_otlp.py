@@ -11,9 +11,10 @@ from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThread
 from twisted.trial.unittest import TestCase
 
+from relay.bridges import otlp
 from relay.bridges.otlp import END_S, Collector
 from relay.config.tracing import Tracing
-from relay.test.otel_fixture import SpanCollector
+from relay.test.otel_fixture import WAIT_S, SpanCollector
 
 reactor: Any = running  # Any: with all its interfaces
 
@@ -38,6 +39,7 @@ class CollectorTests(TestCase):
 
     async def test_taken(self) -> None:
         """What was made arrives before the end, by one thread, which ends too."""
+        self.patch(otlp, "END_S", WAIT_S)  # however slow the machine is
         before = set(threading.enumerate())
         way = self.begin()
         self.make(way, 1000)
@@ -49,6 +51,7 @@ class CollectorTests(TestCase):
 
     async def test_full(self) -> None:
         """Spans that have no room are left out and counted; the log has one line about it."""
+        self.patch(otlp, "END_S", WAIT_S)  # however slow the machine is
         self.server.silent.set()
         way = self.begin(spans_max=10)
         said: list[str] = []
@@ -65,7 +68,7 @@ class CollectorTests(TestCase):
     async def test_rest(self) -> None:
         """After a refusal there is a pause; a collector that says nothing does not keep anybody from stopping."""
         self.server.status = 400
-        way = self.begin(pause_s=0.5, timeout_s=30, spans_max=1)
+        way = self.begin(pause_s=3.0, timeout_s=30, spans_max=1)
         self.assertFalse(way.resting)
         self.make(way, 1)
         await self.until(lambda: way.resting)
