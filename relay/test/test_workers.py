@@ -434,9 +434,21 @@ class MovingTests(Moving):
             stack.push_async_callback(balancer.stop)
             ann = await stack.enter_async_context(await connect(f"tcp://127.0.0.1:{balancer.port}", user="ann"))
             bob = await stack.enter_async_context(await connect(node().tcp, user="bob"))
-            await self.moves(balancer, [port] * 12, ann, bob)  # the system draws the worker
-            found = await asyncio.to_thread(node().metrics)
-            self.assertGreater(found['relay_cluster_sessions_moved_total{way="in"}'], 0)
+
+            async def moved() -> float:
+                return (await asyncio.to_thread(node().metrics))['relay_cluster_sessions_moved_total{way="in"}']
+
+            async def until_moved(traffic: object) -> str:
+                for _ in range(12):  # she may have come back to the same worker each time
+                    await ann.pull("double", 0)  # she is back
+                    if await moved():
+                        break
+                    for link in list(balancer.links):
+                        link.reset()
+                return "until one was to another worker"
+
+            await self.moves(balancer, [port] * 12, ann, bob, until_moved)  # the system draws the worker
+            self.assertGreater(await moved(), 0)
 
         tried(body)
 
