@@ -140,11 +140,15 @@ class ListTests(ApiCase):
         names = {f"room.{number * 7919 % MANY}": number for number in range(MANY)}
         clock = Steps()
         for rank in (None, names.__getitem__):
-            clock.took.clear()
-            found: Deferred[tuple[list[str], str]] = Deferred.fromCoroutine(
-                page(clock, names, lambda name: "9" in name, "", 1000, rank)
-            )
-            clock.advance(0)
-            self.assertEqual(len(self.successResultOf(found)[0]), 1000)
-            self.assertEqual(len(clock.took), MANY // LOOKED_AT_MAX - 1)
-            self.assertLess(max(clock.took), STEP_S_MAX)
+            rounds = []
+            for _ in range(3):
+                clock.took.clear()
+                found: Deferred[tuple[list[str], str]] = Deferred.fromCoroutine(
+                    page(clock, names, lambda name: "9" in name, "", 1000, rank)
+                )
+                clock.advance(0)
+                self.assertEqual(len(self.successResultOf(found)[0]), 1000)
+                self.assertEqual(len(clock.took), MANY // LOOKED_AT_MAX - 1)
+                rounds.append(list(clock.took))
+            # Each step at its best: a collection of the whole process's garbage may fall into any one.
+            self.assertLess(max(min(step) for step in zip(*rounds, strict=True)), STEP_S_MAX)

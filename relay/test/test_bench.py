@@ -37,6 +37,8 @@ EPOLL_RATIO = 1.3
 BARE_RATIO = 0.35
 ROUNDS = 3
 SECONDS = 0.5
+OUTLASTS_S = 2.0
+"""For a load that must deliver something, though a busy machine lets a process stand still."""
 ONE_TO_ONE = {"connections": 50, "window": 50}
 
 
@@ -111,8 +113,7 @@ class Generators(SynchronousTestCase):
         self.patch(generator, "generator", lambda: ([sys.executable, "-m", python_load.__name__], "asked for"))
         with node() as server:
             for name in ("echo", "fan-out", "one-to-one", "queue", "durable"):
-                seconds = 1.0 if name in ("queue", "durable") else 0.1  # its first answer is a commit away
-                (load,) = loads(name, server.addresses["tcp"], connections=5, seconds=seconds, warmup=0.05)
+                (load,) = loads(name, server.addresses["tcp"], connections=5, seconds=OUTLASTS_S, warmup=0.05)
                 result = run(load, server.pid)
                 self.assertTrue(result.count and not result.errors and result.latency_us["p50"], (name, result))
             with self.assertRaises(LoadFailed):
@@ -123,7 +124,7 @@ class Generators(SynchronousTestCase):
         with contextlib.ExitStack() as stack:
             server = stack.enter_context(node())
             plot = self.mktemp()
-            options = ["--seconds", "0.2", "--warmup", "0.05", "--connections", "4", "--json", "--plot", plot]
+            options = ["--seconds", str(OUTLASTS_S), "--warmup", "0.05", "--connections", "4", "--json", "--plot", plot]
             result = CliRunner().invoke(bench, ["echo", "--url", server.addresses["tcp"], *options])
         self.assertIsNone(result.exception, result.output)
         found = json.loads(result.stdout.splitlines()[-1])
@@ -134,7 +135,7 @@ class Generators(SynchronousTestCase):
     def test_transports(self):
         """Over a transport that the compiled generator does not speak the one in Python uses the client library."""
         for transport in ("secure", "udps"):
-            options = ["--seconds", "0.2", "--warmup", "0.05", "--connections", "3", "--json"]
+            options = ["--seconds", str(OUTLASTS_S), "--warmup", "0.05", "--connections", "3", "--json"]
             result = CliRunner().invoke(bench, ["echo", "--transport", transport, *options])
             self.assertIsNone(result.exception, result.output)
             found = json.loads(result.stdout.splitlines()[-1])
@@ -164,7 +165,7 @@ class Reached(SynchronousTestCase):
 
     def test_history(self):
         """A publication in a channel with history costs more than one without, and both cost something."""
-        found = history.cost(1, True, 2)
+        found = history.cost(1, True, 15)
         self.assertGreater(found.kept_us, found.plain_us)
         self.assertGreater(found.plain_us, 0)
 

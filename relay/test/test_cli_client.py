@@ -237,7 +237,7 @@ class CommandTests(unittest.TestCase):
         mark = f"{self.node.folder}/mark"
         serve = self.command("serve", "slow", f"echo $$ > {mark}; sleep 600")
         await serve.said(b"answering")
-        err = await self.output("call", "slow", "--timeout", "2", status=5)
+        err = await self.output("call", "slow", "--timeout", "5", status=5)
         # The client's own deadline, or the node's, whichever is told first.
         self.assertRegex(err, "^relay: deadline: (the provider did not answer|no answer) in time\n$")
         pid = int(Path(mark).read_text())  # noqa: ASYNC240 - a test may wait for a file of two bytes

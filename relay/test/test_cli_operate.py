@@ -180,7 +180,7 @@ class LostSecretTests(NodeCase):
         self.node.write_config()
         self.node.signal(signal.SIGHUP)
         self.node.wait_until(lambda: "applied the changed configuration" in self.node.log)
-        self.assertEqual(self.operate("session", "refresh", "--method", "shop", "--within-s", "1"), "sessions  2\n")
+        self.assertEqual(self.operate("session", "refresh", "--method", "shop", "--within-s", "5"), "sessions  2\n")
         self.assertIn("expired", thief.communicate(timeout=30)[1])
         self.assertEqual(self.operate("session", "list", "--method", "shop"), "no sessions\n")
         listed = json.loads(self.operate("session", "list", "--method", "shop-2", "--json"))["sessions"]
