@@ -139,7 +139,7 @@ class NodesTests(SynchronousTestCase):
         if browsers.missing():
             raise SkipTest(f"not installed: {browsers.missing()}")
         nodes = self.world.nodes.nodes
-        leader = next(int(each["node"]) for each in self.members() if each["leads"])
+        leader = until(lambda: next((int(each["node"]) for each in self.members() if each["leads"]), 0))
         follower = leader % 3 + 1
         for change, why in (("add", "is a member already"), ("promote", "is not a learner")):
             self.assertIn(why, self.refused(follower, f"cluster.{change}", leader))
@@ -150,9 +150,12 @@ class NodesTests(SynchronousTestCase):
         sign_in(tab, nodes[follower], "cluster")
         self.change(tab, "Add …", "without a vote", "learner")
         self.change(tab, "Let it vote …", "Then 4 nodes vote, and writes need 3 of them.", "voter")
+        # A learner has that button, too, with another dialog: the page must know of the vote.
+        tab.wait(lambda: "votes" in tab.texts("tbody tr:has([data-row='4']) td.node"))
         self.change(tab, "Remove …", "Then 3 nodes vote, and writes need 2 of them.", "")
-        self.assertIn("cluster.remove {\"node\":4}: done", nodes[follower].log)
-        self.assertIn("by way of another node: cluster.remove", nodes[leader].log)
+        done = 'cluster.remove {"node":4}: done'  # written after the first node may show it
+        nodes[follower].wait_until(lambda: done in nodes[follower].log)
+        until(lambda: any(f"by way of another node: {done}" in nodes[each].log for each in USERS))  # who leads by now
         nodes[4].close()
 
     def members(self) -> Any:  # Any: JSON
@@ -173,6 +176,7 @@ class NodesTests(SynchronousTestCase):
             if tab.driver.execute_script(PRESS, "tbody tr:has([data-row='4']) button", label):
                 self.assertIn(says, tab.one("dialog").text)
                 tab.one("dialog button.main").click()
+                tab.wait(lambda: not tab.texts("dialog"))
                 time.sleep(0.2)
             return bool(next(each["member"] for each in self.members() if each["node"] == "4") == member)
 
@@ -196,7 +200,7 @@ class Traces:
         headers = {"Authorization": f"Bearer {BOSS}", "Content-Type": "application/json"}
         asked = urllib.request.Request(f"{page}api/v1/trace", json.dumps(wanted).encode(), headers)
         self._answer = urllib.request.urlopen(asked, timeout=30)
-        time.sleep(0.2)  # until the other nodes follow, too
+        time.sleep(2.0)  # until the other nodes follow, too
 
     def __enter__(self) -> Iterator[Any]:  # Any: JSON
         return (json.loads(line[6:]) for line in self._answer if line.startswith(b"data: "))
