@@ -67,10 +67,10 @@ class Talking(SynchronousTestCase):
         ann.wait(lambda: ann.texts("#people li span:first-child") == ["ann (you)", "bob", "py"])
 
         ann.say("from ann")
+        ann.wait(lambda: [event.value for event in self.events][:1] == [{"text": "from ann"}])
         self.loop.run(self.python.publish("lobby", {"text": "from python"}))
         for tab in (ann, bob):
             tab.wait(partial(self.heard, tab, ["from ann", "from python"]))
-        ann.wait(lambda: [event.value for event in self.events][:1] == [{"text": "from ann"}])
 
         self.assertEqual(self.ask(ann, "sum", "[1, 2, 3]"), "6")
         self.assertIn('"from":"bob"', self.ask(ann, "hello.bob", '"x"'))
@@ -106,7 +106,8 @@ class Talking(SynchronousTestCase):
         bob.one("#show-frames").click()
         self.assertTrue(any('"resumed":true' in frame for frame in bob.texts("#frames li")))
         bob.one("#sign-out").click()
-        ann.one('[data-talk="user:bob"]').click()
+        # Found and clicked in one step: the page makes its lists anew when it hears that bob has left.
+        ann.driver.execute_script("document.querySelector(arguments[0]).click()", '[data-talk="user:bob"]')
         ann.wait(lambda: ann.texts("#title .state")[0].startswith("last seen"))
         self.assertEqual(ann.complaints(), [])
         folder = os.environ.get("RELAY_SCREENSHOTS")

@@ -130,6 +130,7 @@ class Nodes(SynchronousTestCase):
 
     async def scenario(self, nodes: ClusterProcesses) -> None:
         """In turn."""
+        await nodes.founded(*CHANNELS)  # what is proposed before there are leaders may end with an unknown outcome
         async with await connect(nodes.url(1), user="ann") as ann, await connect(nodes.url(3), user="eve") as eve:
             for channel in CHANNELS:
                 first = await again(partial(ann.publish, channel, 0))
