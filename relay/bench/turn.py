@@ -20,7 +20,7 @@ import socket
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
 from relay.bench.ports import free_port
@@ -86,18 +86,9 @@ class Visitor:
         raise Unavailable("the TURN server does not answer")
 
 
-def free_port_of_both() -> int:
-    """A loopback port that nobody has now, neither on TCP nor on UDP."""
-    while True:
-        port = free_port()
-        with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-            probe.bind((HOST, port))
-            return port
-
-
 @contextmanager
 def _server(name: str, reactor: str) -> Iterator[tuple[Server, Place]]:
-    port = free_port_of_both()
+    port = free_port()
     with folder() as at:
         if name == "relay":
             turn = {"addresses": [HOST], "allow": [HOST], "secret": SECRET, "bytes_per_s_per_user_max": 0}

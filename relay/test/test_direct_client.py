@@ -17,7 +17,8 @@ from twisted.internet.threads import deferToThread
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
 from relay import errors
-from relay.bench.turn import Visitor, free_port_of_both
+from relay.bench.ports import free_port
+from relay.bench.turn import Visitor
 from relay.client import aio, tx
 from relay.client.api import Client
 from relay.client.direct import conversations
@@ -34,7 +35,7 @@ RELAYED = ClientOptions(direct=DirectSettings(attempts=False))
 def start_node(**config: Any) -> NodeProcess:
     """With a port for STUN."""
     node = NodeProcess({"auth": {"allow_anonymous": True}, **config})
-    address = f"udp:127.0.0.1:{free_port_of_both()}"
+    address = f"udp:127.0.0.1:{free_port()}"
     node.config["listeners"].append({"name": "stun", "address": address, "transport": "stun"})
     return node.start()
 

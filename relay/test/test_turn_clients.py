@@ -19,7 +19,6 @@ from twisted.trial.unittest import SkipTest, SynchronousTestCase
 
 from relay.bench.certificates import make_certificate
 from relay.bench.ports import free_port
-from relay.bench.turn import free_port_of_both
 from relay.client.aio import connect
 from relay.client.options import ClientOptions, TlsFiles
 from relay.nat.ice.turn_accounts import credentials
@@ -57,7 +56,7 @@ class ForeignClients(SynchronousTestCase):
         folder = self.stack.enter_context(tempfile.TemporaryDirectory())
         self.certificate, key = make_certificate(folder)
         tls = {"certificate": self.certificate, "key": key}
-        self.udp, self.tcp, self.tls = free_port_of_both(), free_port(), free_port()
+        self.udp, self.tcp, self.tls = free_port(), free_port(), free_port()
         turn = {"addresses": [HOST], "allow": [HOST], "secret": SECRET}
         self.node = NodeProcess({"auth": {"allow_anonymous": True}, "direct": {"turn": turn}})
         port = f"udp:{HOST}:{self.udp}"
