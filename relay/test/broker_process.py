@@ -9,16 +9,14 @@ import contextlib
 import fcntl
 import os
 import shutil
-import signal
 import socket
 import subprocess
-import tempfile
-import time
 from pathlib import Path
 from typing import Any, ClassVar, Final, Self
 
 from relay.bench.certificates import make_certificate
 from relay.bench.ports import free_port
+from relay.test.server_process import ServerProcess
 
 START_S: Final = 400.0
 """A JVM or Erlang on a machine that is busy with much else."""
@@ -33,21 +31,21 @@ POM: Final = f"""<project xmlns="http://maven.apache.org/POM/4.0.0"><modelVersio
 </dependencies></project>"""
 
 
-class BrokerProcess:
+class BrokerProcess(ServerProcess):
     """``start`` begins it, after ``end`` anew on the same ports and data. On ``port`` it asks for nothing; on
     ``secure_port`` it speaks TLS and checks the password."""
 
+    wait_s = START_S
     kind: ClassVar[str]
     greeting: ClassVar[bytes] = b""
     """What it answers once it serves."""
 
     def __init__(self, more: str = "") -> None:
+        super().__init__(self.kind)
         self.port, self.secure_port = free_port(), free_port()
-        self.folder = Path(tempfile.mkdtemp(prefix=f"relay-{self.kind}-"))
         self.certificate, self.key = make_certificate(str(self.folder))
         self.more = more
         """More lines of its configuration."""
-        self.process: subprocess.Popen[bytes] | None = None
 
     @property
     def section(self) -> dict[str, Any]:  # Any: a configuration as JSON
@@ -66,17 +64,8 @@ class BrokerProcess:
 
     def start(self) -> Self:
         """Start it and wait until it answers."""
-        self.process = self._run(self.command())
-        until = time.monotonic() + START_S
-        while not self._answers():
-            if self.process.poll() is not None or time.monotonic() > until:
-                raise RuntimeError(f"{self.kind} did not start:\n{(self.folder / 'output').read_text()[-4000:]}")
-            time.sleep(0.05)
+        self.launch(self.command(), self._answers)
         return self
-
-    def _run(self, command: list[str]) -> subprocess.Popen[bytes]:
-        with (self.folder / "output").open("ab") as output:
-            return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, cwd=self.folder)
 
     def _file(self, name: str, text: str) -> str:
         (self.folder / name).write_text(f"{text}\n{self.more}\n")
@@ -87,22 +76,6 @@ class BrokerProcess:
             connection.sendall(self.greeting)
             return bool(connection.recv(1))
         return False
-
-    def send(self, number: int) -> None:
-        """SIGSTOP, SIGCONT, …"""
-        assert self.process is not None
-        self.process.send_signal(number)
-
-    def end(self, number: int = signal.SIGTERM) -> None:
-        """End it by that signal."""
-        if self.process is not None and self.process.poll() is None:
-            self.send(number)
-            self.process.wait(START_S)
-
-    def close(self) -> None:
-        """End it and remove what it left."""
-        self.end(signal.SIGKILL)
-        shutil.rmtree(self.folder, ignore_errors=True)
 
 
 class NatsProcess(BrokerProcess):

@@ -3,32 +3,24 @@
 from __future__ import annotations
 
 import contextlib
-import shutil
-import signal
 import socket
-import subprocess
-import tempfile
-import time
 from collections.abc import Iterator
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from relay.bench.ports import free_port
 from relay.test.node_process import NodeProcess, merged
+from relay.test.server_process import ServerProcess
 
-START_S = 30.0
 
-
-class RedisProcess:
+class RedisProcess(ServerProcess):
     """``settings``: more of its command line. ``sentinel``: it is one."""
 
     def __init__(self, *settings: str, sentinel: bool = False) -> None:
+        super().__init__("redis")
         self.port = free_port()
-        self.folder = tempfile.mkdtemp(prefix="relay-redis-")
         self.settings = settings
         self.sentinel = sentinel
-        self.process: subprocess.Popen[bytes] | None = None
 
     @property
     def address(self) -> str:
@@ -39,18 +31,13 @@ class RedisProcess:
         """Start it and wait until it answers."""
         command = ["redis-server"]
         if self.sentinel:
-            file = Path(self.folder, "sentinel.conf")
+            file = self.folder / "sentinel.conf"
             file.touch()
             command += [str(file), "--sentinel"]
         else:
             command += ["--save", "", *self.settings]
-        command += ["--port", str(self.port), "--bind", "127.0.0.1", "--dir", self.folder]
-        self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
-        until = time.monotonic() + START_S
-        while self.ask("PING") is None:
-            if self.process.poll() is not None or time.monotonic() > until:
-                raise RuntimeError("redis-server did not start")
-            time.sleep(0.01)
+        command += ["--port", str(self.port), "--bind", "127.0.0.1", "--dir", str(self.folder)]
+        self.launch(command, lambda: self.ask("PING") is not None)
         return self
 
     def ask(self, *words: str) -> bytes | None:
@@ -60,22 +47,6 @@ class RedisProcess:
             connection.sendall(f"*{len(words)}\r\n{parts}".encode())
             return connection.recv(65_536)
         return None
-
-    def send(self, number: int) -> None:
-        """SIGSTOP, SIGCONT, …"""
-        assert self.process is not None
-        self.process.send_signal(number)
-
-    def end(self, number: int = signal.SIGTERM) -> None:
-        """End it by that signal; ``start`` begins it anew on the same port."""
-        if self.process is not None and self.process.poll() is None:
-            self.send(number)
-            self.process.wait(START_S)
-
-    def close(self) -> None:
-        """End it and remove what it left."""
-        self.end(signal.SIGKILL)
-        shutil.rmtree(self.folder, ignore_errors=True)
 
 
 def linked(node: NodeProcess) -> int:
