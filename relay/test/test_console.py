@@ -28,7 +28,8 @@ CHECKED = (
     "--allowJs", "--checkJs", "--strict", "--noEmit", "--target", "es2022", "--module", "es2022",
     "--moduleResolution", "bundler", "--lib", "es2023,dom,dom.iterable",
 )  # fmt: skip
-SESSIONS = 800
+SESSIONS = int(os.environ.get("RELAY_TEST_SESSIONS", "800"))
+"""Among which one is looked for; the limit of open files has to allow them."""
 PLACES = {"settings": "Configuration", "api": "API"}
 STRANGE = "<img src=x onerror=alert(1)> שרה"
 
@@ -88,8 +89,9 @@ class Console(SynchronousTestCase):
     def test_find_and_disconnect(self):
         """By the link of the terminal, with the keyboard alone; a name is text, whatever stands in it."""
         tab = self.tab
-        for number in range(SESSIONS):
-            self.client(f"user{number}", "scanner")
+        users = [f"user{number}" for number in range(SESSIONS)]
+        for user in users:
+            self.client(user, "scanner")
         strange = self.client(STRANGE, "phone")
         self.node.wait_until(lambda: "console#relay_" in self.node.log)
         (link,) = re.findall(r"http://\S+/console#relay_[\w-]+", self.node.log)
@@ -97,14 +99,15 @@ class Console(SynchronousTestCase):
         tab.wait(lambda: tab.texts("h1") == ["Overview"])
         self.assertNotIn("relay_", tab.driver.current_url)
         tab.wait(lambda: len(tab.texts(".plot .stroke")) == 7)
-        tab.wait(lambda: any(text.startswith("Sessions801") for text in tab.texts(".chart")))
+        tab.wait(lambda: any(text.startswith(f"Sessions{SESSIONS + 1:,}") for text in tab.texts(".chart")))
 
         tab.driver.get(self.node.page + "console#/sessions")
         tab.wait(lambda: tab.texts(".sheet .who > bdi")[:1] == [STRANGE])
         self.type("/")
-        self.type("user77")
+        wanted = users[SESSIONS // 10 - 3]  # ten others begin with this name
+        self.type(wanted)
         tab.wait(lambda: len(tab.texts(".sheet tbody tr")) == 11)
-        self.assertEqual(tab.texts(".sheet .who > bdi")[0], "user77")
+        self.assertEqual(tab.texts(".sheet .who > bdi")[0], wanted)
         self.type(Keys.CONTROL + "a")
         self.type("שרה")
         tab.wait(lambda: tab.texts(".sheet .who > bdi") == [STRANGE])
@@ -129,7 +132,7 @@ class Console(SynchronousTestCase):
         tab.wait(lambda: "has ended" in tab.one(".detail").text)
 
         sign_in(tab, self.node, "sessions", VIEWER)
-        tab.wait(lambda: tab.texts(".sheet .who > bdi")[:2] == ["user799", "user798"])
+        tab.wait(lambda: tab.texts(".sheet .who > bdi")[:2] == [users[-1], users[-2]])
         tab.one("[name=user]").send_keys(Keys.ENTER)
         tab.wait(lambda: tab.texts(".sheet .who > bdi")[:2] == ["user0", "user1"])
         tab.one(".pages button:last-child").send_keys(Keys.ENTER)
