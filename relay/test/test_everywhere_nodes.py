@@ -150,6 +150,8 @@ class NodesTests(SynchronousTestCase):
         sign_in(tab, nodes[follower], "cluster")
         self.change(tab, "Add …", "without a vote", "learner")
         self.change(tab, "Let it vote …", "Then 4 nodes vote, and writes need 3 of them.", "voter")
+        follower = until(self.leader_at_rest) % 3 + 1
+        sign_in(tab, nodes[follower], "cluster")
         # A learner has that button, too, with another dialog: the page must know of the vote.
         tab.wait(lambda: "votes" in tab.texts("tbody tr:has([data-row='4']) td.node"))
         self.change(tab, "Remove …", "Then 3 nodes vote, and writes need 2 of them.", "")
@@ -157,6 +159,18 @@ class NodesTests(SynchronousTestCase):
         nodes[follower].wait_until(lambda: done in nodes[follower].log)
         until(lambda: any(f"by way of another node: {done}" in nodes[each].log for each in USERS))  # who leads by now
         nodes[4].close()
+
+    def leader_at_rest(self) -> int:
+        """Who leads the keys, once four voters have spread the four groups, and that is not node 4; 0 before."""
+        groups = self.world.ask(1, "cluster.show")["groups"]
+        if len({each["leader"] for each in groups if each["leader"]}) < len(groups):
+            return 0
+        keys, other = (next(each for each in groups if bool(each["slots"]) == slots) for slots in (False, True))
+        if keys["leader"] != "4":
+            return int(keys["leader"])
+        for group, node in ((keys, other["leader"]), (other, "4")):
+            self.world.ask(1, "cluster.transfer", group=group["group"], node=int(node))
+        return 0
 
     def members(self) -> Any:  # Any: JSON
         """The nodes as the first one sees them."""
