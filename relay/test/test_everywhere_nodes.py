@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
 import functools
+import http.client
 import json
 import os
+import queue
 import signal
+import socket
 import subprocess
 import sys
+import threading
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -30,10 +35,11 @@ button?.click();
 return Boolean(button);
 """
 USERS = {1: "ann", 2: "bob", 3: "eve"}
+ON_ALL = {"1": 1, "2": 1, "3": 1}
 
 
 class World:
-    """The nodes, and a client on each that is subscribed to two channels. All tests share them."""
+    """The nodes, and a client on each that is subscribed to three channels. All tests share them."""
 
     def __init__(self) -> None:
         settings: dict[str, Any] = {**CONFIG, "channels": CHANNELS}  # Any: sections of JSON
@@ -48,9 +54,9 @@ class World:
             until(partial(self.complete, node))
 
     def subscribed(self, node: int) -> bool:
-        """Whether the client there gets both channels; the second one waits for the cluster."""
+        """Whether the client there gets its channels; the last one waits for the cluster."""
         client = self.clients[node]
-        return all(client.ask(kind="subscribe", name=name)["kind"] == "reply" for name in ("room", "kept.1"))
+        return all(client.ask(kind="subscribe", name=name)["kind"] == "reply" for name in ("probe", "room", "kept.1"))
 
     def complete(self, node: int) -> bool:
         """Whether a node hears from all others."""
@@ -109,11 +115,19 @@ class NodesTests(SynchronousTestCase):
     def test_trace(self):
         """A publication is one trace with its steps on all nodes: also where its log brings it there."""
         with self.follow(3, channel="**") as traces:
+            until(partial(self.followed_everywhere, traces))
             for channel in ("room", "kept.1"):
                 self.world.clients[1].ask(kind="publish", name=channel, body="hi")
-                shown = next(each for each in traces if each["kind"] == "publish")
-                delivered = {each["node"]: each["count"] for each in shown["steps"] if each["step"] == "delivered"}
-                self.assertEqual((shown["name"], shown["node"], delivered), (channel, "1", {"1": 1, "2": 1, "3": 1}))
+                shown = traces.take(lambda each: each["kind"] == "publish" and each["name"] != "probe", 30)
+                self.assertEqual((shown["name"], shown["node"], delivered(shown)), (channel, "1", ON_ALL))
+
+    def followed_everywhere(self, traces: Traces) -> bool:
+        """Whether all nodes follow by now: it takes a moment, and longer while links are made anew."""
+        self.world.clients[1].ask(kind="publish", name="probe", body="hi")
+        try:
+            return delivered(traces.take(lambda each: each["kind"] == "publish", 3)) == ON_ALL
+        except queue.Empty:
+            return False
 
     def follow(self, node: int, **wanted: str) -> Traces:
         """Traces that a node shows."""
@@ -214,10 +228,33 @@ class Traces:
         headers = {"Authorization": f"Bearer {BOSS}", "Content-Type": "application/json"}
         asked = urllib.request.Request(f"{page}api/v1/trace", json.dumps(wanted).encode(), headers)
         self._answer = urllib.request.urlopen(asked, timeout=30)
-        time.sleep(2.0)  # until the other nodes follow, too
+        self._socket = socket.socket(fileno=os.dup(self._answer.fileno()))
+        self._found: queue.SimpleQueue[Any] = queue.SimpleQueue()  # Any: JSON
+        self._reader = threading.Thread(target=self._read)
+        self._reader.start()
 
-    def __enter__(self) -> Iterator[Any]:  # Any: JSON
-        return (json.loads(line[6:]) for line in self._answer if line.startswith(b"data: "))
+    def take(self, wanted: Callable[[Any], bool], wait_s: float) -> Any:  # Any: JSON
+        """The next one that is ``wanted``. Raises ``queue.Empty`` when nothing comes for ``wait_s``."""
+        while not wanted(found := self._found.get(timeout=wait_s)):
+            pass
+        return found
+
+    def _read(self) -> None:
+        with contextlib.suppress(http.client.IncompleteRead):  # it is cut off at the end
+            for line in self._answer:
+                if line.startswith(b"data: "):
+                    self._found.put(json.loads(line[6:]))
+
+    def __enter__(self) -> Traces:
+        return self
 
     def __exit__(self, *error: object) -> None:
+        self._socket.shutdown(socket.SHUT_RDWR)
+        self._reader.join()
+        self._socket.close()
         self._answer.close()
+
+
+def delivered(shown: Any) -> dict[str, int]:  # Any: JSON
+    """To how many sessions, by node."""
+    return {each["node"]: each["count"] for each in shown["steps"] if each["step"] == "delivered"}
