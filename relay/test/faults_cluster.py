@@ -25,7 +25,7 @@ from relay.client.aio import connect
 from relay.client.options import ClientOptions
 from relay.errors import RelayError
 from relay.test.faults_network import Network
-from relay.test.node_process import merged
+from relay.test.node_process import inherited, merged
 
 PORT: Final = 7400
 WAIT_S: Final = 90.0
@@ -137,8 +137,7 @@ class FaultNode:
         argv = [sys.executable, script, "--nodaemon", "--pidfile=", "relay", f"--config={file}"]
         if self.cluster.network is not None:
             argv = self.cluster.network.inside(self.node, argv)
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("RELAY_")}
-        environment |= self.environment
+        environment = inherited() | self.environment
         with self.log_file.open("ab") as log:
             self.process = subprocess.Popen(
                 argv, cwd=self.folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment

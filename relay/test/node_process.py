@@ -38,6 +38,11 @@ def merged(base: dict[str, Any], over: dict[str, Any]) -> dict[str, Any]:  # Any
     return out
 
 
+def inherited() -> dict[str, str]:
+    """The environment for a process of relay: without the settings of who runs the tests, and with ``RELAY_PURE``."""
+    return {name: value for name, value in os.environ.items() if name == "RELAY_PURE" or not name.startswith("RELAY_")}
+
+
 class Terminal:
     """What a node writes to a terminal. ``end`` is the node's side, closed with it."""
 
@@ -128,7 +133,7 @@ class NodeProcess:
         self.write_config()
         script = shutil.which("twistd", path=os.path.dirname(sys.executable)) or "twistd"
         twistd = [sys.executable, script, "--nodaemon", "--pidfile=", "relay", f"--config={self.file}"]
-        environment = {key: value for key, value in os.environ.items() if not key.startswith("RELAY_")}
+        environment = inherited()
         environment["PYTHONPATH"] = str(self.folder)  # for plugins that a test writes there
         environment |= self.environment
         self.process = subprocess.Popen(

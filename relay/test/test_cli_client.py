@@ -31,6 +31,7 @@ from relay.client.link import CannotConnect
 from relay.config.queues import PushRule
 from relay.errors import ConfigError
 from relay.test.client_node import ClientNode
+from relay.test.node_process import inherited
 
 PROGRAM = "import sys; from relay.cli import client; getattr(client, sys.argv[1]).main(sys.argv[2:], sys.argv[1])"
 
@@ -58,9 +59,8 @@ class Command(ProcessProtocol):
         self.ended: Deferred[int] = Deferred()
         self._stdin = stdin
         self._wanted: list[tuple[bytes, Deferred[None]]] = []
-        environment = {key: value for key, value in os.environ.items() if not key.startswith("RELAY_")}
         arguments = [sys.executable, "-c", self.program, *words]
-        self.process: Any = IReactorProcess(reactor).spawnProcess(self, sys.executable, arguments, environment)
+        self.process: Any = IReactorProcess(reactor).spawnProcess(self, sys.executable, arguments, inherited())
 
     def said(self, text: bytes) -> Deferred[None]:
         """Fires when the command has written ``text`` to either output."""

@@ -7,7 +7,6 @@ import atexit
 import functools
 import hashlib
 import json
-import os
 import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine
@@ -24,7 +23,7 @@ from relay.client.options import TlsFiles
 from relay.client.tunnels.options import Exposure
 from relay.client.tunnels.tunnels import Tunnel, Tunnels
 from relay.errors import RelayError
-from relay.test.node_process import NodeProcess
+from relay.test.node_process import NodeProcess, inherited
 from relay.test.token_fixture import SECRET
 
 WAIT_S: Final = 60.0
@@ -212,12 +211,11 @@ class Scene(SynchronousTestCase):
 
     async def command(self, *words: str) -> Command:
         """Start ``relay`` on the node."""
-        environment = {key: value for key, value in os.environ.items() if not key.startswith("RELAY_")}
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-c", "from relay.cli.main import main; main()", *words,
             "--url", self.node.tcp, "--json", "--timeout", str(WAIT_S),
             stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
-            env=environment,
+            env=inherited(),
         )  # fmt: skip
         command = Command(process)
         self.stack.push_async_callback(command.stop)
