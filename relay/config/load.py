@@ -278,7 +278,7 @@ def _without_empty_sections(tree: dict[str, Tree], shape: inspect.StructType) ->
 RESTART: Final = (
     "data", "reactor", "workers", "store", "handlers", "cluster", "redis", "log.format", "log.file",
     "registry", "auth.scrypt_threads_max", "api.request_bytes_max", "proxy.driver", "proxy.outside",
-    "rooms.classes", "bus", "bridges",
+    "rooms.classes", "bus", "bridges", "majula",
 )  # fmt: skip
 """Settings, or beginnings of their paths, that a running node cannot take over."""
 

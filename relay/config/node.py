@@ -22,6 +22,7 @@ from relay.config.grpc import Grpc
 from relay.config.history import ChannelHistory, HistoryLimits
 from relay.config.kcp import Kcp
 from relay.config.last_values import LastValues
+from relay.config.majula import Majula
 from relay.config.mesh import Mesh
 from relay.config.mqtt import Mqtt
 from relay.config.proxy import Proxy
@@ -428,6 +429,7 @@ class Config(Section, frozen=True, kw_only=True):
     files: Annotated[FileStore | None, Meta(description="store files for users who are away")] = None
     tunnels: Annotated[Tunnels | None, Meta(description="let clients make their services reachable here")] = None
     rooms: Rooms = Rooms()
+    majula: Majula = Majula()
     cluster: Annotated[Cluster | None, Meta(description="makes this node a member of a cluster")] = None
     mesh: Annotated[Mesh | None, Meta(description="find other nodes and serve clients together, without a cluster")] = (
         None

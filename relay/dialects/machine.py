@@ -41,6 +41,8 @@ class Setting(Protocol):
     listener: Listener
     limits: Limits
     timing: Timing
+    common: dict[str, Any]  # Any: the protocol's own
+    """By protocol, what its connections share, those of other listeners too."""
 
     def random_bytes(self, size: int) -> bytes:
         """Unpredictable bytes."""
@@ -169,6 +171,8 @@ class Machine:
     """Its client answers a pull that was cancelled, too, if only to say so."""
     ends_apart = False
     """Its clients' tokens may say by the claim ``expire_at`` when a connection or subscription ends."""
+    certificate = ""
+    """Common name of the client's verified certificate."""
     encoding: int = 0
     encode: ClassVar[type[Shared]] = Shared
 
@@ -221,6 +225,9 @@ class Machine:
         """Write ``question`` to the client that has said hello; its answer is for ``line.answered``. Raises
         ``Unsupported`` where the protocol has no challenges."""
         raise Unsupported(f"{self.name} has no challenges")
+
+    def closed(self) -> None:
+        """The transport is gone."""
 
     def ponged(self) -> None:
         """The client has answered a ping of the transport's, and so has all that was written before it."""

@@ -39,6 +39,7 @@ MQTT: Final = "mqtt"
 CENTRIFUGE: Final = "centrifuge"
 CABLE: Final = "cable"
 JANUS: Final = "janus"
+MAJULA: Final = "majula"
 ANY: Final = (b"",)
 HTTP_METHODS: Final = tuple(
     b"%b " % method
@@ -181,6 +182,12 @@ def _janus(setting: Setting) -> BoundedDialect:
     return Janus(setting)
 
 
+def _majula(setting: Setting) -> BoundedDialect:
+    from relay.dialects.majula.link import Link
+
+    return Link(setting)
+
+
 def _raw_socket(*forms: int) -> tuple[bytes, ...]:
     return tuple(bytes((0x7F, limit << 4 | form)) for limit in range(16) for form in forms)
 
@@ -220,6 +227,7 @@ ROWS: Final[dict[str, Row]] = {
         Row(name=CABLE, protocol=CABLE, first=ANY, stream=_cable, path="/", subprotocols=(CABLE,), messages=_cable),
         Row(name="fabrica", protocol="fabrica", first=ANY, stream=_fabrica, bare=True, messages=_fabrica),
         Row(name=JANUS, protocol=JANUS, first=ANY, stream=_janus, bare=True, messages=_janus),
+        Row(name=MAJULA, protocol=MAJULA, first=ANY, quiet=True, stream=_majula),
     )
 }  # fmt: skip
 """By name. Tests and plugins may add to it before listeners are made."""

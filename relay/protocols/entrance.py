@@ -130,7 +130,7 @@ class Entrance:
     client's address, the page's origin, and why. ``workers``: the other processes that listen on a port for datagrams;
     ``sharers``: processes among which the connections of a port are spread; ``passage``: to one that serves
     some. ``calls``: what serves gRPC, or None. ``doors``: the node's UDP addresses. ``turn()``: its TURN server.
-    ``carriers``: makes the first step of a tunnel client's connection.
+    ``carriers``: makes the first step of a tunnel client's connection. ``common``: see ``Setting``.
     """
 
     listener: Listener
@@ -149,6 +149,7 @@ class Entrance:
     websockets: OpeningFactory | None = None
     calls: Called | None = None
     carriers: Callable[[Arrival], Step] | None = None
+    common: dict[str, Any] = attrs.field(factory=dict)  # Any: each protocol's own
     web: Web | None = None
     workers: Workers | None = None
     doors: Doors = attrs.field(factory=Doors)

@@ -88,6 +88,7 @@ class StreamLine:
     def gone(self) -> None:
         """The transport is lost: let go of it."""
         self._straight = None
+        self.machine.closed()
 
     def framed(self, frame: bytes) -> bytes:
         """``frame`` as the transport carries it."""

@@ -95,6 +95,8 @@ class Peer(Outlet):
         if self.machine is not None:
             self._line = self.machine.line = self.line(self.machine, write is not None)
             self.send = self._line.send
+            if arrival.certificate:
+                self.machine.certificate = arrival.certificate
         self._entrance = entrance
         self._io: StreamTransport | None = io
         self._pauses = NOT_PAUSED

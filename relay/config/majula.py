@@ -1,0 +1,45 @@
+"""The section ``majula``."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta
+
+from relay.config.auth import Permit
+from relay.config.types import Name, Positive, PositiveSeconds, Secret, Section, Text
+
+NodeId = Annotated[str, Meta(pattern=r"^[^|\x00-\x1f\x7f-\x9f]{1,60}$")]
+ALL = ("**",)
+
+
+class Majula(Section, frozen=True, kw_only=True):
+    """relay as a node of Majula: docs/majula.md."""
+
+    node: Annotated[NodeId, Meta(description="relay's id among Majula's nodes")] = "relay"
+    token: Annotated[
+        Secret | None, Meta(description="the token that all linked nodes share; without it there are no links")
+    ] = None
+    peers: Annotated[
+        tuple[Text, ...], Meta(description="nodes that relay dials: `tcp://HOST:PORT` or `kcp://HOST:PORT`")
+    ] = ()
+    realm: Annotated[Name, Meta(description="the realm in which linked nodes meet relay's clients")] = "default"
+    permissions: Annotated[Permit, Meta(description="what linked nodes may do in relay")] = Permit(
+        publish=ALL, subscribe=ALL, push=ALL, call=ALL, register=ALL
+    )
+    topics: Annotated[
+        tuple[Text, ...],
+        Meta(description="topics that relay subscribes to even while no client of this node is in their channels"),
+    ] = ()
+    fragment_bytes: Annotated[
+        int, Meta(ge=64, le=65_536, description="largest fragment that relay sends; Majula's `frame_size`")
+    ] = 4096
+    idle_timeout_s: Annotated[
+        Annotated[float, Meta(ge=3, le=3600)],
+        Meta(description="a link that is silent for this long is closed; a distant one without news is forgotten"),
+    ] = 10.0
+    clock_skew_s_max: Annotated[
+        PositiveSeconds, Meta(description="how far the time in a register may be from the node's")
+    ] = 300.0
+    nodes_max: Annotated[Positive, Meta(description="nodes that relay knows of")] = 256
+    links_max: Annotated[Positive, Meta(description="links that relay knows of; also the limit of its own")] = 2048

@@ -1,0 +1,6 @@
+"""Majula: relay as one node of its network. docs/majula.md.
+
+names      topics, services and clients as relay's names
+frames     the messages of a link, in fragments; the register
+link       one connection to a neighbour
+"""

@@ -1,0 +1,132 @@
+"""What Majula's nodes send each other: one JSON object for each message, cut into fragments.
+
+    u8 2: the last fragment, 4: more follow │ u24 length, big-endian │ chunk
+
+The first message each way is a register, ``Data`` = ``NODE|SECONDS|NONCE|`` and the HMAC-MD5 of the first three.
+"""
+
+from __future__ import annotations
+
+import hmac
+from typing import Annotated, Final, TypeVar
+
+import msgspec
+
+from relay.errors import BadBody, RemoteProtocolError
+
+T = TypeVar("T")
+
+HEAD_BYTES: Final = 4
+LAST: Final = 2
+MORE: Final = 4
+TTL: Final = 100
+"""Of a new message, in hops."""
+NODE_CHARACTERS_MAX: Final = 60
+"""With ``majula:`` before it, a name of at most 255 bytes."""
+
+HEARTBEAT: Final = 0
+COST_REQUEST: Final = 1
+COST_ACK: Final = 2
+QUIT: Final = 3
+HELLO: Final = 4
+REGISTER: Final = 5
+TOPIC_INIT: Final = 7
+TOPIC_EXIT: Final = 8
+PUBLISH: Final = 9
+TOPICS: Final = 10
+REQUEST: Final = 11
+RESPONSE: Final = 12
+SERVICES: Final = 13
+P2P: Final = 14
+DATA: Final = 15
+ACK: Final = 16
+CLOSE: Final = 17
+RESEND: Final = 18
+FLOODED: Final = frozenset((TOPIC_INIT, TOPIC_EXIT, TOPICS, SERVICES, 19, 20, 22))
+"""The last three are of Raft, which relay only passes on."""
+
+NodeId = Annotated[str, msgspec.Meta(max_length=NODE_CHARACTERS_MAX)]
+Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
+
+
+class Frame(msgspec.Struct, rename="pascal", gc=False):
+    """One message. ``route``: the next hop. ``entity``: the provider of a request."""
+
+    type: int
+    data: str = ""
+    bundle_to: list[NodeId] | None = None
+    entity: str = ""
+    source: NodeId = msgspec.field(default="", name="From")
+    to: NodeId = ""
+    route: NodeId = ""
+    ttl: Annotated[int, msgspec.Meta(ge=-(2**15), lt=2**15)] = msgspec.field(default=0, name="TTL")
+    lost: bool = False
+    version_seq: Annotated[int, msgspec.Meta(ge=0)] = 0
+    last_sender: str = ""
+    invoke_id: Int64 = 0
+
+
+_KEYS: Final = {key.lower(): key for key in Frame.__struct_encode_fields__}
+_decode: Final = msgspec.json.Decoder(Frame).decode
+UNREADABLE: Final = (msgspec.DecodeError, UnicodeError, RecursionError)
+
+
+def read(data: bytes) -> Frame:
+    """The message of joined fragments; as in Go, the case of keys does not count. Raises ``RemoteProtocolError``."""
+    try:
+        try:
+            return _decode(data)
+        except msgspec.ValidationError:
+            found = msgspec.json.decode(data, type=dict)
+            return msgspec.convert({_KEYS.get(k.lower(), k): v for k, v in found.items() if v is not None}, Frame)
+    except UNREADABLE as error:
+        raise RemoteProtocolError(f"not a message of Majula: {error}") from None
+
+
+def write(frame: Frame, fragment_bytes: int) -> bytes:
+    """``frame`` in fragments of at most ``fragment_bytes``, heads included."""
+    data = msgspec.json.encode(frame)
+    step = fragment_bytes - HEAD_BYTES
+    parts = []
+    for at in range(0, len(data), step):
+        chunk = data[at : at + step]
+        parts += [((MORE if at + step < len(data) else LAST) << 24 | len(chunk)).to_bytes(HEAD_BYTES), chunk]
+    return b"".join(parts)
+
+
+def inside(frame: Frame, type_: type[T]) -> T:
+    """The JSON in ``Data``. Raises ``BadBody``."""
+    try:
+        return msgspec.json.decode(frame.data, type=type_)
+    except UNREADABLE as error:
+        raise BadBody(f"Data of a message of type {frame.type}: {error}") from None
+
+
+def carrying(type_: int, value: object, entity: str = "", invoke_id: int = 0) -> Frame:
+    """A message whose ``Data`` is ``value`` as JSON."""
+    return Frame(type_, msgspec.json.encode(value).decode(), entity=entity, invoke_id=invoke_id)
+
+
+def register(node: str, token: str, unix_s: int, nonce: int) -> Frame:
+    """The first message of a link."""
+    signed = f"{node}|{unix_s}|{nonce}"
+    return Frame(REGISTER, f"{signed}|{_signature(signed, token)}", source=node)
+
+
+def registered(frame: Frame, token: str) -> int:
+    """The Unix time at which ``frame.source`` has signed this register. Raises ``RemoteProtocolError``."""
+    parts = frame.data.split("|")
+    if frame.type != REGISTER or len(parts) != 4:
+        raise RemoteProtocolError("a register is expected first: Type 5 with NODE|SECONDS|NONCE|SIGNATURE")
+    node, seconds, _, signature = parts
+    if not hmac.compare_digest(signature.encode(), _signature("|".join(parts[:3]), token).encode()):
+        raise RemoteProtocolError("the register is signed with another token (majula.token)")
+    if node != frame.source or not node or not node.isprintable():
+        raise RemoteProtocolError("From of the register must be the signed node id, in printable characters")
+    if not (seconds.isascii() and seconds.isdigit() and len(seconds) < 20):
+        raise RemoteProtocolError("the time in the register is not a number of seconds")
+    return int(seconds)
+
+
+def _signature(signed: str, token: str) -> str:
+    return hmac.digest(token.encode(), signed.encode(), "md5").hex()

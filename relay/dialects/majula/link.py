@@ -1,0 +1,110 @@
+"""One connection to a neighbour, accepted or dialled: fragments and the register.
+
+    bytes ─▶ fragments ─▶ Frame ─▶ the first: Network.admit │ all others: Network.receive
+
+The core sees a session that may do nothing: it has the limits, the outbox and the time-outs of any connection. What
+the messages mean is the matter of the one ``Network`` that all links of a process share.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from relay.dialects.framed import NOTHING, Framed, hello
+from relay.dialects.machine import Setting, Shared, Turns
+from relay.dialects.majula import frames
+from relay.dialects.majula.frames import HEAD_BYTES, LAST, MORE, Frame
+from relay.dialects.table import MAJULA
+from relay.errors import FrameTooLarge, RemoteProtocolError
+from relay.wire import kinds
+from relay.wire.handshake import Login
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.config.majula import Majula
+
+NO_TOKEN: Final = "this node takes no links of Majula: majula.token is not set"
+
+
+class Network(Protocol):
+    """What the links of a process share."""
+
+    options: Majula
+    identity: Any  # Any: relay.core.identity.Identity, above this module
+
+    def greeting(self) -> Frame:
+        """A new register of this node."""
+
+    def admit(self, link: Link, register: Frame) -> None:
+        """Take ``link`` as one to the node that ``register`` proves. Raises ``RemoteProtocolError``."""
+
+    def receive(self, link: Link, frame: Frame) -> None:
+        """A message of an admitted link."""
+
+    def lost(self, link: Link) -> None:
+        """An admitted link has ended."""
+
+
+class Link(Framed[None]):
+    """``peer``: the neighbour's id while the link is admitted, else ''."""
+
+    name = MAJULA
+
+    def __init__(self, setting: Setting) -> None:
+        super().__init__(setting)
+        self.peer = ""
+        self._network: Network | None = setting.common.get(MAJULA)
+        self._fragments = bytearray()
+        self._ended = False
+
+    def write(self, frame: Frame) -> None:
+        """Send a message."""
+        assert self._network is not None
+        self.line.write(b"", frames.write(frame, self._network.options.fragment_bytes))
+
+    def opened(self, turns: Turns) -> Iterable[Message]:
+        """Both sides register at once."""
+        if self._network is not None:
+            self.identity = self._network.identity
+            self.write(self._network.greeting())
+        return super().opened(turns)
+
+    def size_of(self, data: bytes, at: int) -> int:
+        """As ``Framed``."""
+        if data[at] not in (LAST, MORE):
+            raise RemoteProtocolError(f"a fragment of type {data[at]}; Majula has {LAST} and {MORE}")
+        if len(data) < at + HEAD_BYTES:
+            return 0
+        size = int.from_bytes(data[at + 1 : at + HEAD_BYTES])
+        if len(self._fragments) + size > self.frame_bytes_max:
+            raise FrameTooLarge(f"a message of more than {self.frame_bytes_max} bytes (limits.frame_bytes_max)")
+        return HEAD_BYTES + size
+
+    def take(self, fragment: bytes) -> Iterable[Message]:
+        """As ``Framed``."""
+        network = self._network
+        if network is None:
+            raise RemoteProtocolError(NO_TOKEN)
+        self._fragments += fragment[HEAD_BYTES:]
+        if fragment[0] == MORE or not self._fragments:
+            return NOTHING
+        frame, self._fragments = frames.read(bytes(self._fragments)), bytearray()
+        if self.peer:
+            network.receive(self, frame)
+        elif not self._ended:
+            network.admit(self, frame)
+            return (hello(Login(client=f"majula link {self.peer}", silence_s=network.options.idle_timeout_s)),)
+        return NOTHING
+
+    def send(self, shared: Shared, key: str | None = None, flags: int = 0) -> None:
+        """Of what the core has to say only its goodbye counts."""
+        if shared.message.kind == kinds.GOODBYE:
+            self.closed()
+
+    def closed(self) -> None:
+        """As ``Machine``."""
+        self._ended = True
+        if self.peer and self._network is not None:
+            self._network.lost(self)
+            self.peer = ""
