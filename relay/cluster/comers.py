@@ -10,6 +10,7 @@
 
 A member's number says that it is one (``MEMBERS``), so that any leader knows whom it may remove, and nobody remembers
 its incarnation. One that was removed while it lived is added again when it is back: it never had a vote to forget.
+Until a member is forgotten its number is bound to what it has proved: no other token gets a link under that number.
 """
 
 from __future__ import annotations
@@ -105,6 +106,7 @@ class Comers:
         self._registries: Sequence[IRegistry] = ()
         self._groups: Groups | None = None
         self._admission: Admission | None = None
+        self._holders: dict[int, Ticket | None] = {}  # what each member has proved; None: the secret
         self._looks = LoopingCall(self._look)
         self._looks.clock = raft.reactor
 
@@ -145,12 +147,18 @@ class Comers:
             return REFUSED_PROTOCOL, "members with tokens have no links to one another"
         if ticket is not None and ticket.ends_s <= self._wall_s():
             return REFUSED_PROTOCOL, ENDED
+        if self._is_anothers(hello):
+            return REFUSED_NODE, f"the number {hello.node} is another member's: restart this one, to draw a new number"
         if config.alone:
             return REFUSED_PROTOCOL, "a cluster of one node takes no members: name more nodes in cluster.peers"
         there = {node for node in self._messages.there() if node in MEMBERS}
         if not config.is_member and len(there - {hello.node}) >= config.members.count_max:
             return REFUSED_PROTOCOL, f"the cluster has {len(there)} members, the limit (cluster.members.count_max)"
         return None
+
+    def met(self, hello: Hello) -> None:
+        """A member has proved its token, or the secret, which counts for more."""
+        self._holders[hello.node] = ticket_of(hello)
 
     def learn(self, known: Mapping[int, Path]) -> None:
         """Who there is, by what the linked nodes say."""
@@ -168,6 +176,10 @@ class Comers:
                 if path.role != LEAF:
                     finder.dial(path)
 
+    def _is_anothers(self, hello: Hello) -> bool:
+        ticket = ticket_of(hello)
+        return ticket is not None and self._holders.get(hello.node, ticket) != ticket
+
     def _found(self, addresses: Iterable[str]) -> None:
         if self._config.is_member and all(node in MEMBERS for node in self._messages.there()):
             self._finders[0].found(addresses)
@@ -181,11 +193,14 @@ class Comers:
             self._refuse(ENDED)
         dialled = [each.link for links in (self._raft, self._messages) for each in links.dialers.values()]
         for link in (*self._raft.incoming, *filter(None, dialled)):
-            ticket = ticket_of(link.handshake.peer)
-            if ticket is not None and ticket.ends_s <= now_s:
+            peer = link.handshake.peer
+            ticket = ticket_of(peer)
+            if peer is not None and ticket is not None and (ticket.ends_s <= now_s or self._is_anothers(peer)):
                 link.end()
         for finder in self._finders:
             finder.look()
+        for node in self._holders.keys() - self._raft.dialers.keys() - self._messages.dialers.keys():
+            del self._holders[node]
         if self._groups is not None and self._admission is not None:
             self._admission.look()
             known = self._groups.turn.out.nodes

@@ -305,6 +305,7 @@ class ClusterService(Service):
 
     def _shook_hands(self, hello: Hello) -> None:
         if hello.node in MEMBERS:
+            self.comers.met(hello)
             return  # it does not come back under this number
         self.identity.meet(hello.node, hello.incarnation)
         self._met.add(hello.node)

@@ -93,6 +93,22 @@ class Door(SynchronousTestCase):
         self.assertIn("cluster.members.count_max", str(closed.check(hello(MEMBER))))
         self.assertIn("of one node", str(self.comers(node=1, peers=PEERS[:1]).check(hello(MEMBER))))
 
+    def test_number_of_another(self):
+        """A token gets no link under the number of who has the secret or another token, until that one is forgotten."""
+        voter = self.comers(node=1, peers=PEERS)
+        voter.start((), 1)
+        self.addCleanup(voter.stop)
+        own, other = (hello(MEMBER, Ticket(1000, each * 8).feature) for each in "ab")
+        self.messages.add(MEMBER, "tcp:member:1")
+        voter.met(own)
+        self.clock.advance(1)
+        self.assertEqual((voter.check(own), voter.check(hello(MEMBER))), (None, None))
+        self.assertIn("another member's", str(voter.check(other)))
+        voter.met(hello(MEMBER))
+        self.assertIn("another member's", str(voter.check(own)))
+        self.clock.advance(ClusterMembers().forget_s + 1)
+        self.assertIsNone(voter.check(other))
+
     def test_leaves_at_the_end(self):
         """Of its token, with a sentence."""
         member = self.comers(node=MEMBER, token=TOKEN)
