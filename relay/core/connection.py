@@ -246,6 +246,8 @@ class Connection(Timed):
         if hello.resume is not None:
             session = self._gate.sessions.resumable(hello.resume, self.peer)
             if session is not None:
+                if self._gate.draining.turns_away(self, session.identity):
+                    return
                 self._gate.sessions.resume(session, self, hello)
                 if self._gate.hub.moves is not None:
                     self._gate.hub.moves.resumes.note(session)
@@ -309,6 +311,8 @@ class Connection(Timed):
     ) -> None:  # fmt: skip
         """``expected``: the other nodes know that the user is here, and have an ``error`` against it, or None.
         ``fetched``: the session that it goes on with is here, if there is one."""
+        if self._gate.draining.turns_away(self, identity):
+            return
         elsewhere = self._gate.hub.elsewhere
         if elsewhere is not None and not fetched and not expected and _goes_on_here(self, identity, hello):
             return
@@ -426,7 +430,7 @@ def _fetches(connection: Connection, hello: Hello, wanted: Resume) -> bool:
         session = None if found is None else gate.sessions.resumable(wanted, peer)
         if session is None:
             connection._identify(hello)
-        else:
+        elif not gate.draining.turns_away(connection, session.identity):
             gate.sessions.resume(session, connection, hello)
             connection._opened(session, hello)
 

@@ -4,8 +4,8 @@ is stopped.
     Farewell   one such time, for the connections that were there at its beginning; can be taken back
     Drain      the node lets nobody in and sends everybody elsewhere, until an operator says otherwise
 
-Sessions that were begun to operate the node (the feature ``operate`` of their hello) are let in and left alone: who
-drains a node wants to see how far it is, and may want to take it back.
+Sessions that were begun to operate the node (the feature ``operate`` of their hello) are let in and left alone, if
+they may do so: who drains a node wants to see how far it is, and may want to take it back.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
+from relay.core.own_procedures import Door
 from relay.errors import Unavailable
 
 if TYPE_CHECKING:
@@ -20,10 +21,13 @@ if TYPE_CHECKING:
 
     from relay.core.connection import Connection
     from relay.core.gate import Gate
+    from relay.core.identity import Identity
     from relay.wire.handshake import Hello
 
 OPERATE: Final = "operate"
 """The feature of a hello."""
+OPERATORS_DOORS: Final = ("$admin", "$raft")
+"""Who may call a procedure behind one of them may operate."""
 TURN_MAX: Final = 100
 """Connections that are asked before others have their turn."""
 STEP_S_MIN: Final = 0.01
@@ -78,7 +82,7 @@ class Drain:
         self._gate = gate
         self._farewell: Farewell | None = None
         self.spared: set[Connection] = set()
-        """Those that operate the node."""
+        """Those that operate the node, or say so and are not identified yet."""
         self.on = False
         self.total = 0
         self.began_at = self.ends_at = 0.0
@@ -115,6 +119,18 @@ class Drain:
             self.spared.add(connection)
         elif self.on:
             raise Unavailable(ELSEWHERE)
+
+    def turns_away(self, connection: Connection, identity: Identity) -> bool:
+        """It is known who has said hello. True: it may not operate as it said, and was refused."""
+        if connection not in self.spared:
+            return False
+        doors = map(self._gate.hub.doors.get, OPERATORS_DOORS)
+        if any(isinstance(door, Door) and door.opens_to(identity, connection.peer) for door in doors):
+            return False
+        self.spared.remove(connection)
+        if self.on:
+            connection.refuse(Unavailable(ELSEWHERE))
+        return self.on
 
     def _staying(self) -> list[Connection]:
         return [each for each in self._gate.greeted() if each not in self.spared]

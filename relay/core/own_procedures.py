@@ -22,7 +22,9 @@ from relay.wire.names import matches, to_name
 
 if TYPE_CHECKING:
     from relay.config.auth import Procedures
+    from relay.core.identity import Identity
     from relay.core.session import Session
+    from relay.interfaces import IPeer
 
 LOCAL_TRANSPORTS: Final = ("tcp", "unix")
 REALM: Final = "default"
@@ -39,19 +41,23 @@ class Door:
 
     def __call__(self, session: Session, name: str) -> None:
         """Raises ``Denied`` when ``session`` may not call ``name``, ``Unavailable`` while the door is closed."""
-        self._check(session, name)
+        named = any(matches(each, name) for each in self._patterns(session.identity))
+        if not (named or self._is_local(session.identity, session.peer)):
+            raise Denied(f"call of {name}: the permission `call` must name it, for example as {self._segment}.**")
         if self.closed:
             raise Unavailable(self.closed)
 
-    def _check(self, session: Session, name: str) -> None:
-        call = session.identity.permissions.permit.call
-        if any(pattern.partition(".")[0] == self._segment and matches(pattern, name) for pattern in call):
-            return
-        peer = session.peer
-        if self.local and peer is not None and peer.local and peer.transport in LOCAL_TRANSPORTS:
-            if session.realm.name == REALM and "**" in call:
-                return
-        raise Denied(f"call of {name}: the permission `call` must name it, for example as {self._segment}.**")
+    def opens_to(self, identity: Identity, peer: IPeer) -> bool:
+        """Whether a session of ``identity`` could call any of the procedures."""
+        return bool(self._patterns(identity)) or self._is_local(identity, peer)
+
+    def _patterns(self, identity: Identity) -> list[str]:
+        return [each for each in identity.permissions.permit.call if each.partition(".")[0] == self._segment]
+
+    def _is_local(self, identity: Identity, peer: IPeer | None) -> bool:
+        if not self.local or peer is None or not peer.local or peer.transport not in LOCAL_TRANSPORTS:
+            return False
+        return identity.realm == REALM and "**" in identity.permissions.permit.call
 
 
 CONFIGURED: Final = ("key", "static", "wamp")

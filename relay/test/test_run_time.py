@@ -16,12 +16,15 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.drain import DrainOperations
 from relay.admin.loggers import LoggerOperations
+from relay.admin.operations import PREFIX
 from relay.admin.table.listeners import StartListener
 from relay.bench.ports import free_port
 from relay.cli.main import cli
 from relay.config import Config, Listener, Log
 from relay.config.api import Api as ApiConfig
+from relay.config.auth import EVERYTHING, Permit
 from relay.config.load import read_listener
+from relay.core.own_procedures import Door
 from relay.errors import RelayError
 from relay.node.logs import Levels
 from relay.node.run_time import Switched
@@ -30,6 +33,7 @@ from relay.test.console_world import BOSS, CONFIG, VIEWER, Talker, operate
 from relay.test.core_fixture import Guest
 from relay.test.node_process import NodeProcess, merged
 from relay.wire import kinds
+from relay.wire.handshake import Resume
 
 
 class DrainTests(ApiCase):
@@ -39,18 +43,38 @@ class DrainTests(ApiCase):
         super().setUp()
         DrainOperations(self.desk, self.core.gate)
         self.use(ApiConfig(this_machine="admin"))
+        self.core.hub.doors[PREFIX] = Door(PREFIX, local=False)
+
+    def operator(self, user: str) -> Guest:
+        """Who says that it operates the node, and may."""
+        self.core.permit = Permit(call=("$admin.drain.*",))
+        guest = self.core.guest(user, features=("operate",))
+        self.core.permit = EVERYTHING
+        return guest
+
+    def test_only_operators_are_spared(self):
+        """Who says ``operate`` and may not is sent away as all others, and neither begins nor resumes a session."""
+        guest = Guest(self.core)
+        welcome = guest.hello(user="eve", features=("operate", "resume"))
+        self.json("drain.start", b'{"over_s":0}')
+        self.assertEqual(guest.goodbye().reason, kinds.DRAIN)
+        self.assertIn(welcome.session, self.core.hub.sessions)
+        for resume in (None, Resume(welcome.session, welcome.secret, 0)):
+            again = Guest(self.core)
+            again.send(kinds.HELLO, "", {"user": "eve", "features": ("operate", "resume"), "resume": resume}, seq=0)
+            self.assertEqual((len(again.got), again.goodbye().reason), (1, kinds.UNAVAILABLE))
 
     def test_drain(self):
         """Clients are asked to leave one after the other, with the address to prefer; nobody else comes in, but who
         operates the node."""
         guests = [self.core.guest(f"u{number}") for number in range(4)]
-        boss = self.core.guest("ops", features=("operate",))
+        boss = self.operator("ops")
         started = self.json("drain.start", b'{"over_s":4,"to":"wss://b.example"}')
         self.assertEqual([started[name] for name in ("state", "total", "left")], ["draining", 4, 3])
         refused = Guest(self.core)
         refused.send(kinds.HELLO, "", {"user": "late"}, seq=0)
         self.assertEqual((refused.goodbye().reason, refused.goodbye().reconnect), (kinds.UNAVAILABLE, True))
-        self.core.guest("ops2", features=("operate",))
+        self.operator("ops2")
         self.core.pass_time(2.1)
         self.assertEqual(self.json("drain.show", method="GET")["left"], 1)
         self.core.pass_time(2)
