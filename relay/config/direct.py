@@ -35,7 +35,9 @@ class Turn(Section, frozen=True, kw_only=True):
     allocation_s_max: Annotated[
         PositiveSeconds, Meta(description="longest life of an allocation that is refreshed")
     ] = 86_400.0
-    allocations_max: Annotated[Positive, Meta(description="allocations on this node; each takes a port")] = 10_000
+    allocations_max: Annotated[
+        Positive, Meta(description="allocations on this node; each takes a port. Half of `ulimit -n` at most")
+    ] = 10_000
     allocations_per_realm_max: Annotated[Positive, Meta(description="allocations of all users of a realm")] = 10_000
     allocations_per_user_max: Annotated[Positive, Meta(description="allocations of one user")] = 32
     bytes_per_s_per_realm_max: Annotated[

@@ -26,6 +26,16 @@ def take_all(connections_max: int) -> None:
                  "limits.connections_max; {cure}", hard=hard, cure=CURE)  # fmt: skip
 
 
+def at_most_half(wanted: int, setting: str) -> int:
+    """How many descriptors to give where ``setting`` asks for ``wanted``: connections and stores need the others."""
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if not 0 <= soft // 2 < wanted:
+        return wanted
+    log.warn("{setting} is {half} instead of {wanted}, half of the {soft} files and connections that the system "
+             "allows; {cure}", setting=setting, half=soft // 2, wanted=wanted, soft=soft, cure=CURE)  # fmt: skip
+    return soft // 2
+
+
 class Watch:
     """Notices that there are none left: then the kernel, or libuv, turns connections away without a word."""
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from msgspec import structs
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 from twisted.internet.defer import Deferred
@@ -21,6 +22,7 @@ from relay.nat.procedures import Procedures, TurnProcedures
 from relay.nat.signaling import Calls
 from relay.node.capability import Capabilities, Capability
 from relay.node.core import Core
+from relay.node.descriptors import at_most_half
 from relay.node.endpoints import endpoint
 from relay.node.keys import load_identity
 from relay.protocols.datagrams import datagram_address
@@ -87,6 +89,8 @@ class DirectPaths(Capability):
                     f"direct.turn.addresses: this machine has no address {host}; behind a NAT, name the machine's own "
                     "here and the outside one as public_address"
                 )
+        most = at_most_half(config.allocations_max, "direct.turn.allocations_max")
+        config = structs.replace(config, allocations_max=most)
         # All workers have the node's key, so that any of them issues what the first one accepts.
         secret = str(config.secret).encode() or hmac.digest(load_identity(data), b"turn credentials", "sha256")
         if self.turn is not None:

@@ -11,10 +11,12 @@ import subprocess
 import sys
 import tempfile
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from aioice import turn as aioice_turn
+from aioice.stun import TransactionFailed
 from twisted.trial.unittest import SkipTest, SynchronousTestCase
 
 from relay.bench.certificates import make_certificate
@@ -133,6 +135,36 @@ class ForeignClients(SynchronousTestCase):
                 connection.sendall(data)
                 while connection.recv(4096):
                     pass
+
+
+class Descriptors(SynchronousTestCase):
+    """Each allocation takes one."""
+
+    def test_half_are_left(self):
+        """Allocations end at half of what the system allows, and the log says so; clients still come in."""
+        port = free_port()
+        turn = {"addresses": [HOST], "secret": SECRET, "allocations_per_user_max": 1000}
+        node = NodeProcess({"direct": {"turn": turn}})
+        self.addCleanup(node.close)
+        node.config["listeners"].append({"address": f"udp:{HOST}:{port}", "transport": "stun"})
+        node.inside = lambda command: ["sh", "-c", 'ulimit -n 100 && exec "$@"', "sh", *command]
+        node.start()
+
+        async def allocate_all() -> None:
+            async with await connect(node.tcp, user="ann") as client:
+                given = (await client.pull("$turn.credentials")).value
+            allocate = partial(
+                aioice_turn.create_turn_endpoint, lambda: Echo(False), (HOST, port), given["username"],
+                given["credential"],
+            )  # fmt: skip
+            made = [(await allocate())[0] for _ in range(50)]
+            with self.assertRaises(TransactionFailed) as refused:
+                await allocate()
+            self.assertIn("508", str(refused.exception))
+            self.assertEqual(node.metrics()["relay_turn_allocations"], len(made))
+
+        asyncio.run(asyncio.wait_for(allocate_all(), WAIT_S))
+        self.assertIn("direct.turn.allocations_max is 50 instead of 10000", node.log)
 
 
 class Benchmark(SynchronousTestCase):
