@@ -22,11 +22,15 @@ OVERHEAD_BYTES: Final = 400
 
 
 class Entry:
-    """One event. ``number``: the store's, 0 before it is there; ``attempts``: how often it was sent in vain."""
+    """One event. ``number``: the store's, 0 before it is there; ``attempts``: how often it was sent in vain;
+    ``client``: whose share it takes, which is not stored."""
 
-    __slots__ = ("at_ms", "attempts", "event", "lane", "number")
+    __slots__ = ("at_ms", "attempts", "client", "event", "lane", "number")
 
-    def __init__(self, lane: str, event: bytes, at_ms: int, number: int = 0, attempts: int = 0) -> None:
+    def __init__(
+        self, lane: str, event: bytes, at_ms: int, number: int = 0, attempts: int = 0, client: str = ""
+    ) -> None:
+        self.client = client
         self.lane = lane
         self.event = event
         self.at_ms = at_ms

@@ -21,6 +21,7 @@ from typing import Final, Protocol
 from twisted.logger import Logger
 
 from relay.bridges.lanes import Entry, Group, Lanes
+from relay.bridges.shares import Shares
 from relay.core.metrics import DeliveryCounts
 from relay.core.queues.registry import WEBHOOKS
 from relay.core.wheel import Wheel
@@ -91,7 +92,7 @@ def backoff_s(least_s: float, most_s: float, failures: int, random: float) -> fl
 
 class Outbox:
     """``changed`` is called when there may be something to send. ``random``: a number in [0, 1) for each call.
-    ``prefix``: of the store's queues for this kind of destination."""
+    ``prefix``: of the store's queues for this kind of destination. ``client_share``: as in ``Shares``."""
 
     def __init__(
         self,
@@ -105,6 +106,7 @@ class Outbox:
         counts: DeliveryCounts,
         changed: Callable[[], None],
         prefix: str = WEBHOOKS,
+        client_share: float = 1.0,
     ) -> None:
         self.config = config
         self._queue = prefix + config.name
@@ -116,7 +118,8 @@ class Outbox:
         self._later = later
         self._counts = counts
         self._changed = changed
-        self._bytes = 0
+        self._events = Shares(client_share)
+        self._bytes = Shares(client_share)
         self._fresh: list[Entry] = []
         """Not handed to the store yet: until the end of the turn, or until the store was read."""
         self._lanes = Lanes()
@@ -141,15 +144,16 @@ class Outbox:
         self._submit()
         self._stopped = True
 
-    def take(self, lane: str, event: bytes, at_ms: int) -> None:
-        """Keep ``event`` until it was told; over the limits it is dropped."""
-        entry = Entry(lane, event, at_ms)
+    def take(self, lane: str, event: bytes, at_ms: int, client: str = "") -> None:
+        """Keep ``event`` until it was told; over the limits, or over the share of ``client``, it is dropped."""
+        entry = Entry(lane, event, at_ms, client=client)
         config = self.config
-        if self._counts.waiting >= config.pending_max or self._bytes + entry.size > config.pending_bytes_max:
+        full = self._counts.waiting >= config.pending_max or self._bytes.held + entry.size > config.pending_bytes_max
+        full = full or self._events.is_used_up(client, config.pending_max)
+        if full or self._bytes.is_used_up(client, config.pending_bytes_max):
             self._counts.dropped["full"] += 1
             return
-        self._counts.waiting += 1
-        self._bytes += entry.size
+        self._count(entry, 1)
         self._fresh.append(entry)
         if self._loaded and not self._submitting:
             self._submitting = True
@@ -194,8 +198,7 @@ class Outbox:
         damaged = []
         for item in items:
             entry = Entry(item.ordering_key, _event_of(item), item.at_ms, item.number, item.deliveries)
-            self._counts.waiting += 1
-            self._bytes += entry.size
+            self._count(entry, 1)
             if entry.event:
                 self._lanes.append(entry)
             else:
@@ -307,9 +310,13 @@ class Outbox:
                 name=self._label, count=len(errors), error=str(errors[0]),
             )  # fmt: skip
 
+    def _count(self, entry: Entry, times: int) -> None:
+        self._counts.waiting += times
+        self._events.add(entry.client, times)
+        self._bytes.add(entry.client, times * entry.size)
+
     def _forget(self, entry: Entry, why: str) -> None:
-        self._counts.waiting -= 1
-        self._bytes -= entry.size
+        self._count(entry, -1)
         if why:
             self._counts.dropped[why] += 1
 

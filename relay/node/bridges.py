@@ -18,6 +18,7 @@ from relay.bridges.brokers.sink import Feed, Sink
 from relay.bridges.brokers.source import Source
 from relay.bridges.brokers.staying import Bell, Staying
 from relay.bridges.outbox import Outbox
+from relay.bridges.shares import client_of, sender_of
 from relay.config import bridges
 from relay.core.metrics import DeliveryCounts
 from relay.core.occurrences import Occurrence, in_trace
@@ -39,9 +40,9 @@ class Bridges(Capability):
         self._sources: list[Source] = []
         self._sinks: list[Sink] = []
         self._outboxes: dict[str, OutboxFeed] = {}
-        self._keep: Callable[[str, Record], None] = self._take if node.keeps_data else self._hand_over
+        self._keep: Callable[[str, Record, str], None] = self._take if node.keeps_data else self._hand_over
         if node.place is not None:
-            self._work().take("bridged", tuple[str, Record], lambda worker, both, answer: self._take(*both))
+            self._work().take("bridged", tuple[str, Record, str], lambda worker, told, answer: self._take(*told))
         for number, bridge in enumerate(node.config.bridges):
             for sink in bridge.sinks:
                 self._add_sink(sink, bridge, Outgoing(sink, bridge, number, self._core.hub))
@@ -72,6 +73,7 @@ class Bridges(Capability):
             outbox = Outbox(
                 config, node[Storage].queues, core.hub.wheel, now_ms=_now_ms, random=random.random,
                 later=partial(node.reactor.callLater, 0), counts=counts, changed=bell.ring, prefix=SINKS,
+                client_share=config.client_share,
             )  # fmt: skip
             feed = self._outboxes[config.name] = OutboxFeed(outbox)
         self._sinks.append(Sink(config, self._site(bridge, config), module_of(bridge.kind), feed, bell, counts))
@@ -79,18 +81,18 @@ class Bridges(Capability):
     def _published(self, sink: str, outgoing: Outgoing, realm: str, event: Message) -> None:
         record = outgoing.published(realm, event)
         if record is not None:
-            self._keep(sink, record)
+            self._keep(sink, record, sender_of(event))
 
     def _occurred(self, sink: str, outgoing: Outgoing, occurrence: Occurrence) -> None:
         record = outgoing.occurred(in_trace(occurrence))
         if record is not None:
-            self._take(sink, record)
+            self._take(sink, record, client_of(occurrence.user, occurrence.session))
 
-    def _take(self, sink: str, record: Record) -> None:
-        self._outboxes[sink].take(record, _now_ms())
+    def _take(self, sink: str, record: Record, client: str) -> None:
+        self._outboxes[sink].take(record, _now_ms(), client)
 
-    def _hand_over(self, sink: str, record: Record) -> None:
-        self._work().tell(0, "bridged", (sink, record))
+    def _hand_over(self, sink: str, record: Record, client: str) -> None:
+        self._work().tell(0, "bridged", (sink, record, client))
 
     def _work(self) -> Any:  # Any: ``Work``, which is loaded only where there are workers
         from relay.node.workers.links import Links

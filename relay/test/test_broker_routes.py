@@ -24,6 +24,7 @@ from relay.bridges.brokers.sink import Feed, Sink
 from relay.bridges.brokers.source import Source
 from relay.bridges.brokers.staying import Arrivals, Bell
 from relay.bridges.outbox import Outbox
+from relay.bridges.shares import sender_of
 from relay.config import ChannelRule, Config, bridges
 from relay.config.history import ChannelHistory
 from relay.config.queues import QueueRule
@@ -105,13 +106,14 @@ class World:
             outbox = Outbox(
                 config, core.queue_store, core.hub.wheel, now_ms=lambda: int(core.hub.wall() * 1000), random=lambda: 1,
                 later=partial(core.clock.callLater, 0), counts=self.counts, changed=bell.ring, prefix=SINKS,
+                client_share=config.client_share,
             )  # fmt: skip
             feed = kept = OutboxFeed(outbox)
             outbox.start()
 
             def published(realm: str, event: Message) -> None:
                 if record := outgoing.published(realm, event):
-                    kept.take(record, int(core.hub.wall() * 1000))
+                    kept.take(record, int(core.hub.wall() * 1000), sender_of(event))
 
             core.router.channels.groups.tap(published)
         Sink(config, self.site, self.broker, feed, bell, self.counts).startService()
@@ -222,6 +224,22 @@ class SinkTests(SynchronousTestCase):
         world.broker.away = False
         world.core.pass_time(6)
         self.assertEqual((world.broker.values(), dict(world.counts.dropped)), ([b"1", b"2", b"3"], {"full": 1}))
+
+    def test_share_of_a_client(self):
+        """A user that floods, by any of its sessions, leaves room for others, in messages and in bytes; it has its
+        share again when its messages have left."""
+        for limit in ({"pending_max": 10}, {"pending_bytes_max": 110_000, "client_share": 0.8}):
+            world = World().sink(channel="a", **limit)
+            world.broker.away = True
+            for user in ("ann", "ann", "bob"):
+                world.guest = world.core.guest(user)
+                world.publish("a", *[user.encode().ljust(10_000)] * 12)
+            world.broker.away = False
+            world.core.pass_time(6)
+            world.guest = world.core.guest("ann")
+            world.publish("a", b"ann")
+            world.core.pass_time(1)
+            self.assertEqual([each.strip() for each in world.broker.values()], [*[b"ann"] * 9, b"bob", b"ann"])
 
     def test_silence(self):
         """A broker that does not answer gets another connection, and the same records under the same ids."""

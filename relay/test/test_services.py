@@ -5,9 +5,11 @@ from __future__ import annotations
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from typing import Any
 
 import grpc
+from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.server import NOT_DONE_YET
 
@@ -62,6 +64,35 @@ class Listed:
     async def instances(self, service: str, port_name: str) -> list[Instance]:
         """Those."""
         return self.all
+
+
+class Fairness(SynchronousTestCase):
+    """Calls that a service is slow to answer."""
+
+    def test_share_of_a_client(self):
+        """One user leaves room for others, and has its share again when a call has ended."""
+        core, held = Core(), []
+
+        async def call(*asked: object) -> tuple[bytes, int]:
+            held.append(Deferred())
+            return await held[-1]
+
+        service = OutsideService(name="s", procedures=(ServiceProcedure(name="p", path="/p"),), calls_max=10)
+        provider = Provider(service, Registry(kind="etcd"), Listed(), SimpleNamespace(call=call), core.clock)
+        provider.instances.update([Instance("x")])
+        provider.instances.known["x"].well = True
+
+        def refusal(user: str) -> str:
+            answer = FakeAnswer()
+            core.guest(user)
+            provider.pull([*core.hub.sessions.values()][-1], Message(kinds.PULL, "p"), answer)
+            return str(answer.error or "")
+
+        self.assertEqual([refusal("ann") for _ in range(9)], [""] * 9)
+        self.assertIn("client_share", refusal("ann"))
+        self.assertEqual(refusal("bob"), "")
+        held[0].callback((b"", kinds.RAW))
+        self.assertEqual(refusal("ann"), "")
 
 
 class Calling(WithServers):

@@ -32,9 +32,9 @@ class OutboxFeed:
         self.outbox = outbox
         self._group: Group | None = None
 
-    def take(self, record: Record, at_ms: int) -> None:
-        """Keep it until the broker has it."""
-        self.outbox.take(f"{record.topic}\n{record.key}", msgspec.msgpack.encode(record), at_ms)
+    def take(self, record: Record, at_ms: int, client: str) -> None:
+        """Keep it until the broker has it. ``client``: whose share of the outbox it takes."""
+        self.outbox.take(f"{record.topic}\n{record.key}", msgspec.msgpack.encode(record), at_ms, client)
 
     def next(self) -> list[Record]:
         """As ``Feed``."""

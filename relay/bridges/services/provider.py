@@ -18,6 +18,7 @@ from zope.interface import implementer
 from relay import errors
 from relay.bridges.registries.catalog import Again, Catalog
 from relay.bridges.services.instances import Instances, Known
+from relay.bridges.shares import Shares, client_of
 from relay.config.registry import OutsideService, Registry
 from relay.core.session import Session
 from relay.interfaces import IAnswer, ILocalProvider
@@ -69,6 +70,7 @@ class Provider:
         self._clock = clock
         self._paths = {each.name: each.path for each in service.procedures}
         self._under_way: set[Deferred[Any]] = set()  # Any: nobody looks at the results
+        self._shares = Shares(service.client_share)
         self._loops = (
             Again(f"looking for the service {self.name}", self._look, registry.look_s, clock),
             Again(f"checking the service {self.name}", self._check_all, registry.look_s, clock),
@@ -107,11 +109,17 @@ class Provider:
         if len(self._under_way) >= self._service.calls_max:
             self.outcomes["refused"] += 1
             raise errors.Full(f"{len(self._under_way)} calls of the service {self.name} are under way (its calls_max)")
+        client = client_of(session.user, session.id)
+        if self._shares.is_used_up(client, self._service.calls_max):
+            self.outcomes["refused"] += 1
+            raise errors.Full(f"the caller has too many calls of the service {self.name} under way (its client_share)")
         waiting = Deferred.fromCoroutine(self._call(_headers(session, message), message))
         self._under_way.add(waiting)
+        self._shares.add(client, 1)
 
         def ended(result: Any) -> Any:  # Any: the answer, or a failure
             self._under_way.discard(waiting)
+            self._shares.add(client, -1)
             return result
 
         return waiting.addBoth(ended)
