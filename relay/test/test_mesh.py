@@ -79,6 +79,7 @@ class MeshTests(SynchronousTestCase):
             await ann.subscribe("room", lambda event: events.put_nowait(event.value))
             ann.on_push("note", lambda push: pushes.put_nowait(push.value))
             await ann.register("add", lambda pull: sum(pull.value))
+            await known(ann, bob)
             published = await bob.publish("room", "hello")
             assert published is not None
             self.assertEqual(published.reached, 1)
