@@ -32,8 +32,8 @@ class Nodes:
         self.own = own
 
     def leader(self, realm: str, queue: str) -> int:
-        """The same for all."""
-        return self.cluster.leader
+        """The same for all, but for those that believe otherwise."""
+        return self.cluster.believed.get(self.own, self.cluster.leader)
 
     def leads(self, realm: str, queue: str) -> bool:
         """Whether it is this one."""
@@ -49,8 +49,12 @@ class Nodes:
 
     def tell(self, node: int, session: str, message: Message) -> None:
         """Likewise, unless nothing gets out of this node."""
-        if self.own not in self.cluster.mute:
-            self.cluster.carry(self.own, node, lambda there, copy: there.clients.told(session, copy), message)
+        own, cluster = self.own, self.cluster
+        send = partial(cluster.carry, own, node, lambda there, copy: there.clients.told(own, session, copy), message)
+        if own in cluster.slow and node != own:
+            cluster.slow[own].append(send)
+        elif own not in cluster.mute:
+            send()
 
 
 class Node:
@@ -73,6 +77,10 @@ class Cluster:
         self.leader = leader
         self.dead: set[int] = set()
         self.mute: set[int] = set()
+        self.slow: dict[int, list[Callable[[], object]]] = {}
+        """By node: what it has told others, until ``arrive``."""
+        self.believed: dict[int, int] = {}
+        """By node: who leads, in the eyes of one that has not heard of a change."""
         store = MemoryStore(Store(), lambda: int((1e9 + self.clock.seconds()) * 1000), lambda size: bytes(size)).queues
         self.store = store
         self.rules = rules
@@ -103,6 +111,20 @@ class Cluster:
         copy.sender = message.sender
         self.clock.callLater(0, lambda: self.dead & {node, source} or take(self.nodes[node], copy))
         return True
+
+    def arrive(self, node: int) -> None:
+        """What a ``slow`` node has told is on its way again."""
+        for send in self.slow.pop(node):
+            send()
+
+    def delay_reads(self, delay_s: Callable[[], float]) -> None:
+        """The store answers reads later, with what it had when it was asked, as one with a reader's thread does."""
+        load = self.store.load
+
+        def later(realm: str, queue: str, after: int, limit: int, dead: bool, done: Callable[[Any], None]) -> None:
+            load(realm, queue, after, limit, dead, partial(self.clock.callLater, delay_s(), done))
+
+        self.store.load = later  # type: ignore[method-assign]  # all cores have the store already
 
     def lead(self, node: int) -> None:
         """Another node leads from now on."""

@@ -237,7 +237,7 @@ class Nodes(SynchronousTestCase):
             ending = work.ending = True
         await asyncio.gather(*publishing)
         await until(lambda: len(work.done) >= len(work.stored) or any(each.done() for each in taking))
-        self.assertEqual([each.exception() for each in taking if each.done()], [])
+        self.assertEqual([each.result() for each in taking if each.done()], [])  # raises what has ended one
         self.assertEqual(sorted(work.done), sorted(work.stored))
         print(f"\n{len(work.stored)} messages of queues, {work.again} delivered twice, {work.refused} refused")
         self.assertEqual((work.after_ack, work.refused), (0, 0))

@@ -63,8 +63,8 @@ class SharedLeases(test_queue_leases.Renewing):
         super().setUp()
 
 
-class NodeTests(SynchronousTestCase):
-    """Three nodes."""
+class ThreeNodes(SynchronousTestCase):
+    """What the tests of a cluster do."""
 
     def setUp(self) -> None:
         self.cluster = Cluster(3, QueueRule(pattern="**", backoff_s_min=0.0, absence_s=2.0))
@@ -100,6 +100,10 @@ class NodeTests(SynchronousTestCase):
         queue = self.cluster.nodes[node].core.queues.desk.find("default", "jobs")
         assert queue is not None
         return queue.waiting
+
+
+class NodeTests(ThreeNodes):
+    """Three nodes."""
 
     def test_any_node(self):
         """Put at one node, taken at another, led by a third; each client's answers have its own numbers."""

@@ -153,7 +153,8 @@ class QueueAsk(msgspec.Struct, array_like=True, frozen=True):
 
     ``what``: the message is a frame of a session, or the session is away, is back, was cut, has ended, or has left the
     queue that the message names. ``key``: of a put, for idempotency, remembered for ``key_s`` at least. ``held``: of a
-    consumer, the messages that it has since another node led the queue; ``away``: its session waits to be resumed.
+    consumer, the messages that it has since another node led the queue; ``away``: its session waits to be resumed;
+    ``anew``: it has no others, and its node passes none on before the answer.
     """
 
     what: int = FRAME
@@ -162,6 +163,7 @@ class QueueAsk(msgspec.Struct, array_like=True, frozen=True):
     key_s: float = 0.0
     held: tuple[int, ...] = ()
     away: bool = False
+    anew: bool = False
 
 
 class Tally(msgspec.Struct, frozen=True):

@@ -244,9 +244,9 @@ class Arrivals:
 
     # --- queues ---------------------------------------------------------------------------------------------------
 
-    def share_queues(self, asked: QueueAsked, told: Callable[[str, Message], object]) -> None:
+    def share_queues(self, asked: QueueAsked, told: Callable[[int, str, Message], object]) -> None:
         """``asked`` gets the requests for queues that this node leads: from which node, realm, request and message;
-        ``told`` the answers, with the session that each is for."""
+        ``told`` the answers, with their node and the session that each is for."""
 
         def ask(neighbour: Neighbour, frame: bytes, flags: int, at: int, end: int) -> None:
             _, realm, message, packed = self._origins.read(frame, at, end)
@@ -259,7 +259,7 @@ class Arrivals:
 
         def tell(neighbour: Neighbour, frame: bytes, flags: int, at: int, end: int) -> None:
             _, _, message, session = self._origins.read(frame, at, end)
-            told(session.decode("ascii", "replace"), message)
+            told(neighbour.node, session.decode("ascii", "replace"), message)
 
         self._table |= {batches.QUEUE_ASK: ask, batches.QUEUE_TELL: tell}
 

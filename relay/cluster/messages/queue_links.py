@@ -16,7 +16,7 @@ from relay.wire.remote import QueueAsk
 _ASK: Final = msgspec.msgpack.Decoder(QueueAsk)
 
 Asked = Callable[[int, str, QueueAsk, Message], object]
-Told = Callable[[str, Message], object]
+Told = Callable[[int, str, Message], object]
 
 
 class QueueLinks:
@@ -27,7 +27,7 @@ class QueueLinks:
         self._neighbours = exchange.neighbours
         self._asked: Asked = _nobody
         self._told: Told = _nobody
-        exchange.arrivals.share_queues(self._arrived, lambda session, message: self._told(session, message))
+        exchange.arrivals.share_queues(self._arrived, lambda *told: self._told(*told))
 
     def use(self, asked: Asked, told: Told) -> None:
         """``asked``: for the queues led here; ``told``: for the sessions here."""
@@ -43,7 +43,7 @@ class QueueLinks:
     def tell(self, node: int, session: str, message: Message) -> None:
         """An answer, or a message, for a session of ``node``."""
         if node == self._node:
-            self._told(session, message)
+            self._told(node, session, message)
         else:
             self._send(node, told_record(b"-", message, session.encode() or b"-", 0, QUEUE_TELL))
 

@@ -81,10 +81,8 @@ class Origin:
         if session is None or session.ended:
             return
         for message in unpack(reply.body, session.hub.clock.seconds()):
-            clients = self._router.queues.clients
-            if clients is not None and message.get(kinds.QUEUE) is not None:
-                clients.told(session.id, message)
-                continue
+            if self._router.queues.clients is not None and message.get(kinds.QUEUE) is not None:
+                continue  # the queue's leader has heard that the session lacks it, and delivers it again
             over: Pending | None = None
             if message.kind in (kinds.REPLY, kinds.ERROR) and not message.flags & kinds.MORE:
                 over = session.calls.get(message.seq)

@@ -39,16 +39,21 @@ Answered = Callable[[Message], object]
 
 
 class Consuming:
-    """A session takes messages from a queue, at ``node``; 0: nowhere now. ``known``: it did before. ``waiting``: what
-    it asked for meanwhile."""
+    """A session takes messages from a queue, at ``node``; 0: nowhere now, and ``held`` stays as it is. ``known``: it
+    did before. ``waiting``: what it asked for meanwhile. ``held``: by number, which of its ``deliveries`` each was."""
 
-    __slots__ = ("away", "consume", "held", "joining", "known", "node", "queue", "session", "stopped", "waiting")
+    __slots__ = (
+        "away", "consume", "deliveries", "ended", "held", "joining", "known", "node", "queue", "session", "stopped",
+        "waiting",
+    )  # fmt: skip
 
     def __init__(self, session: Session, queue: str, consume: Message) -> None:
         self.session = session
         self.queue = queue
         self.consume = consume
-        self.held: dict[int, None] = {}
+        self.held: dict[int, int] = {}
+        self.deliveries = 0
+        self.ended = False
         self.node = 0
         self.joining = False
         self.away = False
@@ -96,6 +101,12 @@ class Requests:
     def __len__(self) -> int:
         return self._open
 
+    def moved(self, consuming: Consuming) -> None:
+        """The node where it has consumed leads the queue no more, and may have forgotten what it was asked."""
+        for number, asked in list(self._asked.items()):
+            if asked.consuming is consuming and not asked.ask.anew:
+                self._failed(number, errors.Unavailable("another node leads the queue now", outcome="unknown"))
+
     def asks(self, session: Session) -> bool:
         """Whether something that ``session`` asked about its messages is not answered."""
         return any(each.consuming is not None and each.consuming.session is session for each in self._asked.values())
@@ -110,15 +121,20 @@ class Requests:
     def begin(
         self, realm: str, message: Message, ask: QueueAsk, consuming: Consuming | None, answered: Answered
     ) -> None:
-        """Ask. ``answered`` gets the reply or an error, with a ``seq`` of ours. Raises ``Full``."""
-        if self._open >= self._hub.config.queue_limits.pending_max:
+        """Ask. ``answered`` gets the reply or an error, with a ``seq`` of ours. Raises ``Full``, but not for a
+        consumer that has to go on at another leader: each has one such request at most."""
+        if not ask.anew and self._open >= self._hub.config.queue_limits.pending_max:
             raise errors.Full("too many requests wait for the cluster's queues (queue_limits.pending_max); try again")
         self._open += 1
         self.send(Asked(realm, message, ask, consuming, answered, self._hub.clock.seconds()))
 
     def send(self, asked: Asked) -> None:
         """Send it where it belongs now."""
-        consuming, joins = asked.consuming, asked.message.kind == kinds.CONSUME
+        consuming, joins = asked.consuming, asked.ask.anew
+        if consuming is not None and not joins and consuming.ended:
+            gone = errors.NotFound(f"this session does not consume queue {consuming.consume.name}")
+            self.end(asked, Message(kinds.REPLY) if asked.message.kind == kinds.UNCONSUME else error_message(gone, 0))
+            return
         if consuming is not None and not joins and not consuming.node:
             consuming.waiting.append(asked)
             return
@@ -151,7 +167,7 @@ class Requests:
         self._open -= 1
         if answer.fields is not None and asked.ask.key.startswith(OWN_KEY):
             answer.fields.pop(kinds.REPEATED, None)  # by ourselves, not by the client
-        if asked.consuming is not None and asked.message.kind == kinds.CONSUME:
+        if asked.consuming is not None and asked.ask.anew:
             self._joined(asked.consuming, asked.node, answer)
         asked.answered(answer)
 
@@ -160,10 +176,14 @@ class Requests:
         for number in [number for number, asked in self._asked.items() if asked.node == node]:
             self._failed(number, errors.Unavailable(f"node {node} of the cluster is gone", outcome="unknown"))
 
-    def moved(self, consuming: Consuming) -> None:
-        """The node where it consumes leads the queue no more, and may have forgotten what it was asked."""
+    def look(self) -> None:
+        """Consumers do not wait for a node that they have left, or that leads no more: it may never answer."""
         for number, asked in list(self._asked.items()):
-            if asked.consuming is consuming and asked.message.kind != kinds.CONSUME:
+            consuming = asked.consuming
+            if consuming is None:
+                continue
+            left = not asked.ask.anew and consuming.node != asked.node
+            if left or self._nodes.leader(asked.realm, asked.ask.queue) not in (0, asked.node):
                 self._failed(number, errors.Unavailable("another node leads the queue now", outcome="unknown"))
 
     def _failed(self, number: int, error: errors.RelayError) -> None:

@@ -1,6 +1,9 @@
 """Queues of a cluster, for the clients of this node: what they ask goes to the node that leads the queue (``asked``).
 
     another leader ─▶ every consumer consumes again there, and says what it holds ─▶ what waited for it follows
+
+A consumer gets messages only from the node that has answered its consume. So what it says it holds is all that it
+holds: the leader delivers again what was lost on the way, or came from the leader before.
 """
 
 from __future__ import annotations
@@ -13,7 +16,6 @@ import msgspec
 
 from relay import errors
 from relay.core.frame_order import QUEUE, Behind
-from relay.core.hub import error_message
 from relay.core.idempotency import check_key
 from relay.core.pending import error_of
 from relay.core.queues.asked import Answered, Consuming, Requests
@@ -72,9 +74,13 @@ class QueueClients:
         consuming = self.sessions.get(session, {}).get(INBOX)
         if consuming is not None:
             self._forget(consuming)
-            left = QueueAsk(remote.LEFT, consuming.queue)
-            if consuming.node:
-                self._nodes.ask(consuming.node, session.realm.name, left, Message(0, INBOX, sender=session.sender))
+            self._left(consuming, consuming.node)
+
+    def _left(self, consuming: Consuming, node: int) -> None:
+        """``node`` need keep nothing of the consumer."""
+        session, left = consuming.session, QueueAsk(remote.LEFT, consuming.queue)
+        if node:
+            self._nodes.ask(node, session.realm.name, left, Message(0, consuming.consume.name, sender=session.sender))
 
     def _tell(self, session: Session, what: int) -> None:
         """The nodes where it consumes hear what becomes of it."""
@@ -97,9 +103,10 @@ class QueueClients:
             if found is None:
                 found = self.sessions.setdefault(session, {})[name] = Consuming(session, stored, message)
             found.consume, found.stopped = message, False
-            self.join(found, answered)
-            return
-        if kind == kinds.QUEUE_KIND:
+            if not found.node and not found.joining:
+                self.join(found, answered)
+                return
+        elif kind == kinds.QUEUE_KIND:
             stored, found = self._names.stored_name(session, name, "manage"), None
         elif found is None and kind == kinds.RENEW:
             self._names.renew(session, message)  # it holds nothing, and hears so
@@ -111,35 +118,42 @@ class QueueClients:
         if found is not None and kind in (kinds.ACK, kinds.NACK):
             offset = message.get(kinds.OFFSET)
             others = read(message, Settlement).offsets if message.body else ()
-            answered = partial(self._settled, found, others if offset is None else (offset, *others), answered)
+            # What is refused may be delivered again before the answer.
+            until = found.deliveries if kind == kinds.NACK else None
+            answered = partial(self._settled, found, others if offset is None else (offset, *others), until, answered)
         copy = msgspec.structs.replace(message, sender=session.sender)
-        self.requests.begin(session.realm.name, copy, QueueAsk(queue=stored), found, answered)
+        ask = QueueAsk(queue=stored, away=kind == kinds.CONSUME and session.peer is None)
+        self.requests.begin(session.realm.name, copy, ask, found, answered)
         if found is not None and kind == kinds.UNCONSUME:
             found.stopped = True
             if not found.held:
                 self._forget(found)
 
-    def _settled(self, consuming: Consuming, offsets: Sequence[int], answered: Answered, answer: Message) -> None:
-        """It has spoken of messages, and holds them no more; until now it would have told the next leader that it
-        does."""
+    def _settled(
+        self, consuming: Consuming, offsets: Sequence[int], until: int | None, answered: Answered, answer: Message
+    ) -> None:
+        """It has spoken of messages, as delivered ``until`` then, and holds them no more; until now it would have told
+        the next leader that it does."""
         for each in offsets:
-            consuming.held.pop(each, None)
-        if consuming.stopped and not consuming.held:
+            if until is None or consuming.held.get(each, 0) <= until:
+                consuming.held.pop(each, None)
+        if consuming.stopped and not consuming.held and not consuming.ended:
             self._forget(consuming)
+            self._left(consuming, consuming.node)
         answered(answer)
 
     def _forget(self, consuming: Consuming) -> None:
+        consuming.ended = True
         consumers = self.sessions.get(consuming.session, {})
         consumers.pop(consuming.consume.name, None)
         if not consumers:
             self.sessions.pop(consuming.session, None)
+        self._go_on(consuming)
+
+    def _go_on(self, consuming: Consuming) -> None:
         waiting, consuming.waiting = consuming.waiting, []
         for each in waiting:
-            if each.message.kind == kinds.UNCONSUME:
-                self.requests.end(each, Message(kinds.REPLY))
-            else:
-                gone = errors.NotFound(f"this session does not consume queue {consuming.consume.name}")
-                self.requests.end(each, error_message(gone, 0))
+            self.requests.send(each)
 
     def push(self, session: Session, message: Message, queue: str) -> None:
         """Store a push in the queue of that stored name; the answer follows."""
@@ -188,9 +202,11 @@ class QueueClients:
     def join(self, consuming: Consuming, answered: Answered = lambda answer: None) -> None:
         """Consume at the node that leads the queue, and say what is held already."""
         session = consuming.session
-        ask = QueueAsk(queue=consuming.queue, held=tuple(consuming.held), away=session.peer is None)
+        ask = QueueAsk(queue=consuming.queue, held=tuple(consuming.held), away=session.peer is None, anew=True)
         consuming.joining, consuming.away = True, ask.away
         copy = msgspec.structs.replace(consuming.consume, sender=session.sender)
+        if consuming.stopped:  # only to settle what it holds
+            copy.fields = {**(copy.fields or {}), kinds.CREDITS: 0}
         self.requests.begin(session.realm.name, copy, ask, consuming, answered)
 
     def _joined(self, consuming: Consuming, node: int, answer: Message) -> None:
@@ -199,8 +215,7 @@ class QueueClients:
         present = self.sessions.get(session, {}).get(name)
         if present is not consuming:
             if present is None and answer.kind != kinds.ERROR:  # it has gone meanwhile
-                left = Message(0, name, sender=session.sender)
-                self._nodes.ask(node, session.realm.name, QueueAsk(remote.LEFT, consuming.queue), left)
+                self._left(consuming, node)
             return
         if answer.kind != kinds.ERROR:
             consuming.node, consuming.known = node, True
@@ -211,12 +226,10 @@ class QueueClients:
             return
         else:
             self._forget(consuming)
-        waiting, consuming.waiting = consuming.waiting, []
-        for each in waiting:
-            self.requests.send(each)
+        self._go_on(consuming)
 
-    def told(self, session_id: str, message: Message) -> None:
-        """A node that leads queues has an answer, or a message for a consumer."""
+    def told(self, node: int, session_id: str, message: Message) -> None:
+        """``node``, which leads queues, has an answer, or a message for a consumer."""
         if message.kind not in (kinds.PUSH, kinds.UNCONSUME):
             self.requests.take(message)
             return
@@ -225,12 +238,15 @@ class QueueClients:
         consuming = None if session is None else self.sessions.get(session, {}).get(name)
         if session is None or consuming is None:
             return  # that node is about to hear that it has ended
+        if node != consuming.node:
+            return  # see the module
         if message.kind == kinds.UNCONSUME:  # it leads the queue no more, or does so again
             consuming.node = 0
             self.requests.moved(consuming)
             self.look()
         else:
-            consuming.held[message.get(kinds.OFFSET, 0)] = None
+            consuming.deliveries += 1
+            consuming.held[message.get(kinds.OFFSET, 0)] = consuming.deliveries
             session.send(self._hub.fit(message, session))
 
     # --- nodes that come and go -----------------------------------------------------------------------------------
@@ -253,12 +269,13 @@ class QueueClients:
     def _look(self) -> None:
         """Whoever consumes at a node that does not lead consumes where it is led now."""
         self._looks = False
-        for session, consumers in list(self.sessions.items()):
-            for each in list(consumers.values()):
-                node = self._nodes.leader(session.realm.name, each.queue)
-                if not each.joining and node != each.node:
-                    each.node = 0
-                    if each.stopped:
-                        self._forget(each)
-                    else:
-                        self.join(each)
+        moving = [
+            each for session, consumers in self.sessions.items() for each in consumers.values()
+            if not each.joining and self._nodes.leader(session.realm.name, each.queue) != each.node
+        ]  # fmt: skip
+        for each in moving:
+            each.node = 0
+        self.requests.look()
+        for each in moving:
+            if not each.ended and not each.node:
+                self.join(each)

@@ -27,7 +27,7 @@ class Consumer:
     """``held``: numbers of the messages that it holds; the entry while the lease runs, None when that is over.
     ``held_bytes``: of those whose lease runs."""
 
-    __slots__ = ("credits", "cut", "held", "held_bytes", "lease_s", "queue", "ringed", "stopped")
+    __slots__ = ("claimed", "credits", "cut", "held", "held_bytes", "lease_s", "queue", "ringed", "stopped")
 
     def __init__(self, queue: Queue, credits: int, lease_s: float) -> None:
         self.queue = queue
@@ -35,6 +35,8 @@ class Consumer:
         self.lease_s = lease_s
         self.held: dict[int, Entry | None] = {}
         self.held_bytes = 0
+        self.claimed: set[int] | None = None
+        """Messages whose acknowledgement counts, whoever has them now: see ``claims``."""
         self.ringed = False
         """It is in its queue's ring of those that wait for messages."""
         self.stopped = False
@@ -87,12 +89,14 @@ class Consumer:
 class SessionConsumer(Consumer):
     """``name``: the queue as the session calls it."""
 
-    __slots__ = ("name", "session")
+    __slots__ = ("name", "request", "session")
 
     def __init__(self, queue: Queue, session: Session, name: str, credits: int, lease_s: float) -> None:
         super().__init__(queue, credits, lease_s)
         self.session = session
         self.name = name
+        self.request: Message | None = None
+        """Its consume, while the answer waits for the messages that it has claimed."""
 
     def here(self) -> bool:
         """A session that waits to be resumed gets nothing new."""

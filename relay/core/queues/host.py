@@ -67,8 +67,7 @@ class StandIn:
     """A session of some node, as queues see it."""
 
     __slots__ = (
-        "ended", "ending", "filters", "hub", "id", "identity", "later", "node", "nodes", "peer", "realm", "sender",
-        "user",
+        "ended", "ending", "filters", "hub", "id", "identity", "node", "nodes", "peer", "realm", "sender", "user",
     )  # fmt: skip
 
     def __init__(self, hub: Hub, nodes: IQueueNodes, node: int, realm: str, sender: Sender | None) -> None:
@@ -85,15 +84,10 @@ class StandIn:
         self.peer: _Peer | None = CONNECTED
         self.ended = False
         self.ending: Timed | None = None
-        self.later: list[Message] | None = None
-        """What waits to be sent, while it says what it holds."""
 
     def send(self, message: Message, ahead: bool = False) -> None:
         """To the session, wherever it is."""
-        if self.later is None:
-            self.nodes.tell(self.node, self.id, message)
-        else:
-            self.later.append(message)
+        self.nodes.tell(self.node, self.id, message)
 
 
 class QueueHost:
@@ -143,17 +137,13 @@ class QueueHost:
             refuse(error)
 
     def _consume(self, session: Any, node: int, ask: QueueAsk, message: Message) -> None:  # Any: as below
-        """It hears the answer when what it holds already is known: its next word may be about that."""
         session.peer = None if ask.away else CONNECTED
         session.node = node  # another one, when it has moved
-        session.later = []
-        try:
+        if ask.anew or ask.held:  # an earlier version does not say ``anew``
+            refuse = partial(self._refuse, node, session.id, message.seq)
+            self._queues.hosted.consume_anew(session, message, ask.held, refuse)
+        else:
             self._queues.hosted.consume(session, message)
-            self._queues.hosted.claim(session, message.name, ask.held)
-        finally:
-            later, session.later = session.later, None
-            for each in later:
-                session.send(each)
 
     def handed_over(self) -> None:
         """Queues are another node's: who consumed nothing else here has no stand-in any more."""

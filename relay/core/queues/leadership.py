@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from relay.core.queues.registry import take_over
-from relay.core.queues.window import SETTLING
 from relay.records import ACKED, DEAD, Put, QueueState, Settle
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -20,6 +18,8 @@ if TYPE_CHECKING:
 
 CLAIMS_S: Final = 0.5
 """So long a new leader waits for what consumers hold, before it delivers anything of these queues."""
+STEP_S: Final = 0.1
+"""That time passes in steps: a stall of this node, in which it has heard nobody, counts as two at most."""
 
 
 class Leadership:
@@ -36,7 +36,19 @@ class Leadership:
         taken = take_over(self._queues.desk, states)
         for queue in taken:
             queue.waits = True
-        self._queues.desk.wheel.after(CLAIMS_S, partial(_go_on, taken))
+        self._wait(taken, CLAIMS_S)
+
+    def _wait(self, queues: Sequence[Queue], left_s: float) -> None:
+        wheel = self._queues.desk.wheel
+        began_s = wheel.clock.seconds()
+
+        def waited() -> None:
+            self._wait(queues, left_s - min(wheel.clock.seconds() - began_s, 2 * STEP_S))
+
+        if left_s > 0:
+            wheel.after(min(left_s, STEP_S), waited)
+        else:
+            _go_on(queues)
 
     def hand_over(self, theirs: Callable[[str, str], bool]) -> None:
         """They are not, any more: whoever consumes them hears so."""
@@ -67,7 +79,11 @@ class Leadership:
         queue.dead += settle.action == DEAD
         window = queue.window
         entry = None if window is None else window.entries.get(settle.number)
-        if window is None or entry is None or entry.state == SETTLING:
+        if queue.claims:
+            queue.claims.pop(settle.number, None)
+        if window is not None and entry is None and queue.reading:
+            window.stale.add(settle.number)
+        if window is None or entry is None:
             return
         if entry.consumer is not None:
             entry.consumer.lose(entry)

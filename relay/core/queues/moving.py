@@ -36,7 +36,7 @@ def take_over(clients: QueueClients, session: Session, consumed: Iterable[Consum
     for each in consumed:
         request = decode_frame(each.request)
         consuming = Consuming(session, each.queue, request)
-        consuming.held = dict.fromkeys(each.held)
+        consuming.held = dict.fromkeys(each.held, 0)
         consuming.stopped = each.stopped
         consuming.known = True
         clients.sessions.setdefault(session, {})[request.name] = consuming

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from relay import errors
+from relay.core.queues.claims import prevails
 from relay.core.queues.window import DELAYED, LEASED, READY, RETRYING, SETTLING, Entry
 from relay.records import ACKED, DEAD, RETRY, Settle
 
@@ -28,15 +29,19 @@ Done = Callable[[errors.RelayError | None], None]
 class Outcomes:
     """See the module. One for all queues of a node."""
 
-    __slots__ = ("_desk",)
+    __slots__ = ("_also", "_desk")
 
     def __init__(self, desk: QueueDesk) -> None:
         self._desk = desk
+        self._also: dict[Entry, list[Done]] = {}
+        """Who has acknowledged a claimed message whose settlement was on its way."""
 
     # --- what consumers say ---------------------------------------------------------------------------------------
 
     def ack(self, consumer: Consumer, number: int, done: Done | None = None) -> None:
         """A consumer has done it. Raises ``NotFound`` when it is not this one's (any more). ``run`` follows."""
+        if consumer.claimed and number in consumer.claimed and self._settled_before(consumer, number, done):
+            return
         entry = self._held(consumer, number)
         self._desk.metrics.queue_acked += 1
         entry.queue.counts.acked += 1
@@ -79,12 +84,30 @@ class Outcomes:
         self._desk.wheel.add(entry, consumer.lease_s)
         return True
 
-    def _held(self, consumer: Consumer, number: int) -> Entry:
-        queue = consumer.queue
-        window = queue.window
+    def _settled_before(self, consumer: Consumer, number: int, done: Done | None) -> bool:
+        """Whether a claimed message needs no acknowledgement any more; then ``done`` hears when that is stored."""
+        window = consumer.queue.window
+        if window is not None and number in window.entries:
+            prevails(window.entries[number], consumer)
+            return False
+        self._drop(consumer, number)
+        if done is not None and window is not None and number in window.gone:
+            self._also.setdefault(window.gone[number], []).append(done)
+        elif done is not None:
+            done(None)
+        return True
+
+    def _drop(self, consumer: Consumer, number: int) -> bool:
         held = consumer.drop(number)
+        if consumer.claimed:
+            consumer.claimed.discard(number)
         if not consumer.ringed and not consumer.stopped:
-            queue.join(consumer)
+            consumer.queue.join(consumer)
+        return held
+
+    def _held(self, consumer: Consumer, number: int) -> Entry:
+        window = consumer.queue.window
+        held = self._drop(consumer, number)
         entry = window.entries.get(number) if window is not None else None
         if not held or entry is None or entry.consumer is not consumer:
             raise errors.NotFound(f"message {number} of the queue is not held here (any more)")
@@ -181,3 +204,6 @@ class Outcomes:
                 now_ms = desk.now_ms()
                 entry.due_ms = now_ms + int(queue.rule.backoff_s_min * 1000) + 1
                 desk.reading.offer(window, entry, now_ms)
+        if self._also and settle.action != RETRY:
+            for done in self._also.pop(entry, ()):
+                done(None if isinstance(error, errors.NotFound) else error)

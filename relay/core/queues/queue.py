@@ -92,8 +92,8 @@ class Queue:
         self.waiting += 1
         self.bytes += size
         window = self.window
-        if window is None:
-            return
+        if window is None or put.number <= window.seen or put.number in window.entries:
+            return  # a read may see it before the store says that it has it
         now_ms = self.desk.now_ms()
         # One that is urgent, and has no place in a line, need not wait for those before it to be read.
         urgent = put.priority == 0 and not put.ordering_key and put.due_ms <= now_ms

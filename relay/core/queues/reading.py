@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from twisted.logger import Logger
 
 from relay import errors
-from relay.core.queues.claims import claimed
+from relay.core.queues.claims import READ_AGAIN_S, claimed
 from relay.core.queues.window import DELAYED, RETRYING, Entry
 from relay.records import is_end
 
@@ -31,8 +31,6 @@ log = Logger(namespace="relay.core.queue_reading")
 
 TIMER_S_MAX: Final = 86_400.0
 """Deadlines further away are looked at once a day."""
-READ_AGAIN_S: Final = 1.0
-"""Wait after a read of the store failed."""
 
 
 class Reading:
@@ -129,14 +127,11 @@ class Reading:
             now_ms = self._desk.now_ms()
             for item in items:
                 if not window.knows(item.number):
-                    entry = Entry(
-                        queue, item.number, item.at_ms, item.due_ms, item.expires_ms, item.priority, item.deliveries,
-                        item.ordering_key, item.frame,
-                    )  # fmt: skip
-                    self.offer(window, entry, now_ms)
+                    self.offer(window, Entry.of(queue, item), now_ms)
             window.stale.clear()
             if items:
                 window.cursor = items[-1].number
+                window.seen = max(window.seen, window.cursor)
             if is_end(items, limit) and not window.missed:
                 window.caught_up = True
                 self._recount(queue, window)

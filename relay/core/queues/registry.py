@@ -226,7 +226,8 @@ class QueueDesk:
             if put.error is None and not put.repeated:
                 metrics.queue_put += 1
                 queue.counts.put += 1
-                queue.stored(put)
+                # Not ``queue``, if this node has handed it over and leads it again.
+                self.queues.get((put.realm, put.queue), queue).stored(put)
             elif not queue.waiting:
                 queue.run()
             done(put)

@@ -8,7 +8,7 @@ import msgspec
 
 from relay import errors
 from relay.core.agent import Agent
-from relay.core.queues.claims import claim
+from relay.core.queues.claims import claim, read_claimed
 from relay.core.queues.consumers import SessionConsumer
 from relay.core.queues.puts import inbox_of
 from relay.core.queues.registry import INBOX
@@ -17,7 +17,7 @@ from relay.wire.handshake import read, write
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from relay.core.hub import Hub
     from relay.core.permissions import Action
@@ -110,6 +110,37 @@ class QueueSessions:
 
     def consume(self, session: Session, message: Message) -> None:
         """Take messages from a queue; again: with other credits and lease."""
+        self._begin(self._enter(session, message), message.seq)
+
+    def consume_anew(
+        self, session: Session, message: Message, held: Sequence[int], refuse: Callable[[errors.RelayError], object]
+    ) -> None:
+        """As ``consume``, for a session of the cluster that holds just ``held``, from here or from another leader. The
+        answer waits until these are leased to it, since its next word may be about them. Its node passes nothing on
+        before the answer: what else is leased to it then has not reached its client, and goes back."""
+        consumer = self._enter(session, message)
+        queue = consumer.queue
+        credits, consumer.credits = consumer.credits, 0
+        consumer.claimed, consumer.request = None, message
+        queue.join(consumer)
+        for number in held:
+            claim(queue, consumer, number)
+
+        def leased() -> None:
+            if self.sessions.get(session, _NONE).get(consumer.name) is not consumer or consumer.request is not message:
+                refuse(errors.Unavailable("the consumer has gone on elsewhere"))
+                return
+            consumer.credits, consumer.request = credits, None
+            for number in sorted(consumer.held.keys() - set(held), reverse=True):
+                if consumer.held[number] is None:
+                    consumer.drop(number)
+                else:
+                    self._desk.outcomes.release(consumer, number)
+            self._begin(consumer, message.seq)
+
+        read_claimed(queue, leased)
+
+    def _enter(self, session: Session, message: Message) -> SessionConsumer:
         name = message.name
         queue = self._desk.get(session.realm.name, self.stored_name(session, name, "consume"))
         limits = self._hub.config.queue_limits
@@ -140,9 +171,13 @@ class QueueSessions:
         else:
             consumer.forgive()
             consumer.credits, consumer.lease_s, consumer.stopped = credits, lease_s, False
-        self._hub.answer(session, message.seq, {kinds.CREDITS: credits, kinds.LEASE_MS: int(lease_s * 1000)})
-        queue.join(consumer)
-        queue.run()
+        return consumer
+
+    def _begin(self, consumer: SessionConsumer, seq: int) -> None:
+        consumer.queue.join(consumer)  # first: a node's own sessions speak again within the answer
+        fields = {kinds.CREDITS: consumer.credits, kinds.LEASE_MS: int(consumer.lease_s * 1000)}
+        self._hub.answer(consumer.session, seq, fields)
+        consumer.queue.run()
 
     def unconsume(self, session: Session, message: Message) -> None:
         """Take no more."""
@@ -153,13 +188,6 @@ class QueueSessions:
         consumer.queue.stop(consumer)
         if not consumer.held:
             self._drop(session, consumer)
-
-    def claim(self, session: Session, name: str, numbers: Sequence[int]) -> None:
-        """A session that consumes holds these messages since another node led the queue."""
-        consumer = self._consumer(session, name)
-        for number in numbers:
-            claim(consumer.queue, consumer, number)
-        consumer.queue.run()
 
     def consumes(self, session: Session) -> bool:
         """Whether it takes from a queue, or holds something."""
@@ -199,7 +227,7 @@ class QueueSessions:
         else:
             self._settle_all(session, message, consumer)
         queue.run()
-        if consumer.stopped and not consumer.held:
+        if consumer.stopped and not consumer.held and self.sessions.get(session, _NONE).get(message.name) is consumer:
             self._drop(session, consumer)
 
     def renew(self, session: Session, message: Message) -> None:

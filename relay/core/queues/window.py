@@ -31,6 +31,7 @@ from relay.records import PRIORITIES
 if TYPE_CHECKING:
     from relay.core.queues.consumers import Consumer
     from relay.core.queues.queue import Queue
+    from relay.records import Item
 
 READY: Final = 0
 LEASED: Final = 1
@@ -71,6 +72,14 @@ class Entry(Timed):
         self.state = OUT
         self.consumer: Consumer | None = None
 
+    @classmethod
+    def of(cls, queue: Queue, item: Item) -> Entry:
+        """As it was read from the store."""
+        return cls(
+            queue, item.number, item.at_ms, item.due_ms, item.expires_ms, item.priority, item.deliveries,
+            item.ordering_key, item.frame,
+        )  # fmt: skip
+
     def __lt__(self, other: Entry) -> bool:
         return self.number < other.number
 
@@ -105,7 +114,7 @@ class Window:
 
     __slots__ = (
         "again", "bytes", "bytes_max", "caught_up", "counts", "cursor", "delayed", "entries", "gone", "high", "lines",
-        "memory", "missed", "passed_due", "passed_from", "passed_keys", "ready", "size", "stale", "total",
+        "memory", "missed", "passed_due", "passed_from", "passed_keys", "ready", "seen", "size", "stale", "total",
     )  # fmt: skip
 
     def __init__(self, size: int, bytes_max: int, memory: Memory) -> None:
@@ -123,6 +132,8 @@ class Window:
         self.stale: set[int] = set()
         """Numbers whose settlement was reported while a read was under way, which may not have seen it."""
         self.cursor = 0
+        self.seen = 0
+        """The highest number that a read has brought."""
         self.caught_up = False
         """All that is stored is in memory or was passed over."""
         self.missed = False

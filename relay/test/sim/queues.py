@@ -49,6 +49,7 @@ class World:
     def __init__(self, seed: int) -> None:
         self.dice = Random(seed)
         self.cluster = Cluster(NODES, RULE)
+        self.cluster.delay_reads(lambda: self.dice.choice((0.0, 0.0, 0.1)))
         self.clients: list[Client] = []
         self.violations: list[str] = []
         self.counts: Counter[str] = Counter()
@@ -188,7 +189,8 @@ class World:
         left: list[Any] = []
         for queue in QUEUES:
             self.cluster.store.load("default", queue, 0, 1000, False, left.append)
-        self.check(not any(left), f"messages are left: {left}")
+        self.cluster.run(0.2)
+        self.check(left == [[]] * len(QUEUES), f"messages are left: {left}")
         for client in self.clients:
             client.guest.vanish()
         self.cluster.run(1)

@@ -1,0 +1,254 @@
+"""Races at a change of a queue's leader: who holds a message holds it still, and its acknowledgement counts."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config.queues import QueueRule
+from relay.core.queues.leadership import CLAIMS_S
+from relay.errors import Unavailable
+from relay.records import ACKED, Put, Settle
+from relay.test import test_slot_queues
+from relay.test.core_fixture import Guest
+from relay.test.queue_cluster import Cluster, take_over
+from relay.test.slot_cluster import NOW_MS, SlotCluster
+from relay.wire import kinds
+
+OVER_S = CLAIMS_S + 0.3
+
+
+class Failover(test_slot_queues.ThreeNodes):
+    """Node 1 leads at first; ann puts at node 2, bob consumes at node 3."""
+
+    def setUp(self) -> None:
+        self.cluster = Cluster(3, QueueRule(pattern="**", backoff_s_min=0.0, window=4))
+        self.ann, self.bob = self.guest(2, "ann"), self.guest(3, "bob")
+
+    def hold(self, count: int = 1, credits: int = 10) -> None:
+        """Bob gets so many."""
+        self.consume(self.bob, credits)
+        self.put(self.ann, *[b"%d" % (number + 1) for number in range(count)])
+        self.assertEqual(len(self.got(self.bob)), count)
+
+    def stored(self) -> list[int]:
+        """The numbers of the messages in the store."""
+        found: list[Any] = []
+        self.cluster.store.load("default", "jobs", 0, 100, False, found.append)
+        self.cluster.run(0.5)
+        return [each.number for each in found[0]]
+
+    def answers(self, guest: Guest, *seqs: int) -> list[int]:
+        """Their kinds, when the new leader delivers."""
+        self.cluster.run(OVER_S)
+        return [guest.answer(seq).kind for seq in seqs]
+
+    def keep(self, name: str) -> list[Any]:
+        """The store does nothing of that until the test calls what is in the list."""
+        kept: list[Any] = []
+        original = getattr(self.cluster.store, name)
+        self.patch(self.cluster.store, name, lambda *arguments: kept.append(partial(original, *arguments)))
+        return kept
+
+    def test_acknowledged_before_it_is_read(self):
+        """The new leader has not read the message yet when the acknowledgement comes."""
+        self.hold()
+        self.cluster.delay_reads(lambda: 0.1)
+        self.cluster.kill(1)
+        seq = self.bob.send(kinds.ACK, "jobs", offset=1)
+        self.cluster.lead(2)
+        self.assertEqual(self.answers(self.bob, seq), [kinds.REPLY])
+        self.assertEqual((self.got(self.bob), self.stored()), ([], []))
+
+    def test_held_behind_the_window(self):
+        """It is far behind what the new leader reads by itself; renewals and refusals count too."""
+        eve = self.guest(1, "eve")
+        self.consume(eve, 20)
+        self.put(self.ann, *[b"x"] * 20)
+        self.hold(3, 3)
+        self.cluster.kill(1)
+        self.cluster.lead(2)
+        renewed = self.bob.send(kinds.RENEW, "jobs", offset=21)
+        seqs = [self.bob.send(kinds.ACK, "jobs", offset=22), self.bob.send(kinds.NACK, "jobs", offset=23)]
+        self.assertEqual(self.answers(self.bob, *seqs), [kinds.REPLY] * 2)
+        self.assertEqual((self.bob.answer(renewed).body, self.stored()[-2:]), (b"", [21, 23]))
+
+    def test_read_fails(self):
+        """The acknowledgement waits until the store can be read."""
+        self.hold()
+        self.cluster.kill(1)
+        failing = self.patch(self.cluster.store, "load", lambda *arguments: arguments[-1](Unavailable("busy")))
+        seq = self.bob.send(kinds.ACK, "jobs", offset=1)
+        self.cluster.lead(2)
+        self.cluster.run(0.2)
+        failing.restore()
+        self.cluster.run(1.0)
+        self.assertEqual((self.answers(self.bob, seq), self.stored()), ([kinds.REPLY], []))
+
+    def test_two_changes(self):
+        """The second leader hands over while it reads what is held."""
+        self.hold()
+        self.cluster.delay_reads(lambda: 0.1)
+        self.cluster.kill(1)
+        seq = self.bob.send(kinds.ACK, "jobs", offset=1)
+        self.cluster.lead(2)
+        self.cluster.run(0.05)
+        self.cluster.lead(3)
+        self.assertEqual((self.answers(self.bob, seq), self.stored()), ([kinds.REPLY], []))
+
+    def test_late_delivery(self):
+        """What comes from the leader before, behind the consume at the next, is delivered by that one, once."""
+        self.consume(self.bob)
+        self.cluster.slow[1] = []
+        self.guest(1, "eve").send(kinds.PUSH, "job", b"1", queue="jobs")
+        self.cluster.run()
+        self.cluster.lead(2)
+        self.cluster.run(0.1)
+        del self.cluster.slow[1][1:]  # it dies before it can say that it leads no more
+        self.cluster.arrive(1)
+        self.cluster.run(OVER_S)
+        self.assertEqual(self.got(self.bob), [(1, b"1", 1)])
+        self.assertEqual((self.ack(self.bob, 1).kind, self.stored()), (kinds.REPLY, []))
+
+    def test_delivery_lost_with_a_link(self):
+        """It comes again when the link is back, not when its lease is over, and costs no credit."""
+        self.consume(self.bob, 1)
+        self.cluster.mute.add(1)
+        self.guest(1, "eve").send(kinds.PUSH, "job", b"1", queue="jobs")
+        self.cluster.run()
+        self.cluster.mute.clear()
+        self.cluster.nodes[1].host.lost(3)
+        self.cluster.nodes[3].clients.lost(1)
+        self.cluster.run(0.2)
+        self.assertEqual(self.got(self.bob), [(1, b"1", 1)])
+
+    def test_silent_leader(self):
+        """An acknowledgement does not wait for a node that has fallen silent, when another one leads."""
+        self.hold()
+        self.cluster.slow[1] = []
+        seq = self.bob.send(kinds.ACK, "jobs", offset=1)
+        self.cluster.run()
+        self.cluster.lead(2)
+        self.assertEqual(self.answers(self.bob, seq), [kinds.REPLY])
+
+    def test_late_claim(self):
+        """Bob's node is too late, and eve has got the message: both acknowledgements count, in any order."""
+        eve = self.guest(2, "eve")
+        self.hold(2)
+        self.cluster.believed[3] = 0
+        self.cluster.lead(2)
+        self.consume(eve)
+        self.cluster.run(OVER_S)
+        self.assertEqual(len(self.got(eve)), 2)
+        self.cluster.believed.clear()
+        self.cluster.nodes[3].clients.look()
+        self.cluster.run(0.2)
+        turns = ((self.bob, 1), (eve, 1), (eve, 2), (self.bob, 2))
+        self.assertEqual([self.ack(*each).kind for each in turns], [kinds.REPLY] * 4)
+        self.assertEqual((self.stored(), self.ack(self.bob, 1).kind), ([], kinds.ERROR))
+
+    def test_stalled_leader(self):
+        """Time in which the new leader did not run is no time for claims."""
+        eve = self.guest(2, "eve")
+        self.hold()
+        self.cluster.believed[3] = 0
+        self.cluster.lead(2)
+        self.consume(eve)
+        self.cluster.clock.advance(5.0)
+        self.cluster.believed.clear()
+        self.cluster.nodes[3].clients.look()
+        self.cluster.run(OVER_S)
+        self.assertEqual((self.got(eve), self.got(self.bob)), ([], []))
+
+    def test_asked_again_while_it_is_stored(self):
+        """An acknowledgement that is sent again is not answered before the store has the first."""
+        self.hold()
+        settles = self.keep("settle")
+        seq = self.bob.send(kinds.ACK, "jobs", offset=1)
+        self.cluster.run()
+        self.cluster.nodes[3].clients.lost(1)
+        self.cluster.run(0.3)
+        self.assertEqual([each for each in self.bob.got if each.seq == seq], [])
+        settles.pop()()
+        self.assertEqual((self.answers(self.bob, seq), settles), ([kinds.REPLY], []))
+
+    def test_refused_and_delivered_again(self):
+        """The second delivery came before the answer to the refusal: it is held all the same."""
+        self.hold()
+        self.bob.send(kinds.NACK, "jobs", offset=1)
+        self.cluster.run(0.2)
+        self.assertEqual(self.got(self.bob), [(1, b"1", 2)])
+        self.cluster.lead(2)
+        self.cluster.run(0.1)
+        self.assertEqual((self.ack(self.bob, 1).kind, self.stored()), (kinds.REPLY, []))
+
+    def test_stopped_consumer(self):
+        """It settles what it holds at the next leader, gets nothing new, and is forgotten then."""
+        self.hold()
+        self.bob.send(kinds.UNCONSUME, "jobs")
+        self.cluster.run()
+        self.cluster.lead(2)
+        self.put(self.ann, b"2")
+        self.cluster.run(OVER_S)
+        self.assertEqual((self.ack(self.bob, 1).kind, self.got(self.bob), self.stored()), (kinds.REPLY, [], [2]))
+        self.assertEqual(self.cluster.nodes[2].core.queues.hosted.sessions, {})
+
+    def test_settled_while_it_is_read(self):
+        """The leader before had an acknowledgement on its way, which a read of the new one has not seen."""
+        self.put(self.ann, b"1")
+        self.cluster.delay_reads(lambda: 0.1)
+        self.cluster.lead(2)
+        self.consume(self.bob)
+        settle = Settle("default", "jobs", 1, ACKED, 1)
+        self.cluster.store.settle([settle], None)
+        self.cluster.nodes[2].leadership.gone(settle)
+        self.cluster.run(OVER_S)
+        self.assertEqual(self.got(self.bob), [])
+
+    def test_put_of_an_earlier_leadership(self):
+        """It is stored when the node leads again, and its consumers are back."""
+        self.consume(self.bob)
+        puts = self.keep("put")
+        self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")
+        self.cluster.run()
+        self.cluster.nodes[1].leadership.hand_over(lambda realm, name: True)
+        self.cluster.store.states(partial(take_over, self.cluster.nodes[1]))
+        self.cluster.run(OVER_S)
+        puts.pop()()
+        self.cluster.run()
+        self.assertEqual(self.got(self.bob), [(1, b"1", 1)])
+
+    def test_read_before_it_is_reported(self):
+        """A read sees a message before the store says that it has it: it is delivered once."""
+        reports: list[Any] = []
+        put = self.cluster.store.put
+        self.patch(self.cluster.store, "put", lambda batch, done: put(batch, lambda _: reports.append((done, batch))))
+        self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")
+        self.cluster.run()
+        self.consume(self.bob)
+        self.assertEqual((self.got(self.bob), self.ack(self.bob, 1).kind), ([(1, b"1", 1)], kinds.REPLY))
+        done, batch = reports.pop()
+        done(batch)
+        self.cluster.run()
+        self.assertEqual(self.got(self.bob), [])
+
+
+class SeveralGroups(SynchronousTestCase):
+    """A node that leads more than one, as after the death of another."""
+
+    def test_order(self):
+        """A put is not reported before an earlier one into its queue, whose batch waits for a slower group."""
+        cluster = SlotCluster(self.mktemp())
+        self.addCleanup(cluster.close)
+        other = next(name for name in "bcdefgh" if cluster.slot(1, name) is not cluster.slot(1, "a"))
+        slow: Any = cluster.slot(1, other).view
+        slow.held = True
+        reported: list[Put] = []
+        cluster.nodes[1].queues.put([Put("r", name, b"1", NOW_MS) for name in ("a", other)], reported.extend)
+        cluster.nodes[1].queues.put([Put("r", "a", b"2", NOW_MS)], reported.extend)
+        cluster.groups.run(0.2)
+        slow.held = False
+        slow.run_once()
+        self.assertEqual([each.frame for each in reported if each.queue == "a"], [b"1", b"2"])
