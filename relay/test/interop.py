@@ -3,6 +3,7 @@
     python -m relay.test.interop kcp [--bytes 1000000]      prints a table; exit status 1 when something was not equal
     python -m relay.test.interop quic                       likewise; relay.test.interop_quic says what
     python -m relay.test.interop clients                    WAMP, MQTT, Centrifuge: relay.test.interop_clients
+    python -m relay.test.interop five [--only WORD]         due, Teleport, Cable, Fabrica, Majula: relay.test.five
 
 Peers of KCP: ``kcp-go`` and ``smux`` in a small Go program (``bench/kcp``, built on demand: kcp-go 5.6.72 with Go 1.24
 or newer, else kcp-go 5.6.2, which has no AES-GCM), and ``kcptun`` as Debian packages it. Direction ``to us``: the peer
@@ -288,7 +289,8 @@ def outcomes(rows: list[Row], total: int) -> Iterator[tuple[Row, bool]]:
 def main() -> int:
     """The command."""
     parser = argparse.ArgumentParser(prog="python -m relay.test.interop")
-    parser.add_argument("protocol", choices=["kcp", "quic", "clients"])
+    parser.add_argument("protocol", choices=["kcp", "quic", "clients", "five"])
+    parser.add_argument("--only", default="", help="of five: the rows that have these words")
     parser.add_argument("--bytes", type=int, default=1_000_000)
     options = parser.parse_args()
     if options.protocol == "quic":
@@ -299,6 +301,10 @@ def main() -> int:
         from relay.test import interop_clients
 
         return interop_clients.table()
+    if options.protocol == "five":
+        from relay.test.five import table
+
+        return table.table(options.only)
     rows: list[Row] = []
     compiler = go()
     if compiler is not None:

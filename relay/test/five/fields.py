@@ -1,0 +1,72 @@
+"""What several of the protocols are made of: numbers, counted bytes, varints, and the fields of protobuf."""
+
+from __future__ import annotations
+
+
+class Cursor:
+    """Takes a frame apart, from its beginning; big-endian."""
+
+    def __init__(self, data: bytes) -> None:
+        self.rest = data
+
+    def take(self, count: int) -> bytes:
+        """So many bytes."""
+        assert count <= len(self.rest), f"{count} bytes are wanted of {self.rest[:40]!r}"
+        taken, self.rest = self.rest[:count], self.rest[count:]
+        return taken
+
+    def number(self, width: int) -> int:
+        """Unsigned."""
+        return int.from_bytes(self.take(width))
+
+    def counted(self, width: int) -> bytes:
+        """Bytes after their count."""
+        return self.take(self.number(width))
+
+    def varint(self) -> int:
+        """LEB128."""
+        value = shift = 0
+        while (byte := self.number(1)) & 0x80:
+            value |= (byte & 0x7F) << shift
+            shift += 7
+        return value | byte << shift
+
+
+def counted(width: int, data: bytes) -> bytes:
+    """Bytes after their count."""
+    return len(data).to_bytes(width) + data
+
+
+def varint(value: int) -> bytes:
+    """LEB128, of the two's complement in 64 bits if it is negative."""
+    value &= (1 << 64) - 1
+    out = bytearray()
+    while value > 0x7F:
+        out.append(value & 0x7F | 0x80)
+        value >>= 7
+    return bytes([*out, value])
+
+
+def protobuf(fields: dict[int, int | bytes]) -> bytes:
+    """A message of proto3, which leaves out what is 0 or empty."""
+    return b"".join(
+        varint(number << 3 | 2) + varint(len(value)) + value
+        if isinstance(value, bytes)
+        else varint(number << 3) + varint(value)
+        for number, value in fields.items()
+        if value
+    )
+
+
+def fields_of(message: bytes) -> tuple[dict[int, int], dict[int, bytes]]:
+    """The signed numbers and the bytes of a message of protobuf."""
+    cursor, numbers, strings = Cursor(message), {}, {}
+    while cursor.rest:
+        number, kind = divmod(cursor.varint(), 8)
+        assert kind in (0, 2), f"wire type {kind}"
+        value = cursor.varint()
+        if kind == 2:
+            strings[number] = cursor.take(value)
+        else:
+            numbers[number] = value - (value >> 63 << 64)
+    return numbers, strings

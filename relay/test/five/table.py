@@ -1,0 +1,102 @@
+"""One node with the listeners of all scenarios, and whether each is right.
+
+    python -m relay.test.interop five [--only WORD]     prints a table; exit status 1 when something was not right
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import os
+import ssl
+import traceback
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from relay.bench.certificates import make_certificate
+from relay.core.passwords import hash_password
+from relay.test.five import with_cable, with_due, with_fabrica, with_go, with_teleport
+from relay.test.five.stage import API_KEY, Row, Stage
+from relay.test.interop import build, go, go_version
+from relay.test.node_process import NodeProcess
+from relay.test.token_fixture import SECRET
+
+ROWS: Final = [*with_due.ROWS, *with_teleport.ROWS, *with_cable.ROWS, *with_fabrica.ROWS]
+"""Those that need no Go."""
+SCENARIO_S: Final = 30.0
+GO_MIN: Final = (1, 25)
+
+
+@contextlib.contextmanager
+def serving() -> Iterator[NodeProcess]:
+    """The node."""
+    user, password = with_teleport.PASSWORD
+    auth = {
+        "order": ["static", "jwt", "anonymous"],
+        "static": [{"name": user, "password_scrypt": hash_password(password, os.urandom(16), n=1024).line()}],
+        "jwt": [{"algorithms": ["HS256"], "secret": SECRET}],
+        "janus": {"key": with_fabrica.ACCOUNT_KEY.decode()},
+    }
+    key = {"name": "back end", "hash": f"sha256${hashlib.sha256(API_KEY.encode()).hexdigest()}", "role": "operate"}
+    node = NodeProcess({"auth": auth, "api": {"keys": [key]}, "handlers": {"plugins": ["relay.test.five.plugin:Five"]}})
+    try:
+        tls = dict(zip(("certificate", "key"), make_certificate(str(node.folder)), strict=True))
+        ways = dict.fromkeys([*(row.way for row in ROWS), with_teleport.FOR_OTHERS])
+        node.config["listeners"] += [way.listener(tls) for way in ways]
+        yield node.start()
+    finally:
+        node.close()
+
+
+def outcomes(node: NodeProcess, rows: list[Row]) -> Iterator[tuple[Row, str]]:
+    """Each row, with what was wrong. One after the other, as some send to all."""
+    certificate = str(node.folder / "certificate.pem")
+    tls = ssl.create_default_context(cafile=certificate)
+
+    async def play(row: Row) -> None:
+        async with Stage(node.tcp, certificate, tls) as stage, asyncio.timeout(SCENARIO_S):
+            await row.scenario(stage, row.way)
+
+    with asyncio.Runner() as runner:
+        for row in rows:
+            try:
+                runner.run(play(row))
+            except Exception as error:  # noqa: BLE001  # whatever it is, it is this row's result
+                yield row, _told(error)
+            else:
+                yield row, ""
+
+
+def _told(error: BaseException) -> str:
+    """The error, and the lines of ours at which it came; for a time-out those that were waiting."""
+    source = (error.__cause__ or error) if isinstance(error, TimeoutError) else error
+    frames = traceback.extract_tb(source.__traceback__)
+    places = [f"{Path(each.filename).name}:{each.lineno}: {each.line}" for each in frames]
+    return "\n".join(f"    {each}" for each in (*(each for each in places if each.startswith("with_")), repr(error)))
+
+
+def line(row: Row) -> str:
+    """Its first columns."""
+    return f"{row.way.dialect:9} {row.way.transport:14} {row.way.variant:24} {row.feature:80}"
+
+
+def table(only: str = "") -> int:
+    """Print the rows that have ``only`` in their line."""
+    compiler = go()
+    with_compiler = compiler is not None and go_version(compiler) >= GO_MIN
+    rows, wrong = [each for each in (*ROWS, *(with_go.ROWS if with_compiler else ())) if only in line(each)], 0
+    if compiler is not None and any(each in with_go.ROWS for each in rows):
+        build(compiler, "five")
+    print(f"{'dialect':9} {'transport':14} {'variant':24} {'feature':80} right")
+    with serving() as node:
+        for row, problem in outcomes(node, rows):
+            print(line(row), f"NO\n{problem}" if problem else "yes", flush=True)
+            wrong += bool(problem)
+    for dialect, reason in with_go.NOT_TRIED.items():
+        print(f"{dialect}: its Go client is not run: {reason}")
+    if not with_compiler:
+        print(f"no rows with Go: version {GO_MIN[0]}.{GO_MIN[1]} or newer is not installed")
+    print(f"{len(rows)} rows, {wrong} not right")
+    return 1 if wrong or not rows else 0
