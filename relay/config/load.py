@@ -276,7 +276,7 @@ def _without_empty_sections(tree: dict[str, Tree], shape: inspect.StructType) ->
 # --- what changed -------------------------------------------------------------------------------------------------
 
 RESTART: Final = (
-    "data", "reactor", "workers", "store", "handlers", "cluster", "redis", "log.format", "log.file",
+    "data", "reactor", "workers", "store", "handlers", "cluster", "redis", "log.format", "log.file", "due_cluster",
     "registry", "auth.scrypt_threads_max", "api.request_bytes_max", "proxy.driver", "proxy.outside",
     "rooms.classes", "bus", "bridges", "majula",
 )  # fmt: skip

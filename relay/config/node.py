@@ -14,7 +14,7 @@ from relay.config.cable import Cable
 from relay.config.centrifuge import Centrifuge
 from relay.config.cluster import Cluster
 from relay.config.direct import Direct
-from relay.config.due import Due
+from relay.config.due import Due, DueCluster
 from relay.config.fabrica import Fabrica, Janus
 from relay.config.file_store import FileStore
 from relay.config.grpc import INSTALLED as GRPC_INSTALLED
@@ -446,5 +446,6 @@ class Config(Section, frozen=True, kw_only=True):
     bridges: Annotated[
         tuple[Bridge, ...], Meta(description="brokers from which relay takes messages, and to which it sends them")
     ] = ()
+    due_cluster: Annotated[DueCluster | None, Meta(description="work with gates or nodes of due")] = None
     log: Log = Log()
     tracing: Annotated[Tracing | None, Meta(description="send traces of messages to OpenTelemetry")] = None

@@ -59,7 +59,7 @@ def problems(config: Config) -> list[str]:
     checks = (
         _listeners, _anonymous, _certificates, _authentication, _channels, _queues, _schedules, _webhooks,
         check_cluster, _redis, check_mesh, check_registry, _tracing, _numbers, _workers, _proxy, _others,
-        _turn, _tunnels, _brokers,
+        _turn, _tunnels, _brokers, _due_cluster,
     )  # fmt: skip
     for check in checks:
         found += check(config)
@@ -444,6 +444,13 @@ def _proxy(config: Config) -> Iterator[str]:
         from relay.nat.proxy import table
 
         yield from (f"proxy.{each}" for each in table.of_section(config.proxy))
+
+
+def _due_cluster(config: Config) -> Iterator[str]:
+    if config.due_cluster is not None:
+        from relay.node.due import check
+
+        yield from (f"due_cluster{each}" for each in check.problems(config, config.due_cluster))
 
 
 def _tunnels(config: Config) -> Iterator[str]:

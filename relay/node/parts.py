@@ -48,6 +48,10 @@ def capabilities(config: Config, place: Place | None = None) -> Iterator[type[Ca
     yield Tunneling
     yield StoredFiles
     yield Clients
+    if config.due_cluster is not None:
+        from relay.node.due.capability import DueMember
+
+        yield DueMember
     if config.rooms.classes:
         from relay.node.rooms import GameRooms
 

@@ -51,23 +51,34 @@ class Etcd:
         self._closed = closed
         self._token = b""
         self._lease = ""
+        self._kept = b""
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
         """See ``Catalog``."""
+        return [each for value in await self.values(service) if (each := instance_in(value))]
+
+    async def values(self, service: str) -> list[bytes]:
+        """What its instances have registered, in whatever form."""
         start = f"{self._section.prefix}/{service}/".encode()
         asked = {"key": start, "range_end": start[:-1] + b"0", "limit": self._section.instances_max}
         found = await self._call("kv/range", asked, _Range)
-        return [each for pair in found.kvs if (each := instance_in(pair.value))]
+        return [pair.value for pair in found.kvs]
 
     async def register(self, service: str, instance: Instance) -> None:
         """See ``Catalog``."""
-        if self._lease and (await self._call("lease/keepalive", {"ID": self._lease}, _Kept)).result.ttl:
+        await self.keep(service, instance.address, msgspec.json.encode(instance))
+
+    async def keep(self, service: str, id_: str, value: bytes) -> None:
+        """As ``register``, in whatever form."""
+        lease = self._lease
+        if not (lease and (await self._call("lease/keepalive", {"ID": lease}, _Kept)).result.ttl):
+            self._lease = ""
+            lease = (await self._call("lease/grant", {"TTL": math.ceil(self._section.ttl_s)}, _Lease)).id
+        elif value == self._kept:
             return
-        self._lease = ""
-        lease = (await self._call("lease/grant", {"TTL": math.ceil(self._section.ttl_s)}, _Lease)).id
-        key = f"{self._section.prefix}/{service}/{instance.address}".encode()
-        await self._call("kv/put", {"key": key, "value": msgspec.json.encode(instance), "lease": lease}, object)
-        self._lease = lease
+        key = f"{self._section.prefix}/{service}/{id_}".encode()
+        await self._call("kv/put", {"key": key, "value": value, "lease": lease}, object)
+        self._lease, self._kept = lease, value
 
     async def withdraw(self) -> None:
         """See ``Catalog``."""

@@ -28,7 +28,7 @@ def imported(old: Old) -> Json:
     old.notes.append("auth: clients of due are anonymous until a handler binds them; they may call `due.*` alone")
     old.drop("packet.bufferBytes", "the largest frame is `limits.frame_bytes_max`")
     for key in ("cluster", "locate", "registry", "transport"):
-        old.drop(key, "routes are procedures, which handlers or clients provide at any node of a cluster")
+        old.drop(key, "routes are procedures of handlers or clients; `due_cluster` keeps nodes of due behind relay")
     old.drop("eventbus", "brokers are in docs/bridges.md")
     old.drop("log", "the log has the settings `log`")
     auth = {"allow_anonymous": True, "anonymous": {"names": False, "permissions": {"call": ["due.*"]}}}

@@ -48,6 +48,12 @@ class Form:
         size = self.head.size - SIZE_BYTES + payload_bytes
         return self.head.pack(size, 0, route, seq) if self.has_seq else self.head.pack(size, 0, route)
 
+    def is_data(self, frame: bytes) -> bool:
+        """Whether it is one whole frame with a route."""
+        if len(frame) < self.head.size or frame[SIZE_BYTES] & HEARTBEAT:
+            return False
+        return bool(self.size.unpack_from(frame)[0] == len(frame) - SIZE_BYTES)
+
     def heartbeat(self, now_s: float | None) -> bytes:
         """A heartbeat, with that Unix time if there is one."""
         if now_s is None:

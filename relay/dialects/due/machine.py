@@ -28,7 +28,7 @@ class Due(Framed[tuple[int, int]]):
     def __init__(self, setting: Setting) -> None:
         super().__init__(setting)
         self._options = setting.listener.due
-        self._form = form_of(self._options)
+        self.form = form_of(self._options)
 
     def opened(self, turns: Turns) -> Iterable[Message]:
         """The session begins."""
@@ -41,12 +41,12 @@ class Due(Framed[tuple[int, int]]):
         """As ``Framed``."""
         if len(data) < at + SIZE_BYTES:
             return 0
-        size: int = self._form.size.unpack_from(data, at)[0]
+        size: int = self.form.size.unpack_from(data, at)[0]
         return SIZE_BYTES + size
 
     def take(self, frame: bytes) -> Iterable[Message]:
         """As ``Framed``; one that is too short for route and seq is passed over, as due does."""
-        form = self._form
+        form = self.form
         if len(frame) > SIZE_BYTES and frame[SIZE_BYTES] & HEARTBEAT:
             if self._options.heartbeat == "resp":
                 self._beat()
@@ -68,7 +68,7 @@ class Due(Framed[tuple[int, int]]):
 
     def send(self, shared: Shared, key: str | None = None, flags: int = 0) -> None:
         """As ``Machine``."""
-        message, form = shared.message, self._form
+        message, form = shared.message, self.form
         if message.kind == kinds.REPLY:
             place = self.answered(message)
             if place is not None and message.fields is not None:
@@ -93,4 +93,4 @@ class Due(Framed[tuple[int, int]]):
         self.turns.after(self._options.heartbeat_s, self._tick)
 
     def _beat(self) -> None:
-        self.line.write(self._form.heartbeat(self.setting.wall() if self._options.heartbeat_time else None))
+        self.line.write(self.form.heartbeat(self.setting.wall() if self._options.heartbeat_time else None))

@@ -1,0 +1,173 @@
+"""The frames between the gates and nodes of due, big-endian. Who wants something connects, and begins with a handshake.
+
+    u32 size of the rest │ u8 0x80: a heartbeat, nothing follows; 0x40: disconnect after it │ u8 route │ u64 seq │ body
+
+A reply has the route and seq of its request, and a u16 code before its result; seq 0 wants none. ``LAYOUTS`` has the
+bodies of requests.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from struct import Struct
+from struct import error as TooShort  # noqa: N812 - it is a class
+from typing import Final
+
+import msgspec
+
+from relay.dialects.framed import text_of
+from relay.errors import FrameTooLarge, RemoteProtocolError
+
+HANDSHAKE, BIND, UNBIND, GET_IP, STAT, IS_ONLINE, DISCONNECT, PUSH, MULTICAST = range(1, 10)
+BROADCAST, PUBLISH, SUBSCRIBE, UNSUBSCRIBE, TRIGGER, DELIVER, GET_STATE, SET_STATE = range(10, 18)
+OK, NOT_FOUND, FAILED = range(3)
+GATE, NODE = 1, 2
+"""``kind`` of a handshake."""
+CONNECTION, USER = 1, 2
+"""``kind`` of what addresses clients: whether its targets are cids or uids."""
+CONNECTED, BOUND, DISCONNECTED = 1, 2, 3
+"""``kind`` of a trigger; due calls the second one Reconnect."""
+STATES: Final = ("shut", "work", "busy", "hang")
+"""By ``kind`` of ``SET_STATE``."""
+
+HEARTBEAT: Final = bytes.fromhex("00000001 80")
+HEARTBEAT_BIT: Final = 0x80
+DISCONNECT_BIT: Final = 0x40
+SIZE: Final = Struct(">I")
+HEAD: Final = Struct(">IBBQ")
+CODE: Final = Struct(">H")
+ID: Final = Struct(">q")
+BYTE: Final = Struct(">B")
+
+LAYOUTS: Final = {
+    HANDSHAKE: ("kind", "text"),
+    BIND: ("target", "uid"),
+    UNBIND: ("uid",),
+    GET_IP: ("kind", "target"),
+    STAT: ("kind",),
+    IS_ONLINE: ("kind", "target"),
+    DISCONNECT: ("kind", "target", "force"),
+    PUSH: ("kind", "target", "frame"),
+    MULTICAST: ("kind", "targets", "frame"),
+    BROADCAST: ("kind", "frame"),
+    PUBLISH: ("short text", "frame"),
+    SUBSCRIBE: ("kind", "targets", "text"),
+    UNSUBSCRIBE: ("kind", "targets", "text"),
+    TRIGGER: ("kind", "target", "uid unless 0"),
+    DELIVER: ("target", "uid", "frame"),
+    GET_STATE: (),
+    SET_STATE: ("kind",),
+}
+"""``text`` and ``frame`` are the rest; ``short text`` has a u8 length, ``targets`` a u16 count."""
+NUMBERS: Final = {"kind": BYTE, "force": BYTE, "target": ID, "uid": ID}
+
+
+class Request(msgspec.Struct, gc=False):
+    """Of its fields it has those that ``LAYOUTS`` names. ``frame``: a client's, with its size. ``last``: its receivers
+    are disconnected after it."""
+
+    route: int
+    seq: int = 0
+    kind: int = 0
+    target: int = 0
+    uid: int = 0
+    frame: bytes = b""
+    targets: tuple[int, ...] = ()
+    text: str = ""
+    force: int = 0
+    last: bool = False
+
+
+class Frames:
+    """Cuts one direction of a link into frames, and leaves out heartbeats."""
+
+    def __init__(self, frame_bytes_max: int) -> None:
+        self._frame_bytes_max = frame_bytes_max
+        self._waiting = bytearray()
+
+    def receive(self, data: bytes) -> Iterator[bytes]:
+        """Those that ``data`` completes, each with a whole head. Raises ``RemoteProtocolError``."""
+        waiting = self._waiting
+        waiting += data
+        while len(waiting) >= SIZE.size:
+            size = SIZE.size + SIZE.unpack_from(waiting)[0]
+            if size > self._frame_bytes_max:
+                most = self._frame_bytes_max
+                raise FrameTooLarge(f"a frame of {size} bytes; at most {most} are allowed (limits.frame_bytes_max)")
+            if len(waiting) < size:
+                return
+            frame = bytes(waiting[:size])
+            del waiting[:size]
+            if size > SIZE.size and not frame[SIZE.size] & HEARTBEAT_BIT:
+                if size < HEAD.size:
+                    raise RemoteProtocolError(f"a frame of {size} bytes has no room for route and seq")
+                yield frame
+
+
+def read(frame: bytes) -> Request:
+    """Of an unknown route only the head. Raises ``RemoteProtocolError``."""
+    _, header, route, seq = HEAD.unpack_from(frame)
+    request, at = Request(route, seq, last=bool(header & DISCONNECT_BIT)), HEAD.size
+    try:
+        for part in LAYOUTS.get(route, ()):
+            at = _read_part(request, part, frame, at)
+    except TooShort:
+        at = -1
+    if at != len(frame) and route in LAYOUTS:
+        raise RemoteProtocolError(f"a request on route {route} cannot have {len(frame)} bytes")
+    return request
+
+
+def write(request: Request) -> bytes:
+    """The opposite."""
+    body = b"".join([_written_part(request, part) for part in LAYOUTS[request.route]])
+    return _framed(DISCONNECT_BIT if request.last else 0, request, body)
+
+
+def reply(request: Request, code: int, result: bytes = b"") -> bytes:
+    """The answer to ``request``."""
+    return _framed(0, request, CODE.pack(code) + result)
+
+
+def total(count: int) -> bytes:
+    """The result that says how many; none for none."""
+    return ID.pack(count) if count else b""
+
+
+def _framed(header: int, request: Request, body: bytes) -> bytes:
+    return HEAD.pack(HEAD.size - SIZE.size + len(body), header, request.route, request.seq) + body
+
+
+def _read_part(request: Request, part: str, frame: bytes, at: int) -> int:
+    """Where the next one begins."""
+    if part == "uid unless 0":
+        return at if at == len(frame) else _read_part(request, "uid", frame, at)
+    if part in NUMBERS:
+        setattr(request, part, NUMBERS[part].unpack_from(frame, at)[0])
+        return at + NUMBERS[part].size
+    if part == "targets":
+        targets = Struct(f">{CODE.unpack_from(frame, at)[0]}q")
+        request.targets = targets.unpack_from(frame, at + CODE.size)
+        return at + CODE.size + targets.size
+    if part == "short text":
+        text = Struct(f"x{BYTE.unpack_from(frame, at)[0]}s")
+        request.text = text_of(text.unpack_from(frame, at)[0], "a channel")
+        return at + text.size
+    if part == "text":
+        request.text = text_of(frame[at:], "an id or a channel")
+    else:
+        request.frame = frame[at:]
+    return len(frame)
+
+
+def _written_part(request: Request, part: str) -> bytes:
+    if part in NUMBERS:
+        return NUMBERS[part].pack(getattr(request, part))
+    if part == "frame":
+        return request.frame
+    if part == "uid unless 0":
+        return ID.pack(request.uid) if request.uid else b""
+    if part == "targets":
+        return CODE.pack(len(request.targets)) + b"".join(map(ID.pack, request.targets))
+    text = request.text.encode()
+    return text if part == "text" else BYTE.pack(len(text)) + text

@@ -1,0 +1,1 @@
+"""relay as a gate or a node among those of due: docs/due.md."""
