@@ -55,7 +55,8 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
     ``first``: no prefix of one row may be a prefix of another's on the same listener. An empty one is whatever is
     not HTTP: beside the carriers the protocol is alone on its listener then. ``quiet``: its clients may connect and say
     nothing, so where nothing else is spoken they are served at once. ``text``: its WebSocket messages are text, else
-    binary. ``bare``: its clients offer no subprotocol on the listener's own path either.
+    binary. ``bare``: its clients offer no subprotocol on the listener's own path either. ``star_origin``: they
+    send ``Origin: *``, as their own server takes no other by default.
     """
 
     name: str
@@ -66,6 +67,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
     subprotocols: tuple[str, ...] = ()
     path: str = ""
     bare: bool = False
+    star_origin: bool = False
     queries: tuple[str, ...] = ()
     text: bool = False
     messages: Callable[[Setting], BoundedDialect] | None = None
@@ -225,8 +227,11 @@ ROWS: Final[dict[str, Row]] = {
         Row(name="due", protocol="due", first=ANY, quiet=True, stream=_due, path="/", bare=True, messages=_due),
         Row(name="teleport", protocol="teleport", first=ANY, quiet=True, stream=_teleport),
         Row(name=CABLE, protocol=CABLE, first=ANY, stream=_cable, path="/", subprotocols=(CABLE,), messages=_cable),
-        Row(name="fabrica", protocol="fabrica", first=ANY, stream=_fabrica, bare=True, messages=_fabrica),
-        Row(name=JANUS, protocol=JANUS, first=ANY, stream=_janus, bare=True, messages=_janus),
+        Row(
+            name="fabrica", protocol="fabrica", first=ANY, stream=_fabrica, bare=True, star_origin=True,
+            messages=_fabrica,
+        ),
+        Row(name=JANUS, protocol=JANUS, first=ANY, stream=_janus, bare=True, star_origin=True, messages=_janus),
         Row(name=MAJULA, protocol=MAJULA, first=ANY, quiet=True, stream=_majula),
     )
 }  # fmt: skip

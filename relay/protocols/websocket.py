@@ -31,7 +31,7 @@ from relay.core.lane import compiled
 from relay.core.locality import Headers
 from relay.core.outbox import CONTROL
 from relay.dialects.relay_v1 import WebSocketBinary
-from relay.dialects.table import Offers, Row
+from relay.dialects.table import Offers, Row, on_websocket
 from relay.errors import FrameTooLarge, RemoteProtocolError
 from relay.protocols.entrance import Arrival, Entrance, pass_on
 from relay.protocols.http import error_response
@@ -369,7 +369,7 @@ class OpeningFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn 
     def __init__(self, entrance: Entrance) -> None:
         super().__init__(server=None, reactor=entrance.clock)
         self.entrance = entrance
-        self._compression = False
+        self._compression = self._star_origin = False
         self.configure()
 
     def configure(self) -> None:
@@ -379,6 +379,7 @@ class OpeningFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn 
         self.offers = Offers(listener.protocols, options.path)
         self.protocols = self.offers.subprotocols
         self._compression = options.compression
+        self._star_origin = any(row.star_origin for row in on_websocket(listener.protocols))
         self.setProtocolOptions(
             versions=[13],
             webStatus=False,
@@ -403,6 +404,9 @@ class OpeningFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn 
 
         Returns a response when the caller has to refuse it, else b''.
         """
+        if self._star_origin:
+            head = upgrade.without_star_origin(data[:end])
+            data, end = head + data[end:], len(head)
         # Fast path: the common request, when it may come in. All else is Autobahn's.
         request = upgrade.read(data[:end])
         if request is not None and not (request.deflate and self._compression):

@@ -35,6 +35,7 @@ _HEAD: Final = re.compile(
 )
 _HOST: Final = re.compile(r"(?:[a-z\d.-]+|\[[a-f\d:.]+\])(?::(\d{1,5}))?", re.ASCII | re.IGNORECASE)
 _ORIGIN: Final = re.compile(r"https?://[a-z\d.-]+(?::(\d{1,5}))?", re.ASCII | re.IGNORECASE)
+_STAR_ORIGIN: Final = re.compile(rb"\r\norigin:[ \t]*\*[ \t]*(?=\r\n)", re.IGNORECASE)
 _KEY: Final = re.compile(r"[A-Za-z\d+/]{22}==", re.ASCII)
 _CONNECTIONS: Final = frozenset(("upgrade", "keep-alive, upgrade"))
 _EXTENSIONS: Final = frozenset(("permessage-deflate", "permessage-deflate; client_max_window_bits"))
@@ -87,6 +88,11 @@ def read(head: bytes) -> Request | None:
     headers = [(name.encode(), value.encode()) for name, value in fields.items()]
     query = match[2].decode("ascii").split("&") if match[2] else []
     return Request(match[1].decode("ascii"), host, origin or "", protocols, key, extensions is not None, headers, query)
+
+
+def without_star_origin(head: bytes) -> bytes:
+    """``head`` less the field ``Origin: *``. No browser sends that, so it says as much as no Origin."""
+    return _STAR_ORIGIN.sub(b"", head)
 
 
 def response(request: Request, protocol: str) -> bytes:

@@ -147,9 +147,11 @@ class Stage(contextlib.AsyncExitStack):
         self.push_async_callback(pipe.close)
         return pipe
 
-    async def http(self, way: Way, path: str, body: Any = None, headers: dict[str, str] | None = None) -> Any:
-        """Status and answer of a GET, or of a POST of bytes or JSON; with the key, unless ``headers`` has another."""
-        fields = {"X-API-Key": API_KEY, **(headers or {})}
+    async def http(
+        self, way: Way, path: str, body: Any = None, headers: dict[str, str] | None = None, key: bool = True
+    ) -> Any:
+        """Status and answer of a GET, or of a POST of bytes or JSON."""
+        fields = ({"X-API-Key": API_KEY} if key else {}) | (headers or {})
         if isinstance(body, dict):
             body, fields["Content-Type"] = json.dumps(body).encode(), "application/json"
         request = urllib.request.Request(f"http://{HOST}:{way.port}{path}", body, fields)

@@ -162,8 +162,8 @@ async def back_end(stage: Stage, way: Way) -> None:
     """Send, join, leave, list, kick; nothing without a key."""
     client, channel = await member(stage, TCP), f"room.{stage.name()}"
     user, one = client.user, (200, {"total": 1, "success": 1})
-    same((await stage.http(way, "/health", headers={"X-API-Key": ""}))[0], 200)
-    same((await stage.http(way, f"/kickUser?uid={user}", headers={"X-API-Key": "wrong"}))[0], 401)
+    same((await stage.http(way, "/health", key=False))[0], 200)
+    same((await stage.http(way, f"/kickUser?uid={user}", key=False))[0], 401)
     same(await stage.http(way, "/sendToUser", b"\xff", {"message-uid": user, "message-kind": "7"}), one)
     same(await client.receive(), Packet(MESSAGE, (7,), {USER: user}, b"\xff"))
     membership, to_channel = {"uid": user, "channels": {channel: "guest"}}, {"message-channel": channel}
@@ -188,12 +188,12 @@ async def by_grpc(stage: Stage, way: Way) -> None:
         grpc.aio.insecure_channel(f"{HOST}:{way.port}", options=[("grpc.enable_http_proxy", 0)])
     )
 
-    async def ask(method: str, fields: dict[int, int | bytes], key: str = API_KEY) -> Any:
+    async def ask(method: str, fields: dict[int, int | bytes], key: bool = True) -> Any:
         call = link.unary_unary(f"/pb.CableService/{method}")
-        return await call(protobuf(fields), metadata=[("authorization", f"Bearer {key}")])
+        return await call(protobuf(fields), metadata=[("authorization", f"Bearer {API_KEY}")] if key else [])
 
     user, role, one = client.user.encode(), protobuf({1: channel, 2: b"guest"}), protobuf({1: 1, 2: 1})
-    (refusal,) = await asyncio.gather(ask("KickUser", {1: user}, "wrong"), return_exceptions=True)
+    (refusal,) = await asyncio.gather(ask("KickUser", {1: user}, key=False), return_exceptions=True)
     assert isinstance(refusal, grpc.RpcError) and "UNAUTHENTICATED" in str(refusal), refusal
     same(await ask("IsOnline", {1: user}), protobuf({1: True}))
     same(await ask("SendToUser", {1: user, 3: 7, 4: b"\xff"}), one)

@@ -7,6 +7,7 @@ import time
 from typing import Any, Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from websockets.exceptions import InvalidStatus
 
 from relay.test.five import cable, with_cable, with_teleport
 from relay.test.five.fabrica import PACK_BYTES_MAX, Fabrica, Packet
@@ -34,7 +35,8 @@ ENDING: Final = [each for each in (*FABRICA, *JANUS) if each.transport != "KCP"]
 
 
 async def _pipe(stage: Stage, way: Way) -> Pipe:
-    return await stage.pipe(way, path="/ws")
+    # A server of Fabrica with its default list of origins takes just this one, so that is what clients send.
+    return await stage.pipe(way, path="/ws", origin="*")
 
 
 def _token(user: str, lifetime_s: int = 600) -> bytes:
@@ -176,10 +178,18 @@ async def raw(stage: Stage, way: Way) -> None:
     same(await client.receive_pack(), b"hi")
 
 
+async def foreign_page(stage: Stage, way: Way) -> None:
+    """A page of another site is refused."""
+    for origin in ("http://other.example", "null"):
+        (outcome,) = await asyncio.gather(stage.pipe(way, path="/ws", origin=origin), return_exceptions=True)
+        assert isinstance(outcome, InvalidStatus) and outcome.response.status_code == 403, (origin, outcome)
+
+
 ROWS: Final = [
     *rows([*FABRICA, *JANUS, PLAIN], requests, pushes, meets_others),
     *rows(ENDING, too_long, refused),
     *rows([*JANUS, PLAIN], system, kicked),
     *rows([each for each in ENDING if each in JANUS], replayed),
+    *rows([each for each in FABRICA if each.transport == "WebSocket"], foreign_page),
     *rows([RAW], raw),
 ]
