@@ -6,6 +6,8 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.errors import Unavailable
+from relay.store.sqlite_view_sessions import ViewSessions
 from relay.test.core_fixture import Guest
 from relay.test.mqtt_fixture import CONFIG, MqttClient, MqttNode, Published, ack, publish, subscribe
 from relay.test.slot_cluster import COMMAND_BYTES_MAX
@@ -112,6 +114,18 @@ class SessionTests(Case):
         self.said(self.bob, publish("t", b"3", 1, 3))
         for name in names:
             self.assertEqual(self.payloads(self.connected(1, name, clean=False)), [b"1", b"2", b"3"])
+
+    def test_read_fails(self):
+        """A node that cannot read what it has adopted reads it later: the session is not left without a node."""
+        self.away()
+        failing = self.patch(ViewSessions, "read", lambda *arguments: arguments[-1](Unavailable("the store is busy")))
+        self.all.kill(1)
+        self.all.run(1.5)
+        self.assertEqual(self.holders("ann"), [])
+        failing.restore()
+        self.all.run(1.5)
+        self.said(self.bob, publish("t", b"1", 1, 1))
+        self.assertEqual(self.payloads(self.connected(3, "ann", clean=False)), [b"1"])
 
     def test_long(self):
         """More than a command holds waits for a session that moves; the next node has it all, too."""

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Final
 
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.logger import Logger
 
 from relay.cluster.messages.exchange import Exchange
 from relay.cluster.slots.ports import Applied
@@ -20,6 +21,8 @@ from relay.cluster.slots.slots import Slot, Slots
 from relay.errors import RelayError
 from relay.records import Held, StoredSession
 from relay.slot_commands import Adopt
+
+log = Logger()
 
 GONE_S: Final = 0.5
 """A link that broke is back sooner."""
@@ -133,14 +136,9 @@ class Orphans:
         slot.view.held_sessions.held_by(gone, STEP, found)
 
     def _adopt(self, slot: Slot, gone: str, numbers: list[int], then: Callable[[], object]) -> None:
-        """Asked again until the log has answered: what may have become this node's must not stay nobody's."""
+        """Asked again until the log has answered and the store is read: what may have become this node's must not stay
+        nobody's. ``then`` is called once, behind the first read."""
         self._adopting.update(numbers)
-
-        def read(found: list[StoredSession] | RelayError) -> None:
-            self._adopting.difference_update(numbers)
-            for each in () if isinstance(found, RelayError) or self._next is None else found:
-                self._adopted(each)
-            then()
 
         def ask(command: Adopt) -> None:
             if self._next is not None:
@@ -151,9 +149,23 @@ class Orphans:
                 # Only to learn what became of it: by then the holder may be back.
                 self._clock.callLater(HURRY_S, ask, Adopt(gone, self._holder, []))
             else:
-                slot.view.held_sessions.read(numbers, self._holder, read)
+                self._read(slot, numbers, then)
 
         ask(Adopt(gone, self._holder, numbers))
+
+    def _read(self, slot: Slot, numbers: list[int], then: Callable[[], object]) -> None:
+        def read(found: list[StoredSession] | RelayError) -> None:
+            if not isinstance(found, RelayError):
+                self._adopting.difference_update(numbers)
+                for each in () if self._next is None else found:
+                    self._adopted(each)
+            elif self._next is not None:
+                log.warn("reading {count} sessions that this node has adopted: {error}", count=len(numbers),
+                         error=str(found))  # fmt: skip
+                self._clock.callLater(LOOK_S, self._read, slot, numbers, lambda: None)
+            then()
+
+        slot.view.held_sessions.read(numbers, self._holder, read)
 
     # --- for a client -----------------------------------------------------------------------------------------------
 
