@@ -132,6 +132,11 @@ class SqliteView(SqliteStore):
         return self.waiting_bytes > self._limits.waiting_bytes_max // VIEWS
 
     @property
+    def full(self) -> str:
+        """A sentence while what is applied waits for room on the disk; else ''."""
+        return self.writer.full
+
+    @property
     def keys(self) -> int:
         """How many idempotency keys are kept."""
         return self.writer.keys.count

@@ -26,6 +26,7 @@ import signal
 import sys
 import tempfile
 import time
+import traceback
 from collections import Counter, defaultdict
 from pathlib import Path
 from typing import Any, Final
@@ -82,7 +83,9 @@ class Campaign:
                 if self.problems or (self.options.seconds and time.monotonic() - begun > self.options.seconds):
                     break
         except (TimeoutError, RelayError) as error:
-            self.problems.append(f"after {self.rounds.total()} rounds: {error!r}")
+            done, frames = self.rounds.total(), traceback.extract_tb(error.__traceback__)
+            where = " > ".join(each.name for each in frames if "faults" in each.filename)
+            self.problems.append(f"after {done} rounds, in {where}: {error!r}")
         finally:
             looking.cancel()
             await traffic.close()

@@ -220,6 +220,18 @@ class Failover(test_slot_queues.ThreeNodes):
         self.cluster.run()
         self.assertEqual(self.got(self.bob), [(1, b"1", 1)])
 
+    def test_put_again_into_a_full_queue(self):
+        """A put that the leader before has stored is not said to be not done, though the next has no room for it."""
+        self.cluster = Cluster(3, QueueRule(pattern="**", messages_max=1))
+        ann = self.guest(2, "ann")
+        self.cluster.mute.add(1)
+        seq = ann.send(kinds.PUSH, "job", b"1", queue="jobs")
+        self.cluster.run()
+        self.cluster.kill(1)
+        self.cluster.lead(3)
+        self.cluster.run(11)
+        self.assertEqual(ann.answer(seq).get(kinds.OUTCOME), "unknown")
+
     def test_read_before_it_is_reported(self):
         """A read sees a message before the store says that it has it: it is delivered once."""
         reports: list[Any] = []

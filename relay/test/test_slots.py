@@ -7,8 +7,8 @@ from collections.abc import Callable
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config.store import Store
-from relay.errors import Conflict, LimitExceeded, Unavailable
-from relay.records import Page, Retention
+from relay.errors import Conflict, Full, LimitExceeded, Unavailable
+from relay.records import Page, Range, Retention
 from relay.test.slot_cluster import COMMAND_BYTES_MAX, NOW_MS, SlotCluster
 
 
@@ -234,6 +234,68 @@ class SlotTests(SynchronousTestCase):
         self.assertEqual(cluster.publish(here, "c", b"more")[0].offset, 8)
         cluster.until(lambda: len(cluster.nodes[away].told["c"]) > 1)
         self.assertEqual(cluster.nodes[away].told["c"], [(1, b"0"), (8, b"more")])
+
+
+class FullDiskTests(SynchronousTestCase):
+    """One of three nodes has no room."""
+
+    def setUp(self) -> None:
+        self.cluster = SlotCluster(self.mktemp(), spread_ticks=40)
+        self.addCleanup(self.cluster.close)
+
+    def store_full(self, node: int, full: bool = True) -> None:
+        """Its stores wait for room, or go on."""
+        for each in self.cluster.nodes[node].views:
+            each.held, each.writer.full = full, "the disk is full" if full else ""
+            each.later(0.0, each._work)
+
+    def test_store(self):
+        """What waits there ends, what comes is refused, the others lead; with room the node has all of it."""
+        cluster = self.cluster
+        full = cluster.leader("c")
+        cluster.publish(full, "c", b"1")
+        (under_way,) = cluster.begin(full, "c", b"2")
+        pages: list[Page] = []
+        cluster.nodes[full].history.read(Range("r", "c", 2, limit=10), pages.append)
+        self.store_full(full)
+        cluster.groups.run(1.5)
+        assert under_way.error is not None
+        self.assertEqual((under_way.error.outcome, "disk is full" in str(under_way.error)), ("unknown", True))
+        self.assertEqual([each.number for each in cluster.nodes[full].slots if each.group.leading], [])
+        self.assertIsInstance(cluster.publish(full, "c", b"no")[0].error, Full)
+        cluster.nodes[full].history.purge("r", "c", lambda error: self.assertIsInstance(error, Full))
+        caught_up: list[object] = []
+        cluster.slot(full, "c").catch_up(caught_up.append)
+        self.assertIsInstance(caught_up[0], Unavailable)
+        self.assertEqual(cluster.publish(cluster.leader("c"), "c", b"3")[0].offset, 3)
+        self.store_full(full, False)
+        cluster.groups.run(1.5)
+        self.assertEqual((cluster.publish(full, "c", b"4")[0].offset, len(pages)), (4, 1))
+
+    def test_not_given_back(self):
+        """The node that leads too much then finds another one than the full one, and it is quiet."""
+        cluster = self.cluster
+        self.store_full(3)
+        for slot in (*cluster.nodes[2].slots, *cluster.nodes[3].slots):
+            slot.group.transfer(1, lambda result, error: None)
+        cluster.groups[2].group().transfer(1, lambda result, error: None)
+        cluster.groups.run(9.0)
+        terms = [each.group.term for each in cluster.nodes[1].slots]
+        cluster.groups.run(4.5)
+        self.assertEqual([each.group.term for each in cluster.nodes[1].slots], terms)
+
+    def test_log(self):
+        """A follower whose log takes nothing refuses at once."""
+        cluster = self.cluster
+        leader = cluster.leader("c")
+        full = next(node for node in cluster.nodes if node != leader)
+        member = cluster.groups[full]
+        member.disk.capacity_bytes = 0
+        while member.groups is not None and not member.groups.turn.blocked:
+            cluster.publish(leader, "c", bytes(30_000))
+        cluster.groups.run(2.1)
+        (refused,) = cluster.begin(full, "c", b"no")
+        self.assertIsInstance(refused.error, Full)
 
 
 class RoomTests(SynchronousTestCase):

@@ -2,7 +2,7 @@
 
 A node knows the leader of every group that it is a member of. Who leads more than its share of the groups (rounded up,
 over the nodes that are linked and this one) hands some over each look, to a voter that leads less and whose log is
-complete.
+complete. One that has not kept what it was given comes last: its disk may be full.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ TRANSFERS_MAX: Final = 16
 class Spread:
     """See the module."""
 
-    __slots__ = ("_deadline", "_groups", "_host", "_replicas", "_retired", "handed_over")
+    __slots__ = ("_deadline", "_given", "_groups", "_host", "_replicas", "_retired", "_unwilling", "handed_over")
 
     def __init__(self, host: Host, replicas: Mapping[int, Replica], groups: Mapping[int, Group]) -> None:
         self._host = host
@@ -31,6 +31,8 @@ class Spread:
         self._groups = groups
         self._retired: Callable[[], object] | None = None
         self._deadline = 0
+        self._given: dict[int, int] = {}  # by group: to whom, at the last look
+        self._unwilling: set[int] = set()
         self.handed_over = 0
 
     def tick(self) -> None:
@@ -70,6 +72,10 @@ class Spread:
         return raft.role == LEADER and any(linked(node) for node in raft.configuration.incoming if node != raft.id)
 
     def _spread_some(self) -> None:
+        for number, node in self._given.items():
+            kept = self._replicas[number].raw.raft.lead == node
+            (self._unwilling.discard if kept else self._unwilling.add)(node)
+        self._given.clear()
         led: Counter[int] = Counter({self._host.node: 0})
         mine = []
         for number, replica in self._replicas.items():
@@ -86,12 +92,13 @@ class Spread:
             raft = self._replicas[number].raw.raft
             last = raft.log.last_index
             able = [
-                (led[node], node)
+                (node in self._unwilling, led[node], node)
                 for node, pr in raft.peers
                 if node in raft.configuration.incoming and pr.match == last and self._host.out.linked_to(node)
-            ]
-            if able and raft.lead_transferee == NONE and min(able)[0] < share:
-                target = min(able)[1]
+                and led[node] < share
+            ]  # fmt: skip
+            if able and raft.lead_transferee == NONE:
+                target = self._given[number] = min(able)[2]
                 led[target] += 1
                 self._groups[number].transfer(target, self._handed_over)
 

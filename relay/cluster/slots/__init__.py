@@ -8,7 +8,7 @@
 ``slots``         which group has which channel, and the groups' start
 ``members``       the groups have the members of the first one
 ``keys``          how long idempotency keys last
-``room``          idle groups do not keep the log of others
+``room``          a full disk holds nobody up; idle groups do not keep the log of others
 ``machine``       entries into the store, events out of it
 ``line``          commands of this node: each is done once, and in their order
 ``history``       publications in, pages out; ``pieces``: a command for each group

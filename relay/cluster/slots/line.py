@@ -21,7 +21,7 @@ from typing import Final
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from relay.cluster.slots.ports import Applied
-from relay.errors import LimitExceeded, RelayError, Unavailable
+from relay.errors import Full, LimitExceeded, RelayError, Unavailable
 from relay.interfaces import IRaftGroup
 from relay.slot_commands import Command, Operation, encode
 
@@ -61,6 +61,8 @@ class Line:
         self._sent: dict[int, _Sent] = {}  # by number, in order
         self._again: IDelayedCall | None = None
         self._stopped = False
+        self.refusal = ""
+        """Why nothing is sent now: see ``refuse``."""
 
     def __len__(self) -> int:
         return len(self._sent)
@@ -69,6 +71,9 @@ class Line:
         """Have ``operation`` done; ``done`` gets what became of it on this node."""
         if self._stopped:
             done(None, Unavailable("the node is stopping"))
+            return
+        if self.refusal:
+            done(None, Full(self.refusal))
             return
         data = encode(Command(self._life, self._last + 1, operation))
         if len(data) > self._bytes_max:
@@ -98,6 +103,12 @@ class Line:
     def restored(self) -> None:
         """This node's state was replaced by a later one: what became of its commands is not told any more."""
         self._give_up("this node was far behind the others", unknown=True)
+
+    def refuse(self, why: str) -> None:
+        """This node has no room to apply anything, so no command would end: none is waited for or sent. '': it has."""
+        self.refusal = why
+        if why and self._sent:
+            self._give_up(why, unknown=True)
 
     def stop(self) -> None:
         """Nothing is sent any more."""

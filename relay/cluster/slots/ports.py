@@ -88,6 +88,10 @@ class View(Protocol):
         """Whether so much waits to be written that no more should be applied now."""
 
     @property
+    def full(self) -> str:
+        """A sentence while what is applied waits for room on the disk; else ''."""
+
+    @property
     def keys(self) -> int:
         """How many idempotency keys it has."""
 

@@ -1,4 +1,4 @@
-"""Room in the log: a group that is idle must not keep what busy ones wrote since.
+"""Room on the disk: a node without any holds nobody up, and an idle group does not keep what busy ones wrote since.
 
 The log lets go of its files oldest first. A group takes snapshots as it grows, so one that does not grow keeps its last
 part, and all files behind it. It is given an entry that says nothing, and takes a snapshot behind that.
@@ -6,7 +6,7 @@ part, and all files behind it. It is given an entry that says nothing, and takes
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -15,6 +15,23 @@ from relay.slot_commands import ForgetKeys
 
 if TYPE_CHECKING:
     from relay.cluster.slots.slots import Slot
+
+
+class DiskWatch:
+    """One per node. Its stores wait for room, as they may leave nothing out; its clients and the others must not."""
+
+    def __init__(self) -> None:
+        self._log_was_full = False
+
+    def look(self, slots: Sequence[Slot], log_full: str | None) -> None:
+        """``log_full``: why writes wait for the log. That counts from the second look on: a snapshot may make room."""
+        store_full = next((each.view.full for each in slots if each.view.full), "")
+        lasting, self._log_was_full = self._log_was_full, log_full is not None
+        why = store_full or (f"this node's log is full: {log_full}" if lasting and log_full else "")
+        for slot in slots:
+            if store_full and slot.group.leading:
+                slot.group.transfer(0, _nothing)  # its queues go with it; with a full log the groups do so themselves
+            slot.refuse(why)
 
 
 def make_room(slots: Iterable[Slot], holding: Container[int], log_bytes: int) -> None:

@@ -35,7 +35,7 @@ from relay.cluster.slots.line import Line
 from relay.cluster.slots.machine import SlotMachine, Told
 from relay.cluster.slots.members import follow
 from relay.cluster.slots.ports import Applied, View
-from relay.cluster.slots.room import make_room
+from relay.cluster.slots.room import DiskWatch, make_room
 from relay.errors import Full, RelayError, Unavailable
 from relay.records import LastValue
 from relay.slot_commands import Forget
@@ -54,7 +54,7 @@ IDLE_LOOKS: Final = 60
 ROOM_LOOKS: Final = 10
 """Looks between two at the size of the log."""
 LOOK_S: Final = 1.0
-"""How often members and keys are looked after."""
+"""How often the disk, members and keys are looked after."""
 AGAIN_S: Final = 1.0
 """Before the table is written again, when there was no majority."""
 ALONE_S: Final = 1.0
@@ -84,6 +84,7 @@ class Slot:
         self.view = view
         self.line = line
         self._machine = machine
+        self._catching_up: dict[object, Callable[[RelayError | None], object]] = {}
         machine.on_restored.append(line.restored)
 
     def follow(self, values: Callable[[Sequence[LastValue]], object], restored: Callable[[], object]) -> None:
@@ -95,7 +96,7 @@ class Slot:
         """Raises what keeps ``size`` bytes of ``realm`` from being stored."""
         if self._machine.alone_s > ALONE_S:
             raise Unavailable("the cluster has no majority: this node is cut off, or too many others are down")
-        refusal = self.view.refusal(realm, size)
+        refusal = self.line.refusal or self.view.refusal(realm, size)
         if refusal:
             raise Full(refusal)
 
@@ -104,14 +105,30 @@ class Slot:
         if self._machine.alone_s > ALONE_S:
             done(Unavailable("no leader is known"))
             return
+        if self.line.refusal:
+            done(Unavailable(self.line.refusal))
+            return
+
+        def end(error: RelayError | None) -> None:
+            if self._catching_up.pop(end, None) is not None:
+                done(error)
 
         def read(_: None, error: RelayError | None) -> None:
             if error is not None:
-                done(error)
+                end(error)
             else:
-                self.view.settle(lambda: done(None))
+                self.view.settle(lambda: end(None))
 
+        self._catching_up[end] = done
         self.group.read_index(read)
+
+    def refuse(self, why: str) -> None:
+        """The node's disk is full, and nobody waits for room: requests fail. '': it has room."""
+        self.line.refuse(why)
+        if why:
+            waiting, self._catching_up = self._catching_up, {}
+            for done in waiting.values():
+                done(Unavailable(why))
 
 
 @attrs.frozen
@@ -158,6 +175,7 @@ class Slots:
         """Hear that ``told`` was passed over, and for which channels: by realm and name."""
         self._wall_s = wall_s
         self._looked = 0
+        self._disk = DiskWatch()
         self._log_bytes: Callable[[], int] = int
         self.on_leader: list[Callable[[int], object]] = []
         """Hear the number of each group that gets another leader, while entries are applied."""
@@ -300,7 +318,9 @@ class Slots:
             each(number)
 
     def _look_after(self, groups: Groups) -> None:
-        """Members, and idempotency keys."""
+        """The disk, members, and idempotency keys."""
+        assert self._stores is not None
+        self._disk.look(list(self), self._stores.log.no_room if groups.turn.blocked else None)
         follow(groups, [slot.number for slot in self])
         for slot in self:
             forgotten = slot.ages.look(self._clock.seconds())
@@ -308,7 +328,6 @@ class Slots:
                 slot.line.send(forgotten, _nothing)
         self._looked += 1
         if self._looked % ROOM_LOOKS == 0 and self._log_bytes() > self._options.log_bytes_max:
-            assert self._stores is not None
             make_room(self, self._stores.log.holding_oldest(), self._log_bytes())
         if self._options.idle_s and self._looked % IDLE_LOOKS == 0:
             before_ms = int((self._wall_s() - self._options.idle_s) * 1000)

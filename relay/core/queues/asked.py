@@ -154,7 +154,8 @@ class Requests:
             return
         if answer.kind == kinds.ERROR:
             error = error_of(answer)
-            if isinstance(error, errors.Unavailable):
+            # That there is no room now does not say whether it was stored before.
+            if isinstance(error, errors.Unavailable) or (asked.again and isinstance(error, errors.Full)):
                 self._failed(number, error)
                 return
             if asked.again and asked.message.kind in (kinds.ACK, kinds.NACK) and isinstance(error, errors.NotFound):
