@@ -7,7 +7,9 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.five import cable, due, fabrica, janus, table, teleport
 from relay.test.five.fields import fields_of, protobuf
+from relay.test.five.stage import Row
 from relay.test.five.teleport import AUTH_CALL, AUTH_REPLY, CALL, PUSH, REPLY, Message
+from relay.test.five.with_due_cluster import GATE_ROWS
 from relay.test.five.with_fabrica import ACCOUNT_KEY, CLIENT_KEY, SERVER_KEY
 
 
@@ -116,9 +118,17 @@ class NodeTests(SynchronousTestCase):
     """One node with a listener for each dialect, transport and variant."""
 
     def test_scenarios(self) -> None:
-        """Each row of ``python -m relay.test.interop five`` that needs no Go is right, and the node logs no failure."""
-        with table.serving() as node:
-            for row, problem in table.outcomes(node, table.ROWS):
+        """The rows of ``python -m relay.test.interop five`` that need no Go are right."""
+        self.play(table.ROWS, as_gate=False)
+
+    def test_as_gate(self) -> None:
+        """So is the one for which the node needs another role."""
+        self.play(GATE_ROWS, as_gate=True)
+
+    def play(self, rows: list[Row], as_gate: bool) -> None:
+        """Up to the first that is not right; the node may log no failure."""
+        with table.serving(as_gate) as node:
+            for row, problem in table.outcomes(node, rows):
                 if problem:
                     self.fail(f"{table.line(row)}\n{problem}\n{node.log[-2000:]}")
             self.assertNotIn("Traceback", node.log)

@@ -35,13 +35,15 @@ SECURE: Final = ("TLS", "WebSocket, TLS", "QUIC")
 
 @attrs.define(eq=False)
 class Way:
-    """A listener. ``options``: its section for the dialect; ``more``: its other settings."""
+    """A listener. ``options``: its section for the dialect; ``more``: its other settings. Without
+    ``listens`` it is a port that another section of the configuration names."""
 
     dialect: str
     transport: str
     variant: str = ""
     options: dict[str, Any] = attrs.Factory(dict)
     more: dict[str, Any] = attrs.Factory(dict)
+    listens: bool = True
     _port: int = 0
 
     @property

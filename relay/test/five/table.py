@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import itertools
 import os
 import ssl
 import traceback
@@ -17,24 +18,25 @@ from typing import Final
 
 from relay.bench.certificates import make_certificate
 from relay.core.passwords import hash_password
-from relay.test.five import with_cable, with_due, with_fabrica, with_go, with_teleport
+from relay.test.five import with_cable, with_due, with_due_cluster, with_fabrica, with_go, with_teleport
 from relay.test.five.stage import API_KEY, Row, Stage
 from relay.test.interop import build, go, go_version
 from relay.test.node_process import NodeProcess
 from relay.test.token_fixture import SECRET
 
-ROWS: Final = [*with_due.ROWS, *with_teleport.ROWS, *with_cable.ROWS, *with_fabrica.ROWS]
-"""Those that need no Go."""
+ROWS: Final = [*with_due.ROWS, *with_teleport.ROWS, *with_cable.ROWS, *with_fabrica.ROWS, *with_due_cluster.ROWS]
+"""Those of the one node that need no Go."""
 SCENARIO_S: Final = 30.0
 GO_MIN: Final = (1, 25)
 
 
 @contextlib.contextmanager
-def serving() -> Iterator[NodeProcess]:
-    """The node."""
+def serving(as_gate: bool = False) -> Iterator[NodeProcess]:
+    """The node; or a second one, which is a gate among those of due where the first is a node."""
     user, password = with_teleport.PASSWORD
     auth = {
         "order": ["static", "jwt", "anonymous"],
+        "allow_anonymous": True,  # the clients of a gate count as on other machines
         "static": [{"name": user, "password_scrypt": hash_password(password, os.urandom(16), n=1024).line()}],
         "jwt": [{"algorithms": ["HS256"], "secret": SECRET}],
         "janus": {"key": with_fabrica.ACCOUNT_KEY.decode()},
@@ -43,8 +45,10 @@ def serving() -> Iterator[NodeProcess]:
     node = NodeProcess({"auth": auth, "api": {"keys": [key]}, "handlers": {"plugins": ["relay.test.five.plugin:Five"]}})
     try:
         tls = dict(zip(("certificate", "key"), make_certificate(str(node.folder)), strict=True))
-        ways = dict.fromkeys([*(row.way for row in ROWS), with_teleport.FOR_OTHERS])
-        node.config["listeners"] += [way.listener(tls) for way in ways]
+        ways = [with_due.TCP] if as_gate else [*(row.way for row in ROWS), with_teleport.FOR_OTHERS]
+        node.config["listeners"] += [way.listener(tls) for way in dict.fromkeys(ways) if way.listens]
+        role = with_due_cluster.AS_GATE if as_gate else with_due_cluster.AS_NODE
+        node.config["due_cluster"] = with_due_cluster.section(role)
         yield node.start()
     finally:
         node.close()
@@ -86,14 +90,16 @@ def table(only: str = "") -> int:
     """Print the rows that have ``only`` in their line."""
     compiler = go()
     with_compiler = compiler is not None and go_version(compiler) >= GO_MIN
-    rows, wrong = [each for each in (*ROWS, *(with_go.ROWS if with_compiler else ())) if only in line(each)], 0
+    every = *ROWS, *(with_go.ROWS if with_compiler else ()), *with_due_cluster.GATE_ROWS
+    rows, wrong = [each for each in every if only in line(each)], 0
     if compiler is not None and any(each in with_go.ROWS for each in rows):
         build(compiler, "five")
     print(f"{'dialect':9} {'transport':14} {'variant':24} {'feature':80} right")
-    with serving() as node:
-        for row, problem in outcomes(node, rows):
-            print(line(row), f"NO\n{problem}" if problem else "yes", flush=True)
-            wrong += bool(problem)
+    for as_gate, its in itertools.groupby(rows, lambda row: row in with_due_cluster.GATE_ROWS):
+        with serving(as_gate) as node:
+            for row, problem in outcomes(node, list(its)):
+                print(line(row), f"NO\n{problem}" if problem else "yes", flush=True)
+                wrong += bool(problem)
     for dialect, reason in with_go.NOT_TRIED.items():
         print(f"{dialect}: its Go client is not run: {reason}")
     if not with_compiler:

@@ -15,7 +15,7 @@ NOT_TRIED: Final = {
     "due": "the modules of its transports (network/tcp, ws, kcp) were not available; its packer is used",
     "teleport": "the module github.com/andeya/erpc/v7 was not available",
     "cable": "the module github.com/sutext/cable was not available",
-    "fabrica": "no module path is known for Fabrica Net and Janus; kcp-go and smux are used",
+    "fabrica": "the modules of Fabrica Net and Janus were not looked up; kcp-go and smux are used",
     "majula": "the module github.com/SWYZJustin/Majula was not available",
 }
 """Why there are no rows with their whole Go clients."""
