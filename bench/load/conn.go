@@ -60,7 +60,7 @@ type conn struct {
 const bufferBytes, bufferBytesMax = 2048, 64 * 1024
 
 // dial opens a connection to tcp://host:port, unix:///path, or ws://host:port/path and does the handshake.
-// source: the client's own address, '' for the system's choice: each has some 28 000 ports.
+// source: the clients' own addresses with commas, empty for the system's choice: each has some 28 000 ports.
 func dial(address, source string, make func() dialect, user string, number int) (*conn, error) {
 	scheme, rest, found := strings.Cut(address, "://")
 	if !found {
@@ -76,7 +76,8 @@ func dial(address, source string, make func() dialect, user string, number int) 
 	}
 	dialer := net.Dialer{Timeout: 10 * time.Second}
 	if source != "" {
-		dialer.LocalAddr = &net.TCPAddr{IP: net.ParseIP(source)}
+		sources := strings.Split(source, ",")
+		dialer.LocalAddr = &net.TCPAddr{IP: net.ParseIP(sources[number%len(sources)])}
 	}
 	raw, err := dialer.Dial(family, rest)
 	if err != nil {

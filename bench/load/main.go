@@ -80,7 +80,7 @@ func (r relayMessages) parse(data []byte, ev *event) (int, error) { panic("only 
 func (r relayMessages) asMessages() dialect                       { return r }
 
 func main() {
-	r := &run{started: time.Now()}
+	r := &run{started: time.Now(), released: make(chan struct{})}
 	var (
 		dialectName = flag.String("dialect", "relay", "what to speak")
 		workload    = flag.String("workload", "echo", "echo, fanout, push, rpc, connect, idle, spread, groups, put, etcd, store")
@@ -88,12 +88,12 @@ func main() {
 		seconds     = flag.Float64("seconds", 3, "how long to measure")
 		warmup      = flag.Float64("warmup", 1, "how long to run before")
 		members     = flag.Int("members", 200, "groups: members of each channel")
-		hold        = flag.Bool("hold", false, "measure when a line comes on standard input")
+		hold        = flag.Bool("hold", false, "send at the rate, and measure, when a line comes on standard input")
 		channels    = flag.Int("channels", 1000, "spread, store: number of channels")
 	)
 	flag.StringVar(&r.address, "address", "tcp://127.0.0.1:8000", "tcp://host:port, unix:///path, ws://host:port/path")
 	flag.StringVar(&r.receivers, "receivers", "", "push: address for the receivers, if another")
-	flag.StringVar(&r.source, "source", "", "address of the clients, as 127.0.0.2")
+	flag.StringVar(&r.source, "source", "", "addresses of the clients, in turn, as 127.0.0.2,127.0.0.3")
 	flag.StringVar(&r.user, "user", "u", "what names of users begin with")
 	flag.StringVar(&r.channel, "channel", "bench", "channel")
 	flag.StringVar(&r.procedure, "procedure", "bench.echo", "procedure")
@@ -146,6 +146,7 @@ func main() {
 		var line [1]byte
 		os.Stdin.Read(line[:])
 	}
+	close(r.released)
 	r.measure(*warmup, *seconds)
 	r.leave()
 }

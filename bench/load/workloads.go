@@ -12,7 +12,8 @@ import (
 
 // A run: what was asked for, and what is counted while it goes.
 type run struct {
-	receivers string // push: where they connect, if not at address
+	receivers string        // push: where they connect, if not at address
+	released  chan struct{} // closed when paced sending may begin
 
 	address, source                   string
 	user, channel, procedure          string
@@ -69,7 +70,7 @@ func (r *run) open(n int, user string, prepare func(*conn) error) ([]*conn, erro
 	made := make([]*conn, n)
 	var failed atomic.Value
 	var waiting sync.WaitGroup
-	slots := make(chan struct{}, 16)
+	slots := make(chan struct{}, max(16, n/200)) // more at once where many come: the server takes them in batches
 	for i := range made {
 		waiting.Add(1)
 		slots <- struct{}{}
@@ -134,6 +135,7 @@ func (r *run) leave() {
 
 // paced calls send for each intended time, rate times a second; late ones are sent at once, with their intended time.
 func (r *run) paced(send func(number int, intended time.Duration)) {
+	<-r.released
 	interval := float64(time.Second) / r.rate
 	begin := r.now()
 	for i := 0; !r.ending.Load(); i++ {
@@ -210,12 +212,15 @@ const sampled = 16
 // listen serves subscribers, of which so many members get each message.
 func (r *run) listen(subscribers []*conn, members int, after func(*conn, int)) {
 	for i, c := range subscribers {
-		handle := func(*conn, *event) {}
-		if i%max(members/sampled, 1) == 0 {
-			handle = func(_ *conn, ev *event) { r.arrived(ev.body) }
-		}
-		go r.serve(c, handle, after)
+		go r.serve(c, r.listener(i, members), after)
 	}
+}
+
+func (r *run) listener(number, members int) func(*conn, *event) {
+	if number%max(members/sampled, 1) == 0 {
+		return func(_ *conn, ev *event) { r.arrived(ev.body) }
+	}
+	return func(*conn, *event) {}
 }
 
 // fanOut: one publisher, window publications in flight to all subscribers, or rate a second.
@@ -397,14 +402,18 @@ func (r *run) spread(channels int) error {
 }
 
 // groups: channels with so many members each, one for each connection; rate publications a second, to all in turn.
+// Each connection is served at once: opening many takes longer than the server waits for the answer to a ping.
 func (r *run) groups(members int) error {
 	conns, publisher, err := r.audience(func(c *conn) error {
-		return c.ask(c.speak.subscribe(nil, r.channel+strconv.Itoa(c.number/members)))
+		err := c.ask(c.speak.subscribe(nil, r.channel+strconv.Itoa(c.number/members)))
+		if err == nil {
+			go r.serve(c, r.listener(c.number, members), r.counted)
+		}
+		return err
 	})
 	if err != nil {
 		return err
 	}
-	r.listen(conns, members, r.counted)
 	channels := (len(conns) + members - 1) / members
 	go r.paced(func(i int, intended time.Duration) {
 		r.sent.Add(1)
