@@ -120,6 +120,9 @@ class BadNetwork:
                     if lost >= link.swallow:
                         link.reset()
                         return
+                elif writer.is_closing():
+                    link.reset()  # uvloop would raise a RuntimeError for the write
+                    return
                 else:
                     writer.write(data)
                     await writer.drain()
