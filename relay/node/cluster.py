@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from msgspec import structs
+from twisted.internet.task import LoopingCall
+from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.python.threadpool import ThreadPool
 
@@ -31,6 +33,8 @@ from relay.store.wal_marks import LogMarks
 from relay.store.wal_thread import LogThreads
 from relay.store.wal_writer import GroupWrite, LogOptions
 
+log = Logger()
+
 DIRECTORY: Final = "cluster"
 MEMBER_DIRECTORY: Final = "member"
 """In it a member has what other nodes have in the data directory. It is emptied at each start."""
@@ -39,6 +43,8 @@ SNAPSHOT_DIRECTORY: Final = "snapshots"
 SWITCH_INTERVAL_S: Final = 0.0005
 """How long the log's thread waits for the interpreter's lock behind a busy loop; Python's 5 ms would be in every
 commit."""
+CACHED_S: Final = 5.0
+"""Entries of the log stay in memory for so long, up to twice as long: by then they are applied and replicated."""
 EXIT_STATUS_REFUSED: Final = 1
 
 
@@ -109,6 +115,8 @@ def open_kept(config: Cluster, directory: Path, incarnation: bytes, reactor: Any
         raise ConfigError(f"{error.filename or directory}: {error.strerror or error}") from None
     threads = LogThreads(wal, reactor.callFromThread)
     pool = ThreadPool(0, 1, "relay-snapshots")  # one thread: what is asked for is done in order
+    ageing = LoopingCall(wal.table.age_cache)
+    ageing.clock = reactor
     started = False
 
     def background(work: Callable[[], Any], done: Callable[[Any, BaseException | None], object]) -> None:
@@ -128,11 +136,14 @@ def open_kept(config: Cluster, directory: Path, incarnation: bytes, reactor: Any
         pool.start()
         threads.start()
         marks.start()
+        ageing.start(CACHED_S).addErrback(lambda failure: log.failure("ageing the log's cache", failure))
 
     def stop(stopped: Callable[[], object]) -> None:
         def end() -> None:
             if started:
                 pool.stop()
+            if ageing.running:
+                ageing.stop()
             wal.close()
             marks.close()
             stopped()
@@ -163,6 +174,6 @@ def _end_refused(why: str) -> None:
 
 def log_bytes(kept: Kept) -> int:
     """How large the log of all groups is on the disk."""
-    log = kept.stores.log
-    assert isinstance(log, WriteAheadLog)
-    return log.counters.segments * log.options.segment_bytes
+    wal = kept.stores.log
+    assert isinstance(wal, WriteAheadLog)
+    return wal.counters.segments * wal.options.segment_bytes

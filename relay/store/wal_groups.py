@@ -48,6 +48,10 @@ class GroupTable:
             log = self._logs[group] = GroupLog(group, self._cache, self._read)
         return log
 
+    def age_cache(self) -> None:
+        """Entries that were in memory at the call before are read from the disk from now on."""
+        self._cache.age()
+
     def recovered(self, group: int) -> GroupLog:
         """The storage of ``group`` during recovery, where the limit is that of a former configuration."""
         log = self._logs.get(group)

@@ -74,14 +74,21 @@ class EntryCache:
         self.group_bytes_max = group_bytes_max
         self.holders: dict[CachedEntries, None] = {}  # in the order of their last append
 
+    def age(self) -> None:
+        """Forget what was here at the call before: only a node that lags asks for that, and the disk has it."""
+        for holder in list(self.holders):
+            holder.keep(holder.fresh)
+            holder.fresh = 0
+
 
 class CachedEntries:
     """The newest entries of one group, without a gap up to its last one; ``entries`` is for reading only."""
 
-    __slots__ = ("_bytes", "_shared", "entries")
+    __slots__ = ("_bytes", "_shared", "entries", "fresh")
 
     def __init__(self, shared: EntryCache) -> None:
         self.entries: deque[Entry] = deque()
+        self.fresh = 0  # how many came since the cache has aged
         self._bytes = 0
         self._shared = shared
 
@@ -89,6 +96,7 @@ class CachedEntries:
         """Add what comes next, ``size`` bytes; then forget this group's oldest, and all of the most idle groups'."""
         shared = self._shared
         self.entries.extend(entries)
+        self.fresh += len(entries)
         self._bytes += size
         shared.bytes += size
         while self._bytes > shared.group_bytes_max:

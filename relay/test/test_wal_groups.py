@@ -252,6 +252,18 @@ class StorageTests(unittest.TestCase):
         drain(log)
         self.assertEqual((cache.bytes, cache.holders), (0, {}))
 
+    def test_cache_ages(self):
+        """What has been in memory for a whole period is read from disk from then on."""
+        log = opened(SimulatedFiles())
+        fill(log, 1, 2, 100)
+        for wanted in ([1, 2, 3], [3, 4], [4, 5]):
+            log.table.age_cache()
+            fill(log, 1, 1, 100)
+            self.assertEqual([each.index for holder in log.table._cache.holders for each in holder.entries], wanted)
+        log.table.age_cache()
+        log.table.age_cache()
+        self.assertEqual((log.table._cache.bytes, log.group(1).entries(1, 6)), (0, tuple(entries(1, 5, 100))))
+
     def test_reading_checks_again(self):
         """An entry that the disk gives back changed is damage, not data."""
         disk = SimulatedFiles()
