@@ -97,6 +97,7 @@ class FarPull(Pending):
         """Out of the caller's table."""
         if not self.done:
             self.caller.asked_bytes -= len(self._asked.body)
+        self._another = _nobody_else  # it knows this pull: a cycle would keep both, and the session, for the collector
         super().finish()
 
     def stop_provider(self) -> None:
@@ -277,6 +278,11 @@ class FarPulls:
             pending.finish()  # nobody was asked: the error is the only answer
             raise
         return pending
+
+
+def _nobody_else(node: int) -> bool:
+    """For a pull that is over."""
+    return False
 
 
 def _no_offer(realm: Realm, name: str, message: Message) -> tuple[str, int, int] | None:

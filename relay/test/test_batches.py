@@ -159,6 +159,15 @@ class InterestTests(SynchronousTestCase):
         self.assertEqual(known.bits, own.bits)
         self.assertEqual(occupied, {key for key, bits in own.bits.items() if bits & OCCUPIED and key[0] == CHANNEL})
 
+    def test_journal_of_few_names(self) -> None:
+        """Names that come and go leave a journal as long as there are names, or twice that, not of all changes."""
+        own, names = Interest(1), 2 * interest_module.CHANGES_MIN
+        for number in range(10 * names):
+            own.put((CHANNEL, "r", str(number)), HERE)
+            own.put((CHANNEL, "r", str(number - names)), 0)
+        self.assertIn(own.version - own.oldest, range(names, 2 * names + 2))
+        self.assertEqual(own.since(own.version - 1, 1), (own.version, [(CHANNEL, "r", str(9 * names - 1), 0)]))
+
     @given(st.lists(st.tuples(PATTERNS, st.integers(0, 2)), max_size=12), NAMES)
     def test_found(self, held: list[tuple[str, int]], name: str) -> None:
         """The nodes found for a name are those that have it, or a pattern that it matches."""

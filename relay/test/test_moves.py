@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from typing import Any
 
 import attrs
@@ -11,10 +12,13 @@ from relay.config import ChannelRule, Config
 from relay.config.auth import Permit
 from relay.config.history import ChannelHistory
 from relay.config.queues import QueueRule
+from relay.core.far_pulls import FarPull
 from relay.core.identity import Identity
 from relay.core.moves import watching
 from relay.core.moves.arriving import Arriving
+from relay.core.moves.leaving import Leaving
 from relay.core.moves.moves import Moves
+from relay.core.moves.pulls import LINGER_S
 from relay.core.permissions import permissions_for
 from relay.test.core_fixture import Core, Guest
 from relay.test.message_cluster import MessageCluster
@@ -97,6 +101,28 @@ class MoveTests(MessageTestCase):
     def sessions(self) -> list[int]:
         """How many there are on each node."""
         return [len(core.hub.sessions) for core in self.all.cores.values()]
+
+    def test_nothing_is_left(self):
+        """Moves and calls between nodes leave no cycles, for which a node's collector comes too seldom, and no targets
+        in a cache."""
+        gc.collect()
+        gc.freeze()
+        self.addCleanup(gc.unfreeze)
+        self.addCleanup(gc.enable)
+        gc.disable()
+        self.ask(self.eve, kinds.REGISTER, "p")
+        targets = []
+        for node in (2, 1, 2, 1, 2, 1):
+            self.assertTrue(self.ann.go(node).resumed)
+            seq = self.ann.guest.send(kinds.PULL, "p")
+            self.all.settle()
+            self.eve.send(kinds.REPLY, seq=self.eve.take(kinds.PULL)[0].seq)
+            self.all.settle()
+            self.assertEqual(self.ann.guest.answer(seq).kind, kinds.REPLY)
+            targets.append(sum(len(each.arrivals._targets) for each in self.all.messages.values()))
+        self.all.settle(3 * LINGER_S)
+        self.assertEqual([each for each in gc.get_objects() if isinstance(each, FarPull | Arriving | Leaving)], [])
+        self.assertEqual(targets[-1], targets[2])
 
     def test_resumed(self):
         """It is the same session, with its subscriptions, and what came meanwhile."""

@@ -161,6 +161,8 @@ class Arrivals:
                 target = _TARGET.decode(packed)
             except msgspec.DecodeError as error:
                 raise RemoteProtocolError(f"a target that cannot be read: {error}") from None
+            if target.move or target.text:
+                return target  # it does not come again
             if len(self._targets) >= batches.ORIGINS_KNOWN_MAX:
                 self._targets.clear()
             self._targets[packed] = target

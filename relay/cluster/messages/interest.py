@@ -30,7 +30,9 @@ OCCUPIED: Final = 4
 """It has members, or some that may be back within their grace. ``$user.NAME``: the user is online, likewise."""
 
 CHANGES_MAX: Final = 65_536
-"""Changes that are remembered for nodes whose link was lost."""
+"""Changes that are remembered for nodes whose link was lost …"""
+CHANGES_MIN: Final = 2048
+"""… and above so many no more than there are names: telling all of them costs no more than that."""
 STEP: Final = 250
 """Names in a record: 0.1 ms to write, 1 ms to take in."""
 
@@ -68,9 +70,10 @@ class Interest:
             del self.bits[key]
         self.version += 1
         self._journal.append(key)
-        if len(self._journal) >= 2 * CHANGES_MAX:
-            del self._journal[:CHANGES_MAX]
-            self.oldest += CHANGES_MAX
+        kept = min(CHANGES_MAX, max(CHANGES_MIN, len(self.bits)))
+        if len(self._journal) >= 2 * kept:
+            self.oldest = self.version - kept
+            del self._journal[:-kept]
         return True
 
     def since(self, version: int, limit: int) -> tuple[int, list[Change]]:

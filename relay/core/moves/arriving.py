@@ -70,11 +70,6 @@ class Arriving:
         self._patient_until_s = self._until_s - ARRIVE_S / 2
         self._exact = wanted.exact
         elsewhere = self._elsewhere = moves.elsewhere
-        self._steps: dict[int, Callable[[Message], object]] = {
-            records.ENTER: self._told, records.KEPT: self._more, records.LEFT: self._left,
-            records.LATE: lambda reply: self._origin.late(reply), records.CLEAR: self._clear,
-            records.CLOSE: lambda reply: _close(moves, self._session, reply),
-        }  # fmt: skip
         ask = Message(kinds.PULL, body=msgspec.json.encode(wanted))
         stop = elsewhere.pull(node, "-", Target(TAKE, node=node), ask, None, self._heard)
         self._origin = Origin(moves.router, elsewhere, node, self.name, stop)
@@ -106,8 +101,14 @@ class Arriving:
                 self.fail(gone if reply is None else error_of(reply))
             self._origin.forget()
         elif reply.flags & kinds.MORE:
+            # Not an attribute: that cycle would keep the session until the collector comes.
+            steps: dict[int, Callable[[Message], object]] = {
+                records.ENTER: self._told, records.KEPT: self._more, records.LEFT: self._left,
+                records.LATE: self._origin.late, records.CLEAR: self._clear,
+                records.CLOSE: partial(_close, self._moves, self._session),
+            }  # fmt: skip
             try:
-                self._steps[reply.seq](reply)
+                steps[reply.seq](reply)
             except (msgspec.DecodeError, errors.RelayError) as error:
                 log.warn("taking over a session failed: {error}", error=str(error))
                 self.fail(errors.Unavailable(str(error), temporary=False))

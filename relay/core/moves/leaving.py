@@ -38,6 +38,25 @@ OVER_S: Final = 0.25
 Reply = Callable[[Message], object]
 
 
+class _Gone:
+    """In place of a ``Leaving`` that is over: it and its session would keep each other until the collector comes."""
+
+    def sends(self, message: Message) -> bool:
+        """Nobody listens any more."""
+        return True
+
+    def misses(self, message: Message) -> bool | None:
+        """As ``sends``."""
+        return True
+
+    def closes(self, reason: int, text: str) -> bool:
+        """It is not here to be closed."""
+        return True
+
+
+_GONE: Final = _Gone()
+
+
 class Leaving:
     """``node``: the one that takes it, as a bit; ``reply`` tells it. ``name``: of the move."""
 
@@ -124,6 +143,7 @@ class Leaving:
                 self._moves.router.presence.tell_left(subscription.channel.name, session, member, session.sender)
             procedures.lost(session)
             procedures.forget(session)
+            session.moving = _GONE
             if not self.arrived:
                 self._unstore()
         elif not session.ended:
@@ -277,6 +297,7 @@ class Leaving:
         self._over = True
         self._moves.left(self)
         session.ended = True
+        session.moving = _GONE
         if not self.arrived:
             self._unstore()
         self._reply(Message(kinds.REPLY))
