@@ -41,5 +41,7 @@ class Majula(Section, frozen=True, kw_only=True):
     clock_skew_s_max: Annotated[
         PositiveSeconds, Meta(description="how far the time in a register may be from the node's")
     ] = 300.0
+    call_timeout_s: Annotated[PositiveSeconds, Meta(description="deadline of a call that a linked node makes")] = 6.0
     nodes_max: Annotated[Positive, Meta(description="nodes that relay knows of")] = 256
     links_max: Annotated[Positive, Meta(description="links that relay knows of; also the limit of its own")] = 2048
+    topics_max: Annotated[Positive, Meta(description="topics of one node, relay included; also its functions")] = 1000

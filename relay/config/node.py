@@ -23,6 +23,7 @@ from relay.config.history import ChannelHistory, HistoryLimits
 from relay.config.kcp import Kcp
 from relay.config.last_values import LastValues
 from relay.config.majula import Majula
+from relay.config.majula_web import MajulaSignaling
 from relay.config.mesh import Mesh
 from relay.config.mqtt import Mqtt
 from relay.config.proxy import Proxy
@@ -197,6 +198,7 @@ class Listener(Section, frozen=True, kw_only=True):
     fabrica: Fabrica = Fabrica()
     janus: Janus = Janus()
     grpc: Grpc = Grpc()
+    majula_signaling: MajulaSignaling = MajulaSignaling()
     kcp: Annotated[Kcp | None, Meta(description="options of `transport: kcp`, which needs this section")] = None
     udp: Annotated[Udp, Meta(description="options of `transport: udp`")] = Udp()
     quic: Annotated[Quic, Meta(description="options of `transport: quic`")] = Quic()

@@ -41,6 +41,9 @@ CABLE: Final = "cable"
 JANUS: Final = "janus"
 MAJULA: Final = "majula"
 ANY: Final = (b"",)
+SIGNALING: Final = "majula-signaling"
+OWN_UPGRADES: Final = frozenset((MAJULA, SIGNALING))
+"""Protocols whose WebSockets are opened by paths of HTTP, which ask for a key first."""
 HTTP_METHODS: Final = tuple(
     b"%b " % method
     for method in (b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"OPTIONS", b"PATCH", b"TRACE", b"CONNECT")
@@ -225,6 +228,7 @@ ROWS: Final[dict[str, Row]] = {
             messages=_centrifuge_one_way, text=True,
         ),
         Row(name="due", protocol="due", first=ANY, quiet=True, stream=_due, path="/", bare=True, messages=_due),
+        Row(name=SIGNALING, protocol=SIGNALING),
         Row(name="teleport", protocol="teleport", first=ANY, quiet=True, stream=_teleport),
         Row(name=CABLE, protocol=CABLE, first=ANY, stream=_cable, path="/", subprotocols=(CABLE,), messages=_cable),
         Row(

@@ -31,7 +31,7 @@ from relay.config.udp import Udp
 from relay.core.auth.authentication import Authentication, asks_anonymous, elsewhere
 from relay.core.queues.registry import WEBHOOKS
 from relay.core.queues.schedules import Times
-from relay.dialects.table import CABLE, GRPC, JANUS, MQTT, PROXY, RELAY, conflicts, on_streams, on_websocket
+from relay.dialects.table import CABLE, GRPC, JANUS, MQTT, PROXY, RELAY, SIGNALING, conflicts, on_streams, on_websocket
 from relay.errors import BadName, ConfigError, Denied
 from relay.node.check_nodes import check_cluster, check_mesh, check_registry
 from relay.node.endpoints import endpoint
@@ -102,6 +102,7 @@ def _listeners(config: Config) -> Iterator[str]:
         yield from _spoken(listener, path)
         yield from _dialects(listener, path)
         yield from _carried(listener, path)
+        yield from _signaling(listener, path)
 
 
 def _both_versions() -> bool:
@@ -206,6 +207,17 @@ def _dialects(listener: Listener, path: str) -> Iterator[str]:
         yield from _raised(f"{path}.janus", keys_of, listener.janus)
 
 
+def _signaling(listener: Listener, path: str) -> Iterator[str]:
+    """Majula's signaling server."""
+    if SIGNALING not in listener.protocols:
+        if listener.majula_signaling != Listener(address=listener.address).majula_signaling:
+            yield f"{path}.majula_signaling: has no effect without {SIGNALING} in {path}.protocols"
+    elif "http" not in listener.protocols and not listener.address.startswith("udp:"):
+        yield f"{path}.protocols: {SIGNALING} needs HTTP: add http"
+    elif "websocket" in listener.protocols and listener.websocket.path == "/ws":
+        yield f"{path}.websocket.path: /ws is used by {SIGNALING}; choose another path, or remove websocket"
+
+
 def _carried(listener: Listener, path: str) -> Iterator[str]:
     """What datagrams carry, and what they need."""
     carrier = listener.transport
@@ -224,6 +236,8 @@ def _carried(listener: Listener, path: str) -> Iterator[str]:
         carried.add(MQTT)
     if listener.protocols == (CABLE,) and carrier != "stun":
         carried.add(CABLE)
+    if carrier == "stun":
+        carried.add(SIGNALING)
     for name in listener.protocols:
         if name not in carried:
             yield f"{path}.protocols: {carrier} does not carry {name}"

@@ -17,6 +17,7 @@ from relay.admin.cluster import Change
 from relay.admin.table.cluster import ClusterShown, MembersChanged
 from relay.cluster.api import NOT_YET, ClusterApi
 from relay.cluster.comers import has_joined
+from relay.cluster.elections import RaftElections
 from relay.cluster.groups.groups import Groups
 from relay.cluster.messages.far_history import READ_BYTES_MAX
 from relay.cluster.messages.neighbour import MessageOptions, options_for
@@ -162,6 +163,12 @@ class ClusterMember(Capability):
         """The same of queues."""
         assert self.stores is not None
         return self.stores.queues
+
+    def elections(self) -> RaftElections:
+        """The node's candidacies. Raises ``Unavailable`` while it starts."""
+        if self._api.elections is None:
+            raise Unavailable(NOT_YET)
+        return self._api.elections
 
     def seen(self) -> ClusterShown:
         """The cluster as it is now, for operators."""

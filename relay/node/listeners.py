@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from socket import socket
+from typing import TYPE_CHECKING
 
 from twisted.application.service import MultiService
 from twisted.internet.defer import Deferred, gatherResults, maybeDeferred
@@ -15,9 +16,10 @@ from relay.admin import problems
 from relay.admin.listeners import ListenerOperations
 from relay.admin.site import local_only, site
 from relay.config import Config, Listener
-from relay.dialects.table import CABLE, GRPC, PROXY
+from relay.dialects.table import CABLE, GRPC, OWN_UPGRADES, PROXY
 from relay.errors import ConfigError
 from relay.http import folder
+from relay.http.site import Route
 from relay.node import emulation
 from relay.node.admin import Administration
 from relay.node.capability import Capabilities, Capability
@@ -36,6 +38,9 @@ from relay.protocols.entrance import Web
 from relay.protocols.events import Events
 from relay.protocols.listen import ListenerService
 
+if TYPE_CHECKING:
+    from relay.node.majula_web.routes import MajulaWeb
+
 log = Logger(namespace="relay.tap")
 
 
@@ -49,6 +54,7 @@ class Listeners(Capability, MultiService):
         self._descriptors = Watch(node.reactor)
         self.listening: dict[str, ListenerService] = {}
         self._answers = Answering(node)
+        self._majula: MajulaWeb | None = None
         self.failed: dict[str, str] = {}
         """Why those of the configuration that are not among them do not listen."""
         self.run_time = RunTime(node, self)
@@ -139,6 +145,7 @@ class Listeners(Capability, MultiService):
 
                 limit = config.api.request_bytes_max
                 api += cable.routes(core.desk, administration.api.keys, limit, lambda: self._ready()[0] == 200)
+            api += self._of_majula(config, listener)
             api += self._node[StoredFiles].routes()
             if listener.http.files:
                 api += folder.routes(listener.http.files)
@@ -162,6 +169,14 @@ class Listeners(Capability, MultiService):
         if listener.secure is not None:
             service.entrance.identity = load_identity(Path(config.data))
         return service
+
+    def _of_majula(self, config: Config, listener: Listener) -> list[Route]:
+        if OWN_UPGRADES.isdisjoint(listener.protocols):
+            return []
+        from relay.node.majula_web.routes import MajulaWeb
+
+        self._majula = self._majula or MajulaWeb(self._node)
+        return self._majula.routes(listener, config.api.request_bytes_max)
 
     def _given(self, listener: Listener) -> socket | None:
         """The socket that this process has for it, where others listen there, too."""

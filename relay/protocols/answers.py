@@ -8,7 +8,7 @@ So who listens to a response is bounded, slowed down, watched, ended and seen by
 response has no length: it ends with the connection, which also suits clients and proxies of HTTP/1.0.
 
 ``gathered`` answers with what comes within a time (long polling): there the transport is a list, and the connection
-stays with HTTP.
+stays with HTTP. ``upgraded`` makes a WebSocket of a request that a route has looked at.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from twisted.python.failure import Failure
 
 from relay.core import origin
 from relay.core.outbox import CONTROL
+from relay.dialects.table import Row
 from relay.http.message import TAKEN_OVER, Headers, Refused, Request, Response
 from relay.http.sending import head_of
 from relay.protocols.entrance import Arrival, pass_on
@@ -31,8 +32,8 @@ from relay.protocols.http import Visitor
 from relay.protocols.lines import StreamLine
 from relay.protocols.peer import Peer
 from relay.protocols.stream import MachineStream
-from relay.protocols.websocket import located
-from relay.wire import kinds
+from relay.protocols.websocket import connection_of, located
+from relay.wire import kinds, upgrade
 from relay.wire.handshake import Goodbye, write
 
 if TYPE_CHECKING:
@@ -154,6 +155,30 @@ def carried_on(request: Request, machine: Answering, data: bytes = b"") -> Respo
         answer = Answer(arrival, transport, machine)
         pass_on(transport, answer)
         answer.say(data)
+
+    return Response(status=TAKEN_OVER, tunnel=take)
+
+
+def upgraded(request: Request, machine: Machine) -> Response:
+    """Answer by opening a WebSocket for ``machine``, without subprotocol or extension (RFC 6455 section 4.2). Raises
+    ``Refused``."""
+    key = request.all(b"sec-websocket-key").decode("latin-1")
+    if (
+        request.method != "GET" or b"websocket" not in request.all(b"upgrade").lower() or not upgrade.is_key(key)
+        or request.all(b"sec-websocket-version") != b"13"
+    ):  # fmt: skip
+        wanted = [(b"Upgrade", b"websocket"), (b"Sec-WebSocket-Version", b"13")]
+        raise Refused(HTTPStatus.UPGRADE_REQUIRED, "this path accepts WebSocket connections only", wanted)
+    arrival = arrival_of(request)
+    denial = located(arrival, request.headers)
+    if denial is not None:
+        raise Refused(*denial)
+
+    def take(transport: Any, read: bytes, lost: Callable[[], None]) -> None:  # Any: whatever transport carries it
+        # The WebSocket leaves the entrance itself: ``lost`` is not called.
+        transport.write(upgrade.response(upgrade.Request(request.path, "", "", [], key, False), ""))
+        row = Row(name=machine.name, protocol=machine.name, text=machine.text, messages=lambda _: machine)
+        pass_on(transport, connection_of(arrival, transport, row), read)
 
     return Response(status=TAKEN_OVER, tunnel=take)
 

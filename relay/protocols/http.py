@@ -20,6 +20,7 @@ from http import HTTPStatus
 from typing import Any, Final
 
 from relay.core import locality
+from relay.dialects.table import OWN_UPGRADES
 from relay.http.connection import HEAD_END, Connection, HttpFactory, Options
 from relay.http.message import TAKEN_OVER, Client, Headers, Refused, Request, Response
 from relay.http.site import Finder, Route, refusing
@@ -59,7 +60,9 @@ class RequestHead(Step):
             return
         data, self.data = self.data, b""
         websockets = entrance.websockets
-        if websockets is not None and (entrance.pages is None or UPGRADE.search(data, 0, end)):
+        if websockets is not None and (
+            entrance.pages is None or (UPGRADE.search(data, 0, end) and not _is_routed(entrance, data))
+        ):
             refusal = websockets.serve(self.arrival, self.transport, data, end + len(HEAD_END))
             if refusal:
                 self.refuse(refusal)
@@ -68,6 +71,14 @@ class RequestHead(Step):
             pass_on(self.transport, entrance.pages.serve(self.arrival), data)
         else:
             self.drop()
+
+
+def _is_routed(entrance: Entrance, head: bytes) -> bool:
+    """Whether a path of HTTP may open the WebSocket that ``head`` asks for."""
+    if entrance.websockets is None or OWN_UPGRADES.isdisjoint(entrance.listener.protocols):
+        return False
+    path = head.partition(b" ")[2].partition(b" ")[0].partition(b"?")[0]
+    return path.decode("latin-1") not in entrance.websockets.offers.paths
 
 
 class Visitor(Client, frozen=True, kw_only=True):

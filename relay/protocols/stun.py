@@ -13,7 +13,9 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IListeningPort, IProtocolFactory, IStreamServerEndpoint
 from zope.interface import implementer
 
-from relay.nat.ice.binding import Corners, answer_at
+from relay.core.limits import is_loopback
+from relay.dialects.table import SIGNALING
+from relay.nat.ice.binding import AMPLIFICATION_MAX, Corners, answer_at
 from relay.nat.ice.stun import Place, is_stun, plain
 from relay.protocols.datagram_port import DatagramPort
 from relay.protocols.datagrams import Address, Batch
@@ -43,6 +45,8 @@ class StunPort(DatagramPort):
             # Fast path: a channel's data.
             if len(datagram) >= 4 and 0x40 <= datagram[0] < 0x80 and (allocation := allocations.get(place)) is not None:
                 runs.setdefault(allocation, []).append(datagram)
+            elif datagram.startswith(b"{") and SIGNALING in entrance.listener.protocols:
+                self._reflect(datagram, place)
             elif not is_stun(datagram) or not (place in allocations or self._admits(place)):
                 self.ignored += 1
             elif datagram.startswith(BINDING_REQUEST):
@@ -79,6 +83,19 @@ class StunPort(DatagramPort):
             self.ignored += 1
         else:
             (self if told.origin is None else ports[told.origin]).send([told.datagram], (*told.to, *place[2:]))
+
+    def _reflect(self, datagram: bytes, place: Address) -> None:
+        """Majula's question. Its whole answer is too large for a source that may be forged: one without a connection
+        gets what fits."""
+        from relay.dialects.majula.signaling import reflected
+
+        host, port = plain(place)
+        known = is_loopback(host) or self.factory.entrance.addresses.of(host)
+        said = reflected(datagram, host, port, None if known else AMPLIFICATION_MAX * len(datagram))
+        if said is None or not self._admits(place):
+            self.ignored += 1
+        else:
+            self.send([said], place)
 
     def _busy(self) -> bool:
         return bool(self.allocations)

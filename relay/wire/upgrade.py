@@ -78,7 +78,7 @@ def read(head: bytes) -> Request | None:
         get("upgrade", "").lower() != "websocket"
         or get("connection", "").lower() not in _CONNECTIONS
         or get("sec-websocket-version") != "13"
-        or _KEY.fullmatch(key) is None
+        or not is_key(key)
         or not _is_authority(_HOST, host)
         or not (origin is None or _is_authority(_ORIGIN, origin))
         or not (extensions is None or extensions in _EXTENSIONS)
@@ -103,6 +103,11 @@ def response(request: Request, protocol: str) -> bytes:
         b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: WebSocket\r\nConnection: Upgrade\r\n"
         b"%sSec-WebSocket-Accept: %s\r\n\r\n" % (spoken, accept)
     )
+
+
+def is_key(text: str) -> bool:
+    """Whether ``text`` can be a Sec-WebSocket-Key."""
+    return _KEY.fullmatch(text) is not None
 
 
 def _is_authority(pattern: re.Pattern[str], text: str) -> bool:

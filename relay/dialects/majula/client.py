@@ -1,0 +1,202 @@
+"""One client of Majula's WebSocket API: a session whose user is the client's id.
+
+    SUBSCRIBE, PUBLISH ─▶ channels       SEND ─▶ a push to a user          REGISTER_RPC ─▶ the procedure ID.FUN
+    RPC ─▶ a call                        RPC_CALL_FROM_REMOTE ◀─▶ RETURN_RESULT
+
+What concerns the node itself is for ``Node``. Majula answers few packages; one of the others that is refused is
+answered by ``ERROR``, which its clients pass over as they do any method that they do not know.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Final, Protocol
+
+import msgspec
+
+from relay import errors
+from relay.config.majula import Majula
+from relay.dialects.framed import ANSWERS, NOTHING, hello, sentence_of
+from relay.dialects.machine import Machine, Setting, Shared, Turns
+from relay.dialects.majula import names, packages
+from relay.dialects.majula.entry import Admit
+from relay.dialects.majula.packages import Args, Package, Parcel, encoded, texts
+from relay.wire import kinds
+from relay.wire.handshake import Goodbye, Login, write
+from relay.wire.message import Fields, Message
+from relay.wire.names import to_text
+
+DEVICE: Final = "majula"
+"""Of all that have an id: a second connection with it takes the place of the first."""
+RESPONSES: Final = {
+    "GET_ELECTION_STATUS": "ELECTION_STATUS_RESULT",
+    **{each: f"{each}_RESPONSE" for each in ("PUT_IN_GROUP", "DELETE_FROM_GROUP", "GET_FROM_GROUP", "CONNECT_TO_NODE")},
+}
+
+Done = Callable[[object], None]
+"""Takes a result, or a ``RelayError``."""
+
+
+class Node(Protocol):
+    """What is done for a client beside its session."""
+
+    @property
+    def config(self) -> Majula:
+        """As it is now."""
+
+    def perform(self, method: str, args: Args, done: Done) -> None:
+        """Carry out a package, unless its method is unknown. Raises ``RelayError``."""
+
+    def built_in(self, function: str, args: Args, done: Done, provided: bool) -> bool:
+        """Answer a call of the provider ``init``; False: that is for a procedure. ``provided``: there may be one."""
+
+
+class _Call(msgspec.Struct):
+    """An RPC that waits for its result."""
+
+    package: Package
+    node: str
+    provider: str
+
+
+class Client(Machine):
+    """See the module. The core bounds the calls in both directions. Raises ``Denied``."""
+
+    name = "majula.websocket"
+    text = True
+    encode = Parcel
+
+    def __init__(self, setting: Setting, node: Node, client: str, admit: Admit) -> None:
+        super().__init__(setting)
+        self._node = node
+        self._client = client
+        self.identity, self._token = admit(client)
+        self._turns: Turns
+        self._seq = 0
+        self._calls: dict[int, _Call] = {}
+
+    def opened(self, turns: Turns) -> Iterable[Message]:
+        """As ``Machine``."""
+        self._turns = turns
+        return (hello(Login(user=self._client, device=DEVICE, token=self._token, client=DEVICE)),)
+
+    def receive(self, data: bytes) -> Iterable[Message]:
+        """As ``Machine``."""
+        try:
+            package = msgspec.json.decode(data, type=Package)
+        except packages.UNREADABLE as error:
+            self._done(Package(""), errors.BadBody(f"the package cannot be read: {error}"))
+            return NOTHING
+        try:
+            return self._take(package, package.args or {})
+        except errors.RelayError as error:
+            self._done(package, error)
+            return NOTHING
+
+    def send(self, shared: Shared, key: str | None = None, flags: int = 0) -> None:
+        """As ``Machine``."""
+        assert isinstance(shared, Parcel)
+        message = shared.message
+        if message.kind == kinds.EVENT:
+            self.line.write(b"", shared.published("SUB_RESULT"), key, flags)
+        elif message.kind == kinds.PUSH:
+            self.line.write(b"", packages.private(message, self._node.config.node), key, flags)
+        elif message.kind in ANSWERS:
+            self._answered(message)
+        elif message.kind == kinds.PULL:
+            self._asked(message)
+        elif message.kind == kinds.PING:
+            self.line.ping()
+
+    # --- from the client --------------------------------------------------------------------------------------------
+
+    def _take(self, package: Package, args: Args) -> Iterable[Message]:
+        match package.method:
+            case "SUBSCRIBE" | "UNSUBSCRIBE" | "PUBLISH" if not package.topic:
+                raise errors.BadBody("missing topic")
+            case "REGISTER_RPC" | "UNREGISTER_RPC" | "RPC" if not package.fun:
+                raise errors.BadBody("missing fun")
+            case "SUBSCRIBE" | "UNSUBSCRIBE":
+                kind = kinds.SUBSCRIBE if package.method == "SUBSCRIBE" else kinds.UNSUBSCRIBE
+                return (Message(kind, names.channel_of(package.topic)),)
+            case "PUBLISH":
+                return (Message(kinds.PUBLISH, names.channel_of(package.topic), msgspec.json.encode(args), kinds.JSON),)
+            case "SEND":
+                node, client = texts(args, "target_node", "target_client")
+                return (packages.sent(self._node.config.node, node, client, args.get("content"), 0),)
+            case "REGISTER_RPC" | "UNREGISTER_RPC":
+                kind = kinds.REGISTER if package.method == "REGISTER_RPC" else kinds.UNREGISTER
+                return (Message(kind, names.procedure_of(self._client, package.fun)),)
+            case "RPC":
+                return self._call(package, args)
+            case "RETURN_RESULT":
+                return (_returned(package),)
+            case "QUIT":
+                return (write(kinds.GOODBYE, Goodbye(kinds.NORMAL)),)
+        self._node.perform(package.method, args, partial(self._done, package))
+        return NOTHING
+
+    def _call(self, package: Package, args: Args) -> Iterable[Message]:
+        node, provider = texts(args, "_target_node", "_provider", missing="missing target_node or provider in RPC call")
+        del args["_target_node"], args["_provider"]
+        call, config = _Call(package, node, provider), self._node.config
+        if self._built_in(call, True):
+            return NOTHING
+        self._seq += 1
+        self._calls[self._seq] = call
+        return (packages.called(config.node, node, provider, package.fun, args, config.call_timeout_s, self._seq),)
+
+    def _built_in(self, call: _Call, provided: bool) -> bool:
+        if (call.node, call.provider) != (self._node.config.node, names.INIT):
+            return False
+        return self._node.built_in(call.package.fun, call.package.args or {}, partial(self._result, call), provided)
+
+    # --- to the client ----------------------------------------------------------------------------------------------
+
+    def _answered(self, answer: Message) -> None:
+        """Of an answer in parts the client gets the last."""
+        if answer.flags & kinds.MORE:
+            return
+        call = self._calls.pop(answer.seq, None)
+        if answer.kind == kinds.REPLY:
+            if call is not None:
+                self._result(call, packages.value_of(answer))
+        elif call is None:
+            self._done(Package(""), errors.Refused(f"{answer.name}: {sentence_of(answer)}"))
+        elif answer.get(kinds.ERROR_CODE) != errors.NoProvider.code or not self._built_in(call, False):
+            self._result(call, errors.Refused(sentence_of(answer)))
+
+    def _result(self, call: _Call, result: object) -> None:
+        why = str(result) if isinstance(result, errors.RelayError) else packages.error_in(result)
+        if why is not None:
+            result = {"error": packages.failure(call.node, call.provider)}
+        asked = call.package
+        said = Package("RPC_RESULT", fun=asked.fun, invokeid=asked.invokeid, result=result, detail=why or "")
+        self.line.write(encoded(said))
+
+    def _done(self, asked: Package, result: object) -> None:
+        method = "RPC_RESULT" if asked.method == "RPC" else RESPONSES.get(asked.method)
+        if isinstance(result, errors.RelayError):
+            method, result = method or "ERROR", {"error": str(result)}
+        if method is not None:
+            self.line.write(encoded(Package(method, asked.topic, asked.fun, None, asked.invokeid, result)))
+
+    def _asked(self, pull: Message) -> None:
+        args = packages.object_in(pull.body or b"{}")
+        if args is None:
+            fields: Fields = {kinds.ERROR_CODE: errors.BadBody.code, kinds.OUTCOME: "not_done"}
+            sentence = b"a client of Majula takes a JSON object as arguments"
+            self._turns.tell(Message(kinds.ERROR, "", sentence, kinds.TEXT, 0, pull.seq, fields))
+            return
+        provider, function = names.service_of(pull.name) or ("", "")
+        function = function if provider == self._client else to_text(pull.name)
+        self.line.write(encoded(Package("RPC_CALL_FROM_REMOTE", fun=function, args=args or None, invokeid=pull.seq)))
+
+
+def _returned(package: Package) -> Message:
+    why = packages.error_in(package.result)
+    if why is None:
+        return Message(kinds.REPLY, "", msgspec.json.encode(package.result), kinds.JSON, 0, package.invokeid)
+    fields: Fields = {kinds.ERROR_CODE: errors.APPLICATION_CODE_MIN, kinds.OUTCOME: "unknown"}
+    return Message(kinds.ERROR, "", why.encode(), kinds.TEXT, 0, package.invokeid, fields)

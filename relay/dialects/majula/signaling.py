@@ -1,0 +1,315 @@
+"""A node of Majula at the signaling server: its requests for a connection are calls of ``docs/nat.md``, "Signaling".
+
+    the node that asks                        the core                        the node that is asked
+    register ───────────────────────────────▶ hello: its id is the user
+    request_kcp_connection ─▶ $direct.call ─▶ $direct.ring ─────────────────▶ request_kcp_connection
+    kcp_connection_response ◀─ push ◀──────── accepted, then $direct.signal ◀─ kcp_connection_response
+                              $direct.end
+
+So an answer reaches the node that has asked and no other, and ``from`` is the id that was registered, whatever a node
+writes there. ``reflected`` is the server's part over UDP.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from datetime import UTC, datetime
+from typing import Annotated, Any, Final
+
+import attrs
+import msgspec
+from msgspec import Meta
+
+from relay import errors
+from relay.dialects.framed import ANSWERS, NOTHING, hello, sentence_of
+from relay.dialects.machine import Machine, Setting, Shared, Turns
+from relay.dialects.majula.entry import Admit, check_id
+from relay.dialects.table import SIGNALING
+from relay.wire import kinds
+from relay.wire.handshake import Goodbye, Login, read, write
+from relay.wire.message import Message
+from relay.wire.rings import Accepted, Ring
+
+NAME: Final = SIGNALING
+"""Of the dialect, and the device of its sessions: a node's id may also be that of a client."""
+WAY: Final = "majula"
+SERVER: Final = "server"
+RESPONSE: Final = "kcp_connection_response"
+REQUEST: Final = "request_kcp_connection"
+NOT_FOUND: Final = "target node not found"
+HEARTBEAT: Final = 1
+REGISTERED: Final = 2
+"""The seqs of the pings by which these are answered in their turn."""
+QUESTION_BYTES_MAX: Final = 1024
+"""Of a datagram; Majula's server reads no more."""
+
+Text = Annotated[str, Meta(max_length=255)]
+
+
+class _Frame(msgspec.Struct):
+    type: str
+    to: Text = ""
+    data: dict[str, Any] | None = None  # Any: by the type
+
+
+class _Register(msgspec.Struct):
+    node_id: str
+    name: Text = ""
+
+
+class _Info(msgspec.Struct):
+    """What a ring says beside who calls."""
+
+    invoke_id: Text | int
+
+
+class _Request(_Info):
+    to_node_id: Text
+
+
+class _Response(_Info):
+    from_node_id: Text = ""
+    to_node_id: Text = ""
+    public_addr: Text = ""
+    success: bool = False
+    error_msg: Annotated[str, Meta(max_length=1024)] = ""
+
+
+class _Question(msgspec.Struct, forbid_unknown_fields=True):
+    """An answer is none: by a forged source two servers could be made to answer each other for ever."""
+
+    node_id: Text
+    port: Annotated[int, Meta(ge=0, le=65_535)] = 0
+
+
+@attrs.define
+class _Asked:
+    """A request that has no response yet. ``call``: since it was accepted, at ``accepted_s``."""
+
+    seq: int
+    call: str = ""
+    accepted_s: float = 0.0
+
+
+Key = tuple[str, str | int]
+"""The other node, and an ``invoke_id``."""
+
+
+class Signaling(Machine):
+    """See the module. ``seen(realm, id, name)`` hears of each sign of life. The core bounds requests and rings."""
+
+    name = NAME
+    text = True
+
+    def __init__(self, setting: Setting, admit: Admit, seen: Callable[[str, str, str], None]) -> None:
+        super().__init__(setting)
+        self._admit = admit
+        self._seen = seen
+        self._turns: Turns
+        self._me: _Register | None = None
+        self._welcomed = self._watching = False
+        self._seq = 0
+        self._asked: dict[Key, _Asked] = {}
+        self._rung: dict[int, tuple[Key, str]] = {}
+        """By the seq of each ring: who asks, and the call."""
+
+    def opened(self, turns: Turns) -> Iterable[Message]:
+        """As ``Machine``."""
+        self._turns = turns
+        return NOTHING
+
+    def receive(self, data: bytes) -> Iterable[Message]:
+        """As ``Machine``."""
+        try:
+            return self._take(msgspec.json.decode(data, type=_Frame))
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            self.failed = errors.RemoteProtocolError(f"the message cannot be read: {error}")
+        except errors.RelayError as error:
+            self._write("register_response", SERVER, {"status": "error", "error": str(error)})
+            self.failed = errors.RemoteProtocolError(str(error))
+        return NOTHING
+
+    def send(self, shared: Shared, key: str | None = None, flags: int = 0) -> None:
+        """As ``Machine``."""
+        message = shared.message
+        if message.kind in ANSWERS:
+            self._answered(message)
+        elif message.kind == kinds.PULL:
+            self._ring(message)
+        elif message.kind == kinds.CANCEL:
+            self._rung.pop(message.seq, None)
+        elif message.kind == kinds.PUSH:
+            self._signalled(message)
+        elif message.kind == kinds.PING:
+            self.line.ping()
+        elif message.kind in (kinds.WELCOME, kinds.PONG):
+            self._welcomed = True
+            self.ponged()
+            if message.seq == HEARTBEAT:
+                self._write("heartbeat_response", SERVER, {"timestamp": int(self.setting.wall())})
+            else:
+                self._write("register_response", SERVER, {"status": "success"})
+        elif message.kind == kinds.GOODBYE and self.refused is not None:
+            self._write("register_response", SERVER, {"status": "error", "error": str(self.refused)})
+
+    def ponged(self) -> None:
+        """As ``Machine``."""
+        if self._welcomed and self._me is not None:
+            self._seen(self.identity.realm, self._me.node_id, self._me.name)
+
+    def closed(self) -> None:
+        """As ``Machine``."""
+        self.ponged()
+
+    # --- from the node ----------------------------------------------------------------------------------------------
+
+    def _take(self, frame: _Frame) -> Iterable[Message]:
+        if frame.type == "register":
+            return (self._register(msgspec.convert(frame.data, _Register)),)
+        if self._me is None:
+            raise errors.Unauthenticated("register is expected first")
+        if frame.type == "heartbeat":
+            return (Message(kinds.PING, seq=HEARTBEAT),)
+        if frame.type == "disconnect":
+            return (write(kinds.GOODBYE, Goodbye(kinds.NORMAL)),)
+        if frame.type == REQUEST:
+            return self._request(msgspec.convert(frame.data, _Request))
+        if frame.type == RESPONSE:
+            return self._respond(msgspec.convert(frame.data, _Response), frame.to)
+        return NOTHING
+
+    def _register(self, said: _Register) -> Message:
+        if self._me is not None:
+            if said.node_id != self._me.node_id:
+                raise errors.Conflict(f"this connection is that of node {self._me.node_id}")
+            return Message(kinds.PING, seq=REGISTERED)
+        check_id(said.node_id, "node_id")
+        self.identity, token = self._admit(said.node_id)
+        self._me = said
+        return hello(Login(user=said.node_id, device=NAME, token=token, client=said.name))
+
+    def _request(self, said: _Request) -> Iterable[Message]:
+        key = said.to_node_id, said.invoke_id
+        if key in self._asked:
+            return NOTHING  # the one response is for both
+        body = {"user": said.to_node_id, "device": NAME, "ways": [WAY], "info": _Info(said.invoke_id)}
+        pull = self._pull("$direct.call", msgspec.json.encode(body), kinds.JSON)
+        self._asked[key] = _Asked(pull.seq)
+        return (pull,)
+
+    def _respond(self, said: _Response, to: str) -> Iterable[Message]:
+        """Who has asked is looked at only where several use one ``invoke_id``."""
+        found = [(seq, key[0], call) for seq, (key, call) in self._rung.items() if key[1] == said.invoke_id]
+        if len(found) > 1:
+            found = [each for each in found if each[1] in (said.from_node_id, said.to_node_id, to)]
+        if not found:
+            return NOTHING
+        seq, _, call = found[0]
+        del self._rung[seq]
+        signal = b"%b %b" % (call.encode(), msgspec.json.encode(said))
+        return write(kinds.REPLY, Accepted((WAY,)), seq), self._pull("$direct.signal", signal, kinds.TEXT)
+
+    # --- from the core ----------------------------------------------------------------------------------------------
+
+    def _ring(self, pull: Message) -> None:
+        assert self._me is not None
+        try:
+            ring = read(pull, Ring) if pull.name == "$direct.ring" else Ring("", "")
+            info = msgspec.convert(ring.info, _Info) if WAY in ring.ways else None
+        except (errors.BadBody, msgspec.ValidationError):
+            info = None
+        if info is None:
+            sentence = f"a node of Majula takes calls of $direct.call with the way {WAY} and an invoke_id only"
+            fields = {kinds.ERROR_CODE: errors.NoProvider.code, kinds.OUTCOME: "not_done"}
+            self._turns.tell(Message(kinds.ERROR, "", sentence.encode(), kinds.TEXT, 0, pull.seq, fields))
+            return
+        caller = ring.user or ring.session
+        self._rung[pull.seq] = (caller, info.invoke_id), ring.call
+        data = {"from_node_id": caller, "to_node_id": self._me.node_id, "invoke_id": info.invoke_id}
+        self._write(REQUEST, caller, data)
+
+    def _answered(self, answer: Message) -> None:
+        key = next((key for key, asked in self._asked.items() if asked.seq == answer.seq), None)
+        if answer.kind == kinds.ERROR:
+            if key is not None:
+                nobody = answer.get(kinds.ERROR_CODE) == errors.NoReceiver.code
+                self._give_up(key, NOT_FOUND if nobody else sentence_of(answer))
+        elif key is not None:
+            asked = self._asked[key]
+            asked.call, asked.accepted_s = read(answer, Ring).call, self.setting.wall()
+            self._watch()
+
+    def _signalled(self, push: Message) -> None:
+        """Only the core sends names that begin with $, and only for a call that this session is in."""
+        assert self._me is not None
+        call, _, text = push.body.partition(b" ")
+        if push.name == "$direct.end":
+            for key in [key for key, asked in self._asked.items() if asked.call.encode() == call]:
+                self._give_up(key, "the target node has left")
+        elif push.name == "$direct.signal" and push.sender is not None:
+            try:
+                said = msgspec.json.decode(text, type=_Response)
+            except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+                return  # a signal of another way
+            said.from_node_id, said.to_node_id = self._me.node_id, push.sender.user
+            if self._asked.pop((push.sender.user, said.invoke_id), None) is not None:
+                self._write(RESPONSE, push.sender.user, said)
+                self._end(call.decode())
+
+    def _watch(self) -> None:
+        """A client of relay's may accept a call and then say nothing."""
+        wait_s = self.setting.timing.handshake_timeout_s
+
+        def look() -> None:
+            self._watching = False
+            for key, asked in list(self._asked.items()):
+                if asked.call and not 0 <= self.setting.wall() - asked.accepted_s < wait_s:
+                    self._give_up(key, "the target node has named no address in time (timing.handshake_timeout_s)")
+            self._watch()
+
+        if not self._watching and any(each.call for each in self._asked.values()):
+            self._watching = True
+            self._turns.after(wait_s, look)
+
+    def _give_up(self, key: Key, why: str) -> None:
+        self._end(self._asked.pop(key).call)
+        self._write(RESPONSE, SERVER, {"error": why, "invoke_id": key[1]})
+
+    def _end(self, call: str) -> None:
+        if call:
+            self._turns.tell(self._pull("$direct.end", call.encode(), kinds.TEXT))
+
+    def _pull(self, name: str, body: bytes, codec: int) -> Message:
+        self._seq += 1
+        return Message(kinds.PULL, name, body, codec, 0, self._seq)
+
+    def _write(self, type_: str, sender: str, data: object) -> None:
+        to = "" if self._me is None else self._me.node_id
+        frame = {"type": type_, "from": sender, "to": to, "data": data, "timestamp": moment(self.setting.wall())}
+        self.line.write(msgspec.json.encode(frame))
+
+
+def moment(unix_s: float) -> datetime:
+    """What JSON has as RFC 3339."""
+    return datetime.fromtimestamp(unix_s, UTC)
+
+
+def reflected(question: bytes, host: str, port: int, bytes_max: int | None) -> bytes | None:
+    """The answer to a datagram from ``host`` and ``port``; None: it is no question. Of its keys the last are left out
+    until it fits into ``bytes_max``."""
+    if len(question) > QUESTION_BYTES_MAX:
+        return None
+    try:
+        asked = msgspec.json.decode(question, type=_Question)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None
+    said = {
+        "success": True, "public_addr": f"[{host}]:{port}" if ":" in host else f"{host}:{port}", "public_port": port,
+        "public_ip": host, "node_id": asked.node_id, "local_port": asked.port, "error_message": "",
+    }  # fmt: skip
+    while "public_addr" in said:
+        answer = msgspec.json.encode(said)
+        if bytes_max is None or len(answer) <= bytes_max:
+            return answer
+        said.popitem()
+    return None

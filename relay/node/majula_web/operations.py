@@ -1,0 +1,200 @@
+"""What Majula's API does beside sessions, for requests over HTTP and packages of a WebSocket alike."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, Final
+
+import attrs
+from msgspec import UNSET
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+
+from relay import errors
+from relay.admin.asking import Asking
+from relay.admin.desk import Caller, Desk
+from relay.admin.keys import PERMISSIONS
+from relay.admin.table import messages, procedures
+from relay.admin.table.row import PAGE_MAX
+from relay.config.majula import Majula
+from relay.core.agent import SEQ
+from relay.dialects.bodies import is_json
+from relay.dialects.majula import built_in, names, packages
+from relay.dialects.majula.client import Done
+from relay.dialects.majula.packages import Args, texts
+from relay.node.majula_web.groups import Groups
+from relay.wire import kinds
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.cluster.elections import RaftElections
+    from relay.core.hub import Hub
+    from relay.core.router import Router
+
+log = Logger()
+
+LEARNERS: Final = "a learner of relay is a node with `voter: false` in cluster.peers: docs/cluster-kv.md"
+PROXY: Final = "paths are mapped to backends by relay's reverse proxy: docs/proxy.md"
+TUNNELS: Final = "ports are opened by `relay expose`: docs/tunnels.md"
+FILES: Final = "files are sent by `relay send`: docs/files.md"
+MISSING: Final = {
+    **dict.fromkeys(("join_raft_learner", "join_raft_learner_with_fast_sync", "leave_raft_learner"), LEARNERS),
+    **dict.fromkeys(("map", "map/start", "map/stop", "map/list"), PROXY),
+    "frp": TUNNELS, "upload": FILES, "download": FILES,
+}  # fmt: skip
+"""Paths for which relay has other means."""
+METHODS: Final = {
+    "PUT_IN_GROUP": "raft/put", "DELETE_FROM_GROUP": "raft/delete", "GET_FROM_GROUP": "raft/get",
+    "JOIN_ELECTION": "elect/join", "GIVEUP_ELECTION": "elect/giveup", "LEAVE_ELECTION": "elect/leave",
+    "GET_ELECTION_STATUS": "elect/status", "CONNECT_TO_NODE": "connect_to_node",
+    "JOIN_RAFT_LEARNER": "join_raft_learner", "JOIN_RAFT_LEARNER_WITH_FAST_SYNC": "join_raft_learner",
+    "LEAVE_RAFT_LEARNER": "leave_raft_learner",
+    "REGISTER_NGINX_FRP_AND_RUN": "map/start", "UNREGISTER_NGINX_FRP": "map/stop",
+    "UPLOAD_FILE": "upload", "DOWNLOAD_FILE": "download", "START_FRP_LISTENER_WITHOUT_REGISTRATION": "frp",
+    "REGISTER_FRP": "frp", "REGISTER_FRP_WITH_ADDR": "frp", "START_FRP_LISTENER_WITH_REGISTRATION": "frp",
+    "START_FRP_LISTENER_WITH_LOCAL_ADDR": "frp",
+}  # fmt: skip
+"""The path that does what a package asks for."""
+BY_PATH: Final = frozenset((*METHODS.values(), *MISSING))
+
+
+class Operations:
+    """One per node. ``elections``: as for ``Groups``. All methods raise ``RelayError``."""
+
+    def __init__(self, hub: Hub, router: Router, desk: Desk, elections: Callable[[], RaftElections]) -> None:
+        self.hub = hub
+        self._router = router
+        self._desk = desk
+        self._asking = Asking(hub)
+        self._groups = Groups(self._pull, elections, lambda: self.config.node)
+
+    @property
+    def config(self) -> Majula:
+        """As it is now."""
+        return self.hub.config.majula
+
+    async def publish(self, caller: Caller, topic: str, text: str) -> None:
+        """``text`` is JSON if it parses."""
+        data = text.encode()
+        wanted = messages.Publish(channel=names.channel_of(topic), data=data, codec="json" if is_json(data) else "text")
+        await self._desk.carry_out(messages.PUBLISH, wanted, caller)
+
+    async def send(self, caller: Caller, node: str, client: str, text: str) -> None:
+        """A private message. That nobody is there is no error."""
+        push = packages.sent(self.config.node, node, client, text, SEQ)
+        wanted = messages.Push(name=push.name, user=push.get(kinds.USER), body=text)
+        try:
+            await self._desk.carry_out(messages.PUSH, wanted, caller)
+        except errors.NoReceiver:
+            return
+
+    async def call(self, caller: Caller, node: str, provider: str, function: str, args: Args) -> object:
+        """The result, as soon as it is there."""
+        config = self.config
+        own = (node, provider) == (config.node, names.INIT)
+        if own and function in built_in.OWN:
+            return await self.built_in(caller, function, args)
+        pull = packages.called(config.node, node, provider, function, args, config.call_timeout_s, SEQ)
+        wanted = messages.Call(
+            name=pull.name, user=pull.get(kinds.USER, ""), deadline_ms=pull.get(kinds.DEADLINE_MS), body=args
+        )
+        try:
+            called = await self._desk.carry_out(messages.CALL, wanted, caller)
+        except errors.NoProvider:
+            if own and function in built_in.SAMPLES:
+                return await self.built_in(caller, function, args)
+            raise
+        result = next((each for each in (called.body, called.text, called.data) if each is not UNSET), None)
+        why = packages.error_in(result)
+        if why is not None:
+            raise errors.Refused(why)
+        return result
+
+    async def built_in(self, caller: Caller, function: str, args: Args) -> object:
+        """One of ``relay.dialects.majula.built_in``."""
+        if function == "whoami":
+            return {"id": self.config.node}
+        if function == "allrpcs":
+            found = await self._functions(caller, texts(args, "rpc_provider")[0])
+            return [{"name": each, "note": ""} for each in found]
+        return built_in.sample(function, args, self.hub.wall(), random.randint)
+
+    async def carry_out(self, path: str, caller: Caller, args: Args) -> Args:
+        """One of ``BY_PATH``: they concern the node as a whole."""
+        if path in MISSING:
+            raise errors.Unsupported(f"/majula/{path} is not supported; {MISSING[path]}")
+        if path == "connect_to_node":
+            texts(args, "target_node_id")
+            raise errors.Unavailable("signaling client not available")
+        if "operate" not in caller.permissions or not caller.may.rule("push").all:
+            raise errors.Denied(f"/majula/{path} needs the role operate for all names: api.keys or api.this_machine")
+        caller.check_of_node()
+        if "$raft" not in self.hub.doors:
+            raise errors.Unsupported(f"/majula/{path} needs a section cluster, if only of one node: docs/cluster-kv.md")
+        part, _, action = path.partition("/")
+        return await (self._groups.keys if part == "raft" else self._groups.elect)(action, caller, args)
+
+    async def _functions(self, caller: Caller, provider: str) -> list[str]:
+        """Who may call a procedure may know of it."""
+        reader = attrs.evolve(caller, permissions=PERMISSIONS["read"])
+        pattern = "*" if provider == names.INIT else names.procedure_of(provider, "") + "**"
+        wanted = procedures.ListProcedures(pattern=pattern, limit=min(PAGE_MAX, self.config.topics_max))
+        page = await self._desk.carry_out(procedures.LIST_PROCEDURES, wanted, reader)
+        known = [each.procedure for each in page.procedures]
+        known += [each for each in self.hub.local if each[0] != "$" and caller.may.allows("call", each)]
+        found = {each[1] for each in map(names.service_of, known) if each is not None and each[0] == provider}
+        return sorted(found.union(*((built_in.OWN, built_in.SAMPLES) if provider == names.INIT else ())))
+
+    async def _pull(self, caller: Caller, message: Message) -> Message:
+        found = self._asking.ask(caller, self._router.procedures.pull, message)
+        return found if isinstance(found, Message) else await found
+
+
+class ForClient:
+    """``relay.dialects.majula.client.Node`` for one WebSocket."""
+
+    def __init__(self, operations: Operations, caller: Caller) -> None:
+        self._operations = operations
+        self._caller = caller
+        self._open = 0
+
+    @property
+    def config(self) -> Majula:
+        """As ``Node``."""
+        return self._operations.config
+
+    def perform(self, method: str, args: Args, done: Done) -> None:
+        """As ``Node``."""
+
+        async def result() -> object:
+            said = await self._operations.carry_out(METHODS[method], self._caller, args)
+            return said.get("result", said.get("stats"))
+
+        if method in METHODS:
+            self._begin(result, done)
+
+    def built_in(self, function: str, args: Args, done: Done, provided: bool) -> bool:
+        """As ``Node``."""
+        taken = function in (built_in.OWN if provided else built_in.SAMPLES)
+        if taken:
+            self._begin(lambda: self._operations.built_in(self._caller, function, args), done)
+        return taken
+
+    def _begin(self, work: Callable[[], Coroutine[Any, Any, object]], done: Done) -> None:  # Any: what it waits for
+        most = self._operations.hub.config.limits.pending_pulls_max
+        if self._open >= most:
+            done(errors.LimitExceeded(f"at most {most} unanswered packages per client (limits.pending_pulls_max)"))
+            return
+
+        async def tell() -> None:
+            self._open += 1
+            try:
+                result = await work()
+            except errors.RelayError as error:
+                result = error
+            finally:
+                self._open -= 1
+            done(result)
+
+        Deferred.fromCoroutine(tell()).addErrback(lambda failure: log.failure("a package of Majula failed", failure))
