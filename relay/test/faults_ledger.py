@@ -4,6 +4,7 @@
 2. Nothing is stored twice, and nothing that was said not to be done.
 3. A subscriber gets the history as it is, without gap or double.
 4. What a consumer has settled is not delivered in a later round.
+5. A node that lives answers, if only with an error.
 
 Each message has a number of its own as its value. The ledger lasts over all rounds: what ended as unknown may be
 stored later.
@@ -61,6 +62,10 @@ class Ledger:
             self._not_done.add(number)
             if number in self._places:
                 self._wrong("done_after_all", f"{number} is stored, though its client heard not_done")
+
+    def unanswered(self, number: int, what: str) -> None:
+        """It was sent, the connection stood, and its client waited in vain."""
+        self._wrong("unanswered", f"the {what} of {number} was never answered")
 
     def delivered(self, queue: str, offset: int, number: int) -> None:
         """A consumer has got it."""

@@ -1,6 +1,6 @@
 """The message clients of a fault campaign: on every node one that publishes to durable channels and puts into queues,
-at a steady rate whatever the answers do, and one that subscribes and consumes, and goes to another node when its own is
-gone. ``faults_ledger`` judges what they saw.
+at a steady rate while few are unanswered, and one that subscribes and consumes, and goes to another node when its own
+is gone. ``faults_ledger`` judges what they saw.
 """
 
 from __future__ import annotations
@@ -18,18 +18,21 @@ import msgspec
 from relay.client.aio import Client, connect
 from relay.client.effects import Changed
 from relay.client.events import Event
-from relay.errors import RelayError
+from relay.errors import DeadlineExceeded, RelayError
 from relay.test.faults_cluster import CHANNELS, CLIENT, LOOK_S, QUEUES, WAIT_S, patiently
 from relay.test.faults_ledger import Ledger, Stored
 
 PACE_S: Final = 0.005
 PUTS: Final = 0.2
 """The part of all messages that goes into queues."""
-UNDER_WAY_MAX: Final = 500
-"""Of one client."""
+UNDER_WAY_MAX: Final = 200
+"""Of one client. Each change between publications and puts waits for a commit, so a slow cluster takes fewer than the
+rate: what is sent all the same would pile up in the socket for minutes."""
 FENCE: Final = 0
 """The value of publications that only say where a round begins or ends."""
 PAGE_MAX: Final = 1_000_000
+SENDER: Final = msgspec.structs.replace(CLIENT, request_timeout_s=WAIT_S)
+"""It waits for its answers: what it gave up would be under way still, and not counted."""
 FOLLOWER: Final = msgspec.structs.replace(CLIENT, resume=True, request_timeout_s=WAIT_S, close_timeout_s=1.0)
 
 
@@ -163,7 +166,7 @@ class Messages:
         for node in self._clients.keys() - self._urls.keys():
             await self._clients.pop(node).close()
         for node in self._urls.keys() - self._clients.keys():
-            self._clients[node] = await connect(self._urls[node], options=CLIENT)
+            self._clients[node] = await connect(self._urls[node], options=SENDER)
 
     async def _fence(self) -> dict[str, int]:
         """The offsets of one more publication in each channel."""
@@ -211,6 +214,8 @@ class Messages:
                 self._times[channel].append((sent_s, time.monotonic()))
         except RelayError as error:
             ledger.failed(number, "not_done" if error.outcome == "not_done" else "unknown")
+            if isinstance(error, DeadlineExceeded) and error.outcome == "unknown":
+                ledger.unanswered(number, "put" if put else "publication")
 
 
 def _offset(stored: Any) -> int:  # Any: an event, or the answer to a publication
