@@ -125,13 +125,15 @@ class Failover(test_slot_queues.ThreeNodes):
         self.assertEqual(self.got(self.bob), [(1, b"1", 1)])
 
     def test_silent_leader(self):
-        """An acknowledgement does not wait for a node that has fallen silent, when another one leads."""
+        """Acknowledgements and puts do not wait for a node that has fallen silent, when another one leads."""
         self.hold()
         self.cluster.slow[1] = []
         seq = self.bob.send(kinds.ACK, "jobs", offset=1)
+        put = self.ann.send(kinds.PUSH, "job", b"2", queue="jobs")
         self.cluster.run()
         self.cluster.lead(2)
         self.assertEqual(self.answers(self.bob, seq), [kinds.REPLY])
+        self.assertEqual((self.ann.answer(put).get(kinds.OFFSET), self.stored()), (2, [2]))
 
     def test_late_claim(self):
         """Bob's node is too late, and eve has got the message: both acknowledgements count, in any order."""
@@ -219,6 +221,29 @@ class Failover(test_slot_queues.ThreeNodes):
         puts.pop()()
         self.cluster.run()
         self.assertEqual(self.got(self.bob), [(1, b"1", 1)])
+
+    def test_order_of_puts(self):
+        """Those that were lost with the leader are stored before later ones."""
+        self.consume(self.bob)
+        self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")
+        self.ann.send(kinds.PUSH, "job", b"2", queue="jobs")
+        self.cluster.kill(1)
+        self.cluster.lead(3)
+        self.put(self.ann, b"3", b"4")
+        self.cluster.run(OVER_S)
+        self.assertEqual([body for _, body, _ in self.got(self.bob)], [b"1", b"2", b"3", b"4"])
+
+    def test_order_at_a_leader_that_begins(self):
+        """It refuses the first put, and would take the second."""
+        self.consume(self.bob)
+        self.cluster.lead(0)
+        self.cluster.believed[2] = 3
+        self.cluster.run()
+        self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")
+        self.cluster.clock.callLater(0, self.cluster.lead, 3)
+        self.put(self.ann, b"2")
+        self.cluster.run(OVER_S)
+        self.assertEqual([body for _, body, _ in self.got(self.bob)], [b"1", b"2"])
 
     def test_put_again_into_a_full_queue(self):
         """A put that the leader before has stored is not said to be not done, though the next has no room for it."""

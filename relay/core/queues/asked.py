@@ -5,8 +5,8 @@
                ▼
              again after ``AGAIN_S``, until ``ASK_S`` are over: then it fails
 
-A put carries an idempotency key, the client's or one of its own: it is done once, however often it was asked for. An
-acknowledgement that was asked for again, and meets nothing, was done before.
+A put carries an idempotency key, the client's or one of its own: it is done once, however often it was asked for,
+and in its turn (``put_order``). An acknowledgement that was asked for again, and meets nothing, was done before.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 from relay import errors
 from relay.core.hub import error_message
 from relay.core.pending import error_of
+from relay.core.queues.put_order import PutOrder
 from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.remote import QueueAsk
@@ -29,8 +30,10 @@ if TYPE_CHECKING:
 
 AGAIN_S: Final = 0.05
 """Before a request that found no leader is sent again."""
+DEPOSED_S: Final = 0.25
+"""So long a node that leads no more may answer a put, as one that hands over in order does."""
 ASK_S: Final = 10.0
-"""Then it fails."""
+"""A request that no leader takes for so long fails."""
 OWN_KEY: Final = "\x01"
 """Begins the keys of puts that have none of their client's."""
 SEQ_MAX: Final = 0xFFFF_FFFF
@@ -66,7 +69,7 @@ class Consuming:
 class Asked:
     """A request on its way. ``again``: it was sent before, and may have been done."""
 
-    __slots__ = ("again", "answered", "ask", "consuming", "message", "node", "realm", "since_s")
+    __slots__ = ("again", "answered", "ask", "consuming", "message", "node", "realm", "serial", "since_s")
 
     def __init__(
         self, realm: str, message: Message, ask: QueueAsk, consuming: Consuming | None, answered: Answered,
@@ -80,6 +83,8 @@ class Asked:
         self.since_s = since_s
         self.node = 0
         self.again = False
+        self.serial = 0
+        """Of a put: its place among this node's."""
 
 
 class Requests:
@@ -97,6 +102,10 @@ class Requests:
         self._puts = 0
         self._open = 0
         self._asked: dict[int, Asked] = {}
+        self._orders: dict[tuple[str, str], PutOrder] = {}
+        self._serial = 0
+        self._settled_s = 0.0
+        """Until then a leader may be new, and begin to take puts between two of them."""
 
     def __len__(self) -> int:
         return self._open
@@ -105,7 +114,7 @@ class Requests:
         """The node where it has consumed leads the queue no more, and may have forgotten what it was asked."""
         for number, asked in list(self._asked.items()):
             if asked.consuming is consuming and not asked.ask.anew:
-                self._failed(number, errors.Unavailable("another node leads the queue now", outcome="unknown"))
+                self._deposed(number)
 
     def asks(self, session: Session) -> bool:
         """Whether something that ``session`` asked about its messages is not answered."""
@@ -126,7 +135,17 @@ class Requests:
         if not ask.anew and self._open >= self._hub.config.queue_limits.pending_max:
             raise errors.Full("too many requests wait for the cluster's queues (queue_limits.pending_max); try again")
         self._open += 1
-        self.send(Asked(realm, message, ask, consuming, answered, self._hub.clock.seconds()))
+        asked = Asked(realm, message, ask, consuming, answered, self._hub.clock.seconds())
+        if message.kind != kinds.PUSH:
+            self.send(asked)
+            return
+        leader, order = self._nodes.leader(realm, ask.queue), self._orders.get((realm, ask.queue))
+        if order is None:
+            flows_to = leader if asked.since_s >= self._settled_s else 0
+            order = self._orders[realm, ask.queue] = PutOrder(self.send, flows_to)
+        self._serial = asked.serial = self._serial + 1
+        order.wait(asked)
+        order.go_on(leader)
 
     def send(self, asked: Asked) -> None:
         """Send it where it belongs now."""
@@ -161,7 +180,21 @@ class Requests:
             if asked.again and asked.message.kind in (kinds.ACK, kinds.NACK) and isinstance(error, errors.NotFound):
                 answer = Message(kinds.REPLY)
         del self._asked[number]
+        if asked.serial:
+            order = self._orders[asked.realm, asked.ask.queue]
+            order.under_way -= 1
+            if not order.under_way and not order.resting:
+                order.flows_to = asked.node
         self.end(asked, answer)
+        if asked.serial:
+            self._go_on(asked.realm, asked.ask.queue)
+
+    def _go_on(self, realm: str, queue: str) -> None:
+        order = self._orders.get((realm, queue))
+        if order is not None and order.waiting:
+            order.go_on(self._nodes.leader(realm, queue))
+        elif order is not None and not order.under_way and not order.resting:
+            del self._orders[realm, queue]
 
     def end(self, asked: Asked, answer: Message) -> None:
         """That is its answer."""
@@ -178,14 +211,18 @@ class Requests:
             self._failed(number, errors.Unavailable(f"node {node} of the cluster is gone", outcome="unknown"))
 
     def look(self) -> None:
-        """Consumers do not wait for a node that they have left, or that leads no more: it may never answer."""
+        """Nothing waits for a node that its consumer has left, or that leads no more: it may never answer."""
+        self._settled_s = self._hub.clock.seconds() + ASK_S
         for number, asked in list(self._asked.items()):
             consuming = asked.consuming
-            if consuming is None:
-                continue
-            left = not asked.ask.anew and consuming.node != asked.node
-            if left or self._nodes.leader(asked.realm, asked.ask.queue) not in (0, asked.node):
-                self._failed(number, errors.Unavailable("another node leads the queue now", outcome="unknown"))
+            deposed = self._nodes.leader(asked.realm, asked.ask.queue) not in (0, asked.node)
+            if consuming is None and deposed:
+                self._hub.wheel.after(DEPOSED_S, partial(self._deposed, number))
+            elif consuming is not None and (deposed or (not asked.ask.anew and consuming.node != asked.node)):
+                self._deposed(number)
+
+    def _deposed(self, number: int) -> None:
+        self._failed(number, errors.Unavailable("another node leads the queue now", outcome="unknown"))
 
     def _failed(self, number: int, error: errors.RelayError) -> None:
         """A request has no answer: it is asked for again, or ends."""
@@ -193,9 +230,32 @@ class Requests:
         if asked is None:
             return
         asked.again = asked.again or error.outcome == "unknown"
-        over = self._hub.clock.seconds() - asked.since_s >= ASK_S
-        if over or (asked.again and asked.message.kind == kinds.QUEUE_KIND):
-            error.outcome = "unknown" if asked.again else "not_done"
-            self.end(asked, error_message(error, 0))
+        if asked.serial:
+            self._put_failed(asked, error)
+        elif self._is_over(asked) or (asked.again and asked.message.kind == kinds.QUEUE_KIND):
+            self._give_up(asked, error)
         else:
             self._hub.wheel.after(AGAIN_S, partial(self.send, asked))
+
+    def _put_failed(self, asked: Asked, error: errors.RelayError) -> None:
+        order = self._orders[asked.realm, asked.ask.queue]
+        order.under_way -= 1
+        order.flows_to = 0
+        order.wait(asked)
+
+        def again() -> None:
+            while order.waiting and self._is_over(order.waiting[0][1]):
+                self._give_up(order.take(), error)
+            order.resting = False
+            self._go_on(asked.realm, asked.ask.queue)
+
+        if not order.resting:
+            order.resting = True
+            self._hub.wheel.after(AGAIN_S, again)
+
+    def _is_over(self, asked: Asked) -> bool:
+        return self._hub.clock.seconds() - asked.since_s >= ASK_S
+
+    def _give_up(self, asked: Asked, error: errors.RelayError) -> None:
+        error.outcome = "unknown" if asked.again else "not_done"
+        self.end(asked, error_message(error, 0))

@@ -6,8 +6,9 @@
           └─▶ faults    another node leads, or none; a node dies, and another life of it begins; answers are lost
     Cluster: the production code of cores and queues on one fake clock, over one store
 
-What must hold: a request has one answer; a put that is acknowledged has a number of its own; what was acknowledged as
-done is never delivered again. When all is mended: whoever consumes gets all that is left, and the queue is empty.
+What must hold: a request has one answer; a put that is acknowledged has a number of its own, above its client's earlier
+ones; what was acknowledged as done is never delivered again. When all is mended: whoever consumes gets all that is
+left, and the queue is empty.
 
 ``python -m relay.test.sim.queues --seeds 1-1000`` runs seeds; one that fails is told, and replayed with ``--seeds N``.
 """
@@ -41,6 +42,8 @@ class Client:
         self.guest = guest
         self.open: dict[int, tuple[int, str, Any]] = {}
         self.held: list[tuple[str, int]] = []
+        self.stored: dict[str, dict[int, int]] = {}
+        """By queue and seq: the numbers of its puts."""
 
 
 class World:
@@ -95,6 +98,9 @@ class World:
                     place = queue, message.get(kinds.OFFSET)
                     self.check(place not in self.numbers, f"two messages are {place}")
                     self.numbers.add(place)
+                    client.stored.setdefault(queue, {})[message.seq] = place[1]
+                    numbers = [number for _, number in sorted(client.stored[queue].items())]
+                    self.check(numbers == sorted(numbers), f"a client's puts are stored as {numbers}")
                 elif kind == kinds.ACK:
                     self.done.add(about)
 
@@ -195,7 +201,7 @@ class World:
             client.guest.vanish()
         self.cluster.run(1)
         for node, each in self.cluster.nodes.items():
-            waits = len(each.clients.requests)
+            waits = len(each.clients.requests) + len(each.clients.requests._orders)
             self.check(not waits, f"node {node} waits for {waits} answers")
             known = len(each.clients.sessions) + len(each.host._stand_ins)
             self.check(not known, f"node {node} knows {known} sessions that are gone")
