@@ -182,6 +182,8 @@ def _items(shape: inspect.Type) -> str:
     if words:
         return ", ".join(f"`{each}`" for each in words)
     found = shapes.bare(shape)
+    if isinstance(found, inspect.IntType):
+        return "whole numbers"
     return _kind("", found) if isinstance(found, inspect.LiteralType) else "texts"
 
 
