@@ -61,17 +61,17 @@ def show(file: str | None, as_json: bool) -> None:
 
 
 @config.command("import")
-@click.argument("server", type=click.Choice(["cable", "due"]))
+@click.argument("server", type=click.Choice(["cable", "due", "majula"]))
 @click.argument("file", type=click.Path())
 def import_(server: str, file: str) -> None:
     """Print the configuration that does what FILE does for another SERVER; comments name what is not carried over."""
     from relay.config.files import read_file
-    from relay.config.imports import cable, due
+    from relay.config.imports import cable, due, majula
     from relay.config.imports.old import Old
 
     old = Old(read_file(file)[0])
     try:
-        made = (cable if server == "cable" else due).imported(old)
+        made = {"cable": cable, "due": due, "majula": majula}[server].imported(old)
         msgspec.convert(made, Config)
     except (ConfigError, msgspec.ValidationError) as error:
         raise ConfigError(f"{file}: {error}") from None

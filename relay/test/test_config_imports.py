@@ -39,6 +39,26 @@ maxConnNum = 10
 [locate.redis]
 password = "hidden"
 """
+MAJULA = """
+node_id: n1
+token: hidden
+signaling_server: {enabled: true, url: "ws://localhost:8080/ws"}
+majula_servers: [{port: 18080}]
+channels:
+  - type: server
+    listen_addr: 127.0.0.1:29090
+    tcp: {frame_size: 2048, inactive_seconds: 20, send_queue_size: 1000, ip_whitelist: [1.2.3.4, "10.1."]}
+  - {type: server, protocol: kcp, listen_addr: ":30090", kcp: {frame_size: 4096}}
+  - {type: server, listen_addr: "[::1]:29091"}
+  - {type: client, remote_addr: "10.0.0.2:29090", peer_id: n2}
+  - {type: client, protocol: kcp, remote_addr: "10.0.0.3:30090"}
+raft: [{group: g, peers: [n1, n2], dbpath: ./db}]
+"""
+SIGNALING = """
+network: {http_port: 9080, udp_port: 9081, host: 0.0.0.0}
+node_management: {offline_timeout: 600s, max_nodes: 50}
+advanced: {enable_debug: true}
+"""
 
 
 class Imports(CommandCase):
@@ -90,6 +110,28 @@ class Imports(CommandCase):
         self.assertEqual((kcp.due.byte_order, kcp.due.seq_bytes, found.limits.connections_max), ("little", 0, 5010))
         self.assertEqual(("# mode: " in remarks, "# locate: " in remarks, "hidden" in remarks), (True, True, False))
 
+    def test_majula(self) -> None:
+        """Channels become listeners and peers; other machines need a key for the API."""
+        found, remarks = self.imported("majula", "node.yaml", MAJULA)
+        addresses = ["tcp:29090:interface=127.0.0.1", "udp:0.0.0.0:30090", r"tcp6:29091:interface=\:\:1", "tcp:18080"]
+        self.assertEqual([each.address for each in found.listeners], addresses)
+        self.assertEqual(found.listeners[0].allow, ("1.2.3.4/32", "10.1.0.0/16"))
+        majula = found.majula
+        self.assertEqual(majula.peers, ("tcp://10.0.0.2:29090", "kcp://10.0.0.3:30090"))
+        self.assertEqual((majula.node, majula.token, majula.fragment_bytes), ("n1", "hidden", 2048))
+        self.assertEqual((majula.idle_timeout_s, found.auth.anonymous.enabled), (20, False))
+        for key in ("raft", "signaling_server", "majula_servers", "channels.0.tcp.send_queue_size"):
+            self.assertIn(f"# {key}: ", remarks)
+        self.assertNotIn("hidden", remarks)
+
+    def test_majula_signaling(self) -> None:
+        """The file of its signaling server gives both ports."""
+        found, remarks = self.imported("majula", "signaling.yaml", SIGNALING)
+        web, datagrams = found.listeners
+        self.assertEqual((web.address, datagrams.address), ("tcp:9080", "udp:0.0.0.0:9081"))
+        self.assertEqual((web.majula_signaling.nodes_max, web.majula_signaling.offline_s), (50, 600))
+        self.assertIn("# advanced.enable_debug: ", remarks)
+
     def test_mistakes(self) -> None:
         """They are told with the file and the setting."""
         for server, name, text, words in (
@@ -98,6 +140,9 @@ class Imports(CommandCase):
             ("due", "a.toml", DUE.replace("1m30s", "soon"), "a.toml: network.ws.server.heartbeatInterval: expected"),
             ("due", "a.toml", DUE.replace("seqBytes = 0", "seqBytes = 3"), "seq_bytes"),
             ("cable", "a.yaml", CABLE.replace("2888", "many"), "a.yaml: httpPort"),
+            ("majula", "a.yaml", CABLE, "is this the configuration of Majula"),
+            ("majula", "a.yaml", MAJULA.replace(":29090", ""), "channels.0.listen_addr: expected HOST:PORT"),
+            ("majula", "a.yaml", MAJULA.replace("1.2.3.4", "home"), "ip_whitelist: expected addresses"),
         ):
             with self.assertRaisesRegex(ConfigError, words):
                 self.imported(server, name, text)

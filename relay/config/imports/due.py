@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import Final
 
 from relay.config.imports.old import Json, Old
@@ -13,8 +12,6 @@ PACKET: Final = {
     "byteOrder": ("byte_order", "big"), "routeBytes": ("route_bytes", 2), "seqBytes": ("seq_bytes", 2),
     "heartbeatTime": ("heartbeat_time", False),
 }  # fmt: skip
-UNITS_S: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600}
-_TIME: Final = r"(\d+(?:\.\d+)?)(ms|s|m|h)"
 
 
 def imported(old: Old) -> Json:
@@ -40,7 +37,7 @@ def _listener(old: Old, network: str, packet: Json) -> Json:
     host, _, port = old.take(f"{key}.addr", ":3553").rpartition(":")
     options = packet | {
         "heartbeat": old.take(f"{key}.heartbeatMechanism", "resp"),
-        "heartbeat_s": _seconds(old, f"{key}.heartbeatInterval"),
+        "heartbeat_s": old.seconds(f"{key}.heartbeatInterval", "10s"),
     }
     address = f"tcp:{port}:interface={host}" if host else f"tcp:{port}"
     found: Json = {"name": network, "address": address, "protocols": ["due"], "due": options}
@@ -52,11 +49,3 @@ def _listener(old: Old, network: str, packet: Json) -> Json:
         found |= {"protocols": ["due", "websocket"], "websocket": websocket}
     tls = {"certificate": old.take(f"{key}.certFile", ""), "key": old.take(f"{key}.keyFile", "")}
     return found | {"tls": tls} if any(tls.values()) else found
-
-
-def _seconds(old: Old, key: str) -> float:
-    """A time as Go writes it: ``1m30s``."""
-    text = old.take(key, "10s")
-    if not re.fullmatch(f"({_TIME})+", text):
-        raise ConfigError(f"{key}: expected a time such as 10s")
-    return float(sum(float(number) * UNITS_S[unit] for number, unit in re.findall(_TIME, text)))

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -12,6 +13,8 @@ from relay.errors import ConfigError
 T = TypeVar("T")
 Json = dict[str, Any]
 """Any: as a file has it."""
+UNITS_S: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600}
+_TIME: Final = r"(\d+(?:\.\d+)?)(ms|s|m|h)"
 
 
 class Old:
@@ -31,6 +34,13 @@ class Old:
         except msgspec.ValidationError as error:
             raise ConfigError(f"{key}: {error}") from None
         return found
+
+    def seconds(self, key: str, default: str) -> float:
+        """A time as Go writes it: ``1m30s``. Raises ``ConfigError``."""
+        text = self.take(key, default)
+        if not re.fullmatch(f"({_TIME})+", text):
+            raise ConfigError(f"{key}: expected a time such as 10s")
+        return float(sum(float(number) * UNITS_S[unit] for number, unit in re.findall(_TIME, text)))
 
     def parts(self, key: str) -> list[str]:
         """The keys, or the places in a list, that are directly below ``key``."""

@@ -1,0 +1,126 @@
+"""The YAML of a node of Majula, or of its signaling server."""
+
+from __future__ import annotations
+
+from ipaddress import ip_network
+from typing import Final
+
+from relay.config.imports.old import Json, Old
+from relay.errors import ConfigError
+
+KCP: Final = {"cipher": "null", "smux": False, "error_correction": "10/3"}
+"""As Majula has kcp-go."""
+KEYED: Final = {"auth": {"anonymous": {"enabled": False}}, "api": {"this_machine": "operate"}}
+KEY_NOTE: Final = (
+    "programs on this machine may operate the node without a key (api.this_machine); others need one now: "
+    "`relay key api NAME --role operate`"
+)
+
+
+def imported(old: Old) -> Json:
+    """relay's configuration. Raises ``ConfigError``."""
+    if old.parts("network"):
+        return _signaling_server(old)
+    node, token = old.take("node_id", ""), old.take("token", "")
+    if not node or not token:
+        raise ConfigError("there is no node_id and token, and no network; is this the configuration of Majula?")
+    if token == "default_token":
+        old.notes.append("token: this is the token of Majula's examples, which everybody knows; choose another")
+    listeners, options = _channels(old)
+    for each in old.parts("majula_servers"):
+        port = old.take(f"majula_servers.{each}.port", 0)
+        listeners.append({"name": f"api-{port}", "address": f"tcp:{port}", "protocols": ["majula", "http"]})
+    old.notes.append(f"majula_servers: {KEY_NOTE}")
+    old.notes.append("majula_servers: pages of other origins need `websocket.origins`; /frp and /map are not served")
+    old.drop("signaling_server", "relay asks no signaling server for links; it dials `majula.peers`")
+    old.drop("raft", "groups are keys of relay's cluster, which needs a section `cluster`; their data are not taken")
+    return {"listeners": listeners, "majula": {"node": node, "token": token, **options}, **KEYED}
+
+
+def _channels(old: Old) -> tuple[list[Json], Json]:
+    """The listeners, and what the section ``majula`` has of all channels."""
+    listeners, peers, fragments, silences = [], [], [], []
+    for each in old.parts("channels"):
+        key = f"channels.{each}"
+        kind, over = old.take(f"{key}.type", ""), "kcp" if old.take(f"{key}.protocol", "") == "kcp" else "tcp"
+        fragments.append(old.take(f"{key}.{over}.frame_size", 4096))
+        silences.append(old.take(f"{key}.{over}.inactive_seconds", 10))
+        if kind == "server":
+            listeners.append(_listener(old, key, over))
+        elif kind == "client":
+            host, port = _place(old, f"{key}.remote_addr")
+            peers.append(f"{over}://{host or '127.0.0.1'}:{port}")
+            old.drop(f"{key}.tcp.tls", "relay dials without TLS; have the other node dial a listener with `tls`")
+        else:
+            raise ConfigError(f"{key}.type: expected server or client")
+        old.drop(f"{key}.peer_id")
+        old.drop(f"{key}.{over}.send_queue_size", "what may wait for a link is `slow.queue_bytes_max`")
+        old.drop(f"{key}.{over}.max_connections_per_sec", "`limits.accepts_per_s_max` is for all listeners")
+    options = {
+        "peers": peers, "fragment_bytes": min(max(min(fragments, default=4096), 64), 65_536),
+        "idle_timeout_s": min(max(*silences, 3) if silences else 10, 3600),
+    }  # fmt: skip
+    return listeners, options
+
+
+def _listener(old: Old, key: str, over: str) -> Json:
+    host, port = _place(old, f"{key}.listen_addr")
+    found: Json = {"address": _stream(host, port), "protocols": ["majula"]}
+    if over == "kcp":
+        found |= {"address": f"udp:{host or '0.0.0.0'}:{port}", "transport": "kcp", "kcp": dict(KCP)}
+    elif old.parts(f"{key}.tcp.tls"):
+        files = {"certificate": "cert_file", "key": "key_file"}
+        found["tls"] = {name: old.take(f"{key}.tcp.tls.{each}", "") for name, each in files.items()}
+    allowed = [_network(f"{key}.{over}.ip_whitelist", each) for each in old.texts(f"{key}.{over}.ip_whitelist")]
+    return found | {"allow": allowed} if allowed else found
+
+
+def _signaling_server(old: Old) -> Json:
+    host = old.take("network.host", "0.0.0.0")
+    options = {
+        "nodes_max": old.take("node_management.max_nodes", 1000),
+        "offline_s": old.seconds("node_management.offline_timeout", "5m"),
+    }
+    listeners = [
+        {
+            "name": "signaling", "address": _stream(host, old.take("network.http_port", 8080)),
+            "protocols": ["majula-signaling", "http"], "majula_signaling": options,
+        },
+        {
+            "name": "addresses", "address": f"udp:{host}:{old.take('network.udp_port', 8081)}", "transport": "stun",
+            "protocols": ["majula-signaling"],
+        },
+    ]  # fmt: skip
+    old.notes.append(f"network: {KEY_NOTE}; nodes add ?api_key=KEY to their signaling_server.url")
+    old.drop("server")
+    old.drop("node_management.cleanup_interval")
+    old.drop("websocket", "pings follow `timing.heartbeat_s`; sizes are in `limits`")
+    old.drop("security", "pages of other origins need `websocket.origins`; rates are in `limits`")
+    old.drop("monitoring", "Prometheus reads the metrics at /metrics")
+    old.drop("logging", "the log has the settings `log`")
+    return {"listeners": listeners, **KEYED}
+
+
+def _place(old: Old, key: str) -> tuple[str, int]:
+    host, colon, port = old.take(key, "").rpartition(":")
+    if not colon or not (port.isascii() and port.isdecimal() and len(port) <= 5):
+        raise ConfigError(f"{key}: expected HOST:PORT")
+    return "127.0.0.1" if host == "localhost" else host, int(port)
+
+
+def _stream(host: str, port: int) -> str:
+    if host in ("", "0.0.0.0"):
+        return f"tcp:{port}"
+    plain = host.strip("[]").replace(":", "\\:")
+    return f"{'tcp6' if ':' in host else 'tcp'}:{port}:interface={plain}"
+
+
+def _network(key: str, text: str) -> str:
+    """Majula compares beginnings: ``10.0.`` is a network."""
+    parts = text.rstrip(".").split(".")
+    if text.endswith(".") and len(parts) < 4:
+        text = ".".join([*parts, "0", "0", "0"][:4]) + f"/{8 * len(parts)}"
+    try:
+        return str(ip_network(text, strict=False))
+    except ValueError:
+        raise ConfigError(f"{key}: expected addresses, or networks such as 10.0.0.0/8; got {text!r}") from None
