@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+import sys
 from contextlib import closing
 from http.client import HTTPConnection
 from typing import Any
@@ -235,6 +236,17 @@ class Packages(WebCase):
         self.assertIn("limits.pending_pulls_max", ann.send(rpc("whoami", node="node2"))[0]["detail"])
         far.send(kinds.REPLY, "", {"id": "node2"}, seq=far.take(kinds.PULL)[0].seq)
         self.assertEqual(ann.take()[0]["result"], {"id": "node2"})
+
+    def test_deep(self) -> None:
+        """JSON that is nested as deep as can just be read costs its receivers nothing."""
+        ann, eve = self.socket("/majula/ws/ann"), self.core.guest("eve")
+        ann.send({"method": "SUBSCRIBE", "topic": "t"})
+        for depth in (99, 100, *range(sys.getrecursionlimit() - 150, sys.getrecursionlimit())):
+            body = b'{"a":%b%b}' % (b"[" * depth, b"]" * depth)
+            eve.send(kinds.PUBLISH, "t", body, codec=kinds.JSON)
+            self.assertEqual(["args" in each for each in ann.take()], [depth < 100])
+        said = ann.send(b'{"method":"PUBLISH","topic":"t","args":{"a":%b%b}}' % (b"[" * 100, b"]" * 100))
+        self.assertIn("at most 100 levels", said[0]["result"]["error"])
 
     def test_ends(self) -> None:
         """A second connection with an id closes the first; QUIT closes, too."""

@@ -110,7 +110,8 @@ class Requests(SignalingCase):
         eve.send(kinds.PULL, "$direct.call", {"user": "b", "ways": ["majula"], "info": {"invoke_id": "i1"}})
         self.assertEqual(b.take()[0]["from"], "eve")
         b.send(response("eve"))
-        (signal,) = eve.take(kinds.PUSH)
+        signal, end = eve.take(kinds.PUSH)
+        self.assertEqual((signal.name, end.name), ("$direct.signal", "$direct.end"))
         self.assertEqual(json.loads(signal.body.partition(b" ")[2]), response("eve")["data"])
 
     def test_accepted_and_silent(self) -> None:

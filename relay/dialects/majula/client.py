@@ -85,6 +85,7 @@ class Client(Machine):
         """As ``Machine``."""
         try:
             package = msgspec.json.decode(data, type=Package)
+            packages.shallow([package.args, package.result])
         except packages.UNREADABLE as error:
             self._done(Package(""), errors.BadBody(f"the package cannot be read: {error}"))
             return NOTHING

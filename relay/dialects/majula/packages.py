@@ -7,7 +7,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, TypeVar
 
 import msgspec
 from msgspec import Meta
@@ -19,9 +19,12 @@ from relay.dialects.majula.entry import check_id
 from relay.wire import kinds
 from relay.wire.message import Fields, Message
 
+T = TypeVar("T")
 Args = dict[str, Any]
 """Any: JSON."""
 UNREADABLE: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
+DEPTH_MAX: Final = 100
+"""Of JSON. What could just be read could not be written again inside of a package, at the cost of its receiver."""
 
 
 class Package(msgspec.Struct, omit_defaults=True):
@@ -56,10 +59,21 @@ def encoded(package: Package) -> bytes:
     return msgspec.json.encode(package)
 
 
+def shallow(value: T) -> T:
+    """``value``, which is JSON. Raises ``msgspec.DecodeError`` if it has more than ``DEPTH_MAX`` levels."""
+    level: list[object] = [value]
+    for _ in range(DEPTH_MAX + 1):
+        inner = [each.values() if isinstance(each, dict) else each for each in level if isinstance(each, dict | list)]
+        if not inner:
+            return value
+        level = [each for some in inner for each in some]
+    raise msgspec.DecodeError(f"at most {DEPTH_MAX} levels of JSON are allowed")
+
+
 def object_in(text: bytes | str) -> Args | None:
     """The JSON object that ``text`` is, if it is one."""
     try:
-        return msgspec.json.decode(text, type=Args)
+        return shallow(msgspec.json.decode(text, type=Args))
     except UNREADABLE:
         return None
 
@@ -68,7 +82,7 @@ def value_of(message: Message) -> object:
     """A body as a part of JSON: its value, else its text, else its bytes, which become base64."""
     try:
         if message.codec in (kinds.JSON, kinds.WAMP):
-            return msgspec.json.decode(message.body)
+            return shallow(msgspec.json.decode(message.body))
         return message.body.decode() if message.body else None
     except UNREADABLE:
         return message.body or None

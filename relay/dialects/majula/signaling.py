@@ -4,7 +4,7 @@
     register ───────────────────────────────▶ hello: its id is the user
     request_kcp_connection ─▶ $direct.call ─▶ $direct.ring ─────────────────▶ request_kcp_connection
     kcp_connection_response ◀─ push ◀──────── accepted, then $direct.signal ◀─ kcp_connection_response
-                              $direct.end
+                                              $direct.end
 
 So an answer reaches the node that has asked and no other, and ``from`` is the id that was registered, whatever a node
 writes there. ``reflected`` is the server's part over UDP.
@@ -207,7 +207,10 @@ class Signaling(Machine):
         seq, _, call = found[0]
         del self._rung[seq]
         signal = b"%b %b" % (call.encode(), msgspec.json.encode(said))
-        return write(kinds.REPLY, Accepted((WAY,)), seq), self._pull("$direct.signal", signal, kinds.TEXT)
+        return (
+            write(kinds.REPLY, Accepted((WAY,)), seq), self._pull("$direct.signal", signal, kinds.TEXT),
+            self._pull("$direct.end", call.encode(), kinds.TEXT),
+        )  # fmt: skip
 
     # --- from the core ----------------------------------------------------------------------------------------------
 
@@ -238,6 +241,8 @@ class Signaling(Machine):
             asked = self._asked[key]
             asked.call, asked.accepted_s = read(answer, Ring).call, self.setting.wall()
             self._watch()
+        elif answer.body.startswith(b"{"):
+            self._end(read(answer, Ring).call)  # its response has come before it was accepted
 
     def _signalled(self, push: Message) -> None:
         """Only the core sends names that begin with $, and only for a call that this session is in."""
@@ -252,9 +257,10 @@ class Signaling(Machine):
             except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
                 return  # a signal of another way
             said.from_node_id, said.to_node_id = self._me.node_id, push.sender.user
-            if self._asked.pop((push.sender.user, said.invoke_id), None) is not None:
+            asked = self._asked.pop((push.sender.user, said.invoke_id), None)
+            if asked is not None:
                 self._write(RESPONSE, push.sender.user, said)
-                self._end(call.decode())
+                self._end(asked.call)
 
     def _watch(self) -> None:
         """A client of relay's may accept a call and then say nothing."""

@@ -18,7 +18,7 @@ from relay.admin.desk import Caller
 from relay.config.auth import Permit
 from relay.core.agent import SEQ
 from relay.core.permissions import Permissions
-from relay.dialects.majula.packages import UNREADABLE, Args, texts
+from relay.dialects.majula.packages import UNREADABLE, Args, shallow, texts
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -112,6 +112,6 @@ def _value(pair: bytes) -> object:
     found = msgspec.json.decode(pair)
     text = found.get("value", found.get("data", ""))
     try:
-        return msgspec.json.decode(text)
+        return shallow(msgspec.json.decode(text))
     except UNREADABLE:
         return text

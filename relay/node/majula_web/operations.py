@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final
 
 import attrs
-from msgspec import UNSET
+from msgspec import UNSET, DecodeError
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
@@ -106,7 +106,10 @@ class Operations:
                 return await self.built_in(caller, function, args)
             raise
         result = next((each for each in (called.body, called.text, called.data) if each is not UNSET), None)
-        why = packages.error_in(result)
+        try:
+            why = packages.error_in(packages.shallow(result))
+        except DecodeError as error:
+            why = f"the result: {error}"
         if why is not None:
             raise errors.Refused(why)
         return result
