@@ -136,8 +136,8 @@ def _text(shape: inspect.StructType) -> str:
 
 
 def _title(paths: list[str]) -> str:
-    """A section is called by its outermost path."""
-    path = min(paths, key=lambda each: each.count("."))
+    """A section is called by its outermost path; permissions by the outermost in ``auth``, where they belong."""
+    path = min(paths, key=lambda each: (not each.startswith("auth."), each.count(".")))
     return f"`{path}`" if path else "At the top"
 
 

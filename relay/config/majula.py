@@ -45,3 +45,6 @@ class Majula(Section, frozen=True, kw_only=True):
     nodes_max: Annotated[Positive, Meta(description="nodes that relay knows of")] = 256
     links_max: Annotated[Positive, Meta(description="links that relay knows of; also the limit of its own")] = 2048
     topics_max: Annotated[Positive, Meta(description="topics of one node, relay included; also its functions")] = 1000
+    seen_max: Annotated[
+        Positive, Meta(description="messages, and registers, that relay remembers in order to drop their copies")
+    ] = 100_000

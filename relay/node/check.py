@@ -35,6 +35,7 @@ from relay.dialects.table import CABLE, GRPC, JANUS, MQTT, PROXY, RELAY, SIGNALI
 from relay.errors import BadName, ConfigError, Denied
 from relay.node.check_nodes import check_cluster, check_mesh, check_registry
 from relay.node.endpoints import endpoint
+from relay.node.majula.check import check_majula
 from relay.protocols.kcp_endpoint import cipher_for, options_of
 from relay.protocols.quic_endpoint import check_package
 from relay.protocols.tls import context_of
@@ -59,7 +60,7 @@ def problems(config: Config) -> list[str]:
     checks = (
         _listeners, _anonymous, _certificates, _authentication, _channels, _queues, _schedules, _webhooks,
         check_cluster, _redis, check_mesh, check_registry, _tracing, _numbers, _workers, _proxy, _others,
-        _turn, _tunnels, _brokers, _due_cluster,
+        _turn, _tunnels, _brokers, _due_cluster, check_majula,
     )  # fmt: skip
     for check in checks:
         found += check(config)

@@ -12,9 +12,10 @@ from relay.node.core import Core
 
 
 class Clients(Capability):
-    """``gate`` has all their connections."""
+    """``gate`` has all their connections. ``common``: by protocol, what its connections share."""
 
     def __init__(self, node: Capabilities) -> None:
+        self.common: dict[str, object] = {}
         core = node[Core]
         self.gate = Gate(core.hub, core.router, core.sessions, node[Authenticators].identify)
         self.gate.listeners(node.config.listeners)

@@ -165,6 +165,7 @@ class Listeners(Capability, MultiService):
             equip(service.entrance, self._node)
         if not {"relay", "websocket"}.isdisjoint(listener.protocols) and listener.transport == "stream":
             service.entrance.carriers = self._node[Tunneling].greeting
+        service.entrance.common = self._node[Clients].common
         service.entrance.on_refused = administration.refusals.page(listener.label)
         if listener.secure is not None:
             service.entrance.identity = load_identity(Path(config.data))

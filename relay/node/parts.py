@@ -52,6 +52,10 @@ def capabilities(config: Config, place: Place | None = None) -> Iterator[type[Ca
         from relay.node.due.capability import DueMember
 
         yield DueMember
+    if config.majula.token:
+        from relay.node.majula.capability import MajulaNode
+
+        yield MajulaNode
     if config.rooms.classes:
         from relay.node.rooms import GameRooms
 

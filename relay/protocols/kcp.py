@@ -27,6 +27,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay.config.kcp import Kcp
+from relay.dialects.table import MAJULA
 from relay.protocols.datagram_port import DatagramPort
 from relay.protocols.datagrams import Address, Batch, DatagramSocket, address_of
 from relay.protocols.deadlines import GRAIN_S, Deadlines
@@ -182,7 +183,9 @@ class KcpPort(DatagramPort):
         if self.closing or self._unproven >= self._settings.unproven_max or conv in self._convs:
             return None
         address = address_of(place)
-        carried = first if self._settings.smux and first in SMUX_VERSIONS else 0
+        # Majula's first byte is 2, as that of smux 2 is.
+        with_smux = self._settings.smux and MAJULA not in self.factory.entrance.listener.protocols
+        carried = first if with_smux and first in SMUX_VERSIONS else 0
         protocol = self._carrier(carried, address) if carried else self.factory.buildProtocol(address)
         if protocol is None:
             return None

@@ -13,6 +13,7 @@ from twisted.trial.unittest import SynchronousTestCase
 import relay
 from relay.config import Config
 from relay.config.cluster import Cluster, ClusterPeer
+from relay.config.majula import Majula
 from relay.config.mesh import Mesh
 from relay.config.redis import Redis
 from relay.config.rooms import Rooms
@@ -97,7 +98,8 @@ class CapabilitiesTests(SynchronousTestCase):
         rows = re.findall(r"^\| `(\w+)` \| `node/", text, re.MULTILINE)
         peers = (ClusterPeer(node=1, address="tcp:a:1"),)
         cluster = Cluster(name="c", node=1, listen="tcp:1", peers=peers)
-        config = Config(redis=Redis(), cluster=cluster, mesh=Mesh(secret="s"))
+        config = Config(redis=Redis(), cluster=cluster, mesh=Mesh(secret="s"), majula=Majula(token="t"))
         anything: Any = (None,)  # Any: only whether a section is there is looked at
         config = replace(config, registry=anything, bus=anything, bridges=anything, rooms=Rooms(classes=("a:B",)))
+        config = replace(config, due_cluster=anything)
         self.assertEqual(rows, [each.__name__ for each in capabilities(config, Place(0, 2, Sockets(2)))])

@@ -3,4 +3,7 @@
 names      topics, services and clients as relay's names
 frames     the messages of a link, in fragments; the register
 link       one connection to a neighbour
+network    the node, which all links share; its parts are ``neighbours``, ``routes`` and ``offers``
+member     another node as a client of the core
+own        the functions that every node has
 """

@@ -1,6 +1,6 @@
 """One connection to a neighbour, accepted or dialled: fragments and the register.
 
-    bytes ─▶ fragments ─▶ Frame ─▶ the first: Network.admit │ all others: Network.receive
+    bytes ─▶ fragments ─▶ Frame ─▶ the first: Network.check │ all others: Network.receive
 
 The core sees a session that may do nothing: it has the limits, the outbox and the time-outs of any connection. What
 the messages mean is the matter of the one ``Network`` that all links of a process share.
@@ -36,8 +36,11 @@ class Network(Protocol):
     def greeting(self) -> Frame:
         """A new register of this node."""
 
-    def admit(self, link: Link, register: Frame) -> None:
-        """Take ``link`` as one to the node that ``register`` proves. Raises ``RemoteProtocolError``."""
+    def check(self, link: Link, register: Frame) -> None:
+        """Raises ``RemoteProtocolError`` unless ``register`` lets ``link`` in."""
+
+    def joined(self, link: Link) -> None:
+        """The core has admitted it, too."""
 
     def receive(self, link: Link, frame: Frame) -> None:
         """A message of an admitted link."""
@@ -47,7 +50,7 @@ class Network(Protocol):
 
 
 class Link(Framed[None]):
-    """``peer``: the neighbour's id while the link is admitted, else ''."""
+    """``peer``: the neighbour's id, once it has registered. ``heard``: it has accepted our register, too."""
 
     name = MAJULA
 
@@ -56,7 +59,8 @@ class Link(Framed[None]):
         self.peer = ""
         self._network: Network | None = setting.common.get(MAJULA)
         self._fragments = bytearray()
-        self._ended = False
+        self._admitted = False
+        self.heard = False
 
     def write(self, frame: Frame) -> None:
         """Send a message."""
@@ -90,21 +94,25 @@ class Link(Framed[None]):
         if fragment[0] == MORE or not self._fragments:
             return NOTHING
         frame, self._fragments = frames.read(bytes(self._fragments)), bytearray()
-        if self.peer:
+        if self._admitted:
+            self.heard = True
             network.receive(self, frame)
-        elif not self._ended:
-            network.admit(self, frame)
+        elif not self.peer:
+            network.check(self, frame)
+            self.peer = frame.source
             return (hello(Login(client=f"majula link {self.peer}", silence_s=network.options.idle_timeout_s)),)
         return NOTHING
 
     def send(self, shared: Shared, key: str | None = None, flags: int = 0) -> None:
-        """Of what the core has to say only its goodbye counts."""
-        if shared.message.kind == kinds.GOODBYE:
+        """Of what the core has to say only welcome and goodbye count."""
+        if shared.message.kind == kinds.WELCOME and self._network is not None:
+            self._admitted = True
+            self._network.joined(self)
+        elif shared.message.kind == kinds.GOODBYE:
             self.closed()
 
     def closed(self) -> None:
         """As ``Machine``."""
-        self._ended = True
-        if self.peer and self._network is not None:
+        if self._admitted and self._network is not None:
+            self._admitted = False
             self._network.lost(self)
-            self.peer = ""

@@ -18,6 +18,7 @@ What comes of a text may be empty or too long: the core refuses that.
 from __future__ import annotations
 
 from typing import Final
+from urllib.parse import unquote
 
 from relay.wire.names import to_name, to_text
 
@@ -47,7 +48,7 @@ def procedure_of(provider: str, function: str) -> str:
 def service_of(procedure: str) -> tuple[str, str] | None:
     """Provider and function that ``procedure`` is."""
     first, dot, rest = procedure.partition(".")
-    found = (to_text(first), to_text(f".{rest}")[1:]) if dot else (INIT, to_text(first))
+    found = (unquote(first), unquote(rest)) if dot else (INIT, unquote(first))
     return found if procedure_of(*found) == procedure else None
 
 

@@ -1,0 +1,242 @@
+"""relay as one node of a Majula network, without I/O.
+
+    Link ─▶ receive ─┬─ heartbeat, cost ─▶ Neighbours, Routes
+                     ├─ a flood ─▶ the other links, and the Member of its source
+                     ├─ for another node ─▶ the next hop
+                     └─ for this node ─▶ the Member of its source ─▶ the core
+
+Nothing waits for a route: without one a call fails at once, and any other message is dropped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from msgspec.structs import replace
+
+from relay.dialects.majula import frames
+from relay.dialects.majula.frames import Frame
+from relay.dialects.majula.member import Member
+from relay.dialects.majula.neighbours import Neighbours, Seen
+from relay.dialects.majula.offers import Offers
+from relay.dialects.majula.own import rfc3339
+from relay.dialects.majula.routes import LinkSet, Routes
+from relay.errors import BadBody
+
+if TYPE_CHECKING:
+    from relay.config.majula import Majula
+    from relay.dialects.machine import Setting
+    from relay.dialects.majula.link import Link
+
+COPIES_S: Final = 5.0
+"""A copy of a message comes within this time."""
+DIRECT: Final = frozenset((frames.HEARTBEAT, frames.COST_REQUEST, frames.COST_ACK, frames.HELLO, frames.REGISTER))
+
+
+class Home(Protocol):
+    """The relay that is this node."""
+
+    setting: Setting
+
+    def now(self) -> float:
+        """Seconds of a steady clock."""
+
+    def serve(self, member: Member) -> None:
+        """Give ``member`` a connection to the core."""
+
+    def topics(self) -> Collection[str]:
+        """Those that relay wants."""
+
+    def services(self) -> Collection[tuple[str, str]]:
+        """Providers and functions of relay's own."""
+
+
+class Network:
+    """``identity``: of the links' sessions. ``members``: by node. ``invoke_ids``: for this node's calls."""
+
+    def __init__(self, options: Majula, home: Home, identity: Any) -> None:  # Any: the core's Identity
+        self.options = options
+        self.home = home
+        self.identity = identity
+        self.members: dict[str, Member] = {}
+        self.neighbours = Neighbours(options)
+        self.routes = Routes(options.node, options.idle_timeout_s, options.links_max)
+        self.seen = Seen(COPIES_S, options.seen_max)
+        # Other nodes remember numbers beyond our restart: counting from the time keeps them new.
+        start = int(home.setting.wall() * 1e6)
+        self.invoke_ids = count(start)
+        self._numbers = count(start)
+        self._versions = count(start // 1000)
+        self._offers = Offers(options.node)
+
+    def send(self, node: str, frame: Frame) -> bool:
+        """Send a message of this node's; False: there is no way. Until a route is known, it goes back the way that the
+        node's last message came."""
+        member = self.members.get(node)
+        link = self.neighbours.newest.get(self.routes.hops.get(node) or (member.came_by if member else ""))
+        if link is not None:
+            frame.to, frame.ttl = node, frames.TTL
+            self._write(link, self._own(frame))
+        return link is not None
+
+    def tick(self) -> None:
+        """A second has passed. A member whose session the core has ended begins anew."""
+        self.members = {node: each for node, each in self.members.items() if not each.ended}
+        self._find()
+        self._meet()
+        if self.neighbours.newest:
+            self._beat(list(self.neighbours))
+            self._announce()
+
+    # --- for links --------------------------------------------------------------------------------------------------
+
+    def greeting(self) -> Frame:
+        """A new register of this node."""
+        setting = self.home.setting
+        nonce = int.from_bytes(setting.random_bytes(8)) >> 1
+        return frames.register(self.options.node, str(self.options.token), int(setting.wall()), nonce)
+
+    def check(self, link: Link, register: Frame) -> None:
+        """Raises ``RemoteProtocolError`` unless ``register`` lets ``link`` in."""
+        self.neighbours.check(link, register, self.home.setting.wall(), self.home.now())
+
+    def joined(self, link: Link) -> None:
+        """It is admitted."""
+        self.neighbours.add(link)
+        self._find()
+        self._beat([link])
+        self._offers.repeat()
+        self._announce()
+
+    def lost(self, link: Link) -> None:
+        """It has ended."""
+        self.neighbours.remove(link)
+        self._find()
+
+    def receive(self, link: Link, frame: Frame) -> None:
+        """A message of an admitted link. ``LastSender`` counts for nothing: the link says who that is."""
+        try:
+            if frame.type in DIRECT:
+                self._direct(link, frame)
+            elif not frame.source or frame.source == self.options.node or self._is_copy(frame):
+                return
+            elif frame.type in frames.FLOODED:
+                self._flood(frame, link.peer)
+                self._deliver(link, frame)
+            elif frame.to == self.options.node:
+                self._arrived(link, frame)
+            elif frame.route == self.options.node:
+                self._forward(frame)
+        except BadBody as error:
+            self.home.setting.warn("majula unreadable", f"majula: a message from {link.peer!r} is dropped: {error}")
+
+    # --- inside -----------------------------------------------------------------------------------------------------
+
+    def _direct(self, link: Link, frame: Frame) -> None:
+        if frame.type == frames.COST_REQUEST:
+            self._write(link, self._own(Frame(frames.COST_ACK, frame.data, to=link.peer, ttl=1)))
+        elif frame.type == frames.COST_ACK:
+            self.neighbours.measure(link, frame.data, self.home.now())
+            self._meet()
+        elif frame.type == frames.HEARTBEAT:
+            before = self.routes.hops
+            if not self.routes.hear(link.peer, frames.inside(frame, LinkSet), self.home.now()):
+                limit = self.options.links_max
+                self.home.setting.warn("majula links", f"majula: links beyond {limit} are ignored (majula.links_max)")
+            self._find()
+            self._meet()
+            if not self.routes.hops.keys() <= before.keys():
+                self._offers.repeat()
+
+    def _is_copy(self, frame: Frame) -> bool:
+        """The content counts, too: a node that was restarted counts from 0 again."""
+        key = frame.source, frame.version_seq, frame.type, frame.to, frame.invoke_id, frame.data
+        return self.seen.again((key, *(frame.bundle_to or ())), self.home.now())
+
+    def _arrived(self, link: Link, frame: Frame) -> None:
+        """A bundle's other receivers get one message for each next hop."""
+        me = self.options.node
+        by_hop: dict[str, list[str]] = {}
+        for node in dict.fromkeys(frame.bundle_to or ()):
+            if node in self.routes.hops:
+                by_hop.setdefault(self.routes.hops[node], []).append(node)
+        for hop, nodes in by_hop.items():
+            if len(nodes) == 1:
+                self._write(self.neighbours.newest[hop], replace(frame, bundle_to=None, to=nodes[0], ttl=frames.TTL))
+            else:
+                self._write(self.neighbours.newest[hop], replace(frame, bundle_to=nodes, to=hop, ttl=1))
+        if not frame.bundle_to or me in frame.bundle_to:
+            self._deliver(link, frame)
+
+    def _forward(self, frame: Frame) -> None:
+        hop = self.routes.hops.get(frame.to)
+        frame.ttl = min(frame.ttl, frames.TTL) - 1
+        if hop is not None and frame.ttl > 0:
+            self._write(self.neighbours.newest[hop], frame)
+
+    def _deliver(self, link: Link, frame: Frame) -> None:
+        member = self._member(frame.source)
+        if member is not None and not member.ended:
+            member.came_by, member.heard_s = link.peer, self.home.now()
+            member.hear(frame)
+
+    def _member(self, node: str) -> Member | None:
+        member = self.members.get(node)
+        if member is None:
+            if len(self.members) >= self.options.nodes_max:
+                limit = self.options.nodes_max
+                self.home.setting.warn("majula nodes", f"majula: nodes beyond {limit} are ignored (majula.nodes_max)")
+                return None
+            member = self.members[node] = Member(node, self)
+            self.home.serve(member)
+        return member
+
+    def _find(self) -> None:
+        """Renew the routes. A node's member ends with its route; one that never had any, when the node falls silent."""
+        now_s, routes = self.home.now(), self.routes
+        routes.own = self.neighbours.costs()
+        routes.find(now_s)
+        for node, member in list(self.members.items()):
+            if node not in routes.hops and (member.routed or now_s - member.heard_s > self.options.idle_timeout_s):
+                del self.members[node]
+                member.leave()
+            elif node in routes.hops:
+                member.routed = True
+
+    def _meet(self) -> None:
+        """Each node with a route gets a member. Apart from ``_find``, which the core calls in the middle of things."""
+        for node in self.routes.hops:
+            member = self._member(node)
+            if member is not None:
+                member.routed = True
+
+    def _beat(self, links: list[Link]) -> None:
+        unix_s, now_s = self.home.setting.wall(), self.home.now()
+        time = rfc3339(unix_s)
+        beat = self._own(frames.carrying(frames.HEARTBEAT, self.routes.told(next(self._versions), time, now_s)))
+        beat.ttl = 1
+        probe = str(int(unix_s * 1e9))
+        for link in links:
+            self.neighbours.probe(link, probe, now_s)
+            self._write(link, self._own(Frame(frames.COST_REQUEST, probe, to=link.peer, ttl=1)))
+            self._write(link, beat)
+
+    def _announce(self) -> None:
+        for frame in self._offers.due(self.home.topics(), self.home.services()):
+            self._flood(self._own(frame), "")
+
+    def _flood(self, frame: Frame, came_by: str) -> None:
+        frame.ttl = 1
+        for node, link in list(self.neighbours.newest.items()):
+            if node not in (came_by, frame.source):
+                self._write(link, frame)
+
+    def _own(self, frame: Frame) -> Frame:
+        frame.source, frame.version_seq = self.options.node, next(self._numbers)
+        return frame
+
+    def _write(self, link: Link, frame: Frame) -> None:
+        frame.last_sender, frame.route = self.options.node, link.peer if frame.to else ""
+        link.write(frame)
