@@ -198,10 +198,12 @@ def add_transport(config: dict[str, Any], urls: dict[str, str], at: Path, name: 
 def node(
     reactor: str = "auto", jwt: bool = False, prepare: Callable[[Path], None] | None = None, transport: str = "tcp",
     source: Path | None = None, workers: int = 1, more: dict[str, object] | None = None,
+    addresses: dict[str, str] | None = None, pure: bool = False,
 ) -> Iterator[Server]:  # fmt: skip
     """A relay node of this installation, or of the checkout ``source``. ``prepare(data)`` is called before, with its
     data directory's name; ``transport``: with a listener for this one, too. Several ``workers`` may use all cores.
-    ``more``: sections that replace those of its configuration."""
+    ``more``: sections that replace those of its configuration; ``addresses``: of the listeners there. ``pure``: without
+    compiled code."""
     with folder() as at:
         config, urls = node_config(at, reactor, jwt)
         add_transport(config, urls, at, transport)
@@ -213,10 +215,12 @@ def node(
             config["listeners"][0]["protocols"] = ["relay"]  # which all revisions know
             config["listeners"][2]["protocols"] = ["http", "websocket"]
             argv = ["env", f"PYTHONPATH={source}", *argv]
+        if pure:
+            argv = ["env", "RELAY_PURE=1", *argv]
         if workers > 1:
             config["workers"] = workers
         (at / "relay.json").write_text(json.dumps(config | (more or {})))
-        with Server(argv, urls, at, pinned=workers == 1) as server:
+        with Server(argv, addresses or urls, at, pinned=workers == 1) as server:
             while workers > 1 and not _ready(urls["ws"]):
                 time.sleep(0.05)
             yield server

@@ -28,7 +28,7 @@ RAFT = "raft"
 ENGINE = "engine"
 CLUSTER_SHARE = 0.4
 """Of ``--seconds`` for each of the ten measurements of a round."""
-FIGURES = ("history", "recovery", "queues", "api", "proxy", "rooms", "turn", "tunnel", "files", "cluster")
+FIGURES = ("history", "recovery", "queues", "api", "proxy", "rooms", "turn", "tunnel", "files", "cluster", "dialects")
 """Measured in this process, not by a load generator; so is ``durable`` when it starts its own node."""
 WORKLOADS = """\b
 echo             calls to a handler in the node
@@ -46,6 +46,7 @@ queues           a start with 100 000 queues of one message each
 api              publish over HTTP, and in batches, beside the protocol
 proxy            the reverse proxy beside HAProxy and nginx; needs wrk
 rooms            16 players: processor time, and delay on a bad network
+dialects         due, Teleport and Cable beside relay's own protocol
 tunnel           bytes and requests through a tunnel with TLS; needs wrk
 files            2 GiB from client to client, and with ten kills
 turn             datagrams through TURN, memory of --connections allocations;
@@ -70,7 +71,7 @@ raft             writes to a cluster of three, 1, 100 and 1000 (or --window)
 @click.option("--channels", type=click.IntRange(1), help="Number of channels, for the workload channels.")
 @click.option("--payload", type=click.IntRange(16), help="Size of a message's body in bytes.")
 @click.option("--seconds", type=FiniteRange(0.1), default=5.0, show_default=True)
-@click.option("--rounds", type=click.IntRange(1, 100), default=3, show_default=True, help="For raft and cluster.")
+@click.option("--rounds", type=click.IntRange(1, 100), default=3, show_default=True, help="For those that compare.")
 @click.option("--warmup", type=FiniteRange(0), default=1.0, show_default=True)
 @click.option("--processes", type=click.IntRange(1, 64), default=1, show_default=True, help="Load processes.")
 @click.option("--token", help="Bearer token for the sessions.")
@@ -172,6 +173,10 @@ def _figures(
         from relay.bench import cluster
 
         found = cluster.measure(reactor, seconds * CLUSTER_SHARE, given["rounds"])
+    elif workload == "dialects":
+        from relay.bench import dialects
+
+        found = dialects.measure(reactor, seconds, given["rounds"], given["connections"] or dialects.CONNECTIONS)
     elif workload == "queues":
         found = stored.queues(reactor)
     elif workload == "turn":

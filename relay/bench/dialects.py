@@ -1,0 +1,180 @@
+"""What calls of due and Teleport, and messages of Cable, cost a node beside the same in relay's own protocol.
+
+The load is the same for all: frames that were made before, sent by each connection in turn, then the same bytes
+expected back each time. Each comparison has three sides, measured in turns: the dialect, relay's protocol on the same
+node, and relay's protocol on a node without compiled code. A figure is the median of the rounds.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import statistics
+import time
+from collections.abc import Callable, Iterator
+from typing import Final
+
+import attrs
+
+from relay.bench.ports import free_port
+from relay.bench.server import Server, cores, cpu_s, node, pin
+from relay.bench.target import Figure
+from relay.config.due import Due
+from relay.dialects.due.frames import Form
+from relay.dialects.teleport import frames
+from relay.errors import ConfigError
+from relay.wire import cable, kinds
+from relay.wire.binary import encode_stream
+from relay.wire.handshake import Hello, write
+from relay.wire.message import Message
+
+CONNECTIONS: Final = 100
+WINDOWS: Final = (1, 16)
+"""With one in flight the kernel has most of the work, with 16 the protocol."""
+ROUND_SHARE: Final = 0.1
+"""Of ``--seconds`` for each measurement of a round."""
+WAIT_S: Final = 60.0
+READ_BYTES: Final = 65_536
+ECHO: Final = "bench.echo"
+OPTIONS: Final[dict[str, dict[str, object]]] = {
+    "relay": {}, "due": {"due": {"routes": [{"route": 1, "name": ECHO}]}}, "teleport": {}, "cable": {},
+}  # fmt: skip
+
+
+@attrs.frozen
+class Speech:
+    """``greeting(user)`` begins a connection, and is answered. ``frame(seq, body, user)`` comes back with ``body`` at
+    its end: as the answer, or at that user."""
+
+    protocol: str
+    frame: Callable[[int, bytes, str], bytes]
+    greeting: Callable[[str], bytes] = lambda user: b""
+
+
+def _hello(user: str) -> bytes:
+    return kinds.PREFACE + encode_stream(write(kinds.HELLO, Hello(user=user)))
+
+
+def _connect(user: str) -> bytes:
+    texts = b"".join(map(cable.text, (user, "bench", "")))
+    return cable.packet(cable.CONNECT, b"\1" + texts + cable.NO_PROPERTIES)
+
+
+CALL: Final = Speech("relay", lambda seq, body, _: encode_stream(Message(kinds.PULL, ECHO, body, seq=seq)), _hello)
+PUSH: Final = Speech(
+    "relay", lambda _, body, user: encode_stream(Message(kinds.PUSH, "m", body, fields={kinds.USER: user})), _hello
+)
+DUE: Final = Speech("due", lambda seq, body, _: Form(Due()).head_of(1, seq, len(body)) + body)
+TELEPORT: Final = Speech(
+    "teleport",
+    lambda seq, body, _: frames.write(frames.V6, frames.Frame(frames.CALL, b"%d" % seq, "/bench/echo", ord("s"), body)),
+)
+CABLE: Final = Speech(
+    "cable", lambda _, body, user: cable.packet(cable.MESSAGE, b"\0" + cable.properties({cable.USER: user}) + body),
+    _connect,
+)  # fmt: skip
+COMPARED: Final = (
+    ("due request", DUE, CALL, 128, 0.85), ("Teleport call", TELEPORT, CALL, 581, 0.85),
+    ("Cable message", CABLE, PUSH, 128, 0.8),
+)  # fmt: skip
+"""Name, the dialect, relay's own, bytes of a body, and the ratio that is to be reached."""
+
+
+def measure(reactor: str, seconds: float, rounds: int, connections: int = CONNECTIONS) -> list[Figure]:
+    """The figures, of nodes that are started for them."""
+    usable = set(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else set()
+    figures = []
+    with serving(reactor) as compiled, serving(reactor, pure=True) as pure:
+        pin(cores()[1])
+        try:
+            for window in WINDOWS:
+                for name, dialect, own, size, least in COMPARED:
+                    sides = ((compiled, dialect), (compiled, own), (pure, own))
+                    found = [
+                        [cost_us(*side, size, window, connections, seconds * ROUND_SHARE) for side in sides]
+                        for _ in range(rounds)
+                    ]
+                    figures += _figures(f"{name}, {size} B, {window} in flight", found, least)
+        finally:
+            pin(usable)
+    return figures
+
+
+@contextlib.contextmanager
+def serving(reactor: str, pure: bool = False) -> Iterator[Server]:
+    """A node with a listener for each protocol, which are its ``addresses``."""
+    ports = {name: free_port() for name in OPTIONS}
+    listeners = [
+        {"address": f"tcp:{port}:interface=127.0.0.1", "protocols": [name], **OPTIONS[name]}
+        for name, port in ports.items()
+    ]
+    urls = {name: f"tcp://127.0.0.1:{port}" for name, port in ports.items()}
+    with node(reactor, more={"listeners": listeners}, addresses=urls, pure=pure) as server:
+        yield server
+
+
+def cost_us(server: Server, speech: Speech, size: int, window: int, connections: int, seconds: float) -> float:
+    """Processor time of the node for a frame and what follows from it."""
+    body, tag = b"x" * (size - 1) + b"!", os.urandom(3).hex()
+    users = [f"{tag}{number:03}" for number in range(connections)]
+    sent = [b"".join([speech.frame(seq + 1, body, user) for seq in range(window)]) for user in reversed(users)]
+    with contextlib.ExitStack() as stack:
+        clients = [stack.enter_context(_greeted(server, speech, user)) for user in users]
+        expected: list[bytes] = []
+        began, before_s, count = 0.0, 0.0, 0
+        while not count or time.monotonic() - began < seconds or cpu_s(server.pid) == before_s:
+            for client, data in zip(clients, sent, strict=True):
+                client.sendall(data)
+            if not expected:
+                expected = [_bodies(client, body, window) for client in clients]
+                began, before_s = time.monotonic(), cpu_s(server.pid)
+                continue
+            for client, data in zip(clients, expected, strict=True):
+                _expect(client, data)
+            count += window * connections
+        return (cpu_s(server.pid) - before_s) / count * 1e6
+
+
+def _figures(name: str, rounds: list[list[float]], least: float) -> list[Figure]:
+    dialect, own, pure = map(statistics.median, zip(*rounds, strict=True))
+    to_own, to_pure = (statistics.median([each[side] / each[0] for each in rounds]) for side in (1, 2))
+    return [
+        Figure(name, dialect, "µs", beside={"rounds": rounds}),
+        Figure(f"  to relay's own, {own:.3g} µs", to_own, "times", least=least),
+        Figure(f"  to relay's own without compiled code, {pure:.3g} µs", to_pure, "times"),
+    ]
+
+
+@contextlib.contextmanager
+def _greeted(server: Server, speech: Speech, user: str) -> Iterator[socket.socket]:
+    port = int(server.addresses[speech.protocol].rpartition(":")[2])
+    with socket.create_connection(("127.0.0.1", port), WAIT_S) as client:
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        greeting = speech.greeting(user)
+        if greeting:
+            client.sendall(greeting)
+            _read(client, READ_BYTES)
+        yield client
+
+
+def _bodies(client: socket.socket, body: bytes, count: int) -> bytes:
+    data = b""
+    while data.count(body) < count:
+        data += _read(client, READ_BYTES)
+    return data
+
+
+def _expect(client: socket.socket, expected: bytes) -> None:
+    data = _read(client, len(expected))
+    while len(data) < len(expected):
+        data += _read(client, len(expected) - len(data))
+    if data != expected:
+        raise ConfigError(f"the node has answered otherwise than at first: {data[:100]!r}")
+
+
+def _read(client: socket.socket, bytes_max: int) -> bytes:
+    data = client.recv(bytes_max)
+    if not data:
+        raise ConfigError("the node has closed a connection of the load")
+    return data
