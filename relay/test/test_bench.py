@@ -23,7 +23,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.bench import durable, history, python_load, stored
+from relay.bench import dialects, durable, history, python_load, stored
 from relay.bench import load as generator
 from relay.bench.load import Load, LoadFailed, percentile_us, run, run_all
 from relay.bench.plot import chart, short
@@ -198,6 +198,13 @@ class Reached(SynchronousTestCase):
         self.assertEqual(len(found), 6)
         for name, each in found.items():
             self.assertGreater(each["value"], 0, name)
+
+    def test_dialects(self):
+        """Each frame of each side came back, and cost something."""
+        with dialects.serving("auto") as server:
+            for _, *sides, size, _ in dialects.COMPARED:
+                for each in sides:
+                    self.assertGreater(dialects.cost_us(server, each, size, 2, 2, 0), 0)
 
     def test_target(self):
         """A bound is met on its own side."""

@@ -6,6 +6,7 @@ from typing import Any
 
 from hypothesis import given
 from hypothesis import strategies as st
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.config import Listener
@@ -177,3 +178,20 @@ class CableTests(FramedCase):
     def test_parser(self) -> None:
         """See ``assert_parses``."""
         self.assert_parses(lambda: (CONNECT, PING, TO_USER, TO_CHANNEL, REQUEST, OK, NORMAL), b"\x0f\xff\xff\xff\xff")
+
+
+class FastPaths(SynchronousTestCase):
+    """Beside their plain twins."""
+
+    @given(st.integers(0, 255), st.text(max_size=4), st.sampled_from((b"", b"hi", bytes(1024))), st.data())
+    @runs(300)
+    def test_to_user(self, kind: int, user: str, payload: bytes, more: st.DataObject) -> None:
+        """A message to a user is read alike; an injured one, too, or it is left to the twin."""
+        data = bytearray(cable.packet(cable.MESSAGE, bytes((kind,)) + cable.properties({cable.USER: user}) + payload))
+        self.assertEqual(cable.size_of(bytes(data), 0), len(data))
+        self.assertEqual(cable.to_user(bytes(data)), (kind, user, payload))
+        data[more.draw(st.integers(0, min(len(data) - 1, 8)))] = more.draw(st.integers(0, 255))
+        found, body = cable.to_user(bytes(data)), cable.Reader(bytes(data))
+        if found is not None:
+            wanted = cable.MESSAGE, found[0], {cable.USER: found[1]}, found[2]
+            self.assertEqual((body.type, body.byte(), body.properties(), body.rest()), wanted)

@@ -8,6 +8,7 @@ from typing import Any
 
 from hypothesis import given
 from hypothesis import strategies as st
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.config.teleport import Naming, Teleport
@@ -111,6 +112,24 @@ class Frames(FramedCase):
         packed = frames.write(V6, Frame(CALL, b"2", "/a", JSON, b"[]", pipe=b"mg"))
         self.assert_parses(lambda: (ADD, STATUS, HEARTBEAT, packed, BAD, AUTH), b"\xff" * 4)
         self.assert_parses(lambda: (PULL_3, PUSH_3, NOT_FOUND_3), b"\x01\0\0\0")
+
+
+class FastPaths(SynchronousTestCase):
+    """Beside their plain twins."""
+
+    @given(st.binary(max_size=3), st.text(max_size=3), st.integers(0, 255), st.binary(max_size=3), st.data())
+    @runs(300)
+    def test_plain(self, seq: bytes, route: str, codec: int, body: bytes, more: st.DataObject) -> None:
+        """Plain frames are read and written alike; an injured one is read alike, or left to the twin."""
+        reply = frames.write(V6, Frame(REPLY, seq, "", codec, body))
+        self.assertEqual(frames.plain_reply(seq, codec, len(body)) + body, reply)
+        call = Frame(CALL, seq, route, codec, body)
+        data = bytearray(frames.write(V6, call))
+        self.assertEqual(frames.read_plain(bytes(data)), call)
+        data[more.draw(st.integers(4, len(data) - 1))] = more.draw(st.integers(0, 255))
+        injured = bytes(data[: more.draw(st.just(len(data)) | st.integers(5, len(data)))])
+        found = frames.read_plain(injured)
+        self.assertTrue(found is None or found == frames.read(V6, injured, 1000))
 
 
 class Peers(FramedCase):

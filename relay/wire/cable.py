@@ -34,15 +34,21 @@ Properties = dict[int, str]
 
 def size_of(data: bytes, at: int) -> int:
     """Of the packet that begins there; 0: its head is not all there."""
-    end = at + 2 + (data[at] >> 2 & 3)
+    first = data[at]
+    # Fast path: a body of less than 1 KiB.
+    if not first & 0x0C and at + 1 < len(data):
+        return 2 + ((first & 3) << 8 | data[at + 1])
+    end = at + 2 + (first >> 2 & 3)
     if end > len(data):
         return 0
-    return end - at + ((data[at] & 3) << 8 * (end - at - 1) | int.from_bytes(data[at + 1 : end]))
+    return end - at + ((first & 3) << 8 * (end - at - 1) | int.from_bytes(data[at + 1 : end]))
 
 
 def head(type_: int, body_bytes: int) -> bytes:
     """What stands before a body."""
-    more = max(0, -(-(body_bytes.bit_length() - LENGTH_BITS) // 8))
+    if not body_bytes >> LENGTH_BITS:
+        return (type_ << 12 | body_bytes).to_bytes(2)
+    more = -(-(body_bytes.bit_length() - LENGTH_BITS) // 8)
     return ((type_ << 2 | more) << LENGTH_BITS + 8 * more | body_bytes).to_bytes(2 + more)
 
 
@@ -60,6 +66,19 @@ def properties(found: Properties) -> bytes:
     """As they are written; of too many the first."""
     some = list(found.items())[:PROPERTIES_MAX]
     return b"%c%b" % (len(some), b"".join([b"%c%b" % (key, text(value)) for key, value in some]))
+
+
+def to_user(data: bytes) -> tuple[int, str, bytes] | None:
+    """Kind, user and payload of a MESSAGE whose one property is a user of less than 128 bytes, quicker than by a
+    ``Reader``; None for other packets."""
+    at = 2 + (data[0] >> 2 & 3)
+    try:
+        end = at + 4 + data[at + 3]
+        if data[0] >> 4 != MESSAGE or data[at + 1] != 1 or data[at + 2] != USER or data[at + 3] > 127:
+            return None
+        return (data[at], data[at + 4 : end].decode(), data[end:]) if end <= len(data) else None
+    except (IndexError, UnicodeDecodeError):
+        return None  # a ``Reader`` says what is wrong
 
 
 class Reader:

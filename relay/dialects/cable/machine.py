@@ -56,6 +56,11 @@ class Cable(Framed[bytes]):
 
     def take(self, frame: bytes) -> Iterable[Message]:
         """As ``Framed``."""
+        # Fast path: from one user to another.
+        plain = cable.to_user(frame) if self._greeted else None
+        if plain is not None and (not self._table or self._table.get(plain[0]) == "user"):
+            kind, user, payload = plain
+            return (Message(kinds.PUSH, NAMES[kind], payload, codec_of(payload), 0, 0, {kinds.USER: user}),)
         body = Reader(frame)
         if not self._greeted:
             return (self._connect(body),)
@@ -81,7 +86,15 @@ class Cable(Framed[bytes]):
         """As ``Machine``."""
         assert isinstance(shared, Parcel)
         message = shared.message
-        if message.kind in TOLD:
+        if message.kind == kinds.PUSH and message.fields is None:
+            # Fast path: from one user to another.
+            user = self.identity.user
+            if self._to_me[0] != user:
+                self._to_me = user, cable.properties({USER: user} if user else {})
+            before = meanings.BYTES.get(message.name, b"\0") + self._to_me[1]
+            head = cable.head(cable.MESSAGE, len(before) + len(message.body))
+            self.line.write(head + before, message.body, key, flags)
+        elif message.kind in TOLD:
             self.line.write(b"", shared.packet or self._told(shared), key, flags)
         elif message.kind in ANSWERS:
             self._answered(message)
@@ -147,12 +160,6 @@ class Cable(Framed[bytes]):
     def _told(self, parcel: Parcel) -> bytes:
         """The packet of a push or an event: as its sender wrote it, with the user or channel that it is for."""
         message, user = parcel.message, self.identity.user
-        if message.kind == kinds.PUSH and message.fields is None:
-            # Fast path: from one user to another.
-            if self._to_me[0] != user:
-                self._to_me = user, cable.properties({USER: user} if user else {})
-            kind = meanings.NUMBERS.get(message.name, 0)
-            return packet(cable.MESSAGE, b"%c%b%b" % (kind, self._to_me[1], message.body))
         properties = properties_of(message)
         for_all = message.kind == kinds.EVENT or meanings.TO_ALL.items() <= message.get(kinds.METADATA, {}).items()
         if message.kind == kinds.EVENT:

@@ -24,6 +24,7 @@ TO_ALL: Final = {"cable.to": "all"}
 NAMES: Final = tuple(f"{PREFIX}{number}" for number in range(256))
 """Of kinds, and of properties."""
 NUMBERS: Final = {name: number for number, name in enumerate(NAMES)}
+BYTES: Final = {name: bytes((number,)) for name, number in NUMBERS.items()}
 
 ACCEPTED, AUTH_FAILED, SERVER_ERROR = 0, 1, 3
 """Of CONNACK."""

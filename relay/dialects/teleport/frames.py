@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import hashlib
 import zlib
+from struct import Struct
 from typing import Final
 from urllib.parse import parse_qsl, quote
 
@@ -45,6 +46,11 @@ FILTERS_MAX: Final = 4
 PAIRS_MAX: Final = 256
 REPLY_ERROR: Final = "X-Reply-Error"
 OK: Final = b"code=0"
+PLAIN: Final = b"\0\6code=0\0\0"
+"""Status and meta of a frame of versions 6 and 7 that has neither, with their lengths."""
+SIZE: Final = Struct(">I")
+_PLAIN_START: Final = Struct(">IxB")
+_PLAIN_REPLY: Final = tuple(b"%c\0%b%c" % (REPLY, PLAIN, codec) for codec in range(256))
 DIGITS: Final = b"0123456789abcdefghijklmnopqrstuvwxyz"
 
 
@@ -137,6 +143,24 @@ def read(version: Version, data: bytes, bytes_max: int) -> Frame:
     if meta and version.cause and REPLY_ERROR in meta:
         status = _status_in(meta.pop(REPLY_ERROR))
     return Frame(data[start], seq, text_of(route, "a route"), data[at], data[at + 1 :], meta or None, status, pipe)
+
+
+def read_plain(data: bytes) -> Frame | None:
+    """As ``read`` with ``V6`` but quicker, for a frame without pipe, status and meta; None for others."""
+    try:
+        start = 6 + data[5]
+        end = start + 2 + data[start + 1]
+        if data[4] or data[end : end + 10] != PLAIN:
+            return None
+        return Frame(data[start], data[6:start], data[start + 2 : end].decode(), data[end + 10], data[end + 11 :])
+    except (IndexError, UnicodeDecodeError):
+        return None  # ``read`` says what is wrong
+
+
+def plain_reply(seq: bytes, codec: int, body_bytes: int) -> bytes:
+    """What ``write`` with ``V6`` puts before the body of such a reply; ``seq``: that of a frame which was read."""
+    rest = seq + _PLAIN_REPLY[codec]
+    return _PLAIN_START.pack(6 + len(rest) + body_bytes, len(seq)) + rest
 
 
 def write(version: Version, frame: Frame) -> bytes:

@@ -67,7 +67,7 @@ class Teleport(Framed[Frame]):
         """As ``Framed``."""
         if len(data) < at + SIZE_BYTES:
             return 0
-        size = int.from_bytes(data[at : at + SIZE_BYTES])
+        size: int = frames.SIZE.unpack_from(data, at)[0]
         if size <= SIZE_BYTES:
             raise RemoteProtocolError(f"a frame of {size} bytes")
         return size
@@ -76,7 +76,9 @@ class Teleport(Framed[Frame]):
         """As ``Framed``."""
         if self._version is None:
             self._version = frames.version_of(data, self.unpacked_max(data))
-        frame = frames.read(self._version, data, self.unpacked_max(data))
+        frame = frames.read_plain(data) if self._version is frames.V6 else None
+        if frame is None:
+            frame = frames.read(self._version, data, self.unpacked_max(data))
         if not self._greeted:
             return self._log_in(frame)
         if frame.type in (CALL, PUSH):
@@ -160,7 +162,13 @@ class Teleport(Framed[Frame]):
                 self.unheard(message, f"{message.name} is refused")
         elif message.kind == kinds.ERROR:
             self._answer(asked, status=meanings.status_of(message))
-        elif not message.flags & kinds.MORE:
+        elif message.flags & kinds.MORE:
+            return
+        elif self._version is frames.V6 and not (message.fields or asked.pipe or message.codec == kinds.MSGPACK):
+            # Fast path: the body goes as it is, behind a head without status and meta.
+            codec = meanings.LETTERS.get(message.codec, asked.codec)
+            self.line.write(frames.plain_reply(asked.seq, codec, len(message.body)), message.body)
+        else:
             try:
                 self._answer(asked, *meanings.body_of(message, asked.codec), message.get(kinds.METADATA))
             except RelayError as error:
