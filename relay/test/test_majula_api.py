@@ -89,7 +89,7 @@ class Requests(WebCase):
             return self.ask(f"/majula/rpc?target_node=node1&provider=init&fun={fun}", args)[1]["result"]
 
         self.assertEqual(
-            [result("add", a=5, b=6), result("echo", a=1), result("time"), result("whoami"), result("add", a="5", b=6)],
+            [result("add", a=5, b=6), result("echo", a=1), result("time"), result("whoami"), result("add", a="x", b=6)],
             [{"sum": 11}, {"echo": {"a": 1}}, {"time": "2001-09-09T01:46:40Z"}, {"id": "node1"}, None],
         )
         self.assertEqual(

@@ -6,4 +6,7 @@ link       one connection to a neighbour
 network    the node, which all links share; its parts are ``neighbours``, ``routes`` and ``offers``
 member     another node as a client of the core
 own        the functions that every node has
+client     a client of the WebSocket API; ``listening``: one of server-sent events; ``packages``: what they say
+signaling  a node at the signaling server
+entry      the ids of both
 """

@@ -21,6 +21,7 @@ from relay.dialects.framed import ANSWERS, NOTHING, hello, sentence_of
 from relay.dialects.machine import Machine, Setting, Shared, Turns
 from relay.dialects.majula import names, packages
 from relay.dialects.majula.entry import Admit
+from relay.dialects.majula.frames import UNREADABLE
 from relay.dialects.majula.packages import Args, Package, Parcel, encoded, texts
 from relay.wire import kinds
 from relay.wire.handshake import Goodbye, Login, write
@@ -86,7 +87,7 @@ class Client(Machine):
         try:
             package = msgspec.json.decode(data, type=Package)
             packages.shallow([package.args, package.result])
-        except packages.UNREADABLE as error:
+        except UNREADABLE as error:
             self._done(Package(""), errors.BadBody(f"the package cannot be read: {error}"))
             return NOTHING
         try:

@@ -16,13 +16,13 @@ from relay import errors
 from relay.dialects.machine import Shared
 from relay.dialects.majula import names
 from relay.dialects.majula.entry import check_id
+from relay.dialects.majula.frames import UNREADABLE
 from relay.wire import kinds
 from relay.wire.message import Fields, Message
 
 T = TypeVar("T")
 Args = dict[str, Any]
 """Any: JSON."""
-UNREADABLE: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 DEPTH_MAX: Final = 100
 """Of JSON. What could just be read could not be written again inside of a package, at the cost of its receiver."""
 

@@ -24,6 +24,7 @@ from relay import errors
 from relay.dialects.framed import ANSWERS, NOTHING, hello, sentence_of
 from relay.dialects.machine import Machine, Setting, Shared, Turns
 from relay.dialects.majula.entry import Admit, check_id
+from relay.dialects.majula.frames import UNREADABLE
 from relay.dialects.table import SIGNALING
 from relay.wire import kinds
 from relay.wire.handshake import Goodbye, Login, read, write
@@ -122,7 +123,7 @@ class Signaling(Machine):
         """As ``Machine``."""
         try:
             return self._take(msgspec.json.decode(data, type=_Frame))
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        except UNREADABLE as error:
             self.failed = errors.RemoteProtocolError(f"the message cannot be read: {error}")
         except errors.RelayError as error:
             self._write("register_response", SERVER, {"status": "error", "error": str(error)})
@@ -254,7 +255,7 @@ class Signaling(Machine):
         elif push.name == "$direct.signal" and push.sender is not None:
             try:
                 said = msgspec.json.decode(text, type=_Response)
-            except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            except UNREADABLE:
                 return  # a signal of another way
             said.from_node_id, said.to_node_id = self._me.node_id, push.sender.user
             asked = self._asked.pop((push.sender.user, said.invoke_id), None)
@@ -307,7 +308,7 @@ def reflected(question: bytes, host: str, port: int, bytes_max: int | None) -> b
         return None
     try:
         asked = msgspec.json.decode(question, type=_Question)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except UNREADABLE:
         return None
     said = {
         "success": True, "public_addr": f"[{host}]:{port}" if ":" in host else f"{host}:{port}", "public_port": port,

@@ -18,7 +18,8 @@ from relay.admin.desk import Caller
 from relay.config.auth import Permit
 from relay.core.agent import SEQ
 from relay.core.permissions import Permissions
-from relay.dialects.majula.packages import UNREADABLE, Args, shallow, texts
+from relay.dialects.majula.frames import UNREADABLE
+from relay.dialects.majula.packages import Args, shallow, texts
 from relay.wire import kinds
 from relay.wire.message import Message
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import random
+import os
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final
 
 import attrs
+import msgspec
 from msgspec import UNSET, DecodeError
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
@@ -20,8 +21,9 @@ from relay.admin.table.row import PAGE_MAX
 from relay.config.majula import Majula
 from relay.core.agent import SEQ
 from relay.dialects.bodies import is_json
-from relay.dialects.majula import built_in, names, packages
+from relay.dialects.majula import names, packages
 from relay.dialects.majula.client import Done
+from relay.dialects.majula.own import ALL_FUNCTIONS, OWN, listed
 from relay.dialects.majula.packages import Args, texts
 from relay.node.majula_web.groups import Groups
 from relay.wire import kinds
@@ -93,7 +95,7 @@ class Operations:
         """The result, as soon as it is there."""
         config = self.config
         own = (node, provider) == (config.node, names.INIT)
-        if own and function in built_in.OWN:
+        if own and function == ALL_FUNCTIONS:
             return await self.built_in(caller, function, args)
         pull = packages.called(config.node, node, provider, function, args, config.call_timeout_s, SEQ)
         wanted = messages.Call(
@@ -102,7 +104,7 @@ class Operations:
         try:
             called = await self._desk.carry_out(messages.CALL, wanted, caller)
         except errors.NoProvider:
-            if own and function in built_in.SAMPLES:
+            if own and function in OWN:
                 return await self.built_in(caller, function, args)
             raise
         result = next((each for each in (called.body, called.text, called.data) if each is not UNSET), None)
@@ -115,13 +117,20 @@ class Operations:
         return result
 
     async def built_in(self, caller: Caller, function: str, args: Args) -> object:
-        """One of ``relay.dialects.majula.built_in``."""
-        if function == "whoami":
-            return {"id": self.config.node}
-        if function == "allrpcs":
-            found = await self._functions(caller, texts(args, "rpc_provider")[0])
-            return [{"name": each, "note": ""} for each in found]
-        return built_in.sample(function, args, self.hub.wall(), random.randint)
+        """One of ``relay.dialects.majula.own``."""
+        params = msgspec.json.encode(args)
+        if function == ALL_FUNCTIONS:
+            provider = str(args.get("rpc_provider", names.INIT))
+            return msgspec.json.decode(listed(params, await self._services(caller, provider)))
+        return msgspec.json.decode(OWN[function](params, self.config.node, self))
+
+    def wall(self) -> float:
+        """As ``relay.dialects.majula.own.World``."""
+        return self.hub.wall()
+
+    def random_bytes(self, size: int) -> bytes:
+        """Likewise."""
+        return os.urandom(size)
 
     async def carry_out(self, path: str, caller: Caller, args: Args) -> Args:
         """One of ``BY_PATH``: they concern the node as a whole."""
@@ -138,7 +147,7 @@ class Operations:
         part, _, action = path.partition("/")
         return await (self._groups.keys if part == "raft" else self._groups.elect)(action, caller, args)
 
-    async def _functions(self, caller: Caller, provider: str) -> list[str]:
+    async def _services(self, caller: Caller, provider: str) -> list[tuple[str, str]]:
         """Who may call a procedure may know of it."""
         reader = attrs.evolve(caller, permissions=PERMISSIONS["read"])
         pattern = "*" if provider == names.INIT else names.procedure_of(provider, "") + "**"
@@ -146,8 +155,7 @@ class Operations:
         page = await self._desk.carry_out(procedures.LIST_PROCEDURES, wanted, reader)
         known = [each.procedure for each in page.procedures]
         known += [each for each in self.hub.local if each[0] != "$" and caller.may.allows("call", each)]
-        found = {each[1] for each in map(names.service_of, known) if each is not None and each[0] == provider}
-        return sorted(found.union(*((built_in.OWN, built_in.SAMPLES) if provider == names.INIT else ())))
+        return [each for each in map(names.service_of, known) if each is not None]
 
     async def _pull(self, caller: Caller, message: Message) -> Message:
         found = self._asking.ask(caller, self._router.procedures.pull, message)
@@ -179,7 +187,7 @@ class ForClient:
 
     def built_in(self, function: str, args: Args, done: Done, provided: bool) -> bool:
         """As ``Node``."""
-        taken = function in (built_in.OWN if provided else built_in.SAMPLES)
+        taken = function == ALL_FUNCTIONS if provided else function in OWN
         if taken:
             self._begin(lambda: self._operations.built_in(self._caller, function, args), done)
         return taken
