@@ -15,20 +15,20 @@ type run struct {
 	receivers string        // push: where they connect, if not at address
 	released  chan struct{} // closed when paced sending may begin
 
-	address, source                   string
-	user, channel, procedure          string
-	make                              func() dialect
-	connections, window, payload      int
-	rate                              float64
-	started                           time.Time
-	count                             atomic.Int64 // deliveries, answers or connections
-	sent                              atomic.Int64 // publications or calls
-	errors                            atomic.Int64
-	latency                           histogram
-	firstError                        atomic.Value
-	ending                            atomic.Bool
-	body                              []byte
-	served                            sync.Map // the connections that are read
+	address, source              string
+	user, channel, procedure     string
+	make                         func() dialect
+	connections, window, payload int
+	rate                         float64
+	started                      time.Time
+	count                        atomic.Int64 // deliveries, answers or connections
+	sent                         atomic.Int64 // publications or calls
+	errors                       atomic.Int64
+	latency                      histogram
+	firstError                   atomic.Value
+	ending                       atomic.Bool
+	body                         []byte
+	served                       sync.Map // the connections that are read
 }
 
 const stampBytes = 16
