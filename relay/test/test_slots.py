@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import weakref
 from collections.abc import Callable
 
 from twisted.trial.unittest import SynchronousTestCase
@@ -39,6 +41,22 @@ class SlotTests(SynchronousTestCase):
             self.assertEqual(frames_of(page), wanted)
             self.assertEqual(page.epoch, told[0].epoch)
             self.assertEqual(cluster.nodes[node].told["c"], wanted)
+
+    def test_caught_up_is_let_go(self):
+        """Who has waited for the store, as each session that moves does, is not kept until the collector comes."""
+        self.addCleanup(gc.enable)
+        gc.disable()
+        errors: list[object] = []
+
+        def done(error: object) -> None:
+            errors.append(error)
+
+        self.cluster.publish(1, "c", b"1")
+        self.cluster.slot(1, "c").catch_up(done)
+        kept = weakref.ref(done)
+        del done
+        self.cluster.until(lambda: bool(errors) and kept() is None)
+        self.assertEqual(errors, [None])
 
     def test_groups(self):
         """There are as many groups as voters, and channels of each."""

@@ -108,9 +108,10 @@ class Slot:
         if self.line.refusal:
             done(Unavailable(self.line.refusal))
             return
+        key = object()  # not ``end``: a function that names itself stays until the collector comes
 
         def end(error: RelayError | None) -> None:
-            if self._catching_up.pop(end, None) is not None:
+            if self._catching_up.pop(key, None) is not None:
                 done(error)
 
         def read(_: None, error: RelayError | None) -> None:
@@ -119,7 +120,7 @@ class Slot:
             else:
                 self.view.settle(lambda: end(None))
 
-        self._catching_up[end] = done
+        self._catching_up[key] = done
         self.group.read_index(read)
 
     def refuse(self, why: str) -> None:
