@@ -5,11 +5,10 @@ from __future__ import annotations
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.test.five import cable, due, fabrica, janus, table, teleport
+from relay.test.five import cable, due, fabrica, janus, majula, table, teleport
 from relay.test.five.fields import fields_of, protobuf
 from relay.test.five.stage import Row
 from relay.test.five.teleport import AUTH_CALL, AUTH_REPLY, CALL, PUSH, REPLY, Message
-from relay.test.five.with_due_cluster import GATE_ROWS
 from relay.test.five.with_fabrica import ACCOUNT_KEY, CLIENT_KEY, SERVER_KEY
 
 
@@ -113,21 +112,30 @@ class CapturedBytesTests(SynchronousTestCase):
             b"\6" * 12 + spelled("e55202c8794ed3aa7e5c84fb213388b40a9d6e4aeff6bc09366249e2ac37"),
         )
 
+    def test_majula(self) -> None:
+        """A register with its signature."""
+        self.assertEqual(
+            majula.pack(majula.register("py1", "default_token", 1_700_000_000, 42)),
+            b'\2\0\0\xc3{"Type":5,"Data":"py1|1700000000|42|c92d8d688dd8b442e6527c622db6645e","BundleTo":null,'
+            b'"Entity":"","From":"py1","To":"","Route":"","TTL":0,"Lost":false,"VersionSeq":0,"LastSender":"",'
+            b'"InvokeId":0}',
+        )
+
 
 class NodeTests(SynchronousTestCase):
     """One node with a listener for each dialect, transport and variant."""
 
     def test_scenarios(self) -> None:
         """The rows of ``python -m relay.test.interop five`` that need no Go are right."""
-        self.play(table.ROWS, as_gate=False)
+        self.play(table.ROWS, second=False)
 
-    def test_as_gate(self) -> None:
-        """So is the one for which the node needs another role."""
-        self.play(GATE_ROWS, as_gate=True)
+    def test_second_node(self) -> None:
+        """So are those for which a node needs another configuration."""
+        self.play(table.SECOND_ROWS, second=True)
 
-    def play(self, rows: list[Row], as_gate: bool) -> None:
+    def play(self, rows: list[Row], second: bool) -> None:
         """Up to the first that is not right; the node may log no failure."""
-        with table.serving(as_gate) as node:
+        with table.serving(second) as node:
             for row, problem in table.outcomes(node, rows):
                 if problem:
                     self.fail(f"{table.line(row)}\n{problem}\n{node.log[-2000:]}")

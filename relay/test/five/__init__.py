@@ -7,6 +7,7 @@ will share its mistakes.
 ``pipes``                        TCP, TLS, WebSocket, UDP, KCP, smux and QUIC under a client
 ``due``, ``teleport`` …          the clients
 ``stage``                        what a scenario is given, and the rows of the table
+``fields``                       numbers, varints and protobuf for them
 ``plugin``                       the handlers in the node
 ``with_due``, ``with_cable`` …   the listeners and scenarios of each
 ``table``                        one node with all listeners, and the run: ``python -m relay.test.interop five``

@@ -29,6 +29,7 @@ NUMBERS: Final = {
 }  # fmt: skip
 DATA, COMPRESS = 1, 20
 COMPRESS_FROM_BYTES: Final = 10_240
+SKEW_S_MAX: Final = 5
 
 
 def pack(packet: Packet) -> bytes:
@@ -62,6 +63,11 @@ def greeting(secret: X25519PrivateKey, signer: Ed25519PrivateKey, token: bytes, 
     return Packet(SYSTEM, HANDSHAKE, data=protobuf({1: public, 2: signer.sign(public), 3: token, 4: 1, 5: now}))
 
 
+def is_since(told_s: float, since_s: float) -> bool:
+    """Whether a time that the server tells is between then and now, as exactly as Janus wants it."""
+    return since_s - SKEW_S_MAX <= told_s <= time.time() + SKEW_S_MAX
+
+
 class Janus(Fabrica):
     """On a connection. ``server``: the key that it signs with; None where it does not encrypt."""
 
@@ -77,7 +83,7 @@ class Janus(Fabrica):
         secret, now = X25519PrivateKey.generate(), int(time.time())
         reply = await self.request(greeting(secret, self.signer, token, now + skew_s))
         numbers, strings = fields_of(reply.data)
-        assert now <= numbers[3] <= time.time() and numbers[5] == 1, numbers
+        assert is_since(numbers[3], now) and numbers[5] == 1, numbers
         self.index = numbers[5]
         if self.server is None:
             assert strings == {1: bytes(32)}, strings

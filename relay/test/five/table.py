@@ -17,22 +17,38 @@ from pathlib import Path
 from typing import Final
 
 from relay.bench.certificates import make_certificate
+from relay.bench.ports import free_port
 from relay.core.passwords import hash_password
-from relay.test.five import with_cable, with_due, with_due_cluster, with_fabrica, with_go, with_teleport
+from relay.test.five import (
+    with_cable,
+    with_due,
+    with_due_cluster,
+    with_fabrica,
+    with_go,
+    with_majula,
+    with_majula_api,
+    with_teleport,
+)
+from relay.test.five.pipes import HOST
 from relay.test.five.stage import API_KEY, Row, Stage
 from relay.test.interop import build, go, go_version
 from relay.test.node_process import NodeProcess
 from relay.test.token_fixture import SECRET
 
-ROWS: Final = [*with_due.ROWS, *with_teleport.ROWS, *with_cable.ROWS, *with_fabrica.ROWS, *with_due_cluster.ROWS]
+ROWS: Final = [
+    *with_due.ROWS, *with_due_cluster.ROWS, *with_teleport.ROWS, *with_cable.ROWS, *with_fabrica.ROWS,
+    *with_majula.ROWS, *with_majula_api.ROWS,
+]  # fmt: skip
 """Those of the one node that need no Go."""
+SECOND_ROWS: Final = [*with_due_cluster.GATE_ROWS, *with_majula_api.CLUSTER_ROWS]
+"""Those of a second node: it is a gate among those of due where the first is a node, and a cluster of one."""
 SCENARIO_S: Final = 30.0
 GO_MIN: Final = (1, 25)
 
 
 @contextlib.contextmanager
-def serving(as_gate: bool = False) -> Iterator[NodeProcess]:
-    """The node; or a second one, which is a gate among those of due where the first is a node."""
+def serving(second: bool = False) -> Iterator[NodeProcess]:
+    """The node of ``ROWS``, or that of ``SECOND_ROWS``."""
     user, password = with_teleport.PASSWORD
     auth = {
         "order": ["static", "jwt", "anonymous"],
@@ -45,9 +61,16 @@ def serving(as_gate: bool = False) -> Iterator[NodeProcess]:
     node = NodeProcess({"auth": auth, "api": {"keys": [key]}, "handlers": {"plugins": ["relay.test.five.plugin:Five"]}})
     try:
         tls = dict(zip(("certificate", "key"), make_certificate(str(node.folder)), strict=True))
-        ways = [with_due.TCP] if as_gate else [*(row.way for row in ROWS), with_teleport.FOR_OTHERS]
+        if second:
+            port = free_port()
+            peers = [{"node": 1, "address": f"tcp:{HOST}:{port}"}]
+            node.config["cluster"] = {"node": 1, "listen": f"tcp:{port}:interface={HOST}", "peers": peers}
+            ways = [with_due.TCP, with_majula_api.HTTP, with_majula_api.SOCKETS[0]]
+        else:
+            ways = [*(row.way for row in ROWS), with_teleport.FOR_OTHERS]
         node.config["listeners"] += [way.listener(tls) for way in dict.fromkeys(ways) if way.listens]
-        role = with_due_cluster.AS_GATE if as_gate else with_due_cluster.AS_NODE
+        node.config["majula"] = with_majula.SECTION
+        role = with_due_cluster.AS_GATE if second else with_due_cluster.AS_NODE
         node.config["due_cluster"] = with_due_cluster.section(role)
         yield node.start()
     finally:
@@ -90,13 +113,13 @@ def table(only: str = "") -> int:
     """Print the rows that have ``only`` in their line."""
     compiler = go()
     with_compiler = compiler is not None and go_version(compiler) >= GO_MIN
-    every = *ROWS, *(with_go.ROWS if with_compiler else ()), *with_due_cluster.GATE_ROWS
+    every = *ROWS, *(with_go.ROWS if with_compiler else ()), *SECOND_ROWS
     rows, wrong = [each for each in every if only in line(each)], 0
     if compiler is not None and any(each in with_go.ROWS for each in rows):
         build(compiler, "five")
     print(f"{'dialect':9} {'transport':14} {'variant':24} {'feature':80} right")
-    for as_gate, its in itertools.groupby(rows, lambda row: row in with_due_cluster.GATE_ROWS):
-        with serving(as_gate) as node:
+    for second, its in itertools.groupby(rows, lambda row: row in SECOND_ROWS):
+        with serving(second) as node:
             for row, problem in outcomes(node, list(its)):
                 print(line(row), f"NO\n{problem}" if problem else "yes", flush=True)
                 wrong += bool(problem)

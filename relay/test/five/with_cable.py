@@ -32,6 +32,8 @@ async def member(stage: Stage, way: Way, *channels: str, user: str = "", device:
     """A client that is logged in."""
     client = await unknown(stage, way, user or stage.name(), device)
     same(await client.connect(token(client.user, *channels)), 0)
+    if way.transport == "UDP":  # or its session would stay, and a later client might get the same port
+        stage.push_async_callback(client.send, Packet(CLOSE, (0,)))
     return client
 
 

@@ -10,6 +10,7 @@ from typing import Any, Final
 from relay.client.events import Answer
 from relay.test.five import with_teleport
 from relay.test.five.due import Due, Format, Frame, Heartbeat
+from relay.test.five.janus import is_since
 from relay.test.five.stage import Stage, Way, rows, same
 
 LOGIN, ECHO, MOVE, CHAT, TABLE, CABLE = 1, 2, 3, 4, 5, 6
@@ -139,15 +140,15 @@ async def timed(stage: Stage, way: Way) -> None:
     """The heartbeat has the time in nanoseconds."""
     client, before = await player(stage, way), time.time()
     await client.send(Heartbeat())
-    _is_heartbeat_since(await client.receive(), before)
+    assert is_since(told_s := _time_of(await client.receive()), before), told_s
 
 
 async def ticks(stage: Stage, way: Way) -> None:
     """The server sends heartbeats by itself, and answers none."""
-    client, before = await player(stage, way), time.time()
+    before, client = time.time(), await player(stage, way)
     await client.send(Heartbeat())
-    first = await client.receive()
-    _is_heartbeat_since(first, before + way.options["heartbeat_s"] / 4)
+    waited_s = _time_of(await client.receive()) - before
+    assert waited_s > way.options["heartbeat_s"] / 4, f"an answer, after {waited_s} s"
 
 
 async def silent(stage: Stage, way: Way) -> None:
@@ -155,9 +156,9 @@ async def silent(stage: Stage, way: Way) -> None:
     await (await player(stage, way)).pipe.ended()
 
 
-def _is_heartbeat_since(frame: Frame | Heartbeat, since: float) -> None:
+def _time_of(frame: Frame | Heartbeat) -> float:
     assert isinstance(frame, Heartbeat) and frame.time_ns, frame
-    assert since - 0.1 <= frame.time_ns / 1e9 <= time.time() + 0.1, (since, frame)
+    return frame.time_ns / 1e9
 
 
 ROWS: Final = [

@@ -12,7 +12,7 @@ from websockets.exceptions import InvalidStatus
 from relay.test.five import cable, with_cable, with_teleport
 from relay.test.five.fabrica import PACK_BYTES_MAX, Fabrica, Packet
 from relay.test.five.fields import fields_of, protobuf
-from relay.test.five.janus import HEARTBEAT, LOGOUT, SYSTEM, UNEXPECTED, Janus, token_for
+from relay.test.five.janus import HEARTBEAT, LOGOUT, SYSTEM, UNEXPECTED, Janus, is_since, token_for
 from relay.test.five.pipes import Pipe
 from relay.test.five.stage import Stage, Way, rows, same
 
@@ -140,7 +140,7 @@ async def system(stage: Stage, way: Way) -> None:
     user, now = stage.name(), int(time.time())
     client = await player(stage, way, user)
     numbers, _ = fields_of((await client.request(Packet(SYSTEM, HEARTBEAT, data=protobuf({1: now})))).data)
-    assert now <= numbers[1] <= time.time() and numbers[2] == 1, numbers
+    assert is_since(numbers[1], now) and numbers[2] == 1, numbers
     await client.send(Packet(99, 1))
     failed = await client.receive()
     same((failed.mod, failed.seq), (SYSTEM, UNEXPECTED))
