@@ -219,7 +219,7 @@ class KcpPort(DatagramPort):
         """Send what is due of a session, now."""
         now = self.now()
         session = transport.session
-        datagrams = session.flush(now)
+        datagrams = session.flush(now, transport.budget if transport.unproven else None)
         if datagrams:
             if transport.unproven:
                 datagrams = self._within_budget(transport, datagrams)

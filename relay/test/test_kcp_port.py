@@ -293,6 +293,18 @@ class DoorTests(SynchronousTestCase):
         self.assertGreater(went, 0)
         self.assertLessEqual(went, 3 * came)
 
+    def test_long_first_answer(self):
+        """An answer of more than three times the first request arrives, without waiting for a time-out."""
+        for cipher, profile in (("null", "default"), ("null", "game"), ("aes-256-gcm", "default")):
+            for size in (400, 5000):
+                world = World(
+                    cipher=cipher, profile=profile,
+                    on_receive=lambda connection, _, size=size: connection.peer.send(bytes(size)),
+                )  # fmt: skip
+                client = Client(world)
+                client.say(binary_stream(publication()))
+                self.assertEqual(len(client.got), size, (cipher, profile))
+
     def test_limits_of_the_entrance(self):
         """Connections in all and per address, and the gate, count for sessions as they do for connections."""
         limits = Limits(connections_max=3, connections_per_address_max=2)

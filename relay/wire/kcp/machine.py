@@ -121,8 +121,9 @@ class Kcp:
                 queue.append((count - index - 1, data[index * mss : (index + 1) * mss]))
         self.queued_bytes += size
 
-    def flush(self, now: int) -> list[bytes]:
-        """The payloads that are due, each at most one datagram of the MTU."""
+    def flush(self, now: int, bytes_max: int | None = None) -> list[bytes]:
+        """The payloads that are due, each at most one datagram of the MTU. ``bytes_max``: what may leave, with all
+        headers, before the peer is ``proven``; it limits new segments, and the caller drops what is too much."""
         out: list[bytes] = []
         options, mtu = self._options, self._mtu
         head = max(0, options.receive_window - len(self._ready))
@@ -137,6 +138,8 @@ class Kcp:
         if self._congestion is not None:
             window = min(window, self._congestion.window)
         room = self.una + window - self.next_sn
+        if bytes_max is not None and size + HEADER_BYTES + self.queued_bytes + options.mtu - mtu > bytes_max:
+            room = min(room, self._room_for_proof())
         budget = self._pace.refilled(now) if self._pace is not None else NEVER
         self._pace_at = NEVER
         due: list[Segment] = []
@@ -349,6 +352,16 @@ class Kcp:
             parts.append(_pack(conv, TELL, 0, head, 0, 0, una, 0))
             self._tell = False
         return parts
+
+    def _room_for_proof(self) -> int:
+        """One segment of one byte, while no other is in flight. A peer that is not proven and waits for an answer sends
+        nothing, so an answer that is too long for it would never leave; the ack of this byte is the proof."""
+        if self.in_flight or not self._queue:
+            return 0
+        _, data = self._queue[0]
+        if self._options.stream and len(data) > 1:
+            self._queue[:1] = (0, data[:1]), (0, data[1:])
+        return 1
 
     def _overdue(self, now: int, nothing_new: bool, window: int, budget: int) -> tuple[list[Segment], int]:
         """What is to be sent again, within ``budget`` bytes, and what is left of them.

@@ -68,9 +68,9 @@ class KcpSession:
         """What arrived: a message, or in stream mode all there is; None when there is nothing."""
         return self.kcp.receive()
 
-    def flush(self, now: int) -> list[bytes]:
-        """The datagrams that are due."""
-        payloads = self.kcp.flush(now)
+    def flush(self, now: int, bytes_max: int | None = None) -> list[bytes]:
+        """The datagrams that are due; ``bytes_max`` as in ``Kcp.flush``."""
+        payloads = self.kcp.flush(now, bytes_max)
         encoder = self._encoder
         if encoder is not None and payloads:
             payloads = [packet for payload in payloads for packet in encoder.packets(payload, now)]
