@@ -67,6 +67,12 @@ async def requests(stage: Stage, way: Way) -> None:
     same([await client.receive() for _ in sent], sent)
 
 
+async def long_reply(stage: Stage, way: Way) -> None:
+    """A short first request with a long reply."""
+    await stage.provider("due.8", lambda pull: bytes(5000))
+    same(await (await player(stage, way)).request(8, b""), bytes(5000))
+
+
 async def extremes(stage: Stage, way: Way) -> None:
     """Least and greatest route and seq; heartbeat."""
     client, own = await player(stage, way), await stage.own()
@@ -162,7 +168,7 @@ def _time_of(frame: Frame | Heartbeat) -> float:
 
 
 ROWS: Final = [
-    *rows(TRANSPORTS, requests, extremes, pushes, answers, stateful, meets_teleport),
+    *rows(TRANSPORTS, requests, long_reply, extremes, pushes, answers, stateful, meets_teleport),
     *rows(FORMATS, extremes),
     *rows(TIMED, timed),
     *rows([TICKING], ticks),

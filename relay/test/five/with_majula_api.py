@@ -32,6 +32,7 @@ async def call(caller: Json, provider: str, fun: str, node: str = RELAY, **args:
     """The result, which has to be next."""
     await caller.send(method="RPC", fun=fun, invokeid=3, args={"_target_node": node, "_provider": provider, **args})
     answer = await caller.receive()
+    answer.pop("detail", None)  # relay's own: the cause of a failure
     same(answer, {"method": "RPC_RESULT", "fun": fun, "invokeid": 3, "result": answer.get("result")})
     return answer["result"]
 
