@@ -7,7 +7,6 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.five import cable, due, fabrica, janus, majula, table, teleport
 from relay.test.five.fields import fields_of, protobuf
-from relay.test.five.stage import Row
 from relay.test.five.teleport import AUTH_CALL, AUTH_REPLY, CALL, PUSH, REPLY, Message
 from relay.test.five.with_fabrica import ACCOUNT_KEY, CLIENT_KEY, SERVER_KEY
 
@@ -126,17 +125,10 @@ class NodeTests(SynchronousTestCase):
     """One node with a listener for each dialect, transport and variant."""
 
     def test_scenarios(self) -> None:
-        """The rows of ``python -m relay.test.interop five`` that need no Go are right."""
-        self.play(table.ROWS, second=False)
-
-    def test_second_node(self) -> None:
-        """So are those for which a node needs another configuration."""
-        self.play(table.SECOND_ROWS, second=True)
-
-    def play(self, rows: list[Row], second: bool) -> None:
-        """Up to the first that is not right; the node may log no failure."""
-        with table.serving(second) as node:
-            for row, problem in table.outcomes(node, rows):
+        """The rows of ``python -m relay.test.interop five`` that need neither Go nor a second node are right, and the
+        node logs no failure."""
+        with table.serving() as node:
+            for row, problem in table.outcomes(node, table.ROWS):
                 if problem:
                     self.fail(f"{table.line(row)}\n{problem}\n{node.log[-2000:]}")
             self.assertNotIn("Traceback", node.log)

@@ -92,6 +92,13 @@ def same(got: object, wanted: object) -> None:
         raise AssertionError(f"got {got!r:.400}, wanted {wanted!r:.400}")
 
 
+async def failure(action: Awaitable[object]) -> BaseException:
+    """What it raises; it has to."""
+    (outcome,) = await asyncio.gather(action, return_exceptions=True)
+    assert isinstance(outcome, BaseException), f"no error, but {outcome!r}"
+    return outcome
+
+
 def token(user: str, *channels: str) -> str:
     """With which a user logs in, as a member of these channels."""
     return jwt.encode({"sub": user, "subscriptions": list(channels)}, SECRET, "HS256")

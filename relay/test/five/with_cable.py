@@ -12,7 +12,7 @@ from relay.test.five.cable import CHANNEL, CLOSE, MESSAGE, OK, PING, PONG, REQUE
 from relay.test.five.due import Frame
 from relay.test.five.fields import protobuf
 from relay.test.five.pipes import HOST
-from relay.test.five.stage import API_KEY, Stage, Way, rows, same, token
+from relay.test.five.stage import API_KEY, Stage, Way, failure, rows, same, token
 
 TRANSPORTS: Final = [Way("cable", each) for each in ("TCP", "TLS", "WebSocket", "WebSocket, TLS", "UDP", "QUIC")]
 TCP: Final = TRANSPORTS[0]
@@ -195,7 +195,7 @@ async def by_grpc(stage: Stage, way: Way) -> None:
         return await call(protobuf(fields), metadata=[("authorization", f"Bearer {API_KEY}")] if key else [])
 
     user, role, one = client.user.encode(), protobuf({1: channel, 2: b"guest"}), protobuf({1: 1, 2: 1})
-    (refusal,) = await asyncio.gather(ask("KickUser", {1: user}, key=False), return_exceptions=True)
+    refusal = await failure(ask("KickUser", {1: user}, key=False))
     assert isinstance(refusal, grpc.RpcError) and "UNAUTHENTICATED" in str(refusal), refusal
     same(await ask("IsOnline", {1: user}), protobuf({1: True}))
     same(await ask("SendToUser", {1: user, 3: 7, 4: b"\xff"}), one)

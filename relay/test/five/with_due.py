@@ -12,6 +12,7 @@ from relay.test.five import with_teleport
 from relay.test.five.due import Due, Format, Frame, Heartbeat
 from relay.test.five.janus import is_since
 from relay.test.five.stage import Stage, Way, rows, same
+from relay.test.five.teleport import PUSH
 
 LOGIN, ECHO, MOVE, CHAT, TABLE, CABLE = 1, 2, 3, 4, 5, 6
 ROUTES: Final = [
@@ -138,7 +139,7 @@ async def meets_teleport(stage: Stage, way: Way) -> None:
     client, peer = await player(stage, way, user), await with_teleport.peer(stage, with_teleport.FOR_OTHERS)
     got, _ = await asyncio.gather(client.request(50, b"ask"), with_teleport.answer_one(peer, "/due/50", b"ask", b"so"))
     same(got, b"so")
-    await peer.send(with_teleport.PUSH, "/due/51", b"[1]", metadata={"relay.user": user})
+    await peer.send(PUSH, "/due/51", b"[1]", metadata={"relay.user": user})
     same(await client.receive(), Frame(51, 0, b"[1]"))
 
 

@@ -149,4 +149,4 @@ async def before_a_node(stage: Stage, way: Way) -> None:
 
 ROWS: Final = rows([AS_NODE], behind_a_gate)
 GATE_ROWS: Final = rows([AS_GATE], before_a_node)
-"""For a node of their own, as one has one role."""
+"""For a second node, as each has one role."""

@@ -14,7 +14,8 @@ from relay.test.five.fabrica import PACK_BYTES_MAX, Fabrica, Packet
 from relay.test.five.fields import fields_of, protobuf
 from relay.test.five.janus import HEARTBEAT, LOGOUT, SYSTEM, UNEXPECTED, Janus, is_since, token_for
 from relay.test.five.pipes import Pipe
-from relay.test.five.stage import Stage, Way, rows, same
+from relay.test.five.stage import Stage, Way, failure, rows, same
+from relay.test.five.teleport import PUSH
 
 ACCOUNT_KEY: Final = b"0123456789abcdef0123456789abcdef"
 CLIENT_KEY: Final = Ed25519PrivateKey.from_private_bytes(b"\3" * 32)
@@ -97,7 +98,7 @@ async def meets_others(stage: Stage, way: Way) -> None:
     answering = with_teleport.answer_one(peer, f"/{way.dialect}/50/1", b"\x08\x01", b"\x08\x02")
     reply, _ = await asyncio.gather(client.request(Packet(50, 1, data=b"\x08\x01")), answering)
     same(reply.data, b"\x08\x02")
-    await peer.send(with_teleport.PUSH, f"/{way.dialect}/51/2", b"[1]", metadata={"relay.user": user})
+    await peer.send(PUSH, f"/{way.dialect}/51/2", b"[1]", metadata={"relay.user": user})
     pushed = await client.receive()
     same((pushed.mod, pushed.seq, pushed.data), (51, 2, b"[1]"))
 
@@ -131,7 +132,7 @@ async def refused(stage: Stage, way: Way) -> None:
         ("an old handshake", CLIENT_KEY, _token("1"), -600),
     ):
         janus = await _janus(stage, way, signer)
-        (outcome,) = await asyncio.gather(janus.shake_hands(token, skew_s), return_exceptions=True)
+        outcome = await failure(janus.shake_hands(token, skew_s))
         assert isinstance(outcome, EOFError), (why, outcome)
 
 
@@ -181,7 +182,7 @@ async def raw(stage: Stage, way: Way) -> None:
 async def foreign_page(stage: Stage, way: Way) -> None:
     """A page of another site is refused."""
     for origin in ("http://other.example", "null"):
-        (outcome,) = await asyncio.gather(stage.pipe(way, path="/ws", origin=origin), return_exceptions=True)
+        outcome = await failure(stage.pipe(way, path="/ws", origin=origin))
         assert isinstance(outcome, InvalidStatus) and outcome.response.status_code == 403, (origin, outcome)
 
 

@@ -10,7 +10,7 @@ from relay.test.five import majula as its
 from relay.test.five import with_cable, with_teleport
 from relay.test.five.cable import CHANNEL, MESSAGE, Packet
 from relay.test.five.majula import Node
-from relay.test.five.stage import Stage, Way, rows, same
+from relay.test.five.stage import Stage, Way, failure, rows, same
 
 TOKEN: Final = "default_token"
 RELAY: Final = "relay"
@@ -106,7 +106,7 @@ async def wrong_token(stage: Stage, way: Way) -> None:
     """A register with another token ends the link."""
     node = Node(await stage.pipe(way), "stranger", "another token")
     await node.send_register()
-    (outcome,) = await asyncio.gather(node.next(its.HEARTBEAT), return_exceptions=True)
+    outcome = await failure(node.next(its.HEARTBEAT))
     assert isinstance(outcome, EOFError), outcome
 
 

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from relay.client.events import Answer
 from relay.errors import ApplicationError, NotFound
-from relay.test.five.stage import Stage, Way, rows, same, token
+from relay.test.five.stage import Stage, Way, failure, rows, same, token
 from relay.test.five.teleport import CALL, LAYOUTS, PUSH, REPLY, STATUS, Teleport
 
 PASSWORD: Final = "joe", "a pass: word"
@@ -124,7 +124,7 @@ async def serves(stage: Stage, way: Way) -> None:
     for code, kind in ((404, NotFound), (1001, ApplicationError)):
         asking = asyncio.ensure_future(own.pull(name, []))
         await client.reply(await client.receive(), code=code, text="no numbers", cause="none given")
-        (error,) = await asyncio.gather(asking, return_exceptions=True)
+        error = await failure(asking)
         assert isinstance(error, kind) and "no numbers" in str(error), repr(error)
 
 
