@@ -167,9 +167,6 @@ class ICalls(Interface):
 class IRooms(Interface):
     """This node's parts of rooms (``relay.core.rooms``); ``Hub.rooms`` is None on a node without."""
 
-    def input(session: Any, message: Message) -> None:  # Any: core's Session
-        """A client's push to ``$room.input``. Raises ``RelayError``."""
-
     def told(node: int, realm: str, target: Target, message: Message) -> None:
         """Something from ``node``, a bit, for a room here or for a session here."""
 

@@ -17,6 +17,9 @@ class Rooms(Section, frozen=True, kw_only=True):
     ] = ()
     rooms_max: Annotated[Positive, Meta(description="rooms on this node")] = 1000
     rooms_per_session_max: Annotated[Positive, Meta(description="rooms that one session is in")] = 4
+    rooms_per_creator_max: Annotated[
+        Positive, Meta(description="rooms on this node that one user has made, or one session without a user")
+    ] = 100
     joins_waiting_max: Annotated[Positive, Meta(description="joins that wait for their turn on this node")] = 1000
     listed_max: Annotated[Positive, Meta(description="rooms in one list")] = 100
     input_bytes_max: Annotated[Positive, Meta(description="largest input of a player")] = 1024

@@ -85,6 +85,7 @@ class Hub:
         "flusher",
         "grouped",
         "hooks",
+        "inlets",
         "local",
         "local_unknown",
         "metrics",
@@ -132,6 +133,8 @@ class Hub:
         """Procedures that are code in this node, in every realm."""
         self.doors: dict[str, Callable[[Session, str], None]] = {}
         """By the first segment of names that begin with $: who may call those procedures; raises ``Denied``."""
+        self.inlets: dict[str, Callable[[Session, Message], None]] = {}
+        """By their whole name, which begins with $: who takes pushes to the server; raises ``RelayError``."""
         self.local_unknown: ILocalProvider | None = None
         self.witnesses = Witnesses(self)
         self.on_accepted: Accepted | None = None

@@ -36,7 +36,6 @@ from relay.wire import kinds, remote
 from relay.wire.handshake import SubscribeOptions, read
 from relay.wire.message import Message
 from relay.wire.remote import Target
-from relay.wire.rooms import INPUT as ROOM_INPUT
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -293,10 +292,10 @@ class Router:
         try:
             hub.rule(message.name)
         except errors.Denied:
-            # The one name of the server's own that takes pushes; looked for here, where it costs the others nothing.
-            if hub.rooms is None or message.name != ROOM_INPUT:
+            # The server's own names are looked for here, where it costs the others nothing.
+            if message.name not in hub.inlets:
                 raise
-            hub.rooms.input(session, hub.for_handler(message))
+            hub.inlets[message.name](session, hub.for_handler(message))
             hub.answer(session, message.seq, {kinds.ADDRESSED: 1, kinds.REACHED: 1})
             return
         fields = message.fields

@@ -7,6 +7,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 import msgspec
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+from twisted.python.failure import Failure
 
 from relay import app, errors
 from relay.core.rooms import records
@@ -22,6 +25,8 @@ if TYPE_CHECKING:
     from relay.core.channels.channels import Channels
     from relay.core.hub import Hub
     from relay.core.session import Session
+
+log = Logger(namespace="relay.rooms")
 
 MATCH_TURNS: Final = 3
 """The node that matches asks others twice."""
@@ -182,11 +187,24 @@ class Procedures:
         if len(self._gateway.places.get(session, ())) + self._joining[session] >= most:
             raise errors.LimitExceeded(f"a session is in at most {most} rooms (rooms.rooms_per_session_max)")
         realm, match = session.realm.name, records.Match(wish, session.id, session.user)
-        self._joining[session] += 1
         try:
-            return await self._nodes.ask(self._nodes.ranked(f"{realm} {pattern}")[0], realm, match, Seat, MATCH_TURNS)
-        finally:
+            msgspec.msgpack.encode(wish)
+        except OverflowError:
+            raise errors.BadBody("whole numbers in properties and info have at most 64 bits") from None
+        # Other nodes go on with a join that is cancelled, so it goes on here, too, and counts until it is over.
+        seat: Deferred[Seat] = Deferred()
+
+        def over(result: Seat | Failure) -> None:
             self._joining -= Counter((session,))
+            if not seat.called:
+                seat.callback(result)
+            elif isinstance(result, Failure) and not isinstance(result.value, errors.RelayError):
+                log.failure("a join that was cancelled", result)
+
+        self._joining[session] += 1
+        matching = self._nodes.ask(self._nodes.ranked(f"{realm} {pattern}")[0], realm, match, Seat, MATCH_TURNS)
+        Deferred.fromCoroutine(matching).addBoth(over)
+        return await seat
 
     @app.route("list")
     @app.pull

@@ -19,11 +19,11 @@ from twisted.logger import Logger
 from relay import errors
 from relay.core.rooms import moving, records
 from relay.core.rooms.kinds import Kinds
-from relay.core.rooms.matching import emptiest, survey
+from relay.core.rooms.matching import survey
 from relay.core.rooms.nodes import HERE
 from relay.core.rooms.records import Arrive, Ask, Enter, Find, Found, Go, Leave
 from relay.core.rooms.stage import House, Stage
-from relay.wire import kinds, rooms
+from relay.wire import rooms
 from relay.wire.message import Message
 from relay.wire.rooms import Input, Listed, Seat, Wish
 
@@ -87,6 +87,8 @@ class Host:
             self._leaving[key].append(Deferred())
             await self._leaving[key][-1]
         stage = self.stages.get(key)
+        if stage is not None and stage.closing and isinstance(question, Enter):
+            stage.step()  # its last, so that the name is free
         if isinstance(question, Enter) and question.new:
             return self._create(realm, question)
         if stage is None and key in self._gone:
@@ -113,12 +115,8 @@ class Host:
         """Tell gateways that their rooms are here; without ``all_of_them`` only those of members who are away."""
         for key, stage in list(self.stages.items()):
             for sitter in list(stage.sitters.values()):
-                away = sitter.member.away
-                if away or all_of_them:
-                    beat = Message(kinds.PUSH, records.BEAT_AWAY if away else records.BEAT)
-                    reached = self._house.nodes.to_session(*key, sitter.session, beat)
-                    if not reached and key not in self._leaving and sitter.session in stage.sitters:
-                        stage.present(sitter, False)
+                if (sitter.member.away or all_of_them) and not stage.beat(sitter) and key not in self._leaving:
+                    stage.present(sitter, False)
 
     def end(self) -> None:
         """Close all."""
@@ -128,12 +126,17 @@ class Host:
     # --- moves ------------------------------------------------------------------------------------------------------
 
     async def move_all(self) -> None:
-        """One after the other, as long as this node drains and others take them."""
+        """One after the other, as long as this node drains and others take them. The others are asked for their load
+        once for each class, so that a silent one is not waited for with each room."""
+        loads: dict[str, dict[int, int]] = {}
         for key, stage in list(self.stages.items()):
             if not self._draining():
                 return
-            found = await survey(self._house.nodes, key[0], Find(Wish(key[1])), patient=False)
-            others = [node for node in emptiest(found) if node != HERE]
+            others = loads.get(stage.kind.pattern)
+            if others is None:
+                found = await survey(self._house.nodes, key[0], Find(Wish(key[1])), patient=False)
+                others = {node: each.load for node, each in found.items() if node != HERE and each.load is not None}
+                loads[stage.kind.pattern] = others
             if others and self.stages.get(key) is stage and not stage.closing:
                 await self._move(key, stage, others)
 
@@ -151,11 +154,10 @@ class Host:
         if stage is None or (realm, go.room) in self.stages:
             raise errors.Gone(f"{go.room} does not wait here")
         self._run(stage)
-        for session, sitter in list(stage.sitters.items()):
-            beat = Message(kinds.PUSH, records.BEAT_AWAY if sitter.member.away else records.BEAT)
-            self._house.nodes.to_session(realm, go.room, session, beat)
+        for sitter in list(stage.sitters.values()):
+            stage.beat(sitter)
 
-    async def _move(self, key: Key, stage: Stage, others: list[int]) -> None:
+    async def _move(self, key: Key, stage: Stage, others: dict[int, int]) -> None:
         stage.stop()
         self._leaving[key] = []
         try:
@@ -171,18 +173,23 @@ class Host:
             for waiting in self._leaving.pop(key):
                 waiting.callback(None)
 
-    async def _offer(self, stage: Stage, others: list[int]) -> int:
-        """The node that has taken it. Raises ``RelayError``."""
+    async def _offer(self, stage: Stage, others: dict[int, int]) -> int:
+        """The node that has taken it. ``others``: the load of each; those that take no rooms after all are taken out.
+        Raises ``RelayError``."""
         arrive, most = moving.packed(stage), self._house.hub.config.rooms.move_bytes_max
         if len(stage.call("save", function=lambda: msgspec.msgpack.encode(arrive))) > most:
             raise errors.LimitExceeded(f"it has more than {most} bytes (rooms.move_bytes_max)")
-        for node in others:
+        emptiest = sorted(others, key=others.__getitem__)
+        for node in emptiest:
             try:
                 await self._house.nodes.ask(node, stage.realm, arrive, type(None))
-            except errors.RelayError:
-                if node == others[-1]:
+            except errors.RelayError as error:
+                if isinstance(error, errors.DeadlineExceeded | errors.NoReceiver | errors.Unavailable):
+                    del others[node]
+                if node == emptiest[-1]:
                     raise
             else:
+                others[node] += 1
                 break
         return node
 
@@ -212,7 +219,11 @@ class Host:
         stage.start()
 
     def _create(self, realm: str, enter: Enter) -> Seat:
+        creator, most = enter.match.user or enter.match.session, self._house.hub.config.rooms.rooms_per_creator_max
+        if sum(each.creator == creator and each.realm == realm for each in self.stages.values()) >= most:
+            raise errors.LimitExceeded(f"a user makes at most {most} rooms on a node (rooms.rooms_per_creator_max)")
         stage, wish = self._stage(realm, enter.room), enter.match.wish
+        stage.creator = creator
         stage.room.properties = dict(wish.properties)
         stage.code = self._house.word(9) if wish.private else ""
         stage.call("created")

@@ -92,7 +92,11 @@ class Matching:
                     raise
         if not wish.create:
             raise errors.NotFound(f"there is no room {wish.room}" + ("" if named else " that fits and has a free seat"))
+        refusal = errors.Unavailable("no node takes another room: they drain, or have rooms.rooms_max")
         for node in emptiest(found):
             name = wish.room if named else wish.room[:-1] + self._word(6)
-            return await self._nodes.ask(node, realm, Enter(name, match, new=True), Seat)
-        raise errors.Unavailable("no node takes another room: they drain, or have rooms.rooms_max")
+            try:
+                return await self._nodes.ask(node, realm, Enter(name, match, new=True), Seat)
+            except errors.Unavailable as error:
+                refusal = error  # it has begun to drain, or has filled up, since it was asked
+        raise refusal

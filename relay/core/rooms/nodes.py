@@ -91,10 +91,7 @@ class Nodes:
         elsewhere = self._hub.elsewhere
         if elsewhere is None or node not in self.all():
             raise errors.NoReceiver("the node of the room cannot be reached", temporary=True)
-        try:
-            asked = Message(kinds.PULL, "room", msgspec.msgpack.encode(question), kinds.MSGPACK)
-        except OverflowError:
-            raise errors.BadBody("whole numbers in properties and info have at most 64 bits") from None
+        asked = Message(kinds.PULL, "room", msgspec.msgpack.encode(question), kinds.MSGPACK)
         reply: Deferred[Message | None] = Deferred()
         timeout_s = self._hub.config.rooms.nodes_timeout_s * turns
 

@@ -65,6 +65,7 @@ class Rooms:
         self.procedures = Procedures(hub, self.gateway, nodes, classes)
         hub.rooms = self
         hub.doors[rooms.PREFIX] = _door
+        hub.inlets[rooms.INPUT] = self.gateway.input
         hub.hooks.add(self.gateway)
 
     def start(self, count: int = 0) -> None:
@@ -103,10 +104,6 @@ class Rooms:
         return None
 
     # --- IRooms -----------------------------------------------------------------------------------------------------
-
-    def input(self, session: Session, message: Message) -> None:
-        """As ``IRooms``."""
-        self.gateway.input(session, message)
 
     def told(self, node: int, realm: str, target: Target, message: Message) -> None:
         """As ``IRooms``."""

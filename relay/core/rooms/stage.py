@@ -29,6 +29,7 @@ from relay.wire.rooms import Seat, Told
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
+    from relay.core.session import Session
     from relay.interfaces import INode
 
 AGAIN_S: Final = 0.01
@@ -49,8 +50,8 @@ class House:
 
 
 class Stage:
-    """``code``: of a private room. ``sitters``: by session. ``stays``: why it could not move. ``ended()`` is called
-    when it has closed."""
+    """``code``: of a private room. ``sitters``: by session. ``stays``: why it could not move. ``creator``: the user,
+    or else the session, who made it at this node. ``ended()`` is called when it has closed."""
 
     def __init__(self, house: House, kind: Kind, realm: str, name: str, ended: Callable[[], object]) -> None:
         """Raises ``RelayError``."""
@@ -64,7 +65,7 @@ class Stage:
         self.sitters: dict[str, Sitter] = {}
         self.grids: dict[tuple[int, float], Grid] = {}
         self.closing = False
-        self.stays = ""
+        self.stays = self.creator = ""
         self._ended = ended
         self._next: IDelayedCall | None = None
         self._due = 0
@@ -75,7 +76,7 @@ class Stage:
         room.properties, room.players, room.watchers = {}, {}, {}
         room.state = vars(room).get("state", {})
 
-    def call(self, method: str, *given: object, function: Callable[[], Any] | None = None) -> Any:  # Any: its result
+    def call(self, method: str, *given: object, function: Callable[..., Any] | None = None) -> Any:  # Any: its result
         """Call the application. Raises its ``RelayError``, or ``InternalError`` for its mistake."""
         operations, label = self.house.operations, f"{self.kind.made.__name__}.{method}"
         began = operations.now()
@@ -89,7 +90,7 @@ class Stage:
         finally:
             operations.spent(label, operations.now() - began)
 
-    def tell(self, method: str, *given: object, function: Callable[[], Any] | None = None) -> None:  # Any: as above
+    def tell(self, method: str, *given: object, function: Callable[..., Any] | None = None) -> None:  # Any: as above
         """The same, where nobody waits for an answer."""
         try:
             self.call(method, *given, function=function)
@@ -118,6 +119,7 @@ class Stage:
             if not member.spectator:
                 self.tell("joined", member)
         member = sitter.member
+        self.beat(sitter)  # its gateway counts the seat from now on, not from the first picture
         rate = min(made.rate, made.spectator_rate) if member.spectator else made.rate
         return Seat(self.name, member.id, sitter.key, self.code, member.spectator, rate, dict(room.properties))
 
@@ -134,6 +136,13 @@ class Stage:
             member.away, sitter.since = not there, self.house.hub.clock.seconds()
             if not member.spectator:
                 self.tell("back" if there else "away", member)
+
+    def beat(self, sitter: Sitter) -> bool:
+        """Tell its gateway that the room is here, unless it has left; False: no node has its session."""
+        if self.sitters.get(sitter.session) is not sitter:
+            return True
+        beat = Message(kinds.PUSH, records.BEAT_AWAY if sitter.member.away else records.BEAT)
+        return self.house.nodes.to_session(self.realm, self.name, sitter.session, beat)
 
     def remove(self, sitter: Sitter, reason: str) -> None:
         """Its seat is free."""
@@ -167,7 +176,7 @@ class Stage:
         clock, rate = self.house.hub.clock, self.kind.made.rate
         now = clock.seconds() - self.began
         self._due = max(self._due + 1, math.floor(now * rate) + 1)
-        self._next = clock.callLater(self._due / rate - now, self._step)
+        self._next = clock.callLater(self._due / rate - now, self.step)
 
     def stop(self) -> None:
         """Plan none."""
@@ -184,7 +193,9 @@ class Stage:
             self.remove(sitter, "closed")
         self._ended()
 
-    def _step(self) -> None:
+    def step(self) -> None:
+        """The one that is planned; of a room that closes also before its time."""
+        self.stop()
         self.start()
         made, now = self.kind.made, self.house.hub.clock.seconds()
         for sitter in list(self.sitters.values()):
@@ -193,7 +204,7 @@ class Stage:
             if sitter.member.away and now - sitter.since >= made.hold_s:
                 self.remove(sitter, "expired")
             elif sitter.seq > sitter.taken:
-                self._input(sitter)
+                self.tell("input", sitter, function=self._input)
         if self.room.players:
             self._peopled = now
         elif now - self._peopled >= made.empty_s:
@@ -206,13 +217,14 @@ class Stage:
             self.end()
 
     def _input(self, sitter: Sitter) -> None:
+        """Raises what the application does, also in the input's type."""
         sitter.taken = sitter.seq
         try:
             value = msgspec.convert(sitter.value, self.kind.input)
         except msgspec.ValidationError as error:
             self._say(sitter, rooms.EVENT, BAD_INPUT, str(error))
         else:
-            self.tell("input", sitter.member, value)
+            self.room.input(sitter.member, value)
 
     def _show(self, now: float) -> None:
         """Raises what ``view`` does, after all others have their pictures."""
@@ -225,15 +237,15 @@ class Stage:
         failure: Exception | None = None
         for sitter in list(self.sitters.values()):
             member = sitter.member
-            if member.away or (member.spectator and not watching):
+            if member.away or (member.spectator and not watching) or sitter.session not in self.sitters:
                 continue
             try:
                 message = pictures.of(sitter, plain(room.view(member)) if common is None else common)
-                if message is not None:
+                if message is not None and sitter.session in self.sitters:
                     if self.closing:
                         message.flags = 0  # no other follows
                     self.house.nodes.to_session(self.realm, self.name, sitter.session, hub.check_made(message))
-                    if made.twice and not member.spectator:
+                    if made.twice and not member.spectator and _may_lose(hub.sessions.get(sitter.session)):
                         again.append((sitter.session, message))
             except Exception as error:  # noqa: BLE001 - raised below
                 failure = error
@@ -267,6 +279,11 @@ def repeat(stage: Stage, pictures: list[tuple[str, Message]]) -> None:
         if session in stage.sitters:
             copy = msgspec.structs.replace(message, name=records.AGAIN)
             stage.house.nodes.to_session(stage.realm, stage.name, session, copy)
+
+
+def _may_lose(session: Session | None) -> bool:
+    """None: it is at another node, which knows."""
+    return session is None or (session.peer is not None and bool(session.peer.apart & kinds.UNRELIABLE))
 
 
 def _same(secret: str, said: str) -> bool:
