@@ -110,14 +110,9 @@ class Hub:
     )  # fmt: skip
 
     def __init__(
-        self,
-        config: Config,
-        clock: IReactorTime,
-        flusher: Flusher,
-        directory: IDirectory,
-        hooks: Hooks,
+        self, config: Config, clock: IReactorTime, flusher: Flusher, directory: IDirectory, hooks: Hooks,
         wall: Callable[[], float],
-    ) -> None:
+    ) -> None:  # fmt: skip
         self.config = config
         self.clock = clock
         self.wheel = Wheel(clock)

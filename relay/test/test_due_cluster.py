@@ -5,13 +5,14 @@ from __future__ import annotations
 from base64 import b64decode, b64encode
 from itertools import pairwise
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 from twisted.internet.address import IPv4Address
 from twisted.internet.defer import Deferred, fail, succeed
+from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.error import ConnectionRefusedError as Refused
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -24,6 +25,7 @@ from relay.dialects.due.instances import Instance, Nodes, Route, instance_in
 from relay.dialects.due.link import Request
 from relay.node.check import problems
 from relay.node.due import capability
+from relay.node.due.links import Links
 from relay.node.due.locator import Locator
 from relay.test.core_fixture import Core
 from relay.test.fakes import WireTransport
@@ -150,7 +152,8 @@ class LinkedCase(FramedCase):
     """With the instance ``other``. ``theirs``: its link to relay. ``ours``: those that relay has opened."""
 
     protocol = "due"
-    role = ""
+    role: Literal["gate", "node"]
+    links: Links
 
     def join(self, limits: Limits | None = None, **section: Any) -> None:  # Any: of DueCluster
         """A new node."""
@@ -370,7 +373,7 @@ class NodeTests(LinkedCase):
             self.deliver(3)
             self.assertEqual(self.reply(b"hi").body, b"hi")
         self.assertEqual(self.heard(), [Request(link.PUSH, 0, link.CONNECTION, 3, frame=HI)] * 2)
-        self.assertEqual((session.peer.local, session.ended), (False, False))
+        self.assertEqual((session.peer and session.peer.local, session.ended), (False, False))
         self.ask(link.TRIGGER, link.DISCONNECTED, 3)
         self.assertEqual((session.ended, self.heard()), (True, []))
 
@@ -428,14 +431,14 @@ class ServerTests(WithServers):
         redis = RedisProcess()
         self.addCleanup(redis.close)
         redis.start().ask("HSET", "due:locate:user:7:node", "game", "a")
-        endpoint = capability.HostnameEndpoint(self.reactor, "127.0.0.1", redis.port)
+        endpoint = HostnameEndpoint(self.reactor, "127.0.0.1", redis.port)
         locator = Locator(DueLocator(), "relay", endpoint, self.reactor, lambda *_: None)
         event = '{"uid":7,"type":%d,"insID":"b","insKind":"node","insName":"game"}'
 
         async def run() -> None:
             self.assertFalse(await locator.bind(7))
             locator.start()
-            await self.until(lambda: locator.nodes[7] and b":1" in redis.ask("PUBSUB", "NUMSUB", channel))
+            await self.until(lambda: locator.nodes[7] and b":1" in (redis.ask("PUBSUB", "NUMSUB", channel) or b""))
             self.assertTrue(await locator.bind(7) and await locator.bind(8))
             self.assertEqual(locator.nodes, {7: {"game": "a"}, 8: {}})
             self.assertIn(b"relay", redis.ask("GET", "due:locate:user:7:gate"))
@@ -448,7 +451,7 @@ class ServerTests(WithServers):
             locator.unbind(7)
             locator.unbind(8)
             await locator.bind(9)
-            found = redis.ask("MGET", "due:locate:user:7:gate", "due:locate:user:8:gate")
+            found = redis.ask("MGET", "due:locate:user:7:gate", "due:locate:user:8:gate") or b""
             self.assertEqual(found.split(), [b"*2", b"$-1", b"$7", b"another"])
             await locator.stop()
 
@@ -461,10 +464,11 @@ class ServerTests(WithServers):
         self.addCleanup(etcd.close)
         etcd.start()
         etcd.put("/services/node/node-1", REGISTERED)
+        address = f"127.0.0.1:{free_port()}"
         config = msgspec.convert({
             "listeners": [{"address": "tcp:0", "protocols": ["due"]}],
             "registry": {"kind": "etcd", "servers": [etcd.address], "look_s": 0.05, "timeout_s": 60, "ttl_s": 600},
-            "due_cluster": {"role": "gate", "address": f"127.0.0.1:{free_port()}"},
+            "due_cluster": {"role": "gate", "address": address},
         }, Config)  # fmt: skip
         core = Core()
         member = member_of(core, config, self.reactor)
@@ -472,11 +476,11 @@ class ServerTests(WithServers):
         def registered() -> list[tuple[str, str]]:
             found = etcd.ask("POST", "/v3/kv/range", {"key": b64encode(b"/services/gate/relay").decode()})
             gates = [instance_in(b64decode(each["value"])) for each in found.get("kvs", ())]
-            return [(each.endpoint, each.state) for each in gates]
+            return [(each.endpoint, each.state) for each in gates if each]
 
         async def run() -> None:
             member.startService()
-            endpoint = f"drpc://{config.due_cluster.address}?is_secure=false"
+            endpoint = f"drpc://{address}?is_secure=false"
             await self.until(lambda: registered() == [(endpoint, "work")])
             self.assertEqual([each for each in core.hub.local if each.startswith("due.")], ["due.0", "due.2"])
             member.drain()

@@ -69,14 +69,15 @@ class AloneTests(RoomCase):
         """The code of an input's type is the application's, too: its mistake costs neither step nor others' input."""
 
         class Sharing(Game):
-            def input(self, player: Member, share: Share) -> None:
+            def input(self, player: Member, share: Share) -> None:  # type: ignore[override]  # of another game
                 self.state.points[player.user] = share.parts
 
         self.start(Sharing)
         ann, bob = self.player("ann"), self.player("bob")
         ann.join(), bob.join()
         steps = bob.read()["steps"]
-        ann.say(seq=1, value={"parts": 0}), bob.say(seq=1, value={"parts": 4})
+        ann.say(seq=1, value={"parts": 0})
+        bob.say(seq=1, value={"parts": 4})
         self.wait(0.1)
         self.assertEqual(bob.read(), {"points": {"ann": 0, "bob": 25}, "steps": steps + 1})
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
@@ -121,7 +122,8 @@ class AloneTests(RoomCase):
         ann.guest.peer.apart, ann.guest.peer.loose = kinds.UNRELIABLE, lambda frame, key: loose.append(frame)
         self.nodes[0].core.hub.apart = True
         self.wait(0.05)
-        loose.clear(), bob.guest.take()
+        loose.clear()
+        bob.guest.take()
         self.wait(0.3)
         self.assertEqual((len(loose), len(set(loose)), len(bob.guest.take())), (6, 3, 3))
 

@@ -24,11 +24,11 @@ from relay.node.capability import Capabilities, Capability
 from relay.node.clients import Clients
 from relay.node.core import Core
 from relay.node.due.gate import Orders
+from relay.node.due.links import HANDSHAKE_SEQ, Incoming, Links
 from relay.node.due.locator import Locator
 from relay.node.due.node import Guests
 from relay.node.due.peers import Peers
 from relay.node.registry import catalog_for
-from relay.protocols.due_link import HANDSHAKE_SEQ, Incoming, Links
 from relay.protocols.entrance import Entrance
 
 log = Logger(namespace="relay.due")

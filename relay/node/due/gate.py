@@ -27,9 +27,9 @@ from relay.dialects.due.instances import Nodes, Route, uid_of
 from relay.dialects.due.link import Request
 from relay.dialects.due.machine import Due
 from relay.interfaces import IAnswer, ILocalProvider
+from relay.node.due.links import Incoming
 from relay.node.due.locator import Locator
 from relay.node.due.peers import Peers
-from relay.protocols.due_link import Incoming
 from relay.wire import kinds, names
 from relay.wire.message import Fields, Message
 

@@ -25,8 +25,8 @@ from relay.dialects.due.link import Request
 from relay.dialects.due.machine import Due
 from relay.dialects.framed import hello
 from relay.dialects.machine import Machine, Turns
+from relay.node.due.links import Incoming
 from relay.node.due.peers import Peers
-from relay.protocols.due_link import Incoming
 from relay.protocols.entrance import Arrival, Entrance
 from relay.protocols.greeting import REFUSED
 from relay.protocols.lines import StreamLine

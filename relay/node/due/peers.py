@@ -9,7 +9,7 @@ from twisted.internet.interfaces import IStreamClientEndpoint
 from relay.dialects.due.instances import Instance
 from relay.dialects.due.link import Request
 from relay.errors import NoReceiver, RelayError
-from relay.protocols.due_link import Links, Outgoing
+from relay.node.due.links import Links, Outgoing
 
 
 class Peers:

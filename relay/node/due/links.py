@@ -223,7 +223,8 @@ class Outgoing(protocol.Factory):
         _check_room(links, self._name, len(self._waiting) + len(frame))
         self._waiting += frame
         if self._connecting is None:
-            connecting = self._connecting = self._endpoint.connect(self)
+            connecting: Deferred[Any] = self._endpoint.connect(self)  # Any: first the protocol, which is an _Asking
+            self._connecting = connecting
             connecting.addCallback(lambda asking: asking.greeted)
             connecting.addTimeout(links.section.connect_s, links.clock).addCallbacks(self._greeted, self._failed)
 
