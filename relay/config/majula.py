@@ -13,6 +13,32 @@ NodeId = Annotated[str, Meta(pattern=r"^[^|\x00-\x1f\x7f-\x9f]{1,60}$")]
 ALL = ("**",)
 
 
+class MajulaTarget(Section, frozen=True, kw_only=True):
+    """A service that linked nodes may reach through relay."""
+
+    address: Annotated[
+        Text, Meta(description="`HOST:PORT`, exactly as the nodes ask for it, or `tunnel:NAME` for a client's tunnel")
+    ]
+    code: Annotated[str, Meta(description="the code under which nodes have registered it; empty: none")] = ""
+
+
+class MajulaForward(Section, frozen=True, kw_only=True):
+    """A port of relay whose connections lead to a service behind a linked node."""
+
+    listen: Annotated[Text, Meta(description="`HOST:PORT`; everybody who reaches it may connect")]
+    node: Annotated[NodeId, Meta(description="the node that connects to the service")]
+    address: Annotated[str, Meta(description="the service's `HOST:PORT`, as that node sees it")] = ""
+    code: Annotated[str, Meta(description="instead of `address`: a code that the node has registered")] = ""
+
+
+class MajulaFiles(Section, frozen=True, kw_only=True):
+    """The folder from which linked nodes download files."""
+
+    folder: Annotated[Text, Meta(description="its path; folders inside of it are out of reach")]
+    write: Annotated[bool, Meta(description="they may also upload new files")] = False
+    bytes_max: Annotated[Positive, Meta(description="size of all its files, beyond which uploads fail")] = 1_073_741_824
+
+
 class Majula(Section, frozen=True, kw_only=True):
     """relay as a node of Majula: docs/majula.md."""
 
@@ -31,6 +57,14 @@ class Majula(Section, frozen=True, kw_only=True):
         tuple[Text, ...],
         Meta(description="topics that relay subscribes to even while no client of this node is in their channels"),
     ] = ()
+    targets: Annotated[tuple[MajulaTarget, ...], Meta(description="what tunnels of linked nodes may reach")] = ()
+    forwards: Annotated[tuple[MajulaForward, ...], Meta(description="tunnels from relay to linked nodes")] = ()
+    files: Annotated[MajulaFiles | None, Meta(description="let linked nodes download and upload files")] = None
+    streams_max: Annotated[Positive, Meta(description="tunnel connections and file transfers at a time")] = 256
+    stream_window_bytes: Annotated[
+        Positive, Meta(description="what one of them has under way; keep it within a quarter of `slow.queue_bytes_max`")
+    ] = 262_144
+    stream_idle_s: Annotated[PositiveSeconds, Meta(description="one without traffic for this long is closed")] = 600.0
     fragment_bytes: Annotated[
         int, Meta(ge=64, le=65_536, description="largest fragment that relay sends; Majula's `frame_size`")
     ] = 4096

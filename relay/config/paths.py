@@ -15,6 +15,7 @@ import msgspec
 
 from relay.config import Config
 from relay.config.auth import Jwt
+from relay.config.majula import MajulaFiles
 from relay.config.node import Http, Log
 from relay.config.proxy import Acme
 from relay.config.registry import OutsideService, Registry
@@ -28,7 +29,7 @@ READ: Final[dict[type, tuple[str, ...]]] = {
     Acme: ("webroot",), Http: ("files",),
 }  # fmt: skip
 """The settings that name files which have to be there."""
-MADE: Final[dict[type, tuple[str, ...]]] = {Config: ("data",), Log: ("file",)}
+MADE: Final[dict[type, tuple[str, ...]]] = {Config: ("data",), Log: ("file",), MajulaFiles: ("folder",)}
 """The settings that name what the node makes."""
 
 _VARIABLE: Final = re.compile(r"\$(?:(\w+)|\{(\w+)\})")

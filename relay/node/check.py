@@ -287,7 +287,7 @@ def _anonymous(config: Config) -> Iterator[str]:
             found = endpoint(listener.address)
         except ConfigError:
             continue  # _listeners tells it
-        if not found.local and listener.protocols != (PROXY,) and listener.transport != "stun":
+        if not found.local and listener.protocols not in ((PROXY,), ("majula",)) and listener.transport != "stun":
             yield (
                 f"listeners[{index}].address: other machines can reach {listener.address}, and anonymous sessions are "
                 "allowed. Listen on 127.0.0.1, set auth.anonymous.enabled: false, or confirm it with "

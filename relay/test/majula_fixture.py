@@ -6,6 +6,7 @@ import json
 from itertools import count
 from typing import Any
 
+from twisted.internet.defer import maybeDeferred
 from twisted.logger import formatEvent, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -52,7 +53,8 @@ class Relay:
         self.core = Core(Config(majula=self.options), clock=self.door.clock)
         self.door.entrance.gate = self.core.gate
         self.door.entrance.wall = self.core.hub.wall
-        self.network = Home(self.options, self.core.hub, self.door.entrance).network
+        self.home = Home(self.options, self.core.hub, self.door.entrance, lambda name: None, maybeDeferred)
+        self.network = self.home.network
         self.eve = self.core.guest("eve")
 
     def nodes(self) -> list[str]:

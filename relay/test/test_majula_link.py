@@ -4,10 +4,19 @@ from __future__ import annotations
 
 import json
 
+from twisted.internet.defer import Deferred
+from twisted.internet.task import Clock
+
+from relay.client.line import Line
+from relay.client.options import ClientOptions
+from relay.client.plan import Address
+from relay.client.runtime import Task
+from relay.client.tx import TwistedRuntime
 from relay.config.auth import Permit
 from relay.dialects.majula import frames
 from relay.dialects.majula.member import NOT_FOUND
 from relay.dialects.majula.routes import Edge, Routes
+from relay.node.majula.connections import Dialler
 from relay.test.majula_fixture import MajulaCase, Mesh, Neighbour, link_set
 from relay.wire import kinds
 
@@ -130,6 +139,35 @@ class Routing(MajulaCase):
             mesh.cut("bc" if hop == "b" else "cd")
             mesh.seconds(1 if hop == "b" else 13)
         self.assertEqual((a.nodes(), c.nodes()), (["majula:b", "majula:d", "majula:e"], []))
+
+
+class Nowhere(TwistedRuntime):
+    """No attempt gets an answer. ``attempts``: when each began."""
+
+    def __init__(self, clock: Clock) -> None:
+        super().__init__(clock, ClientOptions())
+        self.attempts: list[float] = []
+
+    def open(self, address: Address, line: Line) -> Task:
+        self.attempts.append(self.now())
+        return Deferred().addErrback(lambda failure: None)
+
+
+class Dialling(MajulaCase):
+    """Of ``majula.peers``."""
+
+    def test_no_answer(self) -> None:
+        """An attempt is given up after the time-out; pauses double up to it, and end with the node."""
+        clock = self.relay.door.clock
+        runtime = Nowhere(clock)
+        dialler = Dialler(self.relay.door.entrance, runtime, "tcp://127.0.0.1:1", 0.5)
+        dialler.dial()
+        for seconds in (0.5, 0.1, 0.5, 0.2, 0.5, 0.4, 0.5, 0.5):
+            clock.advance(seconds + 1e-9)
+        dialler.stop()
+        clock.pump([1] * 5)
+        self.assertEqual([round(each, 1) for each in runtime.attempts], [0, 0.6, 1.3, 2.2, 3.2])
+        self.assert_logged("no link to tcp://127.0.0.1:1, dialling again: no connection in time")
 
 
 class Topics(MajulaCase):

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config, Limits, Listener
-from relay.config.majula import Majula
+from relay.config.majula import Majula, MajulaForward, MajulaTarget
 from relay.dialects.majula import frames, names
 from relay.dialects.majula.frames import Frame
 from relay.dialects.majula.neighbours import Seen
@@ -240,4 +240,12 @@ class Registers(MajulaCase):
             [each.partition(":")[0] for each in found],
             ["majula.peers[0]", "majula.topics[0]", "majula.peers", "listeners[0].protocols"],
         )
+        forwards, targets = (MajulaForward(listen="2222", node="n1"),), (MajulaTarget(address="db"),)
+        found = problems(Config(listeners=listeners, majula=Majula(token="t", forwards=forwards, targets=targets)))
+        self.assertEqual(
+            [each.partition(":")[0] for each in found],
+            ["majula.targets[0].address", "majula.forwards[0].listen", "majula.forwards[0]"],
+        )
+        public = (Listener(address="tcp:9001", protocols=("majula",)),)
+        self.assertEqual(problems(Config(listeners=public, majula=Majula(token="t"))), [])
         self.assertIn("workers: 1", problems(Config(listeners=listeners, workers=2, majula=Majula(token="t")))[-1])

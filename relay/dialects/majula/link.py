@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from relay.dialects.framed import NOTHING, Framed, hello
-from relay.dialects.machine import Setting, Shared, Turns
+from relay.dialects.machine import Line, Setting, Shared, Turns
 from relay.dialects.majula import frames
 from relay.dialects.majula.frames import HEAD_BYTES, LAST, MORE, Frame
 from relay.dialects.table import MAJULA
@@ -49,10 +49,17 @@ class Network(Protocol):
         """An admitted link has ended."""
 
 
+class LinkLine(Line, Protocol):
+    """What a link writes to."""
+
+    outbox: Any  # Any: relay.core.outbox.Outbox, above this module
+
+
 class Link(Framed[None]):
     """``peer``: the neighbour's id, once it has registered. ``heard``: it has accepted our register, too."""
 
     name = MAJULA
+    line: LinkLine
 
     def __init__(self, setting: Setting) -> None:
         super().__init__(setting)
@@ -61,6 +68,12 @@ class Link(Framed[None]):
         self._fragments = bytearray()
         self._admitted = False
         self.heard = False
+
+    @property
+    def backlog_bytes(self) -> int:
+        """What waits because the transport takes no more."""
+        outbox = self.line.outbox
+        return int(outbox.queued_bytes) if outbox.paused else 0
 
     def write(self, frame: Frame) -> None:
         """Send a message."""

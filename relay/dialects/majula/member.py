@@ -17,6 +17,7 @@ An event that came from a Majula node goes to none: that node has sent it to all
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -41,6 +42,8 @@ if TYPE_CHECKING:
 NULL: Final = msgspec.Raw(b"null")
 EVERY_NODES: Final = (names.INIT, "raft")
 """Providers whose functions are about the node that is asked: they are called by its user only."""
+OPENING: Final = "_"
+"""So the functions of ``init`` begin that have a node dial an address or open a file."""
 NOT_FOUND: Final = "function not found or no callback registered"
 NO_PROVIDER: Final = errors.number_of(errors.NoProvider())
 OFFER: Final = msgspec.json.encode(RegisterOptions(policy="round_robin"))
@@ -206,7 +209,12 @@ class Member(Framed[Asked]):
         if network.seen.again((self, frame.invoke_id, frame.entity, frame.data), network.home.now()):
             self.respond(asked, error=f"duplicate invokeId: {frame.invoke_id}")
         elif own and request.fun == ALL_FUNCTIONS:
-            self.respond(asked, listed(params, network.home.services()))
+            try:
+                self.respond(asked, listed(params, network.home.services()))
+            except errors.BadBody as error:
+                self.respond(asked, error=str(error))
+        elif own and request.fun.startswith(OPENING):
+            network.home.open(self.node, request.fun, params, partial(self.respond, asked))
         else:
             fields: Fields = {kinds.DEADLINE_MS: round(network.options.call_timeout_s * 1000)}
             name = names.procedure_of(frame.entity, request.fun)
@@ -266,6 +274,8 @@ class Member(Framed[Asked]):
         service = names.service_of(message.name)
         if service is None:
             raise errors.BadName(f"{message.name} is no function of Majula")
+        if service[0] == names.INIT and service[1].startswith(OPENING):
+            raise errors.Denied(f"{message.name} opens tunnels or files; only majula.forwards may call it")
         params = json_of(message).strip()
         if params != b"null" and not params.startswith(b"{"):
             raise errors.BadBody("the parameters of a Majula function must be a JSON object")

@@ -92,6 +92,18 @@ class Neighbours:
         del self._meters[link]
         self.newest = {each.peer: each for each in self._meters}
 
+    def write(self, link: Link, frame: Frame) -> None:
+        """Send ``frame`` one hop."""
+        frame.last_sender, frame.route = self._options.node, link.peer if frame.to else ""
+        link.write(frame)
+
+    def flood(self, frame: Frame, came_by: str) -> None:
+        """Send it to all neighbours that may not have it."""
+        frame.ttl = 1
+        for node, link in list(self.newest.items()):
+            if node not in (came_by, frame.source):
+                self.write(link, frame)
+
     def costs(self) -> dict[str, int]:
         """By neighbour, in ns."""
         return {node: self._meters[link].cost or COST_UNMEASURED for node, link in self.newest.items()}

@@ -3,14 +3,15 @@
     Link ─▶ receive ─┬─ heartbeat, cost ─▶ Neighbours, Routes
                      ├─ a flood ─▶ the other links, and the Member of its source
                      ├─ for another node ─▶ the next hop
-                     └─ for this node ─▶ the Member of its source ─▶ the core
+                     └─ for this node ─▶ Streams, or the Member of its source ─▶ the core
 
 Nothing waits for a route: without one a call fails at once, and any other message is dropped.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from datetime import UTC, datetime
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
@@ -21,8 +22,8 @@ from relay.dialects.majula.frames import Frame
 from relay.dialects.majula.member import Member
 from relay.dialects.majula.neighbours import Neighbours, Seen
 from relay.dialects.majula.offers import Offers
-from relay.dialects.majula.own import rfc3339
 from relay.dialects.majula.routes import LinkSet, Routes
+from relay.dialects.majula.streams import Streams
 from relay.errors import BadBody
 
 if TYPE_CHECKING:
@@ -46,6 +47,9 @@ class Home(Protocol):
     def serve(self, member: Member) -> None:
         """Give ``member`` a connection to the core."""
 
+    def open(self, node: str, function: str, params: bytes, answer: Callable[[bytes], None]) -> None:
+        """``node`` calls a function that opens or closes a stream; ``answer`` gets the result."""
+
     def topics(self) -> Collection[str]:
         """Those that relay wants."""
 
@@ -64,6 +68,7 @@ class Network:
         self.neighbours = Neighbours(options)
         self.routes = Routes(options.node, options.idle_timeout_s, options.links_max)
         self.seen = Seen(COPIES_S, options.seen_max)
+        self.streams = Streams(self, home.setting.random_bytes)
         # Other nodes remember numbers beyond our restart: counting from the time keeps them new.
         start = int(home.setting.wall() * 1e6)
         self.invoke_ids = count(start)
@@ -78,14 +83,20 @@ class Network:
         link = self.neighbours.newest.get(self.routes.hops.get(node) or (member.came_by if member else ""))
         if link is not None:
             frame.to, frame.ttl = node, frames.TTL
-            self._write(link, self._own(frame))
+            self.neighbours.write(link, self._own(frame))
         return link is not None
+
+    def has_room(self, node: str) -> bool:
+        """Whether the link towards ``node`` takes more of a stream."""
+        link = self.neighbours.newest.get(self.routes.hops.get(node, ""))
+        return link is None or link.backlog_bytes < self.options.stream_window_bytes
 
     def tick(self) -> None:
         """A second has passed. A member whose session the core has ended begins anew."""
         self.members = {node: each for node, each in self.members.items() if not each.ended}
         self._find()
         self._meet()
+        self.streams.tick()
         if self.neighbours.newest:
             self._beat(list(self.neighbours))
             self._announce()
@@ -117,13 +128,14 @@ class Network:
 
     def receive(self, link: Link, frame: Frame) -> None:
         """A message of an admitted link. ``LastSender`` counts for nothing: the link says who that is."""
+        now_s = self.home.now()
         try:
             if frame.type in DIRECT:
                 self._direct(link, frame)
-            elif not frame.source or frame.source == self.options.node or self._is_copy(frame):
+            elif not frame.source or frame.source == self.options.node or self.seen.again(_key(frame), now_s):
                 return
             elif frame.type in frames.FLOODED:
-                self._flood(frame, link.peer)
+                self.neighbours.flood(frame, link.peer)
                 self._deliver(link, frame)
             elif frame.to == self.options.node:
                 self._arrived(link, frame)
@@ -136,7 +148,7 @@ class Network:
 
     def _direct(self, link: Link, frame: Frame) -> None:
         if frame.type == frames.COST_REQUEST:
-            self._write(link, self._own(Frame(frames.COST_ACK, frame.data, to=link.peer, ttl=1)))
+            self.neighbours.write(link, self._own(Frame(frames.COST_ACK, frame.data, to=link.peer, ttl=1)))
         elif frame.type == frames.COST_ACK:
             self.neighbours.measure(link, frame.data, self.home.now())
             self._meet()
@@ -150,11 +162,6 @@ class Network:
             if not self.routes.hops.keys() <= before.keys():
                 self._offers.repeat()
 
-    def _is_copy(self, frame: Frame) -> bool:
-        """The content counts, too: a node that was restarted counts from 0 again."""
-        key = frame.source, frame.version_seq, frame.type, frame.to, frame.invoke_id, frame.data
-        return self.seen.again((key, *(frame.bundle_to or ())), self.home.now())
-
     def _arrived(self, link: Link, frame: Frame) -> None:
         """A bundle's other receivers get one message for each next hop."""
         me = self.options.node
@@ -163,24 +170,27 @@ class Network:
             if node in self.routes.hops:
                 by_hop.setdefault(self.routes.hops[node], []).append(node)
         for hop, nodes in by_hop.items():
-            if len(nodes) == 1:
-                self._write(self.neighbours.newest[hop], replace(frame, bundle_to=None, to=nodes[0], ttl=frames.TTL))
-            else:
-                self._write(self.neighbours.newest[hop], replace(frame, bundle_to=nodes, to=hop, ttl=1))
+            single = replace(frame, bundle_to=None, to=nodes[0], ttl=frames.TTL)
+            onward = single if len(nodes) == 1 else replace(frame, bundle_to=nodes, to=hop, ttl=1)
+            self.neighbours.write(self.neighbours.newest[hop], onward)
         if not frame.bundle_to or me in frame.bundle_to:
             self._deliver(link, frame)
 
     def _forward(self, frame: Frame) -> None:
-        hop = self.routes.hops.get(frame.to)
+        """A stream's data are asked for again when they are missing: dropping them saves a slow link from its end."""
+        link = self.neighbours.newest.get(self.routes.hops.get(frame.to, ""))
         frame.ttl = min(frame.ttl, frames.TTL) - 1
-        if hop is not None and frame.ttl > 0:
-            self._write(self.neighbours.newest[hop], frame)
+        if link is None or frame.ttl <= 0:
+            return
+        if frame.type != frames.DATA or link.backlog_bytes < 2 * self.options.stream_window_bytes:
+            self.neighbours.write(link, frame)
 
     def _deliver(self, link: Link, frame: Frame) -> None:
         member = self._member(frame.source)
         if member is not None and not member.ended:
             member.came_by, member.heard_s = link.peer, self.home.now()
-            member.hear(frame)
+            if not self.streams.receive(frame):
+                member.hear(frame)
 
     def _member(self, node: str) -> Member | None:
         member = self.members.get(node)
@@ -214,29 +224,24 @@ class Network:
 
     def _beat(self, links: list[Link]) -> None:
         unix_s, now_s = self.home.setting.wall(), self.home.now()
-        time = rfc3339(unix_s)
+        time = datetime.fromtimestamp(unix_s, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         beat = self._own(frames.carrying(frames.HEARTBEAT, self.routes.told(next(self._versions), time, now_s)))
         beat.ttl = 1
         probe = str(int(unix_s * 1e9))
         for link in links:
             self.neighbours.probe(link, probe, now_s)
-            self._write(link, self._own(Frame(frames.COST_REQUEST, probe, to=link.peer, ttl=1)))
-            self._write(link, beat)
+            self.neighbours.write(link, self._own(Frame(frames.COST_REQUEST, probe, to=link.peer, ttl=1)))
+            self.neighbours.write(link, beat)
 
     def _announce(self) -> None:
         for frame in self._offers.due(self.home.topics(), self.home.services()):
-            self._flood(self._own(frame), "")
-
-    def _flood(self, frame: Frame, came_by: str) -> None:
-        frame.ttl = 1
-        for node, link in list(self.neighbours.newest.items()):
-            if node not in (came_by, frame.source):
-                self._write(link, frame)
+            self.neighbours.flood(self._own(frame), "")
 
     def _own(self, frame: Frame) -> Frame:
         frame.source, frame.version_seq = self.options.node, next(self._numbers)
         return frame
 
-    def _write(self, link: Link, frame: Frame) -> None:
-        frame.last_sender, frame.route = self.options.node, link.peer if frame.to else ""
-        link.write(frame)
+
+def _key(frame: Frame) -> tuple[object, ...]:
+    """What copies of a message have in common. The content counts, too: a restarted node counts from 0 again."""
+    return frame.source, frame.version_seq, frame.type, frame.to, frame.invoke_id, frame.data, *(frame.bundle_to or ())

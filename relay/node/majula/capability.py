@@ -2,20 +2,38 @@
 
 from __future__ import annotations
 
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from twisted.internet.defer import Deferred, DeferredList
+from twisted.internet.error import CannotListenError
+from twisted.internet.interfaces import IListeningPort
+from twisted.internet.threads import deferToThreadPool
+from twisted.python.threadpool import ThreadPool
+
 from relay.client.options import ClientOptions
 from relay.client.tx import TwistedRuntime
 from relay.config import Config, Listener
 from relay.dialects.table import MAJULA
+from relay.errors import ConfigError
 from relay.node.capability import Capabilities, Capability
 from relay.node.clients import Clients
 from relay.node.core import Core
+from relay.node.majula.check import host_and_port
 from relay.node.majula.connections import Dialler
 from relay.node.majula.home import Home
+from relay.node.majula.tunnels import Forwarding
+from relay.node.tunnels.capability import Tunneling
 from relay.protocols.entrance import Entrance
+
+if TYPE_CHECKING:
+    from relay.nat.tunnels.names import Name
+
+THREADS_MAX: Final = 2
 
 
 class MajulaNode(Capability):
-    """Listeners find its network in ``Clients.common``."""
+    """Listeners find its ``network`` in ``Clients.common``."""
 
     def __init__(self, node: Capabilities) -> None:
         core, clients, config = node[Core], node[Clients], node.config
@@ -25,15 +43,33 @@ class MajulaNode(Capability):
             listener, clients.gate, core.flusher, core.hub.wheel, node.reactor, config.limits, config.timing,
             config.slow, clients.gate.addresses, common=clients.common,
         )  # fmt: skip
-        self._network = Home(options, core.hub, self._entrance).network
+        self._node = node
+        self._threads = ThreadPool(0, THREADS_MAX, "relay-majula")
+        in_thread = partial(deferToThreadPool, node.reactor, self._threads)
+        self._home = Home(options, core.hub, self._entrance, self._tunnel, in_thread)
+        self.network = self._home.network
+        self._ports: list[IListeningPort] = []
         runtime = TwistedRuntime(node.reactor, ClientOptions())
         self._diallers = [
             Dialler(self._entrance, runtime, each, options.idle_timeout_s) for each in options.peers
         ]
 
     def startService(self) -> None:
-        """Dial."""
+        """Open the folder and the forwarded ports, and dial."""
         super().startService()
+        self._threads.start()
+        try:
+            if self._home.folder is not None:
+                self._home.folder.tidy()
+        except OSError as error:
+            raise ConfigError(f"majula.files.folder: {error.filename}: {error.strerror}") from None
+        for index, forward in enumerate(self.network.options.forwards):
+            place, factory = host_and_port(forward.listen), Forwarding(self.network, self._entrance.wheel, forward)
+            assert place is not None
+            try:
+                self._ports.append(self._node.reactor.listenTCP(place[1], factory, interface=place[0]))
+            except CannotListenError as error:
+                raise ConfigError(f"majula.forwards[{index}].listen: {forward.listen}: {error.socketError}") from None
         for each in self._diallers:
             each.dial()
 
@@ -44,14 +80,24 @@ class MajulaNode(Capability):
 
     def tick(self, now_s: float) -> None:
         """Heartbeats, routes and floods."""
-        self._network.tick()
+        self.network.tick()
 
     def drain(self) -> None:
-        """Dial no more; the links are closed with all other connections."""
+        """Dial and accept no more, and end the streams; the links are closed with all other connections."""
         for each in self._diallers:
             each.stop()
+        while self._ports:
+            self._ports.pop().stopListening()
+        for stub in list(self.network.streams.stubs.values()):
+            # The other node would take a close for the end of its file.
+            stub.reset("the node is stopping", tell=False)
 
-    def stopService(self) -> None:
-        """As ``drain``."""
+    def stopService(self) -> Deferred[Any]:  # Any: nobody looks at the result
+        """As ``drain``; then wait for the disk."""
         super().stopService()
         self.drain()
+        return DeferredList(list(self._home.openings.running)).addCallback(lambda _: self._threads.stop())
+
+    def _tunnel(self, name: str) -> Name | None:
+        made = self._node[Tunneling].made
+        return None if made is None else made.registry.names.get(name)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -16,11 +16,15 @@ from relay.dialects.majula.member import Member
 from relay.dialects.majula.network import Network
 from relay.dialects.table import MAJULA
 from relay.node.majula.connections import Inside
+from relay.node.majula.files import Folder, InThread
+from relay.node.majula.openings import Openings
+from relay.node.majula.tunnels import Targets
 from relay.protocols.entrance import Entrance
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.session import Session
+    from relay.nat.tunnels.names import Name
 
 T = TypeVar("T")
 
@@ -29,15 +33,20 @@ LOOKED_AT_MAX: Final = 16
 
 
 class Home:
-    """``entrance``: of the connections that no listener has accepted."""
+    """``entrance``: of the connections that no listener has accepted. ``tunnel``: as for ``Targets``;
+    ``in_thread``: as for ``Folder``."""
 
-    def __init__(self, options: Majula, hub: Hub, entrance: Entrance) -> None:
+    def __init__(
+        self, options: Majula, hub: Hub, entrance: Entrance, tunnel: Callable[[str], Name | None], in_thread: InThread
+    ) -> None:
         self.setting: Setting = entrance
         self._entrance = entrance
         self._options = options
         self._hub = hub
         self._permissions = permissions_for(options.permissions, "")
         self.network = Network(options, self, Identity("", options.realm, permissions_for(Permit(), ""), MAJULA))
+        self.folder = None if options.files is None else Folder(options.files, self.network.streams, in_thread)
+        self.openings = Openings(self.network, Targets(self.network, entrance.clock, hub.wheel, tunnel), self.folder)
         entrance.common[MAJULA] = self.network
 
     def now(self) -> float:
@@ -51,6 +60,10 @@ class Home:
         inside = Inside(self._entrance, member)
         member.connect(identity, inside.stream.apart)
         inside.start()
+
+    def open(self, node: str, function: str, params: bytes, answer: Callable[[bytes], None]) -> None:
+        """``node`` calls a function that opens or closes a stream; ``answer`` gets the result."""
+        self.openings.ask(node, function, params, answer)
 
     def topics(self) -> Collection[str]:
         """The configured ones, those of the channels that relay's clients are in, and those of other nodes that a

@@ -38,7 +38,7 @@ log = Logger()
 
 LEARNERS: Final = "a learner of relay is a node with `voter: false` in cluster.peers: docs/cluster-kv.md"
 PROXY: Final = "paths are mapped to backends by relay's reverse proxy: docs/proxy.md"
-TUNNELS: Final = "ports are opened by `relay expose`: docs/tunnels.md"
+TUNNELS: Final = "ports are opened by majula.forwards (docs/majula.md) or `relay expose` (docs/tunnels.md)"
 FILES: Final = "files are sent by `relay send`: docs/files.md"
 MISSING: Final = {
     **dict.fromkeys(("join_raft_learner", "join_raft_learner_with_fast_sync", "leave_raft_learner"), LEARNERS),

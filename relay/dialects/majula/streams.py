@@ -1,0 +1,322 @@
+"""The byte streams of Majula's tunnels and files, without I/O. A stream has a stub at each of its two nodes.
+
+    End ──write──▶ Stub ── FRPData seq ──▶      kept until it is acknowledged; the oldest and the newest go again
+    End ◀──data─── Stub ── FRPAck ──▶           each second without progress
+
+Only what an ``End`` has taken is acknowledged. Majula's sender has thousands of messages under way whatever the
+receiver does, so what does not fit the window is dropped, and asked for again (FRPResendRequest) when there is room.
+
+FRPClose is a stub's id. Majula sends the sender's, but looks for the receiver's: so relay sends the receiver's, and
+understands both. Its own ids are random, so the two cannot be confused.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Annotated, Final, Protocol
+
+import msgspec
+
+from relay.dialects.majula import frames
+from relay.dialects.majula.frames import Frame, Int64
+from relay.dialects.majula.member import NULL, Request, Response
+from relay.dialects.majula.names import INIT
+from relay.dialects.majula.own import parameters
+from relay.errors import Full
+
+if TYPE_CHECKING:
+    from relay.dialects.majula.network import Network
+
+CHUNK_BYTES: Final = 32_768
+AHEAD_MAX: Final = 7024
+"""Majula's window, in messages."""
+ASKED_MAX: Final = 100
+"""Missing messages that are asked for at a time, as in Majula."""
+KEPT_BYTES: Final = 128
+"""What a message that is kept costs beside its data."""
+
+StubId = Annotated[str, msgspec.Meta(max_length=255)]
+
+
+class End(Protocol):
+    """Where a stream's bytes come from and go to."""
+
+    def data(self, data: bytes) -> None:
+        """The next bytes."""
+
+    def writable(self, yes: bool) -> None:
+        """The stub takes more, or not."""
+
+    def closed(self, why: str) -> None:
+        """The stream is over; ``why`` is '' when all has come. Not called after ``Stub.close``."""
+
+
+class Piece(msgspec.Struct):
+    """``Data`` of FRPData, FRPAck and FRPResendRequest; ``stub_id`` is the receiver's."""
+
+    stub_id: StubId
+    seq: Int64 = 0
+    ack: Int64 = 0
+    data: bytes | None = None
+
+
+class _Opened(msgspec.Struct):
+    """The result of a call that opens a stream."""
+
+    peer_stub_id: StubId = ""
+    error: str = ""
+
+
+class Stub:
+    """relay's side of one stream. ``peer``: the other stub's id, '' until it is known. ``quiet_s``: since the other
+    node was last heard of, or began to owe an acknowledgement."""
+
+    def __init__(self, network: Network, id_: str, node: str, peer: str, end: End) -> None:
+        self.id = id_
+        self.node = node
+        self.peer = peer
+        self.quiet_s = 0
+        self._network = network
+        self._window = network.options.stream_window_bytes
+        self._end: End | None = end
+        self._over = False
+        self._waiting: deque[bytes] = deque()
+        self._unacked: dict[int, bytes] = {}
+        self._unacked_bytes = 0
+        self._sent = 0
+        self._full = self._stuck = False
+        self._ahead: dict[int, bytes] = {}
+        self._ahead_bytes = 0
+        self._received = self._highest = 0
+        self._asked: set[int] = set()
+        self._fitting = 1
+        """How many messages like the last one the window holds: so many are asked for."""
+        self._paused = self._peer_closed = False
+
+    # --- for the End ------------------------------------------------------------------------------------------------
+
+    def write(self, data: bytes) -> None:
+        """Send."""
+        if not self._over and not self._peer_closed:
+            self._waiting += (data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES))
+            self.pump()
+
+    def close(self) -> None:
+        """End when all is acknowledged; what still comes is dropped."""
+        self._end, self._paused = None, False
+        self._hand_over()
+        self.pump()
+
+    def reset(self, why: str, tell: bool = True) -> None:
+        """End now. ``tell``: the other node."""
+        if self._over:
+            return
+        self._over = True
+        self._network.streams.forget(self)
+        if tell and self.peer:
+            self._network.send(self.node, Frame(frames.CLOSE, self.peer))
+        end, self._end = self._end, None
+        if end is not None:
+            end.closed(why)
+
+    def pause(self) -> None:
+        """The ``End`` takes no more."""
+        self._paused = True
+
+    def resume(self) -> None:
+        """It does again."""
+        self._paused = False
+        self._hand_over()
+
+    # --- for Streams ------------------------------------------------------------------------------------------------
+
+    def take(self, type_: int, piece: Piece) -> None:
+        """A message for this stub."""
+        self.quiet_s = 0
+        if type_ == frames.DATA:
+            self._keep(piece.seq, piece.data or b"")
+            self._hand_over(again=True)
+        elif type_ == frames.RESEND:
+            self._again(piece.seq)
+        else:
+            while self._unacked and (seq := next(iter(self._unacked))) <= piece.ack:
+                self._unacked_bytes -= len(self._unacked.pop(seq)) + KEPT_BYTES
+                self._stuck = False
+
+    def peer_closed(self) -> None:
+        """What it has sent is handed over first."""
+        self._peer_closed = True
+        self._waiting.clear()
+        self._hand_over()
+
+    def pump(self) -> None:
+        """Send what the window and the link have room for."""
+        if self._over:
+            return
+        while self._waiting and self.peer and self._unacked_bytes < self._window and self._network.has_room(self.node):
+            if not self._unacked:
+                self.quiet_s = 0
+            self._sent += 1
+            chunk = self._unacked[self._sent] = self._waiting.popleft()
+            self._unacked_bytes += len(chunk) + KEPT_BYTES
+            self._say(frames.DATA, seq=self._sent, data=chunk)
+        if self._end is None:
+            if not self._waiting and not self._unacked and self.peer:
+                self.reset("")
+        elif self._full != bool(self._waiting):
+            self._full = not self._full
+            self._end.writable(not self._full)
+
+    def tick(self) -> None:
+        """A second has passed."""
+        options = self._network.options
+        self.quiet_s += 1
+        self._asked.clear()
+        if not self.peer and self.quiet_s > options.call_timeout_s:
+            self.reset(f"{self.node} has not answered in time (majula.call_timeout_s)")
+        elif self.quiet_s > options.idle_timeout_s and (self._owed() or self.node not in self._network.members):
+            self.reset(f"{self.node} has stopped answering (majula.idle_timeout_s)")
+        elif self.quiet_s > options.stream_idle_s:
+            self.reset("nothing has passed for too long (majula.stream_idle_s)")
+        else:
+            if self._stuck and self._unacked:
+                for seq in sorted({next(iter(self._unacked)), self._sent}):
+                    self._again(seq)
+            self._stuck = bool(self._unacked)
+            self._hand_over()
+            self.pump()
+
+    # --- inside -----------------------------------------------------------------------------------------------------
+
+    def _owed(self) -> bool:
+        """Whether the other node has to send something."""
+        return bool(self._unacked and not self._peer_closed) or (self._highest > self._received and not self._paused)
+
+    def _keep(self, seq: int, data: bytes) -> None:
+        if not self._received < seq <= self._received + AHEAD_MAX or seq in self._ahead:
+            return
+        self._highest = max(self._highest, seq)
+        self._asked.discard(seq)
+        self._fitting = min(max(self._window // (len(data) + KEPT_BYTES), 1), ASKED_MAX)
+        self._ahead[seq] = data
+        self._ahead_bytes += len(data) + KEPT_BYTES
+        while self._ahead_bytes > self._window and len(self._ahead) > 1:
+            self._ahead_bytes -= len(self._ahead.pop(max(self._ahead))) + KEPT_BYTES
+
+    def _hand_over(self, again: bool = False) -> None:
+        """``again``: acknowledge also without news, as a sign of life."""
+        before = self._received
+        while not self._paused and not self._over and self._received + 1 in self._ahead:
+            self._received += 1
+            data = self._ahead.pop(self._received)
+            self._ahead_bytes -= len(data) + KEPT_BYTES
+            if self._end is not None and data:
+                self._end.data(data)
+        if self._over:
+            return
+        if self._received > before:
+            self.quiet_s = 0
+        if again or self._received > before:
+            self._say(frames.ACK, ack=self._received)
+        if self._peer_closed and self._received >= self._highest:
+            self.reset("", tell=False)
+        elif not self._paused:
+            for seq in range(self._received + 1, min(self._received + self._fitting, self._highest) + 1):
+                if seq not in self._ahead and seq not in self._asked:
+                    self._asked.add(seq)
+                    self._say(frames.RESEND, seq=seq)
+
+    def _again(self, seq: int) -> None:
+        if seq in self._unacked and self._network.has_room(self.node):
+            self._say(frames.DATA, seq=seq, data=self._unacked[seq])
+
+    def _say(self, type_: int, **fields: object) -> None:
+        if self.peer:
+            self._network.send(self.node, frames.carrying(type_, {"stub_id": self.peer, **fields}))
+
+
+class Streams:
+    """All stubs of a node. ``lingering``: connections whose stream is over, but not their last bytes; they count."""
+
+    def __init__(self, network: Network, random_bytes: Callable[[int], bytes]) -> None:
+        self.stubs: dict[str, Stub] = {}
+        self.lingering = 0
+        self._network = network
+        self._random_bytes = random_bytes
+        self._asking: dict[tuple[str, int], Stub] = {}
+        """By node and InvokeId, those that wait for the other stub's id."""
+
+    def accept(self, node: str, peer: str, end: End) -> Stub:
+        """A stub for one that ``node`` has made. Raises ``Full``.
+
+        Majula gives all connections of a listener the same id, and hands their bytes to the newest: so an older stream
+        with that id ends here.
+        """
+        older = self.find(node, peer)
+        if older is not None:
+            older.reset(f"{node} has given its stub to another connection", tell=False)
+        limit = self._network.options.streams_max
+        if len(self.stubs) + self.lingering >= limit:
+            raise Full(f"the limit of {limit} tunnel connections and files is reached (majula.streams_max)")
+        id_ = f"relay-{self._random_bytes(12).hex()}"
+        stub = self.stubs[id_] = Stub(self._network, id_, node, peer, end)
+        return stub
+
+    def connect(self, node: str, function: str, params: Mapping[str, str], end: End) -> Stub:
+        """A stub whose other side ``node`` makes by ``function``; it may be written to at once. Raises ``Full``."""
+        stub, invoke_id = self.accept(node, "", end), next(self._network.invoke_ids)
+        self._asking[node, invoke_id] = stub
+        request = Request(function, msgspec.Raw(msgspec.json.encode({**params, "stub_id": stub.id})))
+        if not self._network.send(node, frames.carrying(frames.REQUEST, request, INIT, invoke_id)):
+            stub.reset(f"there is no route to {node}")
+        return stub
+
+    def find(self, node: str, id_: str) -> Stub | None:
+        """The stub of a stream with ``node`` that has this id on either side."""
+        found = (each for each in self.stubs.values() if each.node == node and id_ in (each.id, each.peer))
+        return next(found, None) if id_ else None
+
+    def receive(self, frame: Frame) -> bool:
+        """False: the message is not about a stream. Raises ``BadBody``."""
+        if frame.type in (frames.DATA, frames.ACK, frames.RESEND):
+            piece = frames.inside(frame, Piece)
+            stub = self.stubs.get(piece.stub_id)
+            if stub is not None and stub.node == frame.source:
+                stub.take(frame.type, piece)
+            if frame.type == frames.ACK:
+                self._pump()
+        elif frame.type == frames.CLOSE:
+            stub = self.find(frame.source, frame.data)
+            if stub is not None:
+                stub.peer_closed()
+        elif frame.type == frames.RESPONSE and (frame.source, frame.invoke_id) in self._asking:
+            self._opened(frame)
+        else:
+            return False
+        return True
+
+    def tick(self) -> None:
+        """A second has passed."""
+        for stub in list(self.stubs.values()):
+            stub.tick()
+
+    def forget(self, stub: Stub) -> None:
+        """It is over."""
+        del self.stubs[stub.id]
+        self._asking = {key: each for key, each in self._asking.items() if each is not stub}
+
+    def _opened(self, frame: Frame) -> None:
+        response = frames.inside(frame, Response)
+        opened = _Opened() if response.result == NULL else parameters(bytes(response.result), _Opened)
+        stub = self._asking.pop((frame.source, frame.invoke_id))
+        stub.peer = opened.peer_stub_id
+        if stub.peer:
+            stub.pump()
+        else:
+            stub.reset(f"{stub.node} refuses: {response.error or opened.error!r}")
+
+    def _pump(self) -> None:
+        """A link may have room again, for any of them."""
+        for stub in list(self.stubs.values()):
+            stub.pump()

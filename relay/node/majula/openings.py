@@ -1,0 +1,87 @@
+"""The functions by which another node opens a stream here: those of ``init`` that begin with ``_``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+
+from relay import errors
+from relay.dialects.majula.member import NOT_FOUND
+from relay.dialects.majula.network import Network
+from relay.dialects.majula.own import parameters
+from relay.dialects.majula.streams import Stub, StubId
+from relay.node.majula.files import Folder
+from relay.node.majula.tunnels import CONNECT, CONNECT_TO, Targets
+
+log = Logger(namespace="relay.majula")
+
+OPEN_FILE: Final = "_open_file_dynamic"
+CLOSE_FILE: Final = "_close_file"
+
+
+class _Wanted(msgspec.Struct):
+    """The parameters of all of them."""
+
+    stub_id: StubId
+    code: str = ""
+    tcp_target: str = ""
+    filename: str = ""
+    mode: str = ""
+
+
+class Openings:
+    """``folder``: None without ``majula.files``."""
+
+    def __init__(self, network: Network, targets: Targets, folder: Folder | None) -> None:
+        self._network = network
+        self._targets = targets
+        self._folder = folder
+        self.running: set[Deferred[None]] = set()
+
+    def ask(self, node: str, function: str, params: bytes, answer: Callable[[bytes], None]) -> None:
+        """``answer`` gets the result once; as in Majula, that of a failure has the key ``error``."""
+        running = Deferred.fromCoroutine(self._answer(node, function, params, answer))
+        self.running.add(running)
+        running.addErrback(lambda failure: log.failure("majula: {function} failed", failure, function=function))
+        running.addCallback(lambda _: self.running.discard(running))
+
+    async def _answer(self, node: str, function: str, params: bytes, answer: Callable[[bytes], None]) -> None:
+        opened: list[Stub] = []
+
+        def made(stub: Stub) -> None:
+            opened.append(stub)
+            answer(msgspec.json.encode({"ok": True, "peer_stub_id": stub.id}))
+
+        try:
+            await self._open(node, function, params, made)
+            if not opened:
+                raise errors.Unavailable("the stream was closed before it was open")
+        except errors.RelayError as error:
+            self._network.home.setting.warn(function, f"majula: {function[:40]!r} of {node!r} has failed: {error}")
+            if not opened:
+                answer(msgspec.json.encode({"error": str(error)}))
+
+    async def _open(self, node: str, function: str, params: bytes, made: Callable[[Stub], None]) -> None:
+        if function not in (CONNECT, CONNECT_TO, OPEN_FILE, CLOSE_FILE):
+            raise errors.NotFound(NOT_FOUND)
+        wanted = parameters(params, _Wanted)
+        if not wanted.stub_id:
+            raise errors.BadBody("Params: stub_id is empty")
+        if function == CLOSE_FILE:
+            stub = self._network.streams.find(node, wanted.stub_id)
+            if stub is None:
+                raise errors.NotFound("there is no such stub")
+            stub.peer_closed()
+            made(stub)
+        elif function == CONNECT:
+            await self._targets.open(node, wanted.stub_id, "", wanted.code, made)
+        elif function == CONNECT_TO:
+            await self._targets.open(node, wanted.stub_id, wanted.tcp_target, "", made)
+        elif self._folder is None:
+            raise errors.Denied("this node has no files (majula.files)")
+        else:
+            await self._folder.carry(node, wanted.stub_id, wanted.filename, wanted.mode, made)
