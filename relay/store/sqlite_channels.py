@@ -16,9 +16,9 @@ from relay.store.sqlite_keys import Keys
 from relay.store.sqlite_names import ChannelRow, Names
 from relay.store.sqlite_prune import ROWS_MAX, Coming, prune
 from relay.store.sqlite_room import Room
-from relay.store.sqlite_rows import Rows
+from relay.store.sqlite_rows import INSERT, Rows
 
-_WRITE: Final = Rows("INSERT INTO publications (realm, channel, offset, at_ms, expires_ms, frame) VALUES {rows}", 6)
+_WRITE: Final = Rows(f"{INSERT} publications (realm, channel, offset, at_ms, expires_ms, frame) VALUES {{rows}}", 6)
 _RETAIN: Final = Rows("REPLACE INTO retained VALUES {rows}", 6)
 
 

@@ -1,4 +1,5 @@
-"""Removes the oldest publications of one channel that are over its retention, a bounded number at a time."""
+"""Removes the oldest publications of channels, a bounded number at a time: ``prune`` what is over the retention of one,
+``cut`` so many of each of several."""
 
 from __future__ import annotations
 
@@ -8,16 +9,30 @@ from typing import Final, NamedTuple
 from relay.records import Retention
 from relay.store.budget import OVERHEAD_BYTES
 from relay.store.sqlite_names import ChannelRow, Names
+from relay.store.sqlite_rows import Rows
 
 ROWS_MAX: Final = 500
 """Rows of one step when somebody waits for the room."""
 
-# One text, and so one step: see relay.store.sqlite_rows.
+# One text, and so one step: see relay.store.sqlite_rows. SQLite knows the length of a frame without reading it.
 _OLDEST: Final = (
-    "SELECT group_concat(offset || ',' || at_ms || ',' || length(frame)) FROM (SELECT offset, at_ms, frame"
+    "SELECT group_concat(offset || ',' || at_ms || ',' || size) FROM (SELECT offset, at_ms, length(frame) AS size"
     " FROM publications WHERE realm = ? AND channel = ? ORDER BY offset LIMIT ?)"
 )
 _REMOVE: Final = "DELETE FROM publications WHERE realm = ? AND channel = ? AND offset <= ?"
+# A LIMIT cannot differ from row to row, so these take a range of offsets.
+_MEASURE: Final = Rows(
+    "WITH w (realm, channel, count) AS (VALUES {rows}) SELECT group_concat(channel || ',' || ("
+    "SELECT count(*) || ',' || ifnull(sum(length(frame)), 0) || ',' || ifnull(max(offset), 0) FROM publications p"
+    " WHERE p.realm = w.realm AND p.channel = w.channel AND offset < w.count"
+    " + (SELECT min(offset) FROM publications q WHERE q.realm = w.realm AND q.channel = w.channel))) FROM w",
+    3,
+)
+_CUT: Final = Rows(
+    "DELETE FROM publications WHERE id IN (WITH w (realm, channel, last) AS (VALUES {rows}) SELECT id FROM w"
+    " CROSS JOIN publications p ON p.realm = w.realm AND p.channel = w.channel AND offset <= last)",
+    3,
+)
 
 
 class Coming(NamedTuple):
@@ -56,10 +71,33 @@ def prune(
         removed_bytes += size
         last = offset
     if removed:
-        if not channel.changed:
-            names.touch_channel(channel)
         connection.execute(_REMOVE, (*key, last))
-        channel.kept -= removed
-        channel.bytes -= removed_bytes
-        names.budget.add(channel.realm.name, -removed_bytes - removed * OVERHEAD_BYTES)
+        _count_out(names, channel, removed, removed_bytes)
     return removed
+
+
+def cut(connection: sqlite3.Connection, names: Names, counts: dict[ChannelRow, int]) -> dict[ChannelRow, int]:
+    """Remove so many of the oldest publications of each channel, with two statements for all; how many there were of
+    each. That is fewer where some between them have expired and are gone.
+
+    What was appended to the channels before has been written.
+    """
+    channels = {each.number: each for each in counts}
+    wanted = [(each.realm.number, each.number, count) for each, count in counts.items()]
+    numbers = map(int, _MEASURE.texts(connection, wanted))
+    removed, ends = {}, []
+    for number, count, size, last in zip(numbers, numbers, numbers, numbers, strict=True):
+        channel = channels[number]
+        removed[channel] = count
+        ends.append((channel.realm.number, number, last))
+        _count_out(names, channel, count, size)
+    _CUT.run(connection, ends)
+    return removed
+
+
+def _count_out(names: Names, channel: ChannelRow, count: int, size: int) -> None:
+    if not channel.changed:
+        names.touch_channel(channel)
+    channel.kept -= count
+    channel.bytes -= size
+    names.budget.add(channel.realm.name, -size - count * OVERHEAD_BYTES)

@@ -14,12 +14,12 @@ from relay.store.repeats import is_known
 from relay.store.sqlite_keys import Keys
 from relay.store.sqlite_names import Names, QueueRow
 from relay.store.sqlite_room import Room
-from relay.store.sqlite_rows import Rows
+from relay.store.sqlite_rows import INSERT, Rows
 from relay.store.sqlite_schema import DEAD_MESSAGES, MESSAGES
 
 _KEY: Final = "realm, queue, generation, number"
 _COLUMNS: Final = f"{_KEY}, at_ms, due_ms, expires_ms, priority, deliveries, ordering_key, frame"
-_WRITE: Final = Rows(f"INSERT INTO messages ({_COLUMNS}) VALUES {{rows}}", 11)
+_WRITE: Final = Rows(f"{INSERT} messages ({_COLUMNS}) VALUES {{rows}}", 11)
 
 
 def _find(table: str) -> Rows:

@@ -21,6 +21,13 @@ EXACT_MAX: Final = 32
 """So many rows go with one step: commits that are waited for have few."""
 VARIABLES_MAX: Final = 32_766
 """SQLite's own limit for a statement, as it is compiled by default."""
+INSERT: Final = "INSERT OR ROLLBACK INTO"
+"""After any error the writer rolls all of the transaction back. Told so, SQLite does not copy each page that a
+statement changes in order to undo that statement alone."""
+
+# sqlite3 binds only int, float, str and bytearray without looking for an adapter, and a search that finds none costs
+# more than the row. This one changes nothing: bytes(b) is b.
+sqlite3.register_adapter(bytes, bytes)
 
 
 class Rows:

@@ -12,6 +12,7 @@ a kind leaves the list when it found nothing. A transaction that found nothing t
 
 from __future__ import annotations
 
+import math
 import sqlite3
 from collections import deque
 from collections.abc import Callable
@@ -26,7 +27,7 @@ from relay.store.past import Past
 from relay.store.sqlite_channels import ChannelWriter
 from relay.store.sqlite_keys import Keys
 from relay.store.sqlite_names import ChannelRow, Names
-from relay.store.sqlite_prune import Coming, prune
+from relay.store.sqlite_prune import Coming, cut, prune
 from relay.store.sqlite_schema import MESSAGES, PUBLICATIONS
 
 SLACK_SHARE: Final = 8
@@ -37,6 +38,9 @@ SLACK_BYTES_MIN: Final = 16_384
 many publications at once, which costs as much as by one."""
 OVER_MAX: Final = 64
 """Channels that one transaction trims."""
+SHARE_MIN: Final = 50
+"""Channels are trimmed side by side, each by its share of ``store.trim_rows``: their publications lie mixed in the same
+pages, which are then written once and not for each channel. A smaller share is not worth a page of the index."""
 SWEEP_CHANNELS: Final = 1000
 """Channels of which a tick looks at the age: all of 100 000 take 100 ticks."""
 USERS_EVERY: Final = 60
@@ -125,27 +129,43 @@ class Trimmer:
 
     # --- channels -------------------------------------------------------------------------------------------------
 
-    def _coming(self, channel: ChannelRow) -> Coming:
-        """Nothing: it is measured as it is."""
-        return Coming(channel.retention, 0, 0, self._past.end_ms(channel.retention.age_ms_max))
+    def _prune(self, channel: ChannelRow, rows_max: int) -> int:
+        nothing = Coming(channel.retention, 0, 0, self._past.end_ms(channel.retention.age_ms_max))
+        return prune(self._connection, self._names, channel, nothing, rows_max)
 
     def _over(self, over: dict[ChannelRow, None], rows_max: int, *, exact: bool) -> int:
-        removed = 0
-        for channel in list(islice(over, OVER_MAX)):
+        """Trim the next channels of ``over``; those that stay over go behind the others."""
+        channels = list(islice(over, OVER_MAX))
+        due = exact or not all(map(_within_slack, channels))
+        surplus = sum(map(_surplus, channels))
+        trimmed: list[ChannelRow] = []
+        shares: dict[ChannelRow, int] = {}
+        left = rows_max
+        for channel in channels:
             del over[channel]
             if channel.gone:
                 continue
-            if not exact and _within_slack(channel):
-                over[channel] = None  # behind the others
+            own = _surplus(channel)
+            if not exact and _within_slack(channel) and not (due and own >= SHARE_MIN):
+                over[channel] = None
                 continue
-            removed += prune(self._connection, self._names, channel, self._coming(channel), rows_max - removed)
+            trimmed.append(channel)
+            if own and not 0 < channel.retention.bytes_max < channel.bytes:
+                shares[channel] = min(own, left, max(SHARE_MIN, math.ceil(rows_max * own / surplus)))
+                left -= shares[channel]
+            else:
+                left -= self._prune(channel, left)
+            if left <= 0:
+                break
+        for channel, count in cut(self._connection, self._names, shares).items():
+            if missing := shares[channel] - count:
+                left += missing - self._prune(channel, missing)
+        for channel in trimmed:
             if _is_over(channel, channel.retention):
                 over[channel] = None
             elif exact:
                 self._channels.over.pop(channel, None)
-            if removed >= rows_max:
-                break
-        return removed
+        return rows_max - left
 
     def _sweep(self, now_ms: int, rows_max: int) -> int:
         """Look at the next channels, once a tick."""
@@ -168,7 +188,7 @@ class Trimmer:
                 if channel.used_ms < idle_ms:
                     self._names.forget_channel(channel, self._names.channel_name(channel))
                 continue
-            pruned = prune(self._connection, self._names, channel, self._coming(channel), max(1, rows_max - removed))
+            pruned = self._prune(channel, max(1, rows_max - removed))
             removed += pruned
             if pruned and removed >= rows_max:
                 # Not all of it may be gone: begin again with this channel.
@@ -283,6 +303,12 @@ def _is_over(channel: ChannelRow, retention: Retention) -> bool:
         (retention.messages_max and channel.kept > retention.messages_max)
         or (retention.bytes_max and channel.bytes > retention.bytes_max)
     )
+
+
+def _surplus(channel: ChannelRow) -> int:
+    """Publications that it has more than its ``messages_max``."""
+    most = channel.retention.messages_max
+    return max(0, channel.kept - most) if most else 0
 
 
 def _within_slack(channel: ChannelRow) -> bool:

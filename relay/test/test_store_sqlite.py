@@ -20,8 +20,10 @@ from relay.errors import Full, InternalError, Unavailable
 from relay.records import ACKED, DEAD, RETRY, Append, Put, Retention, Settle
 from relay.store.budget import OVERHEAD_BYTES
 from relay.store.sqlite import SqliteStore
+from relay.store.sqlite_check import mistakes
 from relay.store.sqlite_file import EXIT_STATUS_FATAL
-from relay.store.sqlite_rows import ROWS_MAX, Rows
+from relay.store.sqlite_rows import INSERT, ROWS_MAX, Rows
+from relay.store.sqlite_trim import SHARE_MIN
 from relay.test.store_contract import Contract
 from relay.test.test_store import InFile
 
@@ -195,7 +197,7 @@ class FullTests(FileCase):
         await self.put(store, self.message())
 
         def full(sql: str) -> None:
-            if sql.startswith("INSERT INTO publications"):
+            if sql.startswith(f"{INSERT} publications"):
                 raise error_with(sqlite3.SQLITE_FULL, "database or disk is full")
 
         Faulty.fault = full
@@ -330,6 +332,63 @@ class FatalTests(FileCase):
             return store.stop()
 
         return told.addCallback(check)  # type: ignore[return-value]  # trial waits for it
+
+
+class TrimmingTests(FileCase):
+    """Channels that are over their retention are trimmed side by side."""
+
+    def kept(self, store: SqliteStore) -> list[int]:
+        """Rows of each channel, the first channel first; what the store has counted must be right."""
+        connection = store.writer.connection
+        self.assertEqual(mistakes(connection), [])
+        return [count for (count,) in connection.execute("SELECT count(*) FROM publications GROUP BY realm, channel")]
+
+    def filled(self, channel: str, count: int, most: int = 800) -> list[Append]:
+        """Publications of different sizes; the slack of 800 is 100."""
+        retention = Retention(messages_max=most)
+        return [self.publication(bytes(n % 7), channel, retention=retention) for n in range(count)]
+
+    async def test_shares(self) -> None:
+        """When one is beyond its slack they share ``trim_rows`` by their surplus; a small surplus waits for a tick."""
+        store = self.store(trim_rows=200)
+        await self.append(store, *self.filled("a", 900), *self.filled("b", 890), *self.filled("c", 810))
+        self.assertEqual(self.kept(store), [900, 890, 810])
+        await self.append(store, *self.filled("a", 200))
+        self.assertEqual(self.kept(store), [950, 840, 810])
+        await self.trimmed(store)
+        self.assertEqual(self.kept(store), [800] * 3)
+        self.assertEqual([await self.offsets(store, name, limit=1) for name in "abc"], [[301], [91], [11]])
+
+    async def test_in_turn(self) -> None:
+        """Channels for which no rows were left come first the next time, also those that are over in bytes."""
+        store = self.store(trim_rows=SHARE_MIN)
+        large = [self.publication(bytes(1000), "c", retention=Retention(bytes_max=1000)) for _ in range(60)]
+        await self.append(store, *self.filled("a", 500, 1), *self.filled("b", 500, 1), *large)
+        for expected in ([450, 500, 60], [450, 450, 60], [450, 450, 10], [400, 450, 10]):
+            self.assertEqual(self.kept(store), expected)
+            store.writer.run([])
+
+    async def test_gaps(self) -> None:
+        """Publications that have expired and are gone do not count as trimmed."""
+        store = self.store()
+        batch = self.filled("c", 800)
+        for each in batch[1:400]:
+            each.expires_ms = self.now_ms + 5
+        await self.append(store, *batch)
+        self.now_ms += 1000
+        await self.trimmed(store)
+        await self.append(store, *self.filled("c", 500))
+        self.assertEqual((self.kept(store), await self.offsets(store, limit=1)), ([800], [501]))
+
+    async def test_few_statements(self) -> None:
+        """Many channels take no more statements than one: the writer waits for the loop after each."""
+        self.faulty()
+        store = self.store()
+        statements: list[str] = []
+        Faulty.fault = statements.append
+        await self.append(store, *[each for n in range(20) for each in self.filled(f"c{n}", 21, 1)])
+        self.assertEqual(sum("FROM publications" in sql for sql in statements), 2)
+        self.assertEqual(self.kept(store), [1] * 20)
 
 
 class RowsTests(TestCase):
