@@ -15,11 +15,12 @@ from typing import TYPE_CHECKING, Final, Protocol
 from relay import errors
 from relay.core.freshness import GONE, thin_out
 from relay.core.lane.compiled import release
-from relay.core.outbox import AHEAD, CONTROL
+from relay.core.outbox import AHEAD, CONTROL, Outlet
 from relay.dialects.machine import Lasting
 from relay.interfaces import IPeer
 from relay.wire import kinds
 from relay.wire.binary import encode_frame
+from relay.wire.contracts import BINARY_STREAM, WS_BINARY
 from relay.wire.message import Message, counted
 from relay.wire.senders import sender_of
 
@@ -43,6 +44,9 @@ GONE_BYTES = 8
 """What the place of a message that was left out costs."""
 THINNED_AFTER = 64
 """When a look at what is worth nothing any more has made little room, so many frames at least come before the next."""
+_SIZED: Final = (str, bytes)
+_JOINED: Final = (BINARY_STREAM, WS_BINARY)
+"""Encodings in which an ``Outlet`` takes several frames as one."""
 
 
 class NothingKept(deque[Message]):
@@ -65,7 +69,7 @@ def kept_bytes(message: Message) -> int:
         for value in message.fields.values():
             if isinstance(value, dict):
                 size += KEPT_ENTRY * len(value) + sum(map(len, value)) + sum(map(len, value.values()))
-            elif isinstance(value, str | bytes):
+            elif isinstance(value, _SIZED):
                 size += len(value)
     return size
 
@@ -215,6 +219,27 @@ class Session:
                 peer.send(frame, None, AHEAD)
             else:
                 peer.send(frame)
+
+    def send_alike(self, replies: list[Message]) -> None:
+        """As ``send`` for each of a few small replies without flags, which cost the same to keep."""
+        peer, unacked, hub = self.peer, self.unacked, self.hub
+        cost = kept_bytes(replies[0]) * len(replies)
+        if (
+            not isinstance(peer, Outlet) or peer.encoding not in _JOINED or peer.outbox.paused or self.ended
+            or hub.on_sent or self.stored is not None or unacked is NOTHING_KEPT
+            or self.unacked_bytes + cost > hub.config.timing.resume_bytes_max
+        ):  # fmt: skip
+            for reply in replies:
+                self.send(reply)
+            return
+        frames = b"".join(map(peer.encode, replies))
+        if unacked is not None:
+            unacked.extend(replies)
+            self.unacked_bytes += cost
+        self.sent += len(replies)
+        hub.metrics.frames_out[kinds.REPLY] += len(replies)
+        hub.metrics.bytes_out[kinds.REPLY] += len(frames)
+        peer.send(frames)
 
     def missed(self, message: Message, unwritten: bool) -> bool:
         """Keep what was delivered while nobody is connected, for a resume; False where there will be none, or its

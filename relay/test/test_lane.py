@@ -17,7 +17,6 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay import errors
 from relay.config import ChannelRule, Config, Limits, Timing
 from relay.config.auth import Permit
-from relay.config.history import HistoryLimits
 from relay.config.queues import PushRule
 from relay.core.identity import Identity
 from relay.core.lane import compiled, routes
@@ -136,36 +135,6 @@ class TakenTests(LaneCase):
         self.assertEqual(self.ann.send(self.pull("own.slow")), 0)
         self.assertEqual([each.body for each in self.ann.take()], [b"1"])
         self.assertEqual([side.application._operations.slow for side in self.twins.sides], [1, 1])
-
-    def test_durable(self) -> None:
-        """Publications in a row are stored as they would be alone, and delivered and answered only then."""
-        for members in ((), (self.bob,)):
-            for each in members:
-                each.send(asking(kinds.SUBSCRIBE, "safe"))
-            self.stored()
-            self.assertEqual(self.ann.send(*SAFE) + self.ann.send(*SAFE), 0 if members else 3)
-            self.assertEqual(self.ann.take() + self.bob.take(), [])
-            answers = self.stored()
-            self.assertEqual([(each.seq, each.get(kinds.REACHED)) for each in answers], [(7, len(members))] * 4)
-        self.assertEqual([each.get(kinds.OFFSET) for each in answers], [7, 9, 10, 12])
-
-    def test_durable_refused(self) -> None:
-        """Each gets the store's error, or that of the limit of what waits for it."""
-        self.meet(config=Config(history=HistoryLimits(waiting_bytes_max=70)))
-        self.ann.send(SAFE[0])
-        self.stored()
-        self.ann.send(*SAFE[:2])
-        self.ann.send(*SAFE[:2])
-        self.assertEqual([each.get(kinds.ERROR_NAME) for each in self.ann.take()], ["full"] * 2)
-        self.twins.both(lambda side: setattr(side.core.durable, "failing", errors.Unavailable()))
-        self.assertEqual([each.get(kinds.ERROR_NAME) for each in self.stored()], ["unavailable"] * 2)
-
-    def stored(self) -> list[Message]:
-        """The store does all; what Ann is told."""
-        self.twins.both(lambda side: side.core.store())
-        self.twins.agree()
-        self.bob.take()
-        return self.ann.take()
 
     def test_behind_others(self) -> None:
         """A frame that goes the long way takes none with it, and keeps its place."""

@@ -7,7 +7,8 @@ them. The twin is ``Histories.publish``, one at a time; the promises are the sam
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final
 
 from relay.core.channels.histories import Histories, Plan, Publishing
 from relay.core.channels.selection import receivers
@@ -15,12 +16,15 @@ from relay.core.frame_order import HISTORY
 from relay.records import Append
 from relay.wire import kinds
 from relay.wire.binary import HEADER_BYTES
+from relay.wire.kinds import EPOCH, OFFSET, REACHED, REPLY
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.config import ChannelRule
     from relay.core.router import Router
     from relay.core.session import Session
+
+_error_of: Final = attrgetter("error")
 
 
 def is_plain(rule: ChannelRule) -> bool:
@@ -73,14 +77,19 @@ class Series:
             (realm is None or not receivers(realm, appends[0].channel)) and not hub.grouped
             and hub.on_stored is None and hub.on_delivered is None
         )  # fmt: skip
+        if unheard and not any(map(_error_of, appends)):
+            replies = [
+                Message(REPLY, "", b"", 0, 0, seq, {REACHED: 0, OFFSET: append.offset, EPOCH: append.epoch})
+                for append, seq in zip(appends, self.seqs, strict=True)
+                if seq
+            ]
+            if replies:
+                publisher.send_alike(replies)
+            return
         for append, seq in zip(appends, self.seqs, strict=True):
-            if not unheard or append.error is not None:
-                message = _publication(append.frame, seq)
-                event = Message(kinds.EVENT, message.name, message.body, message.codec, sender=self.sender)
-                histories.finish(append, Publishing(event, message, publisher, None, self.plan.rule.slow, False))
-            elif seq:
-                place = {kinds.REACHED: 0, kinds.OFFSET: append.offset, kinds.EPOCH: append.epoch}
-                publisher.send(Message(kinds.REPLY, "", b"", 0, 0, seq, place))
+            message = _publication(append.frame, seq)
+            event = Message(kinds.EVENT, message.name, message.body, message.codec, sender=self.sender)
+            histories.finish(append, Publishing(event, message, publisher, None, self.plan.rule.slow, False))
 
 
 def _publication(frame: bytes, seq: int) -> Message:
