@@ -138,6 +138,16 @@ class ProcedureTests(PullTestCase):
         self.assertEqual([each.kind for each in provider.take()], [kinds.PULL, kinds.CANCEL])
         self.nothing_is_left()
 
+    def test_link_back_is_lost(self):
+        """Only the provider's node has noticed, and dropped the call: the caller hears so with its next link."""
+        self.provider(2)
+        seq = self.pull()
+        self.all.transports[2].cut(1)
+        self.all.transports[2].link(1)
+        self.all.settle()
+        self.assertEqual(self.code(self.ann.answer(seq)), errors.ProviderLost.code)
+        self.nothing_is_left()
+
     def test_denied(self):
         """Who may not call may not call elsewhere."""
         self.provider(2)

@@ -283,6 +283,20 @@ class DeviceTests(MessageTestCase):
         self.assertEqual([each.peer.closed for each in (two, other)], [None, None])
         self.assertEqual(self.sessions(), [1, 2])
 
+    def test_refusal_is_late(self):
+        """A node has not waited for the refusal of its claim: its session ends when the link carries again."""
+        cluster = self.cluster()
+        cluster.transports[3].held.add(2)
+        self.connect(3)
+        cluster.settle()
+        cluster.transports[3].held.add(1)
+        self.connect(1)
+        cluster.settle(0.5)
+        self.assertEqual(self.sessions(), [1, 3])
+        cluster.transports[3].held.clear()
+        cluster.settle(1.5)
+        self.assertEqual(self.sessions(), [3])
+
     def test_refused(self):
         """Where the second is to be refused, it is, unless the first has lost its connection."""
         self.cluster(config=Config(auth=Auth(duplicate_device="refuse")))
@@ -398,6 +412,21 @@ class LinkTests(MessageTestCase):
         cluster.transports[2].held.clear()
         cluster.settle(1.5)
         self.assertEqual(self.ask(ann, kinds.PUBLISH, "a", b"1").get(kinds.REACHED), 1)
+
+    def test_given_up_while_it_tells(self):
+        """What comes of a node that was given up again meanwhile is not kept: nothing would take it away."""
+        cluster = self.cluster(2)
+        cluster.guest(2, "bob")
+        cluster.transports[1].cut(2)
+        cluster.settle(12)
+        cluster.transports[2].held.add(1)
+        cluster.transports[1].link(2)
+        cluster.settle()
+        cluster.transports[1].cut(2)
+        cluster.settle(1.5)
+        cluster.transports[2].held.clear()
+        cluster.settle(1.5)
+        self.assertEqual(cluster.messages[1].directory.places, {})
 
     def check_directories(self) -> None:
         """What each node knows of each other is what that one has."""

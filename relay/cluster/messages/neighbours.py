@@ -159,8 +159,10 @@ class Neighbours:
     def introduced(self, neighbour: Neighbour, about: About) -> None:
         """It has begun another link: it is told from where to go on."""
         if neighbour.about is None or (about.boot, about.link) != (neighbour.about.boot, neighbour.about.link):
-            # What it said when there was no link is lost, also where nothing was amiss the other way.
-            neighbour.away = True
+            # It has lost this node, also where nothing was amiss the other way: it has dropped what it was asked, and
+            # what it said when there was no link. It is used again with its ``heard``, which follows at once.
+            if self.usable & neighbour.known.bit:
+                self._lose(neighbour)
             neighbour.fresh = False
         neighbour.about = about
         neighbour.frame_bytes_max = max(about.frame_bytes_max, BATCH_BYTES_MAX)
@@ -192,6 +194,8 @@ class Neighbours:
     def has(self, neighbour: Neighbour, version: int, changes: list[Any], reset: bool) -> None:  # Any: of Directory
         """It says what it has."""
         known = neighbour.known
+        if not known.boot:
+            return  # it was given up again meanwhile: nobody would take this away if it never came back
         if not (reset or known.version or known.filling):
             return  # changes of what was given up; all of it is on its way
         self._directory.take(known, version, changes, reset)
