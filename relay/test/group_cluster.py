@@ -182,15 +182,17 @@ class GroupCluster:
 
     def __init__(
         self, nodes: int = 3, numbers: Sequence[int] = (1,), *, founders: int = 0, seed: int = 1,
-        machine: Callable[[], Any] | None = None, **options: Any,
+        machine: Callable[[], Any] | None = None, clock: Clock | None = None, **options: Any,
     ) -> None:  # fmt: skip  # Any: a state machine; of GroupOptions
         self.machine = machine
-        self.clock = Clock()
+        self.clock = clock or Clock()
         self.dice = Random(seed)
         self.numbers = tuple(numbers)
         self.founders = tuple(range(1, (founders or nodes) + 1))
         self.members = {node: Member(self, node, **options) for node in range(1, nodes + 1)}
         self.cuts: set[frozenset[int]] = set()
+        self.mute: set[tuple[int, int]] = set()
+        """From which node to which frames are lost, and nobody notices."""
         self.frames: list[tuple[int, int, int, bytes]] = []
         self.delay_s: Callable[[int, bytes], float] = lambda lane, frame: STEP_S
         self.refused: list[RelayError] = []
@@ -221,7 +223,7 @@ class GroupCluster:
         lives = (self.members[source.node].life, target.life)
 
         def arrive() -> None:
-            if target.groups is None or not self.joined(source.node, node):
+            if target.groups is None or not self.joined(source.node, node) or (source.node, node) in self.mute:
                 return
             if lives == (self.members[source.node].life, target.life):
                 target.groups.received(source.node, frame)

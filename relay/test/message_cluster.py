@@ -79,12 +79,14 @@ class MessageCluster:
     """``cores`` by node, from 1 on; all have ``config``, and one clock. ``seed``: of what nodes draw;
     ``made``: the first cores, with prefixes ``s1`` and so on."""
 
+    new_clock: type[Clock] = Clock
+
     def __init__(
         self, nodes: int = 3, config: Config | None = None, seed: int = 7, made: Sequence[Core] = (), **options: Any
     ) -> None:
         self.seed = seed
         self.made = list(made)
-        self.clock = made[0].clock if made else Clock()
+        self.clock = made[0].clock if made else self.new_clock()
         self.options = MessageOptions(**options)
         self.cores: dict[int, Core] = {}
         self.messages: dict[int, Exchange] = {}

@@ -75,8 +75,8 @@ class SlotNode:
 
         dice = cluster.groups.dice
         self.slots = Slots(
-            clock, open_view, _never, told, lambda: dice.getrandbits(63), SLOT_OPTIONS, self.refused.append,
-            lambda: None, lambda: NOW_MS / 1000 + cluster.ahead_s,
+            clock, open_view, _never, told, lambda: dice.getrandbits(63), cluster.slot_options,
+            self.refused.append, lambda: None, lambda: NOW_MS / 1000 + cluster.ahead_s,
         )  # fmt: skip
         self.history = SlotHistory(self.slots, COMMAND_BYTES_MAX)
         self.queues = SlotQueues(self.slots, COMMAND_BYTES_MAX)
@@ -96,8 +96,10 @@ class SlotCluster:
     """``nodes`` by number; ``options`` are those of ``GroupCluster``."""
 
     def __init__(
-        self, directory: str, nodes: int = 3, seed: int = 1, store: Store | None = None, **options: Any
-    ) -> None:
+        self, directory: str, nodes: int = 3, seed: int = 1, store: Store | None = None,
+        slot_options: SlotOptions = SLOT_OPTIONS, **options: Any,
+    ) -> None:  # fmt: skip
+        self.slot_options = slot_options
         self.directory = directory
         self.options = store or Store()
         self.retention = Retention(1000)

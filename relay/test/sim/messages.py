@@ -5,19 +5,24 @@ die.
 
     dice ─┬─▶ clients   connect, leave, vanish, come back elsewhere, subscribe, publish, push, provide,
           │             ask; presence is watched
-          └─▶ faults    a link is cut or carries nothing for a while, a node is cut off, killed, started again
-    MessageCluster: the production code of cores and exchanges on one fake clock; no socket, thread or random of its own
+          └─▶ faults    a link is cut or carries nothing for a while, a node is cut off, killed, started
+                        again; links are slow or crowded
+    SlowCluster: the production code of cores and exchanges on one fake clock; no socket, thread or random of its own
 
 What must hold all the time: a publisher's messages arrive in its order and never twice, only at who subscribed; a
 request has one answer; all that also of sessions that move. When all links stand again and it is quiet: every node
 knows what the others have; a device has one session; who is subscribed, online or provides is reached from every node;
-nobody waits for anything.
+nobody waits for anything. Beside that the invariants of ``slow_links`` hold.
+
+A fault often repairs what the one before has broken. So a run is several rounds, each with a few kinds of faults and
+judged at its end.
 
 ``python -m relay.test.sim.messages --seeds 1-200`` runs seeds; one that fails is told, and replayed with ``--seeds N``.
 """
 
 from __future__ import annotations
 
+import math
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable
@@ -26,19 +31,21 @@ from typing import Any, Final
 
 import msgspec
 
-from relay.cluster.messages.interest import CHANNEL, WATCHED
-from relay.config import Config, Timing
+from relay.config import Config, Limits, Timing
 from relay.test.core_fixture import Guest
-from relay.test.message_cluster import MessageCluster
+from relay.test.sim import link_invariants, move_invariants
 from relay.test.sim.seeds import main
+from relay.test.sim.slow_links import SlowCluster
 from relay.wire import kinds
-from relay.wire.handshake import Members, Resume, Welcome, read
+from relay.wire.handshake import Resume, Welcome, read
 from relay.wire.message import Message
-from relay.wire.remote import MEMBERS, Question
+from relay.wire.remote import OPERATE, Target
 
-REALM: Final = "default"
 NODES: Final = 4
-STEPS: Final = 250
+ROUNDS: Final = 5
+STEPS: Final = 60
+"""Of a round."""
+TICK_S: Final = 0.025
 CLIENTS_MAX: Final = 12
 CHANNELS: Final = ("a", "b", "c.1", "c.2")
 PATTERNS: Final = ("c.*", "**")
@@ -47,7 +54,7 @@ QUIET_S: Final = 14.0
 """Longer than a node that is away is remembered, and than a session waits for its client."""
 MEET_S: Final = 1.2
 """Longer than between two signs of life."""
-CONFIG: Final = Config(timing=Timing(resume_window_s=5.0))
+CONFIG: Final = Config(timing=Timing(resume_window_s=5.0), limits=Limits(provider_grace_s=1.0))
 
 
 class Client:
@@ -64,6 +71,7 @@ class Client:
         self.heard: dict[tuple[str, str], int] = {}  # the last number of each publisher and channel
         self.published: Counter[str] = Counter()
         self.provides = False
+        self.owed: list[tuple[float, Message]] = []  # pulls, with when it answers them
         self.device = device
         self.welcome: Welcome | None = None
         self.received = 0
@@ -95,6 +103,7 @@ class Client:
             self.wanted.clear()
             self.open.clear()
             self.watched.clear()
+            self.owed.clear()
             self.provides = False
         elif self.welcome is not None:
             self.world.counts["moved"] += 1
@@ -113,7 +122,9 @@ class Client:
 
     def take(self) -> None:
         """What came: checked, and pulls answered."""
-        got = self.guest.got[:]
+        if not (self.guest.got or self.owed):
+            return
+        got, now_s = self.guest.got[:], self.world.cluster.clock.seconds()
         self.guest.got.clear()
         for message in got:
             if message.kind == kinds.WELCOME:
@@ -131,8 +142,12 @@ class Client:
                 change(self.watched[message.name], member.get("id", member["session"]))
             elif message.kind == kinds.EVENT:
                 self._event(message)
-            elif message.kind == kinds.PULL and self.here:
-                self.guest.send(kinds.REPLY, "", message.body, seq=message.seq)
+            elif message.kind == kinds.PULL:
+                self.owed.append((now_s + self.world.dice.choice((0, 0, 0.3, 2.0)), message))
+        for each in [each for each in self.owed if each[0] <= now_s]:
+            if self.here:
+                self.owed.remove(each)
+                self.guest.send(kinds.REPLY, "", each[1].body, seq=each[1].seq)
 
     def _event(self, event: Message) -> None:
         matching = any(_matches(wanted, event.name) for wanted in self.wanted)
@@ -149,42 +164,52 @@ class World:
 
     def __init__(self, seed: int) -> None:
         self.dice = Random(seed)
-        self.seed = seed
-        self.violations: list[str] = []
         self.counts: Counter[str] = Counter()
-        self.cluster = MessageCluster(NODES, CONFIG, seed)
+        self.cluster = SlowCluster(NODES, CONFIG, seed)
+        self.cluster.whole_from_s = math.inf
         self.clients: list[Client] = []
-        self.names = 0
+        self.suspect = 1
+        """The node that most faults of a round are about: they meet there."""
         self.steps: tuple[tuple[int, Callable[[], object]], ...] = (
-            (10, self.connect), (3, self.leave), (3, self.vanish), (10, self.move), (14, self.subscribe),
-            (5, self.unsubscribe),
-            (40, self.publish), (8, self.push), (4, self.provide), (10, self.pull), (5, self.cut), (5, self.stop_link),
-            (5, self.mend), (2, self.cut_off), (2, self.kill), (3, self.twins), (1, self.wait), (1, self.meet),
+            (10, self.connect), (3, self.leave), (2, self.vanish), (12, self.move), (14, self.subscribe),
+            (5, self.unsubscribe), (20, self.publish), (5, self.push), (4, self.provide), (10, self.pull),
+            (4, self.twins), (1, self.operate),
+        )  # fmt: skip
+        self.faults: tuple[tuple[int, Callable[[], object]], ...] = (
+            (5, self.cut), (8, self.blink), (5, self.stop_link), (5, self.dial), (4, self.mend), (2, self.cut_off),
+            (3, self.kill), (2, self.wait), (1, self.meet), (6, self.cluster.slow_down), (4, self.cluster.crowd),
         )  # fmt: skip
 
     def check(self, true: bool, otherwise: str) -> None:
         """A promise."""
         if not true:
-            self.violations.append(otherwise)
+            self.cluster.violated(otherwise)
 
     def run(self) -> list[str]:
         """All of it; what did not hold."""
-        weights = [weight for weight, _ in self.steps]
-        for _ in range(STEPS):
-            ((_, step),) = self.dice.choices(self.steps, weights)
-            self.counts[step.__name__] += 1
-            step()
-            self.pass_time(self.dice.choice((0.0, 0.0, 0.0, 0.05, 0.3)))
-        self.heal()
-        self.judge()
-        return self.violations
+        dice, steps = self.dice, [step for _, step in (*self.steps, *self.faults)]
+        for _ in range(ROUNDS):
+            self.suspect = dice.choice(list(self.cluster.cores))
+            weights = [weight * dice.choice((0.3, 1, 3)) for weight, _ in self.steps]
+            weights += [weight * dice.choice((0, 0, 1, 3)) for weight, _ in self.faults]
+            for _ in range(dice.choice((0, 12))):
+                self.cluster.slow_down()
+            for step in dice.choices(steps, weights, k=STEPS):
+                self.counts[step.__name__] += 1
+                step()
+                self.pass_time(dice.choice((0.0, 0.0, TICK_S, 0.05, 0.3)))
+                self.cluster.moves.step()
+            self.heal()
+            self.judge()
+            self.clients = [each for each in self.clients if each.here]
+        return self.cluster.violations
 
-    def pass_time(self, seconds: float) -> None:
-        """Some turns, and perhaps some time; then clients look."""
-        for _ in range(self.dice.randrange(4)):
+    def pass_time(self, seconds: float, tick_s: float = TICK_S) -> None:
+        """Perhaps a turn, or some time; then clients look."""
+        if self.dice.randrange(4):
             self.cluster.clock.advance(0)
-        if seconds:
-            self.cluster.settle(seconds)
+        for _ in range(round(seconds / tick_s)):
+            self.cluster.clock.advance(tick_s)
         for client in self.clients:
             client.take()
 
@@ -203,9 +228,14 @@ class World:
             self.clients.append(Client(self, self.dice.choice(list(self.cluster.cores)), user, device))
 
     def twins(self) -> None:
-        """One device comes at two nodes at once."""
-        user = self.dice.choice(("ann", "bob"))
-        self.clients += [Client(self, node, user, "phone") for node in self.link()]
+        """One device comes at two nodes at once: a new one, or one that has a session, which moves."""
+        nodes, client = self.link(), self.anybody()
+        if client is not None and client.welcome is not None and self.dice.random() < 0.5:
+            client.move(nodes[0])
+            self.pass_time(self.dice.choice((0.0, TICK_S, 0.1)))
+            self.clients.append(Client(self, nodes[1], client.user, client.device))
+        else:
+            self.clients += [Client(self, node, f"twin{self.counts['twins']}", "phone") for node in nodes]
 
     def leave(self) -> None:
         """One says goodbye."""
@@ -275,17 +305,43 @@ class World:
         if client is not None:
             client.ask(kinds.PULL, "add", [], deadline_ms=3000)
 
+    def operate(self) -> None:
+        """A node asks another for something that is answered at once, as operators do."""
+        source, target = self.link()
+        self.cluster.cores[target].hub.operators = _Operators()  # type: ignore[assignment]  # as far as it is used
+        delivery = self.cluster.messages[source].delivery
+        for other in delivery.others():
+            if other.node == target and other.bit:
+                delivery.pull(other.bit, "-", Target(OPERATE), Message(kinds.PULL), None, lambda reply: None)
+
     # --- faults ---------------------------------------------------------------------------------------------------
 
     def link(self) -> tuple[int, int]:
         """One direction between two nodes."""
         source, target = self.dice.sample(list(self.cluster.cores), 2)
+        if self.suspect not in (source, target) and self.dice.random() < 0.6:
+            return self.dice.choice(((self.suspect, target), (source, self.suspect)))
         return source, target
 
     def cut(self) -> None:
         """A link is gone, with what was on its way; the one back may stand."""
         source, target = self.link()
         self.cluster.transports[source].cut(target)
+
+    def blink(self) -> None:
+        """The same, and it is dialled again in a moment."""
+        source, target = self.link()
+        self.cluster.transports[source].cut(target)
+        self.cluster.clock.callLater(self.dice.choice((0.0, 0.05, 0.4)), self._dial, source, target)
+
+    def dial(self) -> None:
+        """The links between two nodes stand; those that carried nothing still do not."""
+        source, target = self.link()
+        self._dial(source, target)
+        self._dial(target, source)
+
+    def _dial(self, source: int, target: int) -> None:
+        self.cluster.transports[source].link(target)
 
     def stop_link(self) -> None:
         """A link takes frames, and carries nothing."""
@@ -328,33 +384,31 @@ class World:
 
     def meet(self) -> None:
         """All links stand, and nodes know each other soon."""
+        self.cluster.delays_s.clear()
         for node in self.cluster.cores:
             self.release(node)
-        self.pass_time(MEET_S)
-        _judge_nodes(self)
+        self.pass_time(MEET_S, 0.05)
+        for wrong in link_invariants.at_rest(self.cluster, CHANNELS):
+            self.cluster.violated(wrong)
 
-    # --- the end --------------------------------------------------------------------------------------------------
+    # --- the end of a round ---------------------------------------------------------------------------------------
 
     def heal(self) -> None:
         """All links stand; it is quiet until everything has been told."""
-        for node in self.cluster.cores:
-            self.release(node)
+        self.meet()
         for _ in range(round(QUIET_S / 0.5)):
-            self.pass_time(0.5)
+            self.pass_time(0.5, 0.25)
 
     def judge(self) -> None:
         """What must hold now."""
         cluster = self.cluster
-        _judge_nodes(self)
+        for wrong in (*link_invariants.at_rest(cluster, CHANNELS), *move_invariants.at_rest(cluster)):
+            cluster.violated(wrong)
         for client in self.clients:
             self.check(not (client.here and client.open), f"{client.user} waits for {client.open}")
         devices: dict[tuple[str, str], int] = Counter()
         truth: dict[str, set[str]] = defaultdict(set)
-        for node, core in cluster.cores.items():
-            messages = cluster.messages[node]
-            delivery = messages.delivery
-            waiting = len(delivery.questions) + len(delivery.calls) + len(delivery.claims)
-            self.check(not waiting, f"node {node} waits for {waiting} answers")
+        for core in cluster.cores.values():
             for session in core.hub.sessions.values():
                 devices[session.user, session.device] += 1
                 for name in session.subscriptions:
@@ -369,13 +423,22 @@ class World:
             _reaches(self, node, truth)
 
 
+class _Operators:
+    """Has nothing to do."""
+
+    def pull(self, message: Message, reply: Callable[[Message], object]) -> Callable[[], None]:
+        """As ``IOperators``."""
+        reply(Message(kinds.REPLY))
+        return lambda: None
+
+
 def _reaches(world: World, node: int, truth: dict[str, set[str]]) -> None:
     """From ``node`` everybody is reached, and seen."""
-    asker = world.cluster.guest(node, "judge", device=f"judge{node}")
+    asker = world.cluster.guest(node, "judge")
     for name in CHANNELS:
         members = set().union(*(found for wanted, found in truth.items() if _matches(wanted, name)))
-        seqs = [asker.send(kinds.PUBLISH, name, [f"judge{node}", 1]), asker.send(kinds.PRESENCE, name)]
-        world.pass_time(0.1)
+        seqs = [asker.send(kinds.PUBLISH, name, [asker.connection.session.id, 1]), asker.send(kinds.PRESENCE, name)]
+        world.pass_time(TICK_S)
         if not all(any(each.seq == seq for each in asker.got) for seq in seqs):
             world.check(False, f"{name} from {node}: no answer")
             return
@@ -383,24 +446,7 @@ def _reaches(world: World, node: int, truth: dict[str, set[str]]) -> None:
         world.check(reached == len(members), f"{name} from {node}: {reached} reached, {len(members)} subscribed")
         listed = {each["session"] for each in msgspec.json.decode(asker.answer(seqs[1]).body)["members"]}
         world.check(listed == truth[name], f"{name} from {node}: {listed} there, {truth[name]} subscribed")
-
-
-def _judge_nodes(world: World) -> None:
-    """Each uses every other one, and knows what that has; of the channels that it watches, who is in them there."""
-    cluster = world.cluster
-    for node, messages in cluster.messages.items():
-        for neighbour in messages.neighbours.all:
-            theirs, bit = cluster.messages[neighbour.node], neighbour.known.bit
-            used = messages.neighbours.usable & bit and not neighbour.away and neighbour.lost_at is None
-            world.check(bool(used), f"node {node} does not use {neighbour.node}")
-            world.check(neighbour.known.bits == theirs.interest.bits, f"node {node} knows {neighbour.node} wrongly")
-            for name in CHANNELS:
-                if messages.interest.bits.get((CHANNEL, REALM, name), 0) & WATCHED:
-                    there: list[Members] = []
-                    theirs.here.ask(Question(MEMBERS, REALM, name, CLIENTS_MAX), there.append)
-                    known = messages.mirror.others(REALM, name, 0).get(bit, Members(0))
-                    same = {each.key for each in known.members} == {each.key for each in there[0].members}
-                    world.check(same, f"node {node} knows the members of {name} on {neighbour.node} wrongly")
+    asker.send(kinds.GOODBYE, "", {"reason": kinds.NORMAL, "name": "normal"}, seq=0)
 
 
 def _matches(wanted: str, name: str) -> bool:

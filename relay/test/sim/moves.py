@@ -4,13 +4,15 @@
 
     dice ─┬─▶ clients   publish, push to users, sessions and procedures, call, share a group, watch who is there;
           │             their connections break, noticed or not, and they come back at whatever node
-          └─▶ nodes     a link becomes slower or faster; one node is restarted; in every other seed some are killed
+          └─▶ nodes     a link becomes slower or faster, or crowded; one node is restarted; in every other seed some
+                        are killed
     SlowCluster: the production code of cores and exchanges on one fake clock
 
 No link breaks between nodes that run, so nothing may be lost (``relay.test.sim.messages`` breaks them, and asks for
 less): each session is resumed; what is sent arrives once, in its sender's order; a call is carried out once, and fails
 only while its provider's connection is broken; nobody is seen to leave who has only moved. A node that is killed takes
-its sessions with it, and what was on its links. In the end no node remembers anything of a move.
+its sessions with it, and what was on its links. Clients that stay where they are notice none of that. In the end no
+node remembers anything of a move. Beside that the invariants of ``slow_links`` hold.
 
 ``python -m relay.test.sim.moves --seeds 1-200`` runs seeds; one that fails is told, and replayed with ``--seeds N``.
 """
@@ -29,13 +31,16 @@ import msgspec
 from relay.config import Config, Limits, Timing
 from relay.core.moves.arriving import Arriving
 from relay.test.core_fixture import Core, Guest
+from relay.test.sim import link_invariants, move_invariants
 from relay.test.sim.seeds import main
 from relay.test.sim.slow_links import SlowCluster
 from relay.test.sim.travellers import Traveller
 from relay.wire import kinds
 from relay.wire.message import Message
 
-STEPS: Final = 400
+ROUNDS: Final = 3
+STEPS: Final = 140
+"""Of a round, which has a mix of its own and ends quietly."""
 CLIENTS: Final = 6
 CHANNELS: Final = ("a", "b", "c.1")
 PATTERN: Final = "c.*"
@@ -46,7 +51,9 @@ QUIET_S: Final = 22.0
 """Longer than a session waits for its client, and a dead node is remembered behind that."""
 NEWS_S: Final = 0.5
 """Until all nodes have heard of something, and nothing of before is on a link."""
-CONFIG: Final = Config(timing=Timing(resume_window_s=8.0, drain_s=0.1), limits=Limits(provider_grace_s=8.0))
+KILLED_S: Final = 6.0
+"""Until the moves are over that a killed node had a part in."""
+TIMING: Final = Timing(resume_window_s=8.0, drain_s=0.1)
 
 
 @attrs.define(eq=False)
@@ -75,6 +82,7 @@ class Client(Traveller):
     def __init__(self, world: World, user: str) -> None:
         super().__init__(user, world.any_core)
         self.world = world
+        self.choice = (*CHANNELS[:2], world.dice.choice((CHANNELS[2], PATTERN)))
         self.sure: set[str] = set()  # subscribed, and answered; "": it provides
         self.wanted: set[str] = set()
         self.left: set[str] = set()  # channels that it has ever left
@@ -82,7 +90,12 @@ class Client(Traveller):
         self.heard: dict[str, int] = {}  # the last number of each sender
         self.watched: dict[str, set[str]] = {}
         self.away_until_s = -math.inf  # when it was last back after a broken connection
+        self.absent_s = 0.0  # when it last had no welcome
         self.retired = False
+
+    def steady(self, since_s: float) -> bool:
+        """Whether it has been where it is since then, and all nodes knew so."""
+        return self.here and self.absent_s + NEWS_S < since_s
 
     def come_back(self) -> None:
         """Unless it has died with a node meanwhile."""
@@ -95,7 +108,9 @@ class Client(Traveller):
 
     def take(self) -> None:
         """What came: checked, and pulls answered."""
-        world = self.world
+        world, was_here = self.world, self.here
+        if not was_here:
+            self.absent_s = world.now_s
         for message in self.read():
             if message.kind == kinds.GOODBYE:
                 world.check(b'"drain"' in message.body, f"{self.user} is sent away: {message.body!r}")
@@ -108,6 +123,8 @@ class Client(Traveller):
                 self._message(message)
         if self.here and self.away_until_s == math.inf:
             self.away_until_s = world.now_s
+        if self.here and not was_here and world.dice.random() < world.restless:
+            world.move(self)
 
     def _message(self, message: Message) -> None:
         world = self.world
@@ -134,30 +151,36 @@ class Client(Traveller):
             world.check(answer.kind == kinds.REPLY, f"{self.user}: {kinds.KINDS[kind]} {name}: {answer.body!r}")
             if kind != kinds.UNSUBSCRIBE:
                 self.sure.add(name)
-            if b'"presence"' in answer.body:
+            if b'"presence"' in answer.body and name != PATTERN:
                 self.watched[name] = {each["session"] for each in msgspec.json.decode(answer.body)["presence"]}
         elif answer.kind == kinds.ERROR:
-            away = asked.one and asked.to is not None and asked.to.away_until_s + NEWS_S >= asked.at_s
-            asked.excused |= asked.to is not None and asked.to.retired
-            asked.refused = answer.get(kinds.OUTCOME) == "not_done"
-            world.counts["refused"] += 1
-            world.check((away and asked.refused) or asked.excused, f"{asked} failed: {answer.body!r}")
+            self._failed(asked, answer)
         elif asked.what.startswith("call"):
             world.check(answer.body == b"%d" % asked.number, f"{asked} was answered {answer.body!r}")
         elif any(not each.retired for each, _ in asked.due):
-            reached = answer.get(kinds.REACHED) or answer.get(kinds.UNSURE)
-            world.check(reached or asked.excused, f"{asked} is said to have reached nobody")
+            reached, steady = answer.get(kinds.REACHED, 0), sum(each.steady(asked.at_s) for each, _ in asked.due)
+            world.check(reached or answer.get(kinds.UNSURE) or asked.excused, f"{asked} is said to have reached nobody")
+            world.check(reached >= steady or not self.steady(asked.at_s), f"{asked} has reached {reached} of {steady}")
+
+    def _failed(self, asked: Said, error: Message) -> None:
+        """A procedure has no provider while that is away; who is called by name is waited for, if there is a grace."""
+        world, to = self.world, asked.to
+        world.counts["refused"] += 1
+        asked.refused = error.get(kinds.OUTCOME) == "not_done"
+        away = asked.one and to is not None and to.away_until_s + NEWS_S >= asked.at_s
+        asked.excused |= to is not None and (to.retired or (away and not world.grace_s))
+        steady = asked.one and to is not None and to.steady(asked.at_s) and self.steady(asked.at_s)
+        right = (away and asked.refused and asked.what.endswith("procedure")) or asked.excused
+        world.check(right and not steady, f"{asked} failed: {error.body!r}")
 
     def _member(self, message: Message) -> None:
         seen, member = self.watched.get(message.name), msgspec.json.decode(message.body)
-        if seen is None:
-            return
+        if seen is not None:
+            (seen.add if message.kind == kinds.JOINED else seen.discard)(member["session"])
         if message.kind == kinds.JOINED:
-            seen.add(member["session"])
             return
-        seen.discard(member["session"])
         who = next(each for each in self.world.everybody if each.user == member["user"])
-        right = who.retired or message.name in who.left or self.world.counts["killed"]
+        right = who.retired or message.name in who.left or not self.world.cluster.strict
         self.world.check(right, f"{self.user} sees {who.user} leave {message.name}")
 
 
@@ -167,9 +190,13 @@ class World:
     def __init__(self, seed: int) -> None:
         self.dice = Random(seed)
         self.kills = seed % 2 == 0
-        self.violations: list[str] = []
+        self.grace_s = 8.0 if seed % 3 else 0.0
+        self.watching = self.dice.choice((0.25, 0.6))
+        self.restless = 0.0
+        """How likely a connection breaks right behind its welcome."""
         self.counts: Counter[str] = Counter()
-        self.cluster = SlowCluster(3 + seed // 2 % 2, CONFIG, seed)
+        config = Config(timing=TIMING, limits=Limits(provider_grace_s=self.grace_s))
+        self.cluster = SlowCluster(3 + seed // 2 % 2, config, seed)
         self.everybody: list[Client] = []
         self.clients: list[Client] = []
         self.said: list[Said] = []
@@ -183,23 +210,39 @@ class World:
     def check(self, true: object, otherwise: str) -> None:
         """A promise."""
         if not true:
-            self.violations.append(f"{self.now_s:.3f} s: {otherwise}")
+            self.cluster.violated(otherwise)
 
     def run(self) -> list[str]:
         """All of it; what did not hold."""
         for _ in range(CLIENTS):
             self.come()
-        steps, usual = zip(*STEPS_BY_WEIGHT, strict=True)
-        weights = [each * self.dice.choice((0.3, 1, 3)) for each in usual]  # each seed has a mix of its own
-        for step in self.dice.choices(steps, weights, k=STEPS):
-            step(self, self.dice.choice(self.clients))
-            self.pass_time(self.dice.choice((0, 0, 1, 1, 2, 10)))
-        self.pass_time(round(SETTLE_S / TICK_S / 4), 4 * TICK_S)
+        for _ in range(ROUNDS):
+            self.round()
         self.pass_time(round(QUIET_S / 0.25), 0.25)
         self.counts["resumed"] = sum(each.resumed for each in self.everybody)
         self.counts["messages"] = len(self.said)
         judge(self)
-        return self.violations
+        return self.cluster.violations
+
+    def round(self) -> None:
+        """Some steps; then everybody comes back, and is seen by who watches."""
+        self.restless = self.dice.choice((0.0, 0.2, 0.5))
+        for _ in range(self.dice.choice((0, 12))):
+            self.cluster.slow_down()
+        steps, usual = zip(*STEPS_BY_WEIGHT, strict=True)
+        weights = [each * self.dice.choice((0.3, 1, 3)) for each in usual]
+        for step in self.dice.choices(steps, weights, k=STEPS):
+            step(self, self.dice.choice(self.clients))
+            self.pass_time(self.dice.choice((0, 0, 1, 1, 2, 10)))
+            self.cluster.moves.step()
+        self.restless = 0.0
+        for _ in range(round(SETTLE_S / 0.1)):
+            self.pass_time(4, 0.025)
+            self.cluster.moves.step()
+        for client in self.clients:
+            for name, seen in client.watched.items():
+                unseen = [each.user for each in self.clients if name in each.sure and each.session not in seen]
+                self.check(not unseen, f"{client.user} does not see {unseen} in {name}")
 
     def pass_time(self, ticks: int, tick_s: float = TICK_S) -> None:
         """Clients look after each."""
@@ -228,14 +271,14 @@ class World:
 
     def subscribe(self, client: Client) -> None:
         """To a channel that it has not, perhaps watching who is there."""
-        name = self.dice.choice((*CHANNELS[:2], PATTERN))
+        name = self.dice.choice(client.choice)
         if name not in client.wanted:
             client.wanted.add(name)
-            client.request(kinds.SUBSCRIBE, name, {"presence": name != PATTERN and self.dice.random() < 0.5})
+            client.request(kinds.SUBSCRIBE, name, {"presence": self.dice.random() < self.watching})
 
     def unsubscribe(self, client: Client) -> None:
         """It may miss what is on its way."""
-        name = self.dice.choice((*CHANNELS[:2], PATTERN))
+        name = self.dice.choice(client.choice)
         if name in client.sure:
             client.sure.remove(name)
             client.wanted.remove(name)
@@ -259,8 +302,8 @@ class World:
         """To a channel, or to the group's."""
         name = self.dice.choice((*CHANNELS, "jobs"))
         if name != "jobs":
-            by = name if name in CHANNELS[:2] else PATTERN
-            due = {(each, by) for each in self.clients if by in each.sure}
+            ways = (name,) if name in CHANNELS[:2] else (name, PATTERN)
+            due = {(each, by) for each in self.clients for by in ways if by in each.sure}
             self.say(client, kinds.PUBLISH, name, {"what": f"event in {name}", "due": due})
         elif any(GROUP in each.sure for each in self.clients):
             self.say(client, kinds.PUBLISH, name, {"what": "job", "one": True})
@@ -305,6 +348,10 @@ class World:
         """A link has another delay."""
         self.cluster.slow_down()
 
+    def crowd(self, client: Client) -> None:
+        """What a node has is told later than its messages."""
+        self.cluster.crowd()
+
     def restart(self, client: Client) -> None:
         """One node, if all are there."""
         if self.cluster.whole:
@@ -319,6 +366,7 @@ class World:
         node = self.dice.choice(list(cores))
         self.counts["killed"] += 1
         self.killed_s = self.now_s
+        self.cluster.whole_from_s = self.now_s + KILLED_S
         self.cluster.crash(node)
         for each in list(self.clients):
             # A session changes hands at its old node: it lives on only where one has it whole.
@@ -342,7 +390,7 @@ class World:
 
 STEPS_BY_WEIGHT: Final = (
     (World.publish, 100), (World.address, 80), (World.move, 24), (World.subscribe, 6), (World.unsubscribe, 3),
-    (World.slow_down, 12), (World.restart, 2), (World.kill, 3),
+    (World.slow_down, 12), (World.crowd, 6), (World.restart, 2), (World.kill, 3),
 )  # fmt: skip
 
 
@@ -373,18 +421,8 @@ def judge(world: World) -> None:
             check(not missing, f"{said} is missing at {missing}")
     sessions = sorted(each for core in cluster.cores.values() for each in core.hub.sessions)
     check(sessions == sorted(each.session for each in world.clients), f"the sessions are {sessions}")
-    for node, core in cluster.cores.items():
-        moves, messages = core.hub.moves, cluster.messages[node]
-        assert moves is not None
-        delivery = messages.delivery
-        left = [len(each) for each in (moves.gone, moves.arriving, moves.comparing, moves.listing)]
-        left += [len(delivery.questions), len(delivery.calls), len(delivery.claims)]
-        left += [not each.over().called for each in (moves.arrivals, moves.departures)]
-        check(not any(left), f"node {node} is not done: {left}")
-        check(not core.sessions.detached, f"node {node} counts {core.sessions.detached} sessions without a client")
-        for neighbour in messages.neighbours.all:
-            theirs = cluster.messages[neighbour.node].interest.bits
-            check(neighbour.known.bits == theirs, f"node {node} knows {neighbour.node} wrongly")
+    for wrong in (*link_invariants.at_rest(cluster, CHANNELS), *move_invariants.at_rest(cluster)):
+        cluster.violated(wrong)
 
 
 if __name__ == "__main__":

@@ -2,13 +2,17 @@
 
 ::
 
-    dice ─┬─▶ clients   publish and put on all nodes, some with an idempotency key that was used before
-          └─▶ faults    a node is killed, started again, cut off; a leader hands over; a snapshot is taken
+    dice ─┬─▶ clients   publish and put on all nodes, some with an idempotency key that was used before, and read
+          └─▶ faults    a node is killed, started again, cut off, or deaf; a leader hands over; a snapshot is taken
     SlotCluster: the production code over SQLite files, with disks, links and a clock in memory
 
 What must hold all the time: each node tells a channel's publications in order, without gap and once in each of its
-lives. When all is mended: every node has the same; what was acknowledged is there, at its place; what was said not to
-be done is not; nothing is there twice; a key stands for one publication; a node's publications are in its order.
+lives; a batch is answered once, with an outcome for each; a node that has caught up shows all that was acknowledged
+before. In two seeds of three, commands are given up sooner than most faults last.
+
+When all is mended: every node has the same, and stores what it is given; nobody waits;
+what was acknowledged is there, at its place; what was said not to be done is not; nothing is there twice; a key stands
+for one publication; a node's publications are in its order.
 
 ``python -m relay.test.sim.slots --seeds 1-100`` runs seeds; one that fails is told, and replayed with ``--seeds N``.
 """
@@ -24,9 +28,13 @@ from functools import partial
 from random import Random
 from typing import Any, Final
 
-from relay.records import Append, Put, Retention
+import attrs
+
+from relay.errors import RelayError
+from relay.records import Append, Page, Put, Range, Retention
+from relay.test.sim.clock import QuickClock
 from relay.test.sim.seeds import main
-from relay.test.slot_cluster import NOW_MS, SlotCluster
+from relay.test.slot_cluster import NOW_MS, SLOT_OPTIONS, SlotCluster
 
 NODES: Final = 3
 STEPS: Final = 120
@@ -34,6 +42,7 @@ CHANNELS: Final = ("a", "b", "c")
 QUEUES: Final = ("q", "r")
 QUIET_S: Final = 12.0
 """Longer than a command waits for its outcome."""
+TIMEOUTS_S: Final = (SLOT_OPTIONS.timeout_s, 0.1, 0.4)
 
 
 class World:
@@ -42,7 +51,14 @@ class World:
     def __init__(self, seed: int) -> None:
         self.dice = Random(seed)
         self.directory = tempfile.mkdtemp(prefix="relay-slots-")
-        self.cluster = SlotCluster(self.directory, NODES, seed, snapshot_log_bytes=self.dice.choice((2000, 1 << 24)))
+        self.cluster = SlotCluster(
+            self.directory, NODES, seed, slot_options=attrs.evolve(SLOT_OPTIONS, timeout_s=TIMEOUTS_S[seed % 3]),
+            clock=QuickClock(), snapshot_log_bytes=self.dice.choice((2000, 1 << 24)),
+        )  # fmt: skip
+        self.waiting: dict[int, list[Append]] = defaultdict(list)
+        """What the present life of each node was given."""
+        self.last: Counter[str] = Counter()
+        """The highest offset that was acknowledged."""
         self.violations: list[str] = []
         self.counts: Counter[str] = Counter()
         self.published: list[tuple[int, Append]] = []
@@ -91,8 +107,35 @@ class World:
             else:
                 key = f"k{self.number}" if self.dice.random() < 0.2 else ""
                 batch.append(self.append(self.dice.choice(CHANNELS), self.frame(), key, self.number))
+        self.send(node, batch)
+
+    def send(self, node: int, batch: list[Append]) -> None:
+        """In one turn."""
         self.published += [(node, each) for each in batch]
-        self.cluster.nodes[node].history.append(batch, _answered)
+        self.waiting[node] += batch
+        self.cluster.nodes[node].history.append(batch, self._stored)
+
+    def _stored(self, batch: Sequence[Append]) -> None:
+        for each in batch:
+            self.check(not each.context, f"{each} is answered twice")
+            self.check(each.offset or each.error, f"{each} is answered without an outcome")
+            if each.error is None:
+                self.last[each.channel] = max(self.last[each.channel], each.offset)
+        _answered(batch)
+
+    def read(self) -> None:
+        """Some node catches up, and says how far a channel goes."""
+        node, channel = self.dice.choice([*self.cluster.nodes]), self.dice.choice(CHANNELS)
+        slot, least = self.cluster.slot(node, channel), self.last[channel]
+
+        def found(page: Page) -> None:
+            self.check(page.error or page.last >= least, f"{channel}: node {node} shows {page.last} of {least}")
+
+        def caught_up(error: RelayError | None) -> None:
+            if error is None:
+                slot.view.history.read(Range("r", channel, 0, limit=0), found)
+
+        slot.catch_up(caught_up)
 
     def append(self, channel: str, frame: bytes, key: str, digest: int) -> Append:
         """One on its way."""
@@ -111,6 +154,7 @@ class World:
         """A node dies; the last one does not."""
         if len(self.cluster.nodes) > 1:
             self.remember(node := self.dice.choice([*self.cluster.nodes]))
+            self.waiting.pop(node, None)
             self.cluster.kill(node)
 
     def restart(self) -> None:
@@ -123,8 +167,14 @@ class World:
         """Two nodes have no link."""
         self.cluster.groups.cut(*self.dice.sample(range(1, NODES + 1), 2))
 
+    def deafen(self) -> None:
+        """What one node sends to another is lost, or what all send to it: it proposes, and hears no outcome."""
+        node, *others = self.dice.sample(range(1, NODES + 1), self.dice.choice((2, NODES)))
+        self.cluster.groups.mute.update((other, node) for other in others)
+
     def mend(self) -> None:
         """All links stand."""
+        self.cluster.groups.mute.clear()
         for cut in list(self.cluster.groups.cuts):
             self.cluster.groups.cuts.discard(cut)
         for node in self.cluster.nodes:
@@ -157,11 +207,26 @@ class World:
         while len(self.cluster.nodes) < NODES:
             self.restart()
         self.cluster.until(lambda: all(map(self.cluster.ready, self.cluster.nodes)), 60)
-        self.cluster.groups.run(QUIET_S)
+        self.settle()
+        for node in self.cluster.nodes:
+            batch = [self.append(channel, self.frame(), "", self.number) for channel in CHANNELS]
+            self.send(node, batch)
+            self.settle()
+            self.check(not any(each.error for each in batch), f"node {node} does not store {batch}")
         for node in self.cluster.nodes:
             self.remember(node)
             self.check(not self.cluster.groups[node].fatal, f"node {node} ended: {self.cluster.groups[node].fatal}")
             self.check(not self.cluster.nodes[node].refused, f"node {node}: {self.cluster.nodes[node].refused}")
+
+    def settle(self) -> None:
+        """Until everything has its outcome, and a moment more."""
+        groups = self.cluster.groups
+        until_s = groups.clock.seconds() + QUIET_S
+        given = [each for batch in self.waiting.values() for each in batch]
+        while not all(each.context for each in given) and groups.clock.seconds() < until_s:
+            groups.run(0.1)
+        self.check(all(each.context for each in given), "a publication has no answer")
+        groups.run(1.0)
 
     def judge(self) -> None:
         """What must hold now."""
@@ -216,7 +281,7 @@ class World:
 
 STEPS_BY_WEIGHT: Final = (
     (World.publish, 60), (World.put, 12), (World.kill, 3), (World.restart, 8), (World.cut, 4), (World.mend, 5),
-    (World.transfer, 3), (World.snapshot, 3),
+    (World.transfer, 3), (World.deafen, 3), (World.read, 12), (World.snapshot, 3),
 )  # fmt: skip
 
 

@@ -1,13 +1,21 @@
-"""A ``MessageCluster`` whose links take their time, each another, and whose nodes stop and start as real ones do."""
+"""A ``MessageCluster`` whose links take their time, each another, and whose nodes stop and start as real ones do.
+
+After every frame the invariants of links and of moves are checked (``link_invariants``, ``move_invariants``).
+"""
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict, deque
 from random import Random
 from typing import Final
 
+from relay.cluster.messages.neighbours import ALIVE
 from relay.config import Config
 from relay.test.message_cluster import MemoryTransport, MessageCluster
+from relay.test.sim.clock import QuickClock
+from relay.test.sim.link_invariants import LinkInvariants
+from relay.test.sim.move_invariants import MoveInvariants
 
 DELAYS_S: Final = (0.0, 0.0, 0.005, 0.02, 0.08)
 """There and back is less than anybody waits for an answer: such links are slow, not broken."""
@@ -15,10 +23,14 @@ DIAL_S: Final = (0.0, 0.01, 0.1, 0.6)
 """Until a link stands to or from a node that has started."""
 AHEAD_S: Final = (-3600.0, 0.0, 0.0, 3600.0)
 MEETING_S: Final = 3.0
+CROWDED_S: Final = 0.09
+"""So long other traffic fills more than half of a node's links: less than anybody waits to be heard of."""
 
 
 class SlowTransport(MemoryTransport):
     """Frames arrive in order, each after the delay that its link had when it was sent."""
+
+    cluster: SlowCluster
 
     def __init__(self, cluster: SlowCluster, node: int) -> None:
         super().__init__(cluster, node)
@@ -31,6 +43,7 @@ class SlowTransport(MemoryTransport):
         if link is None:
             return False
         link.append(frame)
+        self.cluster.links.sent(self.node)
         clock, delay_s = self.cluster.clock, self._delays_s[self.node, node]
         self._due_s[node].append(clock.seconds() + delay_s)
         clock.callLater(delay_s, self.carry, node)
@@ -38,10 +51,20 @@ class SlowTransport(MemoryTransport):
 
     def carry(self, node: int) -> None:
         """What is due arrives."""
-        due_s = self._due_s[node]
-        while due_s and due_s[0] <= self.cluster.clock.seconds():
+        due_s, cluster = self._due_s[node], self.cluster
+        while due_s and due_s[0] <= cluster.clock.seconds() and node not in self.held:
             due_s.popleft()
-            self.cluster.transports[node].receiver.received(self.node, self.links[node].pop(0))
+            frame = self.links[node].pop(0)
+            cluster.transports[node].receiver.received(self.node, frame)
+            if frame != ALIVE:
+                cluster.links.received(node, self.node)
+                cluster.moves.look()
+
+    def waiting_bytes(self, node: int, lane: int) -> int:
+        """What a held link has taken, and other traffic."""
+        cluster = self.cluster
+        crowded = cluster.clock.seconds() < cluster.crowded_until_s[self.node]
+        return super().waiting_bytes(node, lane) + crowded * cluster.options.queue_bytes_max * 2 // 3
 
     def cut(self, node: int) -> None:
         """It is gone, with what was on its way."""
@@ -50,14 +73,30 @@ class SlowTransport(MemoryTransport):
 
 
 class SlowCluster(MessageCluster):
-    """``down``: nodes without a process; ``stopping``: those that were told to stop."""
+    """``down``: nodes without a process; ``stopping``: those that were told to stop; ``whole_from_s``: from when on
+    nothing is left of links that broke."""
+
+    new_clock = QuickClock
 
     def __init__(self, nodes: int, config: Config, seed: int) -> None:
+        self.violations: list[str] = []
+        self.links, self.moves = LinkInvariants(self, self.violated), MoveInvariants(self, self.violated)
+        self.whole_from_s = 0.0
+        self.crowded_until_s: dict[int, float] = defaultdict(lambda: -math.inf)
         self.dice = Random(seed)
         self.delays_s: dict[tuple[int, int], float] = defaultdict(float)
         self.down: set[int] = set()
         self.stopping: set[int] = set()
         super().__init__(nodes, config, seed)
+
+    def violated(self, text: str) -> None:
+        """A promise is broken."""
+        self.violations.append(f"{self.clock.seconds():.3f} s: {text}")
+
+    @property
+    def strict(self) -> bool:
+        """Whether everything has to go as planned."""
+        return bool(self.clock.seconds() >= self.whole_from_s)
 
     @property
     def running(self) -> list[int]:
@@ -84,6 +123,18 @@ class SlowCluster(MessageCluster):
         source, target = self.dice.sample(list(self.cores), 2)
         self.delays_s[source, target] = self.dice.choice(DELAYS_S)
 
+    def crowd(self) -> None:
+        """The links of a node are busy for a moment, unless they just were."""
+        node, now_s = self.dice.choice(list(self.cores)), self.clock.seconds()
+        if now_s > self.crowded_until_s[node] + CROWDED_S:
+            self.crowded_until_s[node] = now_s + CROWDED_S
+
+    def kill(self, node: int) -> None:
+        """The process of ``node`` is gone."""
+        self.links.dies(node)
+        self.moves.dies(node)
+        super().kill(node)
+
     def restart(self, node: int) -> None:
         """SIGTERM, and a start when it has ended."""
         core = self.cores[node]
@@ -104,7 +155,9 @@ class SlowCluster(MessageCluster):
         self.begin(node)
         self.down.remove(node)
         others = [each for each in self.cores if each != node]
-        self.messages[node].delivery.meeting.begin(lambda: others, MEETING_S)
+        meeting = self.messages[node].delivery.meeting
+        meeting.begin(lambda: others, MEETING_S)
+        meeting.after(lambda: self.moves.serves(node))
         for other in others:
             self.clock.callLater(self.dice.choice(DIAL_S), self.transports[node].link, other)
             self.clock.callLater(self.dice.choice(DIAL_S), self.transports[other].link, node)

@@ -1,0 +1,40 @@
+"""Twisted's ``Clock`` with a heap: the original sorts all calls twice for each one, which is half of a simulation."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from heapq import heappop, heappush
+from itertools import count
+from typing import Any
+
+from twisted.internet.task import Clock
+
+from relay.test.sim.schedule import Event
+
+
+class QuickClock(Clock):
+    """Calls happen in the same order. They can be cancelled, but not delayed or listed."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._heap: list[tuple[float, int, Event]] = []
+        self._numbers = count()
+
+    # IReactorTime
+
+    def callLater(self, delay: float, function: Any, *arguments: Any) -> Any:  # type: ignore[override]  # no keywords
+        """Any: an ``IDelayedCall``, as far as it is used."""
+        event = Event(self.rightNow + delay, None, function, arguments)
+        heappush(self._heap, (event.at_s, next(self._numbers), event))
+        return event
+
+    def advance(self, amount: float) -> None:
+        """Make all calls that are due by then."""
+        self.rightNow += amount
+        heap = self._heap
+        while heap and heap[0][0] <= self.rightNow:
+            event = heappop(heap)[2]
+            function: Callable[..., object] | None = event.function
+            if function is not None:
+                event.function = None
+                function(*event.arguments)

@@ -1,0 +1,144 @@
+"""What must hold between the nodes of a ``MessageCluster`` after every frame, whatever links and clients do.
+
+===========  =========================================================================================================
+links        a node that is used is not on its way to being given up, and one that is not used counts as away; a link
+             is used only when the other end has been introduced over it
+knowledge    what a node knows of another is exactly what that one had at the version it names, and its tables say the
+             same; nobody believes another to know more than that one ever did; members die with their node's life
+interest     a node announces each user whose session it has or is about to begin
+===========  =========================================================================================================
+
+A later link or list repairs most mistakes here, so the end of a run would not show them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from relay.cluster.messages.directory import Names
+from relay.cluster.messages.interest import CHANNEL, HERE, USER, WATCHED, Key
+from relay.wire.names import GROUP_PREFIX, is_pattern
+
+if TYPE_CHECKING:
+    from relay.cluster.messages.exchange import Exchange
+    from relay.cluster.messages.neighbour import Neighbour
+    from relay.test.sim.slow_links import SlowCluster
+
+REALM: Final = "default"
+
+
+class LinkInvariants:
+    """``violated(text)`` hears what does not hold. Lives of nodes are named by their ``boot``."""
+
+    def __init__(self, cluster: SlowCluster, violated: Callable[[str], object]) -> None:
+        self._cluster = cluster
+        self._violated = violated
+        self._had: dict[tuple[int, int], dict[Key, int]] = {}
+        """By life and version."""
+        self._known: Counter[tuple[int, int]] = Counter()
+        """The highest version that a node ever knew of a life."""
+        self._met: Counter[tuple[int, int]] = Counter()
+        """The last link of a life that was introduced at a node."""
+        self._links: Counter[tuple[int, int]] = Counter()
+        """The most links that an earlier life of a node had to another: what is said of these may be misread."""
+        self._dead: dict[int, dict[str, int]] = defaultdict(dict)
+        """By node the sessions that died there, with the life."""
+
+    def sent(self, node: int) -> None:
+        """``node`` writes a frame."""
+        interest = self._cluster.messages[node].interest
+        if (interest.boot, interest.version) not in self._had:
+            self._had[interest.boot, interest.version] = dict(interest.bits)
+
+    def dies(self, node: int) -> None:
+        """``node`` is about to be gone."""
+        exchange = self._cluster.messages[node]
+        for each in exchange.neighbours.all:
+            self._links[node, each.node] = max(self._links[node, each.node], each.link)
+        for name, session in self._cluster.cores[node].hub.sessions.items():
+            if session.moving is None:
+                self._dead[node][name] = exchange.interest.boot
+
+    def received(self, node: int, source: int) -> None:
+        """``node`` has taken a frame of ``source``."""
+        exchange = self._cluster.messages[node]
+        neighbour = exchange.neighbours.by_node[source]
+        known, about = neighbour.known, neighbour.about
+        if known.version > self._known[node, known.boot]:
+            self._known[node, known.boot] = known.version
+        if about is not None:
+            self._met[node, about.boot] = about.link
+        wrong = (
+            self._link(node, exchange, neighbour) or self._knowledge(exchange, neighbour)
+            or self._members(exchange, neighbour) or self._interest(node, exchange)
+        )  # fmt: skip
+        if wrong:
+            self._violated(f"node {node}, behind a frame of {source}: {wrong}")
+
+    def _link(self, node: int, exchange: Exchange, neighbour: Neighbour) -> str:
+        if not exchange.neighbours.usable & neighbour.known.bit:
+            return "" if neighbour.away else "it is not used, and nothing will be compared when it is back"
+        if neighbour.lost_at is not None:
+            return "it is used, and will be given up"
+        boot, other = exchange.interest.boot, neighbour.node
+        if neighbour.link > max(self._links[node, other], self._met[other, boot]):
+            return f"link {neighbour.link} is used, of which the other end knows nothing"
+        if neighbour.heard > self._known[other, boot]:
+            return f"it is taken to know version {neighbour.heard}, and knows {self._known[other, boot]}"
+        return ""
+
+    def _knowledge(self, exchange: Exchange, neighbour: Neighbour) -> str:
+        known = neighbour.known
+        bits = {key: each for key, each in known.bits.items() if key not in known.stale} if known.stale else known.bits
+        if known.version and bits != self._had.get((known.boot, known.version)):
+            return f"that is not what it had at version {known.version}: {bits}"
+        place = exchange.directory.places.get(REALM)
+        if place is None:
+            return ""
+        for table, bit in ((place.members, HERE), (place.watchers, WATCHED)):
+            told = {name for (what, _, name), each in known.bits.items() if what == CHANNEL and each & bit}
+            for name in told ^ _names(table, known.bit):
+                if not (is_pattern(name) or name.startswith(GROUP_PREFIX)):
+                    return f"the table and what it told differ in {name}"
+        return ""
+
+    def _members(self, exchange: Exchange, neighbour: Neighbour) -> str:
+        dead, known = self._dead[neighbour.node], neighbour.known
+        for realm, name in exchange.mirror.of(known.bit) if dead and neighbour.away else ():
+            found = exchange.mirror.others(realm, name, ~known.bit).get(known.bit)
+            if found is not None and any(dead.get(each.session, known.boot) < known.boot for each in found.members):
+                return f"it has begun another life, and members of the last are still in {name}"
+        return ""
+
+    def _interest(self, node: int, exchange: Exchange) -> str:
+        users = [each.user for each in self._cluster.cores[node].hub.sessions.values()]
+        for user in (*users, *(user for _, user, _ in exchange.delivery.claims)):
+            if (USER, REALM, user) not in exchange.interest.bits:
+                return f"{user} is here, or about to be, and is not announced"
+        return ""
+
+
+def _names(table: Names, bit: int) -> set[str]:
+    return {name for name, nodes in table.names.items() if nodes & bit}
+
+
+def at_rest(cluster: SlowCluster, channels: tuple[str, ...]) -> list[str]:
+    """What is wrong when all links stand and nothing is on them: each node uses every other one, and knows what that
+    has; of the ``channels`` that it watches, who is in them there."""
+    wrong = []
+    for node, exchange in cluster.messages.items():
+        watched = [name for name in channels if exchange.interest.bits.get((CHANNEL, REALM, name), 0) & WATCHED]
+        for neighbour in exchange.neighbours.all:
+            other, bit = neighbour.node, neighbour.known.bit
+            if not exchange.neighbours.usable & bit or neighbour.away:
+                wrong.append(f"node {node} does not use {other}")
+            if neighbour.known.bits != cluster.messages[other].interest.bits:
+                wrong.append(f"node {node} knows {other} wrongly")
+            for name in watched:
+                there = {key for key, each in cluster.cores[other].hub.sessions.items() if name in each.subscriptions}
+                found = exchange.mirror.others(REALM, name, 0).get(bit)
+                if there != {each.session for each in (() if found is None else found.members)}:
+                    wrong.append(f"node {node} knows the members of {name} on {other} wrongly")
+    return wrong

@@ -1,0 +1,172 @@
+"""What must hold of the moves in a ``MessageCluster`` after every frame. These promises close windows of a few
+milliseconds: a client notices that one is broken only if a message falls into the window.
+
+Always: a move has a name of its own; its old node takes it for arrived only when it has, and can find it until it is
+over; a session that comes lets nodes mark the moment only when the lists that it watches are there, and does not leave
+again before it has been told what differs.
+
+While no link breaks (``strict``): no move waits for a deadline; a mark counts only from a node that knows the session's
+new place; a session arrives only behind those that were leaving when it left (``relay.core.moves.order``); a node that
+stops waits for its sessions to arrive, and one that starts serves clients only when it knows all others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import attrs
+
+from relay.core.moves.arriving import Arriving
+from relay.core.moves.leaving import LEAVE_S, Leaving
+from relay.core.moves.moves import Moves
+
+if TYPE_CHECKING:
+    from relay.test.sim.slow_links import SlowCluster
+
+
+@attrs.define(eq=False)
+class Move:
+    """To ``node``, from ``old``. ``marks``: the nodes whose mark counts at one of both; ``before``: the moves whose
+    sessions were about to leave when this one's left."""
+
+    node: int
+    moves: Moves
+    arriving: Arriving
+    since_s: float
+    old: int = 0
+    leaving: Leaving | None = None
+    departs: bool = False
+    marks: set[int] = attrs.Factory(set)
+    before: list[Leaving] | None = None
+
+
+class MoveInvariants:
+    """``violated(text)`` hears what does not hold."""
+
+    def __init__(self, cluster: SlowCluster, violated: Callable[[str], object]) -> None:
+        self._cluster = cluster
+        self._violated = violated
+        self._names: set[str] = set()
+        self._open: dict[Arriving, Move] = {}
+        self._gone: list[tuple[Moves, Leaving]] = []
+
+    def look(self) -> None:
+        """Something has happened."""
+        cluster = self._cluster
+        for node, exchange in cluster.messages.items():
+            moves = _moves(cluster, node)
+            for arriving in moves.arriving.values() if node not in cluster.down else ():
+                if arriving not in self._open:
+                    self._open[arriving] = Move(node, moves, arriving, cluster.clock.seconds())
+                    if arriving.name in self._names:
+                        self._violated(f"two moves are called {arriving.name!r}")
+                    self._names.add(arriving.name)
+            if exchange.here.source.node:
+                self._violated(f"node {node} takes what its own clients say for another node's")
+        departing = [each.leaving for each in self._open.values() if each.departs and each.leaving is not None]
+        for move in list(self._open.values()):
+            wrong = self._follow(move, departing)
+            if wrong:
+                self._violated(f"move {move.arriving.name} from {move.old} to {move.node}: {wrong}")
+
+    def dies(self, node: int) -> None:
+        """``node`` is about to be gone."""
+        for move in list(self._open.values()):
+            if move.node == node:
+                del self._open[move.arriving]
+            elif move.old == node and move.before is not None and self._cluster.strict and _under_way(move):
+                self._violated(f"node {node} has stopped before its session has arrived at {move.node}")
+
+    def serves(self, node: int) -> None:
+        """``node`` has started, and takes clients from now on."""
+        met = [each.node for each in self._cluster.messages[node].neighbours.all if not each.away]
+        if len(met) < len(self._cluster.cores) - 1:
+            self._violated(f"node {node} serves clients, and has met only {met}")
+
+    def step(self) -> None:
+        """What is looked at less often."""
+        self._gone = [(moves, each) for moves, each in self._gone if not each._over]
+        for moves, each in self._gone:
+            if moves.gone.get(each.session.id, {}).get(each.name) is not each:
+                self._violated(f"move {each.name} is not over, and its old node has forgotten it")
+
+    def _follow(self, move: Move, departing: list[Leaving]) -> str:
+        strict, arriving = self._cluster.strict, move.arriving
+        if not _under_way(move):
+            del self._open[arriving]
+            first = [each.name for each in move.before or () if _departs(each)]
+            return f"it has overtaken {first}" if first and strict and arriving._whole else ""
+        if strict and self._cluster.clock.seconds() - move.since_s > LEAVE_S:
+            return "it waits for a deadline"
+        leaving = move.leaving or self._find(move)
+        if leaving is None:
+            return ""
+        old = leaving._moves
+        move.departs = _departs(leaving)
+        if leaving.gone and move.before is None:
+            move.before = departing
+            self._gone.append((old, leaving))
+            if leaving.session in old.comparing:
+                return "it has left before it was told which members differ"
+        if leaving.arrived:
+            return "it is taken for arrived"
+        session = arriving._session
+        if session is not None and arriving._mark is not None:
+            for _, name in move.moves.listing:
+                if name in session.subscriptions and session.subscriptions[name].options.presence:
+                    return f"nodes mark the moment before the members of {name} are known"
+        return self._marks(move, leaving) if strict else ""
+
+    def _find(self, move: Move) -> Leaving | None:
+        name = move.arriving.name
+        for node, core in self._cluster.cores.items():
+            for session in core.hub.sessions.values():
+                if isinstance(session.moving, Leaving) and session.moving.name == name:
+                    move.old, move.leaving = node, session.moving
+        return move.leaving
+
+    def _marks(self, move: Move, leaving: Leaving) -> str:
+        messages, session = self._cluster.messages, leaving.session
+        marked = {
+            each.node
+            for node, bits in ((move.node, move.arriving._marked), (move.old, leaving._marked))
+            for each in messages[node].neighbours.of(bits)
+        }
+        for node in sorted(marked - move.marks - {move.old, move.node}):
+            new = messages[node].neighbours.by_node.get(move.node)
+            if new is None or not messages[node].directory.users(session.realm.name, session.user) & new.known.bit:
+                return f"the mark of {node} counts, which does not know the session's new place"
+        move.marks = marked
+        return ""
+
+
+def at_rest(cluster: SlowCluster) -> list[str]:
+    """What is wrong when all is quiet: no node remembers a move, a question or a call."""
+    wrong = []
+    for node, core in cluster.cores.items():
+        moves, delivery = _moves(cluster, node), cluster.messages[node].delivery
+        left = {
+            "gone": moves.gone, "arriving": moves.arriving, "comparing": moves.comparing, "listing": moves.listing,
+            "questions": delivery.questions, "calls": delivery.calls, "claims": delivery.claims,
+            "arrivals": not moves.arrivals.over().called, "departures": not moves.departures.over().called,
+            "pulls": any(each.calls or each.pending for each in core.hub.sessions.values()),
+            "sessions without a client": core.sessions.detached,
+        }  # fmt: skip
+        wrong += [f"node {node} still has {what}" for what, some in left.items() if some]
+    return wrong
+
+
+def _moves(cluster: SlowCluster, node: int) -> Moves:
+    moves = cluster.cores[node].hub.moves
+    assert moves is not None
+    return moves
+
+
+def _under_way(move: Move) -> bool:
+    return move.arriving in move.moves.arriving.values()
+
+
+def _departs(leaving: Leaving) -> bool:
+    """Whether its session collects in two places."""
+    return bool(leaving._ticket) and not (leaving.gone or leaving._over)
