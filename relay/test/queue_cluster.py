@@ -72,8 +72,10 @@ class Node:
 class Cluster:
     """``nodes`` by number; ``leader`` leads all queues, 0: nobody does. They have one store."""
 
+    new_clock: type[Clock] = Clock
+
     def __init__(self, count: int = 3, *rules: QueueRule, leader: int = 1) -> None:
-        self.clock = Clock()
+        self.clock = self.new_clock()
         self.leader = leader
         self.dead: set[int] = set()
         self.mute: set[int] = set()

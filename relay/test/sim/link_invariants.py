@@ -139,6 +139,7 @@ def at_rest(cluster: SlowCluster, channels: tuple[str, ...]) -> list[str]:
             for name in watched:
                 there = {key for key, each in cluster.cores[other].hub.sessions.items() if name in each.subscriptions}
                 found = exchange.mirror.others(REALM, name, 0).get(bit)
-                if there != {each.session for each in (() if found is None else found.members)}:
-                    wrong.append(f"node {node} knows the members of {name} on {other} wrongly")
+                known = {each.session for each in (() if found is None else found.members)}
+                if known != there:
+                    wrong.append(f"node {node} knows {sorted(known)} in {name} on {other}, {sorted(there)} are there")
     return wrong

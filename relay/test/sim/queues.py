@@ -1,49 +1,78 @@
-"""Clients of queues on three nodes, while the queues change their leader, and nodes die.
+"""Clients of queues on three nodes, while the queues change their leader, links break and nodes die.
 
 ::
 
-    dice ─┬─▶ clients   put, consume, acknowledge, refuse, leave, vanish
-          └─▶ faults    another node leads, or none; a node dies, and another life of it begins; answers are lost
-    Cluster: the production code of cores and queues on one fake clock, over one store
+    dice ─┬─▶ clients   put, consume, acknowledge, refuse, speak of what they never got, vanish
+          └─▶ faults    another node leads, at once or after a while, or none; links are slow or cut; a node dies, and
+                        another life of it begins; answers are lost
+    LinkedCluster: the production code of cores and queues on one fake clock, over one store
 
-What must hold: a request has one answer; a put that is acknowledged has a number of its own, above its client's earlier
-ones; what was acknowledged as done is never delivered again. When all is mended: whoever consumes gets all that is
-left, and the queue is empty.
+What must hold: a request has one answer; a put that is acknowledged has a number of its own and is delivered, one that
+is said not to be done is not, and none is stored twice. While its lease lasts and no link breaks, a message goes to
+nobody else whoever leads, and after its acknowledgement never again. Only the leader writes.
+
+After each round all is mended: the queues become empty, each consumer gets as much as it has credits for, also from a
+new leader, and nodes remember nothing but the consumers that are there.
 
 ``python -m relay.test.sim.queues --seeds 1-1000`` runs seeds; one that fails is told, and replayed with ``--seeds N``.
 """
 
 from __future__ import annotations
 
+import math
 import sys
 from collections import Counter
 from random import Random
 from typing import Any, Final
 
+import attrs
+
 from relay.config.queues import QueueRule
 from relay.test.core_fixture import Guest
-from relay.test.queue_cluster import Cluster
+from relay.test.sim.queue_links import DELAYS_S, LinkedCluster
 from relay.test.sim.seeds import main
 from relay.wire import kinds
+from relay.wire.message import Message
 
 NODES: Final = 3
-STEPS: Final = 150
+ROUNDS: Final = 3
+STEPS: Final = 60
+"""Of a round, which has a mix of its own."""
 QUEUES: Final = ("a", "b")
-QUIET_S: Final = 120.0
+QUIET_S: Final = 34.0
 """Longer than any lease, and than a node that is gone is waited for."""
+SERVED_S: Final = 2.0
+"""Until a leader has delivered what it can."""
+NEWS_S: Final = 1.5
+"""Until consumers are back at their leader, and nothing of before is on a link."""
+NEVER: Final = 1 << 30
+"""The number of no message."""
 RULE: Final = QueueRule(pattern="**", backoff_s_min=0.0, lease_s=5.0, absence_s=1.0, deliveries_max=1000)
+
+Place = tuple[str, int]
+"""A queue, and the number of a message."""
+
+
+@attrs.define
+class Asked:
+    """A request; ``about``: the body of a put, or the number of a message. ``safe``: that was held for sure."""
+
+    kind: int
+    queue: str
+    about: int
+    at_s: float
+    safe: bool = False
 
 
 class Client:
-    """``open``: what was asked, by seq; ``held``: what it got and has not spoken of."""
+    """``open``: what was asked, by seq; ``held``: what it got and has not spoken of, with when."""
 
     def __init__(self, node: int, guest: Guest) -> None:
         self.node = node
         self.guest = guest
-        self.open: dict[int, tuple[int, str, Any]] = {}
-        self.held: list[tuple[str, int]] = []
-        self.stored: dict[str, dict[int, int]] = {}
-        """By queue and seq: the numbers of its puts."""
+        self.credits: dict[str, int] = {}
+        self.open: dict[int, Asked] = {}
+        self.held: dict[Place, float] = {}
 
 
 class World:
@@ -51,165 +80,290 @@ class World:
 
     def __init__(self, seed: int) -> None:
         self.dice = Random(seed)
-        self.cluster = Cluster(NODES, RULE)
-        self.cluster.delay_reads(lambda: self.dice.choice((0.0, 0.0, 0.1)))
-        self.clients: list[Client] = []
         self.violations: list[str] = []
+        self.cluster = LinkedCluster(NODES, RULE, self.dice, lambda text: self.check(False, text))
+        self.clients: list[Client] = []
         self.counts: Counter[str] = Counter()
-        self.numbers: set[tuple[str, int]] = set()
-        self.done: set[tuple[str, int]] = set()
+        self.bodies: dict[Place, int] = {}
+        self.places: dict[int, Place] = {}
+        self.due: set[int] = set()
+        self.refused: set[int] = set()
+        self.done: set[Place] = set()
+        self.spoken_s: dict[Place, float] = {}
+        """Until when what a client said of an earlier delivery may have been taken for a later one."""
+        self.delivered: set[int] = set()
         self.put_ = 0
+        self.apart_s = self.fault_s = -math.inf
+        """When consumers could last not reach a leader for long, and when anything last happened to nodes."""
+
+    @property
+    def now_s(self) -> float:
+        """Since the beginning."""
+        return float(self.cluster.clock.seconds())
 
     def run(self) -> list[str]:
         """What was violated."""
-        for _ in range(STEPS):
-            step = self.dice.choices(*zip(*STEPS_BY_WEIGHT, strict=True))[0]
-            self.counts[step.__name__] += 1
-            step(self)
-            self.pass_time(self.dice.choice((0.0, 0.0, 0.05, 0.3, 1.0)))
-        self.heal()
+        dice, cluster = self.dice, self.cluster
+        for _ in range(ROUNDS):
+            cluster.write_s = dice.choice(DELAYS_S)
+            cluster.delays_s.update({(a, b): dice.choice(DELAYS_S) for a in cluster.nodes for b in cluster.nodes})
+            weights = [weight * dice.choice((0.5, 1, 2)) for _, weight in CLIENTS]
+            weights += [weight * dice.choice((0, 1, 2)) for _, weight in FAULTS]
+            for number in dice.choices(range(len(weights)), weights, k=STEPS):
+                step = (*CLIENTS, *FAULTS)[number][0]
+                self.counts[step.__name__] += 1
+                self.fault_s = self.now_s if number >= len(CLIENTS) else self.fault_s
+                step(self)
+                self.pass_time(dice.choice((0.0, 0.0, 0.025, 0.05, 0.3, 1.0)))
+            self.heal()
+            self.judge()
         return self.violations
 
     def check(self, holds: object, text: str) -> None:
         """Note what does not."""
         if not holds:
-            self.violations.append(text)
+            self.violations.append(f"{self.now_s:.3f} s: {text}")
 
-    def pass_time(self, seconds: float) -> None:
-        """Everything arrives."""
-        self.cluster.run(seconds)
-        for client in self.clients:
-            self.take(client)
+    def pass_time(self, seconds: float, tick_s: float = 0.025) -> None:
+        """Clients look every few ticks."""
+        cluster, parts = self.cluster, max(1, round(seconds / tick_s / 4))
+        for _ in range(parts):
+            cluster.run(seconds / parts, tick_s)
+            if cluster.cuts:
+                self.apart_s = self.now_s
+            if cluster.cuts or not cluster.leader:
+                self.fault_s = self.now_s
+            for client in self.clients:
+                self.take(client)
+        for node in cluster.living:
+            joins = Counter(each.consuming for each in cluster.nodes[node].clients.requests._asked.values()
+                            if each.ask.anew)  # fmt: skip
+            self.check(max(joins.values(), default=0) < 2, f"node {node} asks twice at once for one consumer")
+
+    def safe(self, client: Client, place: Place) -> bool:
+        """Whether nothing can have taken the message from it."""
+        since_s = client.held.get(place, -math.inf)
+        after_s = max(self.apart_s + NEWS_S, self.spoken_s.get(place, -math.inf))
+        return since_s > after_s and self.now_s < since_s + RULE.lease_s - NEWS_S
 
     def take(self, client: Client) -> None:
         """What came."""
-        for message in client.guest.take():
+        for message in client.guest.take() if client.guest.got else ():
             if message.kind == kinds.PUSH:
-                place = message.get(kinds.QUEUE), message.get(kinds.OFFSET)
-                self.check(place not in self.done, f"{place} was done, and is delivered again")
-                self.counts["deliveries"] += 1
-                client.held.append(place)
+                self._delivered(client, message)
+            elif message.kind == kinds.PING:
+                client.guest.send(kinds.PONG, seq=message.seq)
             elif message.seq:
-                self.check(message.seq in client.open, f"a second answer to {message.seq}: {message.describe()}")
-                kind, queue, about = client.open.pop(message.seq, (0, "", None))
-                if message.kind == kinds.ERROR:
-                    self.counts["errors"] += 1
-                elif kind == kinds.PUSH:
-                    place = queue, message.get(kinds.OFFSET)
-                    self.check(place not in self.numbers, f"two messages are {place}")
-                    self.numbers.add(place)
-                    client.stored.setdefault(queue, {})[message.seq] = place[1]
-                    numbers = [number for _, number in sorted(client.stored[queue].items())]
-                    self.check(numbers == sorted(numbers), f"a client's puts are stored as {numbers}")
-                elif kind == kinds.ACK:
-                    self.done.add(about)
+                asked = client.open.pop(message.seq, None)
+                self.check(asked, f"a second answer to {message.seq}: {message.describe()}")
+                if asked is not None:
+                    self._answered(client, asked, message)
 
-    def ask(self, client: Client, kind: int, name: str, queue: str, about: Any = None, /, **more: Any) -> None:
-        """A request."""
-        seq = client.guest.send(kind, name, None if kind != kinds.PUSH else b"%d" % self.put_, **more)
-        client.open[seq] = kind, queue, about
+    def _delivered(self, client: Client, message: Message) -> None:
+        place, body = (message.get(kinds.QUEUE), message.get(kinds.OFFSET)), int(message.body)
+        self.counts["deliveries"] += 1
+        self.check(place not in self.done, f"{place} was done, and is delivered again")
+        self.check(not any(self.safe(each, place) for each in self.clients), f"{place} is held, and delivered again")
+        self._stored(place, body)
+        self.delivered.add(body)
+        client.held[place] = self.now_s
+
+    def _stored(self, place: Place, body: int) -> None:
+        self.check(self.bodies.setdefault(place, body) == body, f"two messages are {place}")
+        self.check(self.places.setdefault(body, place) == place, f"put {body} is stored twice")
+
+    def _answered(self, client: Client, asked: Asked, answer: Message) -> None:
+        failed = answer.kind == kinds.ERROR
+        self.counts["errors"] += failed
+        if asked.kind == kinds.CONSUME and failed:
+            del client.credits[asked.queue]
+        elif asked.kind == kinds.PUSH and not failed:
+            self._stored((asked.queue, answer.get(kinds.OFFSET)), asked.about)
+            self.check(not answer.get(kinds.REPEATED), f"{asked} has no key, and is called a repetition")
+            self.due.add(asked.about)
+        elif asked.kind == kinds.PUSH and answer.get(kinds.OUTCOME) == "not_done":
+            self.refused.add(asked.about)
+        elif asked.kind == kinds.NACK and asked.safe:
+            self.spoken_s[asked.queue, asked.about] = self.now_s
+        elif asked.kind == kinds.ACK and asked.about == NEVER:
+            self.check(failed or self.fault_s + NEWS_S > asked.at_s, f"{asked} is called done")
+        elif asked.kind == kinds.ACK and asked.safe and self.apart_s < asked.at_s and self.now_s < asked.at_s + 1:
+            self.check(not failed, f"{asked} failed: {answer.body!r}")
+            self.done.add((asked.queue, asked.about))
 
     # --- clients ----------------------------------------------------------------------------------------------------
 
-    def come(self) -> None:
+    def ask(self, client: Client, kind: int, queue: str, about: int = 0, **more: Any) -> None:  # Any: fields
+        """A request."""
+        asked = Asked(kind, queue, about, self.now_s, self.safe(client, (queue, about)))
+        if kind == kinds.PUSH:
+            client.open[client.guest.send(kind, "job", b"%d" % about, queue=queue)] = asked
+        else:
+            client.open[client.guest.send(kind, queue, **more)] = asked
+
+    def come(self, share: float = 0.6) -> None:
         """A client consumes, on whatever node lives."""
-        node = self.dice.choice([each for each in self.cluster.nodes if each not in self.cluster.dead])
+        node = self.dice.choice(self.cluster.living)
         client = Client(node, self.cluster.nodes[node].core.guest(f"u{self.counts['come']}"))
         self.clients.append(client)
         for queue in QUEUES:
-            if self.dice.random() < 0.6:
-                self.ask(client, kinds.CONSUME, queue, queue, credits=self.dice.randint(1, 5))
+            if self.dice.random() < share:
+                client.credits[queue] = self.dice.randint(1, 3)
+                self.ask(client, kinds.CONSUME, queue, credits=client.credits[queue])
 
-    def put(self) -> None:
+    def put(self, queue: str = "") -> None:
         """A message."""
         if self.clients:
             self.put_ += 1
-            queue = self.dice.choice(QUEUES)
-            self.ask(self.dice.choice(self.clients), kinds.PUSH, "job", queue, queue=queue)
+            self.ask(self.dice.choice(self.clients), kinds.PUSH, queue or self.dice.choice(QUEUES), self.put_)
 
     def settle(self) -> None:
         """Some of what somebody holds is done, or refused."""
         holding = [each for each in self.clients if each.held]
         if holding:
             client = self.dice.choice(holding)
-            for place in self.dice.sample(client.held, self.dice.randint(1, len(client.held))):
-                client.held.remove(place)
-                kind = kinds.ACK if self.dice.random() < 0.8 else kinds.NACK
-                self.ask(client, kind, place[0], place[0], place, offset=place[1])
+            for place in self.dice.sample(list(client.held), self.dice.randint(1, len(client.held))):
+                self.speak(client, kinds.ACK if self.dice.random() < 0.8 else kinds.NACK, place)
+
+    def speak(self, client: Client, kind: int, place: Place) -> None:
+        """It holds the message no more."""
+        self.ask(client, kind, *place, offset=place[1])
+        client.held.pop(place, None)
+        self.spoken_s[place] = math.inf
+
+    def err(self) -> None:
+        """A client acknowledges what it never got."""
+        if self.clients:
+            self.speak(self.dice.choice(self.clients), kinds.ACK, (self.dice.choice(QUEUES), NEVER))
 
     def leave(self) -> None:
-        """A client's connection is lost."""
+        """A client's connection is lost, rather of one that waits for something."""
         if self.clients:
-            client = self.clients.pop(self.dice.randrange(len(self.clients)))
+            client = self.dice.choice([each for each in self.clients if each.open] or self.clients)
+            self.clients.remove(client)
             client.guest.vanish()
 
     # --- faults -----------------------------------------------------------------------------------------------------
 
     def lead(self) -> None:
-        """Another node leads, or none for a while."""
-        living = [each for each in self.cluster.nodes if each not in self.cluster.dead]
-        self.cluster.lead(self.dice.choice([0, *living]))
+        """A node leads, perhaps the same again."""
+        self.cluster.elect(self.dice.choice(self.cluster.living))
+        self.cluster.open()
 
-    def kill(self) -> None:
+    def elect(self) -> None:
+        """A node is elected and has to catch up, or none is."""
+        self.cluster.elect(self.dice.choice([0, *self.cluster.living]))
+
+    def open(self) -> None:
+        """It has caught up."""
+        self.cluster.open()
+
+    def cut(self) -> None:
+        """Two nodes have no links."""
+        self.cluster.cut(*self.dice.sample(list(self.cluster.nodes), 2))
+        self.apart_s = self.now_s
+
+    def mend(self) -> None:
+        """All have."""
+        self.cluster.mend()
+
+    def wait(self) -> None:
+        """For about as long as a request waits for a leader."""
+        self.pass_time(self.dice.choice((9.5, 11.0)), 0.05)
+        self.apart_s = self.now_s
+
+    def kill(self, node: int = 0) -> None:
         """A node dies with its clients; the last one does not."""
-        living = [each for each in self.cluster.nodes if each not in self.cluster.dead]
-        if len(living) > 1:
-            node = self.dice.choice(living)
+        if len(self.cluster.living) > 1:
+            node = node or self.dice.choice(self.cluster.living)
             self.clients = [each for each in self.clients if each.node != node]
             self.cluster.kill(node)
 
     def begin(self) -> None:
         """It comes back."""
         if self.cluster.dead:
-            self.cluster.begin(self.dice.choice([*self.cluster.dead]))
+            self.cluster.begin(self.dice.choice(sorted(self.cluster.dead)))
 
     def mute(self) -> None:
-        """What a node answers to others is lost, until it dies."""
-        node = self.dice.choice([*self.cluster.nodes])
-        self.cluster.mute.add(node)
-        self.pass_time(0.05)
-        self.clients = [each for each in self.clients if each.node != node]
-        if len(self.cluster.dead | {node}) < NODES and node not in self.cluster.dead:
-            self.cluster.kill(node)
-        self.cluster.mute.discard(node)
+        """What the leader answers is lost, until it dies."""
+        node = self.cluster.leader
+        if node and len(self.cluster.living) > 1:
+            self.cluster.mute.add(node)
+            self.put()
+            self.settle()
+            self.pass_time(0.2)
+            self.kill(node)
+            self.cluster.mute.discard(node)
 
-    # --- the end ----------------------------------------------------------------------------------------------------
+    # --- the end of a round -----------------------------------------------------------------------------------------
 
     def heal(self) -> None:
-        """Somebody leads, everybody is done with everything, and it is quiet."""
-        while self.cluster.dead:
+        """All nodes live and somebody leads, if possible who did; everybody is done with everything."""
+        cluster = self.cluster
+        cluster.mend()
+        cluster.open()
+        if not cluster.leader:
+            self.lead()
+        while cluster.dead:
             self.begin()
-        self.cluster.lead(self.dice.randint(1, NODES))
-        last = Client(1, self.cluster.nodes[1].core.guest("last"))
-        self.clients.append(last)
-        for queue in QUEUES:
-            self.ask(last, kinds.CONSUME, queue, queue, credits=100)
+        self.pass_time(SERVED_S)
+        if not all(any(queue in each.credits for each in self.clients) for queue in QUEUES):
+            self.come(1.0)
+        cluster.delays_s.clear()
+        cluster.write_s = 0.0
         for _ in range(round(QUIET_S / 2)):
-            self.pass_time(2.0)
+            self.pass_time(2.0, 0.5)
+            self.work()
+
+    def work(self) -> None:
+        """Everybody acknowledges what it holds, until no more comes."""
+        for _ in range(self.put_):
+            if not any(each.held for each in self.clients):
+                return
             for client in self.clients:
-                while client.held:
-                    place = client.held.pop()
-                    self.ask(client, kinds.ACK, place[0], place[0], place, offset=place[1])
+                for place in list(client.held):
+                    self.speak(client, kinds.ACK, place)
+            self.pass_time(0.1, 0.1)
+
+    def judge(self) -> None:
+        """What must hold now."""
+        cluster = self.cluster
         for client in self.clients:
             self.check(not client.open, f"a client of node {client.node} waits for {client.open}")
+        self.check(self.due <= self.delivered, f"puts {self.due - self.delivered} were never delivered")
+        self.check(not self.refused & self.delivered, f"puts {self.refused & self.delivered} were said not to be done")
         left: list[Any] = []
         for queue in QUEUES:
-            self.cluster.store.load("default", queue, 0, 1000, False, left.append)
-        self.cluster.run(0.2)
+            cluster.store.load("default", queue, 0, 1000, False, left.append)
+        cluster.run(0.2, 0.1)
         self.check(left == [[]] * len(QUEUES), f"messages are left: {left}")
-        for client in self.clients:
-            client.guest.vanish()
-        self.cluster.run(1)
-        for node, each in self.cluster.nodes.items():
-            waits = len(each.clients.requests) + len(each.clients.requests._orders)
-            self.check(not waits, f"node {node} waits for {waits} answers")
-            known = len(each.clients.sessions) + len(each.host._stand_ins)
-            self.check(not known, f"node {node} knows {known} sessions that are gone")
+        consumers = [each.node for each in self.clients if each.credits]
+        for node, each in cluster.nodes.items():
+            self.check(not len(each.clients.requests), f"node {node} waits for answers")
+            known = len(each.clients.sessions), len(each.host._stand_ins)
+            there = consumers.count(node), len(consumers) * (node == cluster.leader)
+            self.check(known == there, f"node {node} knows {known} consumers, here and in all; there are {there}")
+            held = [one.held for some in each.clients.sessions.values() for one in some.values() if one.held]
+            self.check(not held and not each.core.queues.desk.memory.bytes, f"node {node} remembers messages: {held}")
+        if self.dice.random() < 0.3:
+            self.lead()
+        self._serve_all()
+
+    def _serve_all(self) -> None:
+        """As many messages as there are credits."""
+        wanted = [Counter(each.credits) for each in self.clients]
+        for queue in sum(wanted, Counter()).elements():
+            self.put(queue)
+        self.pass_time(SERVED_S, 0.1)
+        got = [Counter(queue for queue, _ in each.held) for each in self.clients]
+        self.check(got == wanted, f"consumers have got {got}, and have credits for {wanted}")
+        self.work()
 
 
-STEPS_BY_WEIGHT: Final = (
-    (World.come, 10), (World.put, 40), (World.settle, 40), (World.leave, 5), (World.lead, 6), (World.kill, 3),
-    (World.begin, 6), (World.mute, 2),
+CLIENTS: Final = ((World.come, 8), (World.put, 40), (World.settle, 30), (World.err, 2), (World.leave, 6))
+FAULTS: Final = (
+    (World.lead, 8), (World.elect, 3), (World.open, 4), (World.cut, 3), (World.mend, 5), (World.wait, 2),
+    (World.kill, 3), (World.begin, 6), (World.mute, 2),
 )  # fmt: skip
 
 
