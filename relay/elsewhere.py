@@ -52,8 +52,8 @@ class IElsewhere(Interface):
     def groups(realm: str, name: str) -> dict[str, tuple[int, ...]]:
         """The groups that a publication to ``name`` goes to, each with the nodes that have members, as bits."""
 
-    def find(realm: str, target: Target) -> int:
-        """The nodes on which ``target`` is, as bits; 0: none."""
+    def find(realm: str, target: Target, passed: int = 0) -> int:
+        """The nodes on which ``target`` is, as bits; 0: none. ``passed``: those that have said it is not there."""
 
     def choose(realm: str, name: str, own: tuple[str, int, int] | None, message: Message, passed: int) -> int:
         """The node whose provider answers a pull, as a bit; 0: this one, or nobody. ``own``: as ``Procedures.offer``;

@@ -201,7 +201,7 @@ class FarPulls:
                 except errors.RelayError as error:
                     self._hub.refuse(session, message, error)
                 return True
-            nodes = elsewhere.find(session.realm.name, target) & ~passed
+            nodes = elsewhere.find(session.realm.name, target, passed)
             if nodes:
                 pull.ask(nodes & -nodes)
             return bool(nodes)

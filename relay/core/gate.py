@@ -101,6 +101,8 @@ class Gate:
         elif self.hub.elsewhere is not None and not self.hub.elsewhere.meeting.over:
             connection.asked = True
             peer.pause("meeting")
+            if self.hub.moves is not None:
+                self.hub.moves.resumes.holds(connection, self.hub.config.timing.handshake_timeout_s)
             self.hub.elsewhere.meeting.after(partial(self._met, connection))
         elif self.hub.hooks.accept is not None:
             self._ask_hook(connection, self.hub.hooks.accept)

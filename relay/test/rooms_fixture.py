@@ -111,7 +111,7 @@ class Links:
         linked = [each.links.node for each in self._case.nodes if not each.links.lost and not self.lost]
         return [Other(each, 1 << each, (remote.ROOMS,)) for each in linked if each != self.node]
 
-    def find(self, realm: str, target: Target) -> int:
+    def find(self, realm: str, target: Target, passed: int = 0) -> int:
         """As ``IElsewhere``."""
         having = (each for each in self.others() if target.name in self._case.nodes[each.node - 1].core.hub.sessions)
         return next((each.bit for each in having), 0)

@@ -122,11 +122,13 @@ def worker_of(process: int) -> int:
 
 
 class Other(NamedTuple):
-    """Another node: its number, the bit by which it is reached (0: it is not), and what its version knows."""
+    """Another node: its number, the bit by which it is reached (0: it is not), and what its version knows.
+    ``unlisted``: it is being asked again for the members that are watched here."""
 
     node: int
     bit: int
     knows: tuple[str, ...]
+    unlisted: bool = False
 
 
 class Source:

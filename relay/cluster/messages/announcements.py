@@ -66,6 +66,11 @@ class Announcements:
 
     # --- who waits --------------------------------------------------------------------------------------------------
 
+    @property
+    def version(self) -> int:
+        """Of what this node has now."""
+        return self._interest.version
+
     def set(self, key: Key, bit: int, wanted: bool) -> None:
         """Tell the other nodes at the end of this turn, if that is new."""
         if self._interest.set(key, bit, wanted):

@@ -21,6 +21,7 @@ from relay.cluster.messages.announcements import Announcements
 from relay.cluster.messages.batches import ASK, EVENT, TELL, encode, numbered_record, told_record
 from relay.cluster.messages.calls import Calls
 from relay.cluster.messages.claims import Claims, Over
+from relay.cluster.messages.comparisons import Comparisons
 from relay.cluster.messages.crowding import Crowding
 from relay.cluster.messages.directory import Directory
 from relay.cluster.messages.interest import CHANNEL, HERE, OCCUPIED, SESSION, WATCHED
@@ -35,6 +36,7 @@ from relay.interfaces import IElsewhere, IHere
 from relay.wire import remote
 from relay.wire.kinds import MORE, PUSH
 from relay.wire.message import Message
+from relay.wire.names import is_pattern
 from relay.wire.remote import Done, Other, Tally, Target
 
 REALMS_KNOWN_MAX: Final = 10_000
@@ -58,7 +60,6 @@ class Delivery:
         random: Callable[[], float],
     ) -> None:
         self.node = node
-        self.others = partial(_others, neighbours)
         self.members = mirror.members
         self.when_told = announcements.when_told
         self.meeting = Meeting(neighbours, wheel.clock, partial(self.tell, "-", Target(remote.ARRIVED), NOTHING, None))
@@ -72,6 +73,8 @@ class Delivery:
         )  # fmt: skip
         self.calls = Calls(here, neighbours.post, self._pulled)
         self.questions = Questions(wheel, neighbours.options.answer_s)
+        self.comparisons = Comparisons(neighbours, self.questions, mirror)
+        self.others = partial(_others, neighbours, self.comparisons)
         self.crowding = Crowding(neighbours.post, neighbours.options.queue_bytes_max, wheel)
         self._neighbours = neighbours
         self._post = neighbours.post
@@ -117,12 +120,12 @@ class Delivery:
                 found[group] = (*found.get(group, ()), bit)
         return found
 
-    def find(self, realm: str, target: Target) -> int:
-        """The nodes on which ``target`` is, as bits."""
+    def find(self, realm: str, target: Target, passed: int = 0) -> int:
+        """The nodes on which ``target`` is, as bits, but for those ``passed``."""
+        nodes = self._neighbours.usable & ~passed
         if target.what in (remote.SESSION, remote.COMMANDS):
-            moved = self._directory.sessions.get(target.name, 0) & self._neighbours.usable
-            return moved & -moved or self._neighbours.owner(target.name)
-        nodes = self._neighbours.usable
+            moved = self._directory.sessions.get(target.name, 0) & nodes
+            return moved & -moved or self._neighbours.owner(target.name) & nodes
         if target.what in (remote.USER, remote.OLDER):
             nodes &= self._directory.users(realm, target.name)
         elif target.what in remote.TO_NODES or target.node:
@@ -241,6 +244,8 @@ class Delivery:
 
         def answered(found: Question) -> None:
             done(lambda: answers(found), found.unsure)
+            if question.watch and found.waiting:
+                self.comparisons.begin(found.waiting, realm, name)
 
         self.questions.begin(number, nodes, answered, heard)
 
@@ -296,6 +301,8 @@ class Delivery:
         """Whether ``joined`` and ``left`` are wanted here."""
         self._announcements.set((CHANNEL, realm, name), WATCHED, watched)
         self._mirror.watch(realm, name, watched)
+        if watched and not is_pattern(name):
+            self.when_told(partial(self.comparisons.unheard, self._announcements.version, realm, name))
 
     def occupied(self, realm: str, name: str, occupied: bool) -> bool:
         """A channel has its first member here, or none; False when other nodes have some."""
@@ -309,13 +316,16 @@ class Delivery:
         return not any(each.node < self.node and each.about is not None and each.about.reports for each in others)
 
 
-def _others(neighbours: Neighbours) -> list[Other]:
+def _others(neighbours: Neighbours, comparisons: Comparisons) -> list[Other]:
     """All that are there, or were a moment ago."""
     return [
-        Other(each.node, each.known.bit & neighbours.usable, () if each.about is None else each.about.knows)
+        Other(
+            each.node, each.known.bit & neighbours.usable, () if each.about is None else each.about.knows,
+            comparisons.waits_for(each.known.bit),
+        )
         for each in neighbours.all
         if not each.forgotten
-    ]
+    ]  # fmt: skip
 
 
 def _tally(question: Question) -> Tally:

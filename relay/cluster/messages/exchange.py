@@ -11,14 +11,13 @@ from twisted.internet.interfaces import IReactorTime
 
 from relay.cluster.messages.announcements import Announcements
 from relay.cluster.messages.arrivals import Arrivals
-from relay.cluster.messages.batches import ASK, About, encode, numbered_record, told_record
+from relay.cluster.messages.batches import About, encode, told_record
 from relay.cluster.messages.delivery import NOTHING, Delivery
 from relay.cluster.messages.directory import Directory
 from relay.cluster.messages.interest import OCCUPIED, STEP, Interest, Key
 from relay.cluster.messages.mirror import Mirror
 from relay.cluster.messages.neighbour import MessageOptions, Neighbour
 from relay.cluster.messages.neighbours import Neighbours
-from relay.cluster.messages.questions import Question
 from relay.core.wheel import Wheel
 from relay.interfaces import IHere, IRaftTransport
 from relay.wire import remote
@@ -142,14 +141,5 @@ class Exchange:
         self._compare(neighbour, self.here.devices())
         for back in self._on_back:
             back(neighbour.node)
-        questions, bit = self.delivery.questions, neighbour.known.bit
-        for realm, name in list(self.mirror.of(bit)):
-            number = questions.number()
-
-            def compare(found: Question, realm: str = realm, name: str = name) -> None:
-                if bit in found.answers:
-                    self.mirror.compare(bit, realm, name, found.answers[bit])
-
-            questions.begin(number, bit, compare)
-            asked = remote.Question(remote.MEMBERS, realm, name, self._options.members_max)
-            self.neighbours.post.send(neighbour, numbered_record(ASK, number, asked))
+        for realm, name in list(self.mirror.of(neighbour.known.bit)):
+            self.delivery.comparisons.begin(neighbour.known.bit, realm, name)

@@ -70,14 +70,16 @@ class Post:
         counts, neighbour.counts = neighbour.counts, []
         if not neighbour.up:
             return
-        if neighbour.owes:
+        telling = neighbour.telling
+        tells = telling is not None and not telling.done
+        crowded = tells and self._transport.waiting_bytes(neighbour.node, LANE) * 2 > self._queue_bytes_max
+        if neighbour.owes and not crowded:  # who is told that it was heard takes this node's news for complete
             neighbour.owes = False
             records.insert(0, plain_record(HEARD, neighbour.known_so_far))
         if counts:
             records.append(counts_record(counts))
-        telling = neighbour.telling
-        if telling is not None and not telling.done:
-            if self._transport.waiting_bytes(neighbour.node, LANE) * 2 <= self._queue_bytes_max:
+        if tells and telling is not None:
+            if not crowded:
                 version, changes, reset = telling.next()
                 records.insert(0, have_record(version, changes, reset=reset))
                 if not telling.done:

@@ -23,9 +23,10 @@ NUMBER_MAX: Final = 0xFFFF_FFFF
 class Question:
     """``waiting``: the nodes that have not answered, as bits. ``answers``: by the bit of each node that gave one."""
 
-    __slots__ = ("addressed", "answers", "done", "error", "heard", "reached", "unsure", "waiting")
+    __slots__ = ("addressed", "answers", "done", "error", "heard", "patient", "reached", "unsure", "waiting")
 
-    def __init__(self, nodes: int, done: Callable[[Question], object], heard: Heard | None) -> None:
+    def __init__(self, nodes: int, done: Callable[[Question], object], heard: Heard | None, patient: bool) -> None:
+        self.patient = patient
         self.waiting = nodes
         self.done = done
         self.heard = heard
@@ -61,11 +62,12 @@ class Questions:
         return number
 
     def begin(
-        self, number: int, nodes: int, done: Callable[[Question], object], heard: Heard | None = None
-    ) -> None:
+        self, number: int, nodes: int, done: Callable[[Question], object], heard: Heard | None = None,
+        patient: bool = False,
+    ) -> None:  # fmt: skip
         """``nodes`` are asked; ``done`` is called once, when all have answered or are given up, ``heard`` with the node
-        and its answer for each that comes."""
-        self._open[number] = Question(nodes, done, heard)
+        and its answer for each that comes. ``patient``: they are given up only when they are lost."""
+        self._open[number] = Question(nodes, done, heard, patient)
         if not self._looks:
             self._looks = True
             self._wheel.after(self._step_s, self._look)
@@ -116,8 +118,9 @@ class Questions:
             # Oldest first: a dict keeps the order. Numbers begin again some day, so this is no plain comparison.
             if (oldest - number) % NUMBER_MAX > NUMBER_MAX // 2:
                 break
-            question.unsure += question.waiting.bit_count()
-            self._end(number, question)
+            if not question.patient:
+                question.unsure += question.waiting.bit_count()
+                self._end(number, question)
         self._looks = bool(self._open)
         if self._looks:
             self._wheel.after(self._step_s, self._look)

@@ -226,16 +226,16 @@ class Presence:
         """The grace is over."""
         self.tell_left(absence.channel, absence.session, absence.member, absence.sender)
 
-    def tell_left(self, name: str, session: Session, member: Member, sender: Sender) -> None:
-        """A member of a channel is gone."""
-        self._tell(kinds.LEFT, name, session, member, sender)
+    def tell_left(self, name: str, session: Session, member: Member, sender: Sender, *, here: bool = True) -> None:
+        """A member of a channel is gone. ``here``: whether this node's watchers are told, too."""
+        self._tell(kinds.LEFT, name, session, member, sender, here)
         realm = self._hub.realms.get(session.realm.name)
         channel = None if realm is None else realm.channels.get(name)
-        here = channel is not None and len(channel.members) > channel.asleep
-        if not here and not self.absences.count(session.realm.name, name):
+        awake = channel is not None and len(channel.members) > channel.asleep
+        if not awake and not self.absences.count(session.realm.name, name):
             self.vacated(session.realm.name, name)
 
-    def _tell(self, kind: int, name: str, session: Session, member: Member, sender: Sender) -> None:
+    def _tell(self, kind: int, name: str, session: Session, member: Member, sender: Sender, here: bool = True) -> None:
         """Joined or left, to who watches the channel or a pattern that matches it."""
         hub = self._hub
         rule = self._rule(name)
@@ -244,7 +244,7 @@ class Presence:
         told = write(kind, member, 0, name)
         told.sender = sender
         realm = hub.realms.get(session.realm.name)
-        if realm is not None:
+        if realm is not None and here:
             self.tell_watchers(realm, told, session)
         if hub.elsewhere is not None:
             hub.elsewhere.tell(session.realm.name, Target(WATCHERS), told, None, None)

@@ -19,7 +19,7 @@ from relay import errors
 from relay.core.channels.permits import Permit
 from relay.core.moves import records, watching
 from relay.core.moves.leaving import LOOK_S
-from relay.core.moves.members import leaves, waits, wakes
+from relay.core.moves.members import leaves, never_came, waits, wakes
 from relay.core.moves.pulls import LINGER_S, Origin
 from relay.core.pending import RoutedPull, error_of
 from relay.core.queues.moving import take_over
@@ -141,10 +141,14 @@ class Arriving:
         self._say_marked(session, watching.NOT_YET if self.name else watching.linked(self._moves))
 
         def prepared() -> None:
+            self._mark = Target(MARK, session.id, text=f"{entering.node}-", move=self.name)
+            self._elsewhere.when_told(known)
+
+        def known() -> None:
+            # Not before: on a crowded link its old node would let it go, and not know where it is.
             if self._done is not None and self.name:
                 self._say_marked(session, watching.linked(self._moves))
-            self._mark = Target(MARK, session.id, text=f"{entering.node}-", move=self.name)
-            self._elsewhere.when_told(self._ask_for_marks)
+            self._ask_for_marks()
 
         watching.prepare(self._moves, session, prepared)
 
@@ -276,6 +280,8 @@ class Arriving:
         session = self._session
         if session is not None and not session.ended:
             session.moving = None
+            self._moves.router.procedures.lost(session)
+            never_came(self._moves, session)
             leaves(self._moves, session)
             session.ended = True
         self._origin.leave()

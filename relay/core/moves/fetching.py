@@ -33,6 +33,7 @@ FETCH_S: Final = 5.0
 SETTLE_S: Final = 0.25
 """A session that was resumed stays with its connection for so long: a hello whose age is judged wrongly, as its node's
 question was slow, is not asked for again when that node has noticed that its connection is gone."""
+NOT_HERE: Final = "the session is not here"
 OVERTAKEN: Final = "the session has gone on over a later connection"
 
 Fetched = Callable[["Session | None"], object]
@@ -44,6 +45,13 @@ class Resumes:
     def __init__(self, wheel: Wheel) -> None:
         self._wheel = wheel
         self._known: dict[Session, tuple[float, float, Timed]] = {}
+        self.held: dict[Connection | None, float] = {}
+        """When the connections came that had to wait for this node's start: their hellos are as old."""
+
+    def holds(self, connection: Connection, within_s: float) -> None:
+        """It is not read yet; its hello is within that time, or never."""
+        self.held[connection] = self._wheel.clock.seconds()
+        self._wheel.after(within_s, lambda: self.held.pop(connection))
 
     def note(self, session: Session, waited_s: float = 0.0) -> None:
         """It is resumed now, by a hello that has waited for so long."""
@@ -72,14 +80,15 @@ class Fetch:
         self._done = done
         self._connection = connection
         self._began_s = moves.hub.clock.seconds()
-        self._node = 0
+        self._hello_s = moves.resumes.held.get(connection, self._began_s)
+        self._node = self._passed = 0
 
     def where(self) -> int:
         """The node that has it, as a bit; -1: this one, while it comes or leaves; 0: no other."""
         here = self._moves.here(self._wanted)
         if here is not None:
             return -1 if here.moving is not None else 0
-        return self._moves.elsewhere.find("-", Target(SESSION, self._wanted.name))
+        return self._moves.elsewhere.find("-", Target(SESSION, self._wanted.name), self._passed)
 
     def go_on(self) -> None:
         """Ask for it, or wait until that can be done."""
@@ -95,20 +104,23 @@ class Fetch:
         elif node < 0 or name in moves.arriving or len(moves.arriving) >= moves.hub.config.limits.moving_sessions_max:
             moves.hub.wheel.after(LOOK_S, self.go_on)
         else:
-            wanted = msgspec.structs.replace(self._wanted, move=moves.name_a_move(), waited_s=self._waited_s())
+            wanted = msgspec.structs.replace(self._wanted, move=moves.name_a_move(), waited_s=self._age_s())
             moves.arriving[name] = Arriving(moves, node, wanted, self._came)
 
     def _give_up(self, node: int) -> None:
         """Its client begins a new session: the old one must not hold its registrations against that."""
         elsewhere = self._moves.elsewhere
         if node > 0 and self._connection is not None and elsewhere.knows(ORDER):
-            wanted = msgspec.structs.replace(self._wanted, waited_s=self._waited_s(), given_up=True)
+            wanted = msgspec.structs.replace(self._wanted, waited_s=self._age_s(), given_up=True)
             ask = Message(kinds.PULL, body=msgspec.json.encode(wanted))
             elsewhere.pull(node, "-", Target(TAKE, node=node), ask, None, lambda reply: None)
         self._done(None)
 
     def _waited_s(self) -> float:
         return self._moves.hub.clock.seconds() - self._began_s
+
+    def _age_s(self) -> float:
+        return self._moves.hub.clock.seconds() - self._hello_s
 
     def _came(self, session: Session | None, error: errors.RelayError | None) -> None:
         moves = self._moves
@@ -121,12 +133,16 @@ class Fetch:
         elif isinstance(error, errors.Conflict) and str(error) == OVERTAKEN:
             self._overtaken()
         elif (error is not None and error.temporary) or self.where() not in (0, self._node):
+            self._passed = 0
             moves.hub.wheel.after(LOOK_S, self.go_on)
+        elif str(error) == NOT_HERE and not self._passed:
+            self._passed = self._node  # it may have died while it took the session, and begun another life
+            self.go_on()
         else:
             self._done(None)
 
     def _found(self, session: Session) -> None:
-        resumes, connection, waited_s = self._moves.resumes, self._connection, self._waited_s()
+        resumes, connection, waited_s = self._moves.resumes, self._connection, self._age_s()
         if resumes.overtaken(session, waited_s):
             self._overtaken()
             return

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from relay import errors
 from relay.core.hub import error_message
 from relay.core.moves import records, watching
-from relay.core.moves.members import leaves, waits
+from relay.core.moves.members import elsewhere, leaves, waits
 from relay.core.moves.pulls import LINGER_S
 from relay.core.queues.moving import hand_over
 from relay.core.session import Session, kept_bytes
@@ -140,7 +140,9 @@ class Leaving:
         if self.gone:
             self._moves.left(self)
             for subscription, member in self._members:  # it never arrived
-                self._moves.router.presence.tell_left(subscription.channel.name, session, member, session.sender)
+                name = subscription.channel.name
+                here = not elsewhere(self._moves, session, name, member)  # else it may, and only the link is lost
+                self._moves.router.presence.tell_left(name, session, member, session.sender, here=here)
             procedures.lost(session)
             procedures.forget(session)
             session.moving = _GONE

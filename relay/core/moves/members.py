@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from relay.core.moves.moves import Moves
     from relay.core.realm import Subscription
     from relay.core.session import Session
+    from relay.wire.handshake import Member
 
 MOVED: Final = Target(WATCHERS, text="moved")
 
@@ -54,6 +55,23 @@ def leaves(moves: Moves, session: Session) -> None:
     if awake and session.user and not realm.awake(session.user):
         router.presence.users.went(realm, session.user)
     moves.sessions.forget(session)
+
+
+def elsewhere(moves: Moves, session: Session, name: str, member: Member) -> bool:
+    """Whether who watches a channel here knows the member on another node, and will be told when it leaves that."""
+    lists = moves.elsewhere.members(session.realm.name, name)
+    return any(each.key == member.key for found in lists for each in found.members)
+
+
+def never_came(moves: Moves, session: Session) -> None:
+    """Who watches here was not told if it has left its old node meanwhile: it was taken to be here."""
+    presence = moves.router.presence
+    for each, member in () if session.asleep else presence.told(session):
+        name = each.channel.name
+        if each.channel.watchers and moves.hub.rule(name).joined_left and not elsewhere(moves, session, name, member):
+            told = write(kinds.LEFT, member, 0, name)
+            told.sender = session.sender
+            presence.tell_watchers(session.realm, told, session)
 
 
 def waits(moves: Moves, session: Session, window_s: float) -> None:

@@ -13,7 +13,7 @@ from twisted.internet.defer import Deferred
 from relay import errors
 from relay.core.moves import records
 from relay.core.moves.arriving import Arriving
-from relay.core.moves.fetching import OVERTAKEN, Fetch, Fetched, Resumes
+from relay.core.moves.fetching import NOT_HERE, OVERTAKEN, Fetch, Fetched, Resumes
 from relay.core.moves.leaving import Leaving, Reply
 from relay.core.moves.order import UnderWay
 from relay.core.moves.stopping import HandingOver
@@ -104,7 +104,7 @@ class Moves:
         session = self.here(wanted)
         if session is None:
             moved = wanted.session in self.gone
-            raise errors.NoReceiver("the session is not here", temporary=moved)
+            raise errors.NoReceiver(NOT_HERE, temporary=moved)
         offered = self._handing_over is not None and session.id in self._handing_over.offered
         trusted = wanted.device is not None or (offered and not wanted.secret)
         if not trusted and not hmac.compare_digest(session.secret_hash, wanted.secret):

@@ -35,14 +35,15 @@ SEEN_BYTES_MAX: Final = 131_072
 
 
 def linked(moves: Moves) -> str:
-    """This node and those that it has links to; on another node the same text, where both see the same."""
+    """This node and those whose members it knows; on another node the same text, where both see the same."""
     elsewhere = moves.elsewhere
-    return " ".join(map(str, sorted((elsewhere.node, *(each.node for each in elsewhere.others() if each.bit)))))
+    known = (each.node for each in elsewhere.others() if each.bit and not each.unlisted)
+    return " ".join(map(str, sorted((elsewhere.node, *known))))
 
 
 def apart(moves: Moves, theirs: str) -> bool:
     """Whether a node that is ``linked`` as it says may know of other members than this one."""
-    return theirs != linked(moves) or not all(each.bit for each in moves.elsewhere.others())
+    return theirs != linked(moves) or any(each.unlisted or not each.bit for each in moves.elsewhere.others())
 
 
 def prepare(moves: Moves, session: Session, then: Callable[[], object]) -> None:
