@@ -2,7 +2,8 @@
 
 ===========  =========================================================================================================
 links        a node that is used is not on its way to being given up, and one that is not used counts as away; a link
-             is used only when the other end has been introduced over it
+             is used only when the other end has been introduced over it; the loss of one ends no question to
+             others
 knowledge    what a node knows of another is exactly what that one had at the version it names, and its tables say the
              same; nobody believes another to know more than that one ever did; members die with their node's life
 interest     a node announces each user whose session it has or is about to begin
@@ -14,7 +15,8 @@ A later link or list repairs most mistakes here, so the end of a run would not s
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 from relay.cluster.messages.directory import Names
@@ -60,6 +62,17 @@ class LinkInvariants:
         for name, session in self._cluster.cores[node].hub.sessions.items():
             if session.moving is None:
                 self._dead[node][name] = exchange.interest.boot
+
+    @contextmanager
+    def losing(self, node: int, other: int) -> Iterator[None]:
+        """``node`` loses its link to ``other``."""
+        exchange = self._cluster.messages[node]
+        asked = exchange.delivery.questions._open
+        others = sum(each.known.bit for each in exchange.neighbours.all if each.node != other)
+        waiting = [number for number, each in asked.items() if each.waiting & others]
+        yield
+        if not all(number in asked for number in waiting):
+            self._violated(f"node {node} has lost {other}, and does not wait for the answers of others")
 
     def received(self, node: int, source: int) -> None:
         """``node`` has taken a frame of ``source``."""

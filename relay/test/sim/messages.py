@@ -15,7 +15,7 @@ knows what the others have; a device has one session; who is subscribed, online 
 nobody waits for anything. Beside that the invariants of ``slow_links`` hold.
 
 A fault often repairs what the one before has broken. So a run is several rounds, each with a few kinds of faults and
-judged at its end.
+judged at its end. In some rounds faults strike the two nodes that a client has just made to talk (``mishap``).
 
 ``python -m relay.test.sim.messages --seeds 1-200`` runs seeds; one that fails is told, and replayed with ``--seeds N``.
 """
@@ -26,6 +26,7 @@ import math
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable
+from functools import partial
 from random import Random
 from typing import Any, Final
 
@@ -52,6 +53,9 @@ PATTERNS: Final = ("c.*", "**")
 ANSWERS: Final = (kinds.REPLY, kinds.ERROR)
 QUIET_S: Final = 14.0
 """Longer than a node that is away is remembered, and than a session waits for its client."""
+MISHAP_S: Final = (0.0, 0.025, 0.05, 0.1, 0.2, 0.4)
+"""After how long one happens."""
+BLINK_S: Final = (0.0, 0.05, 0.4)
 MEET_S: Final = 1.2
 """Longer than between two signs of life."""
 CONFIG: Final = Config(timing=Timing(resume_window_s=5.0), limits=Limits(provider_grace_s=1.0))
@@ -107,6 +111,8 @@ class Client:
             self.provides = False
         elif self.welcome is not None:
             self.world.counts["moved"] += 1
+            if self.world.dice.random() < self.world.unlucky / 2:
+                self.world.cluster.clock.callLater(0, self.world.move, self)
             welcome = msgspec.structs.replace(welcome, secret=self.welcome.secret)
         self.welcome = welcome
 
@@ -170,6 +176,8 @@ class World:
         self.clients: list[Client] = []
         self.suspect = 1
         """The node that most faults of a round are about: they meet there."""
+        self.unlucky = 0.0
+        """How likely a ``mishap`` is, and a connection that breaks right behind its welcome."""
         self.steps: tuple[tuple[int, Callable[[], object]], ...] = (
             (10, self.connect), (3, self.leave), (2, self.vanish), (12, self.move), (14, self.subscribe),
             (5, self.unsubscribe), (20, self.publish), (5, self.push), (4, self.provide), (10, self.pull),
@@ -190,6 +198,7 @@ class World:
         dice, steps = self.dice, [step for _, step in (*self.steps, *self.faults)]
         for _ in range(ROUNDS):
             self.suspect = dice.choice(list(self.cluster.cores))
+            self.unlucky = dice.choice((0.0, 0.3, 0.8))
             weights = [weight * dice.choice((0.3, 1, 3)) for weight, _ in self.steps]
             weights += [weight * dice.choice((0, 0, 1, 3)) for weight, _ in self.faults]
             for _ in range(dice.choice((0, 12))):
@@ -231,10 +240,12 @@ class World:
         """One device comes at two nodes at once: a new one, or one that has a session, which moves."""
         nodes, client = self.link(), self.anybody()
         if client is not None and client.welcome is not None and self.dice.random() < 0.5:
+            self.mishap(client.node, nodes[1])
             client.move(nodes[0])
             self.pass_time(self.dice.choice((0.0, TICK_S, 0.1)))
             self.clients.append(Client(self, nodes[1], client.user, client.device))
         else:
+            self.mishap(*nodes)
             self.clients += [Client(self, node, f"twin{self.counts['twins']}", "phone") for node in nodes]
 
     def leave(self) -> None:
@@ -251,11 +262,13 @@ class World:
             client.guest.vanish()
             self.clients.remove(client)
 
-    def move(self) -> None:
+    def move(self, client: Client | None = None) -> None:
         """One loses its connection, and is back at some node."""
-        client = self.anybody()
-        if client is not None and client.welcome is not None:
-            client.move(self.dice.choice(list(self.cluster.cores)))
+        client = client or self.anybody()
+        if client in self.clients and client is not None and client.here and client.welcome is not None:
+            node = self.dice.choice(list(self.cluster.cores))
+            self.mishap(client.node, node)
+            client.move(node)
 
     def subscribe(self) -> None:
         """To a channel or pattern, perhaps watching who is there."""
@@ -328,11 +341,25 @@ class World:
         source, target = self.link()
         self.cluster.transports[source].cut(target)
 
-    def blink(self) -> None:
+    def blink(self, *ends: int) -> None:
         """The same, and it is dialled again in a moment."""
-        source, target = self.link()
+        source, target = ends or self.link()
         self.cluster.transports[source].cut(target)
-        self.cluster.clock.callLater(self.dice.choice((0.0, 0.05, 0.4)), self._dial, source, target)
+        self.cluster.clock.callLater(self.dice.choice(BLINK_S), self._dial, source, target)
+
+    def mishap(self, one: int, other: int) -> None:
+        """Perhaps, now or in a moment, links between these nodes blink, or one of them dies."""
+        if one == other or self.dice.random() >= self.unlucky:
+            return
+        self.counts["mishap"] += 1
+        there, back = partial(self.blink, one, other), partial(self.blink, other, one)
+        dies = partial(self.kill, self.dice.choice((one, other)))
+        after_s = self.dice.choice((0.0, *MISHAP_S))
+        for fault in self.dice.choice(((there,), (back,), (there, back), (there, back), (there, back), (dies,))):
+            if after_s or fault is dies:
+                self.cluster.clock.callLater(after_s, fault)
+            else:
+                fault()
 
     def dial(self) -> None:
         """The links between two nodes stand; those that carried nothing still do not."""
@@ -367,9 +394,9 @@ class World:
         """A node has no links."""
         self.cluster.part(self.link()[0])
 
-    def kill(self) -> None:
+    def kill(self, node: int = 0) -> None:
         """A node dies, and another life of it begins."""
-        node = self.link()[0]
+        node = node or self.link()[0]
         self.clients = [client for client in self.clients if client.node != node]
         self.cluster.kill(node)
         self.cluster.begin(node)
@@ -384,6 +411,8 @@ class World:
 
     def meet(self) -> None:
         """All links stand, and nodes know each other soon."""
+        self.unlucky = 0.0
+        self.pass_time(MISHAP_S[-1] + BLINK_S[-1])
         self.cluster.delays_s.clear()
         for node in self.cluster.cores:
             self.release(node)

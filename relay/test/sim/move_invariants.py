@@ -3,9 +3,10 @@ milliseconds: a client notices that one is broken only if a message falls into t
 
 Always: a move has a name of its own; its old node takes it for arrived only when it has, and can find it until it is
 over; a session that comes lets nodes mark the moment only when the lists that it watches are there, and does not leave
-again before it has been told what differs.
+again before it has been told what differs. Who was reported to have joined a channel is reported to have left it,
+unless it has died with a node.
 
-While no link breaks (``strict``): no move waits for a deadline; a mark counts only from a node that knows the session's
+While no link breaks (``strict``): no move waits for a deadline; a mark counts only from a node that was asked, and knows the session's
 new place; a session arrives only behind those that were leaving when it left (``relay.core.moves.order``); a node that
 stops waits for its sessions to arrive, and one that starts serves clients only when it knows all others.
 """
@@ -20,6 +21,7 @@ import attrs
 from relay.core.moves.arriving import Arriving
 from relay.core.moves.leaving import LEAVE_S, Leaving
 from relay.core.moves.moves import Moves
+from relay.core.occurrences import Occurrence
 
 if TYPE_CHECKING:
     from relay.test.sim.slow_links import SlowCluster
@@ -50,6 +52,14 @@ class MoveInvariants:
         self._names: set[str] = set()
         self._open: dict[Arriving, Move] = {}
         self._gone: list[tuple[Moves, Leaving]] = []
+        self.reported: set[tuple[str, str]] = set()
+        """Sessions and channels, as hooks have heard of them."""
+        self.dead: set[str] = set()
+
+    def occurred(self, what: Occurrence) -> None:
+        """As ``Hub.on_occurrence``."""
+        if what.event in ("joined", "left"):
+            (self.reported.add if what.event == "joined" else self.reported.discard)((what.session, what.channel))
 
     def look(self) -> None:
         """Something has happened."""
@@ -72,6 +82,9 @@ class MoveInvariants:
 
     def dies(self, node: int) -> None:
         """``node`` is about to be gone."""
+        sessions = self._cluster.cores[node].hub.sessions
+        self.dead.update(name for name, each in sessions.items() if not isinstance(each.moving, Arriving))
+        self.dead.update(_moves(self._cluster, node).gone)
         for move in list(self._open.values()):
             if move.node == node:
                 del self._open[move.arriving]
@@ -134,6 +147,8 @@ class MoveInvariants:
             for each in messages[node].neighbours.of(bits)
         }
         for node in sorted(marked - move.marks - {move.old, move.node}):
+            if move.arriving._mark is None:
+                return f"the mark of {node} counts, which was not asked"
             new = messages[node].neighbours.by_node.get(move.node)
             if new is None or not messages[node].directory.users(session.realm.name, session.user) & new.known.bit:
                 return f"the mark of {node} counts, which does not know the session's new place"
@@ -143,7 +158,9 @@ class MoveInvariants:
 
 def at_rest(cluster: SlowCluster) -> list[str]:
     """What is wrong when all is quiet: no node remembers a move, a question or a call."""
-    wrong = []
+    there = {name for core in cluster.cores.values() for name in core.hub.sessions} | cluster.moves.dead
+    wrong = [f"nobody has reported that {who} has left {name}" for who, name in sorted(cluster.moves.reported)
+             if who not in there]  # fmt: skip
     for node, core in cluster.cores.items():
         moves, delivery = _moves(cluster, node), cluster.messages[node].delivery
         left = {

@@ -51,6 +51,8 @@ QUIET_S: Final = 22.0
 """Longer than a session waits for its client, and a dead node is remembered behind that."""
 NEWS_S: Final = 0.5
 """Until all nodes have heard of something, and nothing of before is on a link."""
+IMPATIENCE: Final = 0.1
+"""How likely a restless client gives up a hello in one tick."""
 KILLED_S: Final = 6.0
 """Until the moves are over that a killed node had a part in."""
 TIMING: Final = Timing(resume_window_s=8.0, drain_s=0.1)
@@ -80,7 +82,7 @@ class Client(Traveller):
     """What it may expect, and what it got."""
 
     def __init__(self, world: World, user: str) -> None:
-        super().__init__(user, world.any_core)
+        super().__init__(user, lambda: world.any_core(self))
         self.world = world
         self.choice = (*CHANNELS[:2], world.dice.choice((CHANNELS[2], PATTERN)))
         self.sure: set[str] = set()  # subscribed, and answered; "": it provides
@@ -90,6 +92,7 @@ class Client(Traveller):
         self.heard: dict[str, int] = {}  # the last number of each sender
         self.watched: dict[str, set[str]] = {}
         self.away_until_s = -math.inf  # when it was last back after a broken connection
+        self.welcomed = False  # on its last connection
         self.absent_s = 0.0  # when it last had no welcome
         self.retired = False
 
@@ -113,7 +116,9 @@ class Client(Traveller):
             self.absent_s = world.now_s
         for message in self.read():
             if message.kind == kinds.GOODBYE:
-                world.check(b'"drain"' in message.body, f"{self.user} is sent away: {message.body!r}")
+                # Before it has a session, its last connection's claim to the device may beat this one's.
+                right = b'"drain"' in message.body or self.welcome is None
+                world.check(right, f"{self.user} is sent away: {message.body!r}")
                 world.reconnect(self, noticed=True)
             elif message.kind in (kinds.REPLY, kinds.ERROR) and message.seq:
                 self._answered(message)
@@ -123,6 +128,8 @@ class Client(Traveller):
                 self._message(message)
         if self.here and self.away_until_s == math.inf:
             self.away_until_s = world.now_s
+        elif not self.here and self.guest is not None and world.dice.random() < world.restless * IMPATIENCE:
+            world.give_up(self)
         if self.here and not was_here and world.dice.random() < world.restless:
             world.move(self)
 
@@ -177,8 +184,8 @@ class Client(Traveller):
         seen, member = self.watched.get(message.name), msgspec.json.decode(message.body)
         if seen is not None:
             (seen.add if message.kind == kinds.JOINED else seen.discard)(member["session"])
-        if message.kind == kinds.JOINED:
-            return
+        if message.kind == kinds.JOINED or (seen is None and message.name in self.choice):
+            return  # what comes before its list is corrected by that
         who = next(each for each in self.world.everybody if each.user == member["user"])
         right = who.retired or message.name in who.left or not self.world.cluster.strict
         self.world.check(right, f"{self.user} sees {who.user} leave {message.name}")
@@ -230,7 +237,7 @@ class World:
         for _ in range(self.dice.choice((0, 12))):
             self.cluster.slow_down()
         steps, usual = zip(*STEPS_BY_WEIGHT, strict=True)
-        weights = [each * self.dice.choice((0.3, 1, 3)) for each in usual]
+        weights = [each * self.dice.choice((0.1, 1, 3)) for each in usual]
         for step in self.dice.choices(steps, weights, k=STEPS):
             step(self, self.dice.choice(self.clients))
             self.pass_time(self.dice.choice((0, 0, 1, 1, 2, 10)))
@@ -251,9 +258,11 @@ class World:
             for client in self.clients:
                 client.take()
 
-    def any_core(self) -> Core:
-        """Whichever a balancer takes; it does not ask whether that is ready."""
-        return self.cluster.cores[self.dice.choice(self.cluster.running)]
+    def any_core(self, client: Client) -> Core:
+        """Whichever a balancer takes, rather the same if that has not answered; it does not ask whether it is ready."""
+        cores = [self.cluster.cores[node] for node in self.cluster.running]
+        again = client.cores and client.cores[-1] in cores and not client.welcomed and self.dice.random() < 0.5
+        return client.cores[-1] if again else self.dice.choice(cores)
 
     # --- clients --------------------------------------------------------------------------------------------------
 
@@ -325,7 +334,12 @@ class World:
 
     def move(self, client: Client) -> None:
         """Its connection breaks, also one that waits for its welcome."""
-        if client.guest is not None and client.welcome is not None and (client.here or self.dice.random() < 0.2):
+        if client.here or self.dice.random() < 0.2:
+            self.give_up(client)
+
+    def give_up(self, client: Client) -> None:
+        """Its connection, if it has one and a session."""
+        if client.guest is not None and client.welcome is not None:
             client.away_until_s = math.inf
             self.reconnect(client, noticed=self.dice.random() < 0.5)
 
@@ -333,6 +347,7 @@ class World:
         """It comes back in a moment. A connection that its node takes for alive ends some time later."""
         # Of two hellos that follow at once nobody can tell the later one, while both connections seem to stand.
         pauses_s = (0, 0, 0.02, 0.2, 0.9) if noticed or client.here else (0.2, 0.9)
+        client.welcomed = client.here
         guest, later = client.drop(), self.cluster.clock.callLater
         later(0 if noticed else self.dice.choice((0.1, 1.0)), self._vanish, guest)
         later(self.dice.choice(pauses_s), client.come_back)
@@ -359,11 +374,12 @@ class World:
             self.cluster.restart(self.dice.choice(self.cluster.running))
 
     def kill(self, client: Client) -> None:
-        """Any node, while some client waits for its session."""
+        """Any node, rather one that has a part in a move, while some client waits for its session."""
         cores = self.cluster.cores
         if not (self.kills and self.cluster.whole and any(not each.here for each in self.clients)):
             return
-        node = self.dice.choice(list(cores))
+        taking = [node for node, core in cores.items() if any(each.moving for each in core.hub.sessions.values())]
+        node = self.dice.choice([*cores, *taking, *taking])
         self.counts["killed"] += 1
         self.killed_s = self.now_s
         self.cluster.whole_from_s = self.now_s + KILLED_S
@@ -390,7 +406,7 @@ class World:
 
 STEPS_BY_WEIGHT: Final = (
     (World.publish, 100), (World.address, 80), (World.move, 24), (World.subscribe, 6), (World.unsubscribe, 3),
-    (World.slow_down, 12), (World.crowd, 6), (World.restart, 2), (World.kill, 3),
+    (World.slow_down, 12), (World.crowd, 6), (World.restart, 5), (World.kill, 3),
 )  # fmt: skip
 
 

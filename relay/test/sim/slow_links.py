@@ -69,7 +69,8 @@ class SlowTransport(MemoryTransport):
     def cut(self, node: int) -> None:
         """It is gone, with what was on its way."""
         self._due_s[node].clear()
-        super().cut(node)
+        with self.cluster.links.losing(self.node, node):
+            super().cut(node)
 
 
 class SlowCluster(MessageCluster):
@@ -112,6 +113,7 @@ class SlowCluster(MessageCluster):
     def begin(self, node: int) -> None:
         """A new life of ``node``, without links, on a machine with a clock of its own."""
         super().begin(node)
+        self.cores[node].hub.on_occurrence = self.moves.occurred
         self.cores[node].ahead = self.dice.choice(AHEAD_S)
 
     def transport(self, node: int) -> MemoryTransport:
