@@ -7,9 +7,10 @@
                         another life of it begins; answers are lost
     LinkedCluster: the production code of cores and queues on one fake clock, over one store
 
-What must hold: a request has one answer; a put that is acknowledged has a number of its own and is delivered, one that
-is said not to be done is not, and none is stored twice. While its lease lasts and no link breaks, a message goes to
-nobody else whoever leads, and after its acknowledgement never again. Only the leader writes.
+What must hold: a request has one answer; a put that is acknowledged has a number of its own, above its client's earlier
+ones, and is delivered; one that is said not to be done is not, and none is stored twice. While its lease lasts and no
+link breaks, a message goes to nobody else whoever leads, and after its acknowledgement never again. Only the leader
+writes.
 
 After each round all is mended: the queues become empty, each consumer gets as much as it has credits for, also from a
 new leader, and nodes remember nothing but the consumers that are there.
@@ -73,6 +74,8 @@ class Client:
         self.credits: dict[str, int] = {}
         self.open: dict[int, Asked] = {}
         self.held: dict[Place, float] = {}
+        self.stored: dict[str, dict[int, int]] = {}
+        """By queue and seq: the numbers of its puts."""
 
 
 class World:
@@ -181,6 +184,9 @@ class World:
             self._stored((asked.queue, answer.get(kinds.OFFSET)), asked.about)
             self.check(not answer.get(kinds.REPEATED), f"{asked} has no key, and is called a repetition")
             self.due.add(asked.about)
+            client.stored.setdefault(asked.queue, {})[answer.seq] = answer.get(kinds.OFFSET)
+            numbers = [number for _, number in sorted(client.stored[asked.queue].items())]
+            self.check(numbers == sorted(numbers), f"a client's puts are stored as {numbers}")
         elif asked.kind == kinds.PUSH and answer.get(kinds.OUTCOME) == "not_done":
             self.refused.add(asked.about)
         elif asked.kind == kinds.NACK and asked.safe:
@@ -339,7 +345,7 @@ class World:
         self.check(left == [[]] * len(QUEUES), f"messages are left: {left}")
         consumers = [each.node for each in self.clients if each.credits]
         for node, each in cluster.nodes.items():
-            self.check(not len(each.clients.requests), f"node {node} waits for answers")
+            self.check(not len(each.clients.requests) + len(each.clients.requests._orders), f"node {node} waits for answers")
             known = len(each.clients.sessions), len(each.host._stand_ins)
             there = consumers.count(node), len(consumers) * (node == cluster.leader)
             self.check(known == there, f"node {node} knows {known} consumers, here and in all; there are {there}")
