@@ -466,7 +466,8 @@ def _reaches(world: World, node: int, truth: dict[str, set[str]]) -> None:
     asker = world.cluster.guest(node, "judge")
     for name in CHANNELS:
         members = set().union(*(found for wanted, found in truth.items() if _matches(wanted, name)))
-        seqs = [asker.send(kinds.PUBLISH, name, [f"judge{node} {world.cluster.clock.seconds()}", 1]), asker.send(kinds.PRESENCE, name)]
+        body = [f"judge{node} {world.cluster.clock.seconds()}", 1]
+        seqs = [asker.send(kinds.PUBLISH, name, body), asker.send(kinds.PRESENCE, name)]
         world.pass_time(TICK_S)
         if not all(any(each.seq == seq for each in asker.got) for seq in seqs):
             world.check(False, f"{name} from {node}: no answer")

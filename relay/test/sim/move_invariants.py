@@ -6,9 +6,10 @@ over; a session that comes lets nodes mark the moment only when the lists that i
 again before it has been told what differs. Who was reported to have joined a channel is reported to have left it,
 unless it has died with a node.
 
-While no link breaks (``strict``): no move waits for a deadline; a mark counts only from a node that was asked, and knows the session's
-new place; a session arrives only behind those that were leaving when it left (``relay.core.moves.order``); a node that
-stops waits for its sessions to arrive, and one that starts serves clients only when it knows all others.
+While no link breaks (``strict``): no move waits for a deadline; a mark counts only from a node that was asked for it,
+and knows the session's new place; a session arrives only behind those that were leaving when it left
+(``relay.core.moves.order``); a node that stops waits for its sessions to arrive, and one that starts serves clients
+only when it knows all others.
 """
 
 from __future__ import annotations
@@ -22,6 +23,8 @@ from relay.core.moves.arriving import Arriving
 from relay.core.moves.leaving import LEAVE_S, Leaving
 from relay.core.moves.moves import Moves
 from relay.core.occurrences import Occurrence
+from relay.wire.message import Message
+from relay.wire.remote import MARK, Target
 
 if TYPE_CHECKING:
     from relay.test.sim.slow_links import SlowCluster
@@ -55,8 +58,23 @@ class MoveInvariants:
         self.reported: set[tuple[str, str]] = set()
         """Sessions and channels, as hooks have heard of them."""
         self.dead: set[str] = set()
+        self._asked: set[tuple[int, str]] = set()
+        """Nodes, and the moves that they were to mark."""
 
-    def occurred(self, what: Occurrence) -> None:
+    def begins(self, node: int) -> None:
+        """A new life of ``node`` is listened to."""
+        moves = _moves(self._cluster, node)
+        told = moves.told
+
+        def overheard(target: Target, message: Message) -> int:
+            if target.what == MARK:
+                self._asked.add((node, target.move))
+            return told(target, message)
+
+        moves.told = overheard  # type: ignore[method-assign]  # it is passed on
+        moves.hub.on_occurrence = self._occurred
+
+    def _occurred(self, what: Occurrence) -> None:
         """As ``Hub.on_occurrence``."""
         if what.event in ("joined", "left"):
             (self.reported.add if what.event == "joined" else self.reported.discard)((what.session, what.channel))
@@ -147,7 +165,7 @@ class MoveInvariants:
             for each in messages[node].neighbours.of(bits)
         }
         for node in sorted(marked - move.marks - {move.old, move.node}):
-            if move.arriving._mark is None:
+            if (node, move.arriving.name) not in self._asked:
                 return f"the mark of {node} counts, which was not asked"
             new = messages[node].neighbours.by_node.get(move.node)
             if new is None or not messages[node].directory.users(session.realm.name, session.user) & new.known.bit:

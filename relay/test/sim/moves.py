@@ -406,7 +406,7 @@ class World:
 
 STEPS_BY_WEIGHT: Final = (
     (World.publish, 100), (World.address, 80), (World.move, 24), (World.subscribe, 6), (World.unsubscribe, 3),
-    (World.slow_down, 12), (World.crowd, 6), (World.restart, 5), (World.kill, 3),
+    (World.slow_down, 12), (World.crowd, 6), (World.restart, 5), (World.kill, 10),
 )  # fmt: skip
 
 

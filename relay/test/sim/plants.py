@@ -41,7 +41,7 @@ _GROUPS: Final = ("test_groups", "test_group_changes", "test_group_start")
 _KV: Final = ("test_kv", "test_kv_model", "test_kv_groups")
 _STORE: Final = ("test_snapshots", "test_wal_groups", "test_wal", "test_wal_crash")
 _MESSAGES: Final = ("test_messages", "test_message_presence", "test_message_pulls")
-_MOVES: Final = ("test_move_races", "test_moves")
+_MOVES: Final = ("test_stalled_links", "test_move_races", "test_moves")
 UNIT_TESTS: Final = {
     "core": (*_CORE, *_GROUPS, *_KV),
     "groups": (*_GROUPS, *_KV),
@@ -51,7 +51,7 @@ UNIT_TESTS: Final = {
     "directory": (*_MESSAGES, *_MOVES),
     "moves": _MOVES,
     "slots": ("test_store_view", "test_slots"),
-    "queues": ("test_slot_queues", "test_moves"),
+    "queues": ("test_slot_queues", "test_queue_failover", "test_moves"),
 }
 """By layer."""
 WORLDS: Final = {

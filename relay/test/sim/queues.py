@@ -345,7 +345,8 @@ class World:
         self.check(left == [[]] * len(QUEUES), f"messages are left: {left}")
         consumers = [each.node for each in self.clients if each.credits]
         for node, each in cluster.nodes.items():
-            self.check(not len(each.clients.requests) + len(each.clients.requests._orders), f"node {node} waits for answers")
+            requests = each.clients.requests
+            self.check(not len(requests) + len(requests._orders), f"node {node} waits for answers")
             known = len(each.clients.sessions), len(each.host._stand_ins)
             there = consumers.count(node), len(consumers) * (node == cluster.leader)
             self.check(known == there, f"node {node} knows {known} consumers, here and in all; there are {there}")

@@ -113,7 +113,7 @@ class SlowCluster(MessageCluster):
     def begin(self, node: int) -> None:
         """A new life of ``node``, without links, on a machine with a clock of its own."""
         super().begin(node)
-        self.cores[node].hub.on_occurrence = self.moves.occurred
+        self.moves.begins(node)
         self.cores[node].ahead = self.dice.choice(AHEAD_S)
 
     def transport(self, node: int) -> MemoryTransport:
@@ -121,9 +121,11 @@ class SlowCluster(MessageCluster):
         return SlowTransport(self, node)
 
     def slow_down(self) -> None:
-        """One link has another delay from now on."""
+        """One link has another delay from now on, and perhaps the one back, too."""
         source, target = self.dice.sample(list(self.cores), 2)
         self.delays_s[source, target] = self.dice.choice(DELAYS_S)
+        if self.dice.random() < 0.5:
+            self.delays_s[target, source] = self.delays_s[source, target]
 
     def crowd(self) -> None:
         """The links of a node are busy for a moment, unless they just were."""
