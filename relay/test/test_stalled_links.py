@@ -46,6 +46,17 @@ class StalledTests(RaceTestCase):
         self.all.settle(1.0)
         self.assertEqual(self.sees(self.eve), {"bob", "eve"})
 
+    def test_forgotten_before_the_list(self):
+        """The members of a lost node are not in a list that is written behind their ``left``."""
+        self.ask(self.bob, kinds.SUBSCRIBE, "room")
+        self.ask(self.all.guest(3, "tom"), kinds.SUBSCRIBE, "room", WATCHED)
+        self.all.kill(2)
+        self.eve.send(kinds.SUBSCRIBE, "room", WATCHED)
+        self.all.begin(2)
+        self.all.join(2)
+        self.all.settle(0.2)
+        self.assertEqual(self.sees(self.eve), {"eve", "tom"})
+
     def test_member_is_heard_of_late(self):
         """Likewise those whose node was not known to have any."""
         release = self.hold(2, 3)

@@ -211,7 +211,8 @@ class Delivery:
         known = self._mirror.others(question.realm, question.name, nodes) if question.watch else {}
         if not nodes:
             if known:
-                self._wheel.after(0, lambda: done(lambda: list(known.values()), 0))
+                # As they are when the list is written: their node may be forgotten until then.
+                self._wheel.after(0, lambda: done(partial(self._mirror.members, question.realm, question.name), 0))
             return len(known)
         number = self.questions.number()
         if question.what == remote.MEMBERS:
