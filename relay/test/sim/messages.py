@@ -180,7 +180,7 @@ class World:
         """How likely a ``mishap`` is, and a connection that breaks right behind its welcome."""
         self.steps: tuple[tuple[int, Callable[[], object]], ...] = (
             (10, self.connect), (3, self.leave), (2, self.vanish), (12, self.move), (14, self.subscribe),
-            (5, self.unsubscribe), (20, self.publish), (5, self.push), (4, self.provide), (10, self.pull),
+            (5, self.unsubscribe), (20, self.publish), (5, self.push), (6, self.provide), (10, self.pull),
             (4, self.twins), (1, self.operate),
         )  # fmt: skip
         self.faults: tuple[tuple[int, Callable[[], object]], ...] = (
@@ -263,10 +263,12 @@ class World:
             self.clients.remove(client)
 
     def move(self, client: Client | None = None) -> None:
-        """One loses its connection, and is back at some node."""
+        """One loses its connection, perhaps in the middle of a call, and is back at some node."""
         client = client or self.anybody()
         if client in self.clients and client is not None and client.here and client.welcome is not None:
             node = self.dice.choice(list(self.cluster.cores))
+            if self.dice.random() < self.unlucky:
+                client.ask(kinds.PULL, "add", [], deadline_ms=3000)
             self.mishap(client.node, node)
             client.move(node)
 

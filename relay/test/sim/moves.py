@@ -204,6 +204,7 @@ class World:
         self.counts: Counter[str] = Counter()
         config = Config(timing=TIMING, limits=Limits(provider_grace_s=self.grace_s))
         self.cluster = SlowCluster(3 + seed // 2 % 2, config, seed)
+        self.cluster.overdue = self._overdue
         self.everybody: list[Client] = []
         self.clients: list[Client] = []
         self.said: list[Said] = []
@@ -372,6 +373,14 @@ class World:
         if self.cluster.whole:
             self.counts["restarted"] += 1
             self.cluster.restart(self.dice.choice(self.cluster.running))
+
+    def _overdue(self) -> None:
+        """A node that stops does not wait for calls for ever."""
+        self.cluster.whole_from_s = self.now_s + KILLED_S
+        for client in self.clients:
+            for asked in client.open.values():
+                if isinstance(asked, Said) and asked.one:
+                    asked.excused = True
 
     def kill(self, client: Client) -> None:
         """Any node, rather one that has a part in a move, while some client waits for its session."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict, deque
+from collections.abc import Callable
 from random import Random
 from typing import Final
 
@@ -83,6 +84,8 @@ class SlowCluster(MessageCluster):
         self.violations: list[str] = []
         self.links, self.moves = LinkInvariants(self, self.violated), MoveInvariants(self, self.violated)
         self.whole_from_s = 0.0
+        self.overdue: Callable[[], object] = lambda: None
+        """Called when a node stops because ``timing.handover_s`` is over."""
         self.crowded_until_s: dict[int, float] = defaultdict(lambda: -math.inf)
         self.dice = Random(seed)
         self.delays_s: dict[tuple[int, int], float] = defaultdict(float)
@@ -145,8 +148,16 @@ class SlowCluster(MessageCluster):
         moves = core.hub.moves
         assert moves is not None
         self.stopping.add(node)
-        stopped = core.gate.drain().addCallback(lambda _: moves.hand_over(core.config.timing.handover_s))
-        stopped.addCallback(lambda _: self.clock.callLater(0, self.crash, node))
+        within_s = core.config.timing.handover_s
+        until_s = self.clock.seconds() + within_s
+
+        def end() -> None:
+            if self.clock.seconds() >= until_s:
+                self.overdue()
+            self.crash(node)
+
+        stopped = core.gate.drain().addCallback(lambda _: moves.hand_over(within_s))
+        stopped.addCallback(lambda _: self.clock.callLater(0, end))
 
     def crash(self, node: int) -> None:
         """SIGKILL, and a start."""
