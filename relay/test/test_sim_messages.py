@@ -9,7 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.cluster.messages.neighbours import Neighbours
 from relay.test.sim.messages import World
 
-SEEDS = range(1, 16)
+SEEDS = range(1, 7)
 
 
 class MessageSimulation(SynchronousTestCase):

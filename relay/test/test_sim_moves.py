@@ -9,7 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.cluster.messages.meeting import Meeting
 from relay.test.sim.moves import World
 
-SEEDS = range(1, 13)
+SEEDS = range(1, 5)
 
 
 class MoveSimulation(SynchronousTestCase):

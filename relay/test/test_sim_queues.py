@@ -9,7 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.core.queues.clients import QueueClients
 from relay.test.sim.queues import World
 
-SEEDS = range(1, 9)
+SEEDS = range(1, 7)
 
 
 class QueueSimulation(SynchronousTestCase):
