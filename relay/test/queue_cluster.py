@@ -124,7 +124,10 @@ class Cluster:
         load = self.store.load
 
         def later(realm: str, queue: str, after: int, limit: int, dead: bool, done: Callable[[Any], None]) -> None:
-            load(realm, queue, after, limit, dead, partial(self.clock.callLater, delay_s(), done))
+            def loaded(found: object) -> None:
+                self.clock.callLater(delay_s(), done, found)
+
+            load(realm, queue, after, limit, dead, loaded)
 
         self.store.load = later  # type: ignore[method-assign]  # all cores have the store already
 
