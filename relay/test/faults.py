@@ -126,6 +126,7 @@ class Campaign:
         cluster.start()
         await cluster.leader()
         await scene.wait(lambda: scene.published_s() is not None, "no publication was acknowledged after the fault")
+        mended = time.monotonic()
         _, of_messages = await asyncio.gather(traffic.quiesce(), messages.end())
         problems = scene.problems + of_messages + await self._compare(cluster, traffic, starts, gone)
         problems += [each for node in cluster.nodes.values() for each in node.mistakes()]
@@ -145,7 +146,8 @@ class Campaign:
         if self.options.verbose:
             shown = "-" if took_s is None else f"{took_s * 1000:.0f} ms"
             nodes = f"leader {scene.leader.node}, follower {scene.follower.node}"
-            print(f"round {number}: {fault.name}, {nodes}: {shown}; {time.monotonic() - begun:.1f} s", flush=True)
+            lasted = f"{mended - begun:.1f} s, and {time.monotonic() - mended:.1f} s to drain and compare"
+            print(f"round {number}: {fault.name}, {nodes}: {shown}; {lasted}", flush=True)
         for watcher in traffic.watchers.values():
             watcher.events.clear()
         await traffic.forget(leader if leader in cluster.nodes else max(cluster.nodes))

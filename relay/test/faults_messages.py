@@ -1,6 +1,6 @@
-"""The message clients of a fault campaign: on every node one that publishes to durable channels and puts into queues,
-at a steady rate while few are unanswered, and one that subscribes and consumes, and goes to another node when its own
-is gone. ``faults_ledger`` judges what they saw.
+"""The message clients of a fault campaign: on every node one that publishes to durable channels and one that puts into
+queues, at a steady rate while few are unanswered, and one that subscribes and consumes, and goes to another node when
+its own is gone. ``faults_ledger`` judges what they saw.
 """
 
 from __future__ import annotations
@@ -25,9 +25,11 @@ from relay.test.faults_ledger import Ledger, Stored
 PACE_S: Final = 0.005
 PUTS: Final = 0.2
 """The part of all messages that goes into queues."""
+MIXED: Final = 0.05
+"""The part of the puts that the publisher sends. Each change between both kinds waits for a commit: with more of them a
+slow cluster falls behind by minutes."""
 UNDER_WAY_MAX: Final = 200
-"""Of one client. Each change between publications and puts waits for a commit, so a slow cluster takes fewer than the
-rate: what is sent all the same would pile up in the socket for minutes."""
+"""Of one client."""
 FENCE: Final = 0
 """The value of publications that only say where a round begins or ends."""
 PAGE_MAX: Final = 1_000_000
@@ -108,7 +110,8 @@ class Messages:
         self._rate = rate
         self._dice = random.Random(seed)
         self._clients: dict[int, Client] = {}
-        self._under_way: dict[int, set[asyncio.Task[None]]] = defaultdict(set)
+        self._putters: dict[int, Client] = {}
+        self._under_way: dict[Client, set[asyncio.Task[None]]] = defaultdict(set)
         self._sending: asyncio.Task[None] | None = None
         self._compared = dict.fromkeys(CHANNELS, 0)
         self._first: dict[str, int] = {}
@@ -134,8 +137,8 @@ class Messages:
     async def end(self) -> list[str]:
         """All is mended: nothing more is sent, and everything is compared. The problems."""
         await self._stop()
+        await self._connect()  # first: what waits for a node that was replaced ends with its client
         await asyncio.gather(*(task for tasks in self._under_way.values() for task in tasks))
-        await self._connect()
         ledger, ends = self.ledger, await self._fence()
         await _until(lambda: not ledger.undelivered and all(each.has(ends) for each in self.followers))
         for channel, end in ends.items():
@@ -154,7 +157,7 @@ class Messages:
         """All end."""
         await self._stop()
         await asyncio.gather(*(each.close() for each in self.followers))
-        await asyncio.gather(*(each.close() for each in self._clients.values()))
+        await asyncio.gather(*(each.close() for each in (*self._clients.values(), *self._putters.values())))
 
     async def _stop(self) -> None:
         sending, self._sending = self._sending, None
@@ -162,11 +165,12 @@ class Messages:
             await sending  # it has met a mistake of ours
 
     async def _connect(self) -> None:
-        """One client to each node that there is now."""
-        for node in self._clients.keys() - self._urls.keys():
-            await self._clients.pop(node).close()
-        for node in self._urls.keys() - self._clients.keys():
-            self._clients[node] = await connect(self._urls[node], options=SENDER)
+        """Clients to each node that there is now."""
+        for clients in (self._clients, self._putters):
+            for node in clients.keys() - self._urls.keys():
+                await clients.pop(node).close()
+            for node in self._urls.keys() - clients.keys():
+                clients[node] = await connect(self._urls[node], options=SENDER)
 
     async def _fence(self) -> dict[str, int]:
         """The offsets of one more publication in each channel."""
@@ -191,15 +195,17 @@ class Messages:
             due_s = max(due_s, now_s - 10 * PACE_S)  # a machine that is too slow for the rate gets a lower one
             while due_s <= now_s:
                 due_s += 1 / self._rate
-                node = self._dice.choice(list(self._clients))
-                if len(self._under_way[node]) < UNDER_WAY_MAX:
-                    self._spawn(node, self._one(self._clients[node], self._dice.random() < PUTS))
+                put = self._dice.random() < PUTS
+                clients = self._putters if put and self._dice.random() >= MIXED else self._clients
+                client = self._dice.choice(list(clients.values()))
+                if len(self._under_way[client]) < UNDER_WAY_MAX:
+                    self._spawn(client, self._one(client, put))
             await asyncio.sleep(PACE_S)
 
-    def _spawn(self, node: int, coroutine: Coroutine[Any, Any, None]) -> None:  # Any: the loop's business
+    def _spawn(self, client: Client, coroutine: Coroutine[Any, Any, None]) -> None:  # Any: the loop's business
         task = asyncio.create_task(coroutine)
-        self._under_way[node].add(task)
-        task.add_done_callback(self._under_way[node].discard)
+        self._under_way[client].add(task)
+        task.add_done_callback(self._under_way[client].discard)
 
     async def _one(self, client: Client, put: bool) -> None:
         ledger, sent_s = self.ledger, time.monotonic()
