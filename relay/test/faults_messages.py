@@ -113,6 +113,8 @@ class Messages:
         self._putters: dict[int, Client] = {}
         self._under_way: dict[Client, set[asyncio.Task[None]]] = defaultdict(set)
         self._sending: asyncio.Task[None] | None = None
+        self._changed_s = 0.0
+        """When a client's connection came or went last: what was asked before may have waited for that."""
         self._compared = dict.fromkeys(CHANNELS, 0)
         self._first: dict[str, int] = {}
         self._times: dict[str, list[tuple[float, float]]] = {}
@@ -170,7 +172,10 @@ class Messages:
             for node in clients.keys() - self._urls.keys():
                 await clients.pop(node).close()
             for node in self._urls.keys() - clients.keys():
-                clients[node] = await connect(self._urls[node], options=SENDER)
+                clients[node] = await connect(self._urls[node], options=SENDER, on_state=self._changed)
+
+    def _changed(self, changed: Changed) -> None:
+        self._changed_s = time.monotonic()
 
     async def _fence(self) -> dict[str, int]:
         """The offsets of one more publication in each channel."""
@@ -220,7 +225,7 @@ class Messages:
                 self._times[channel].append((sent_s, time.monotonic()))
         except RelayError as error:
             ledger.failed(number, "not_done" if error.outcome == "not_done" else "unknown")
-            if isinstance(error, DeadlineExceeded) and error.outcome == "unknown":
+            if isinstance(error, DeadlineExceeded) and error.outcome == "unknown" and sent_s > self._changed_s:
                 ledger.unanswered(number, "put" if put else "publication")
 
 
