@@ -29,8 +29,9 @@ if TYPE_CHECKING:
 ALONE: Final = frozenset((remote.GROUP, remote.PROCEDURE, remote.OPERATE, remote.COMMANDS, remote.DEVICE, remote.OLDER))
 """What is for whoever is chosen here, or has this node do something: what follows from it comes from here, no other
 node has it, too."""
-PASSED: Final = "passed"
-"""The text of a target that another node than the sender's has chosen."""
+PASSED: Final = {"": "passed once", "passed once": "passed twice", "passed twice": "passed"}
+"""The text of a target that another node than the sender's has chosen, by the one before. Three times at most: whom
+that has chosen may have left, too, but nodes that know each other wrongly must not pass it round for ever."""
 MOVES: Final = frozenset((remote.MARK, remote.MARKED, remote.FRAME_OF, remote.OFFER))
 
 
@@ -117,9 +118,9 @@ class Here:
         return passed
 
     def _pass_on(self, realm: str, target: Target, message: Message, node: int) -> Deferred[int] | None:
-        """Whom this node was chosen for has just left it: ``node`` gets the message instead, once. How many it reaches;
+        """Whom this node was chosen for has just left it: ``node`` gets the message instead. How many it reaches;
         None: there is no such node."""
-        if not node or target.text == PASSED:
+        if not node or target.text not in PASSED:
             return None
         reached: Deferred[int] = Deferred()
 
@@ -131,7 +132,7 @@ class Here:
             else:
                 reached.callback(tally.reached)
 
-        further = msgspec.structs.replace(target, node=node, text=PASSED)
+        further = msgspec.structs.replace(target, node=node, text=PASSED[target.text])
         return reached if self.moves.elsewhere.tell(realm, further, message, None, counted) else None
 
     def _is_here(self, message: Message) -> bool:

@@ -103,6 +103,23 @@ class StalledTests(RaceTestCase):
             self.all.settle()
         self.assertEqual([each.kind for each in self.ann.read()], [kinds.PULL])
 
+    def test_job_is_passed_on_twice(self):
+        """Both nodes that an event of a group was sent to have just lost their members: a third one's gets it."""
+        group = "$group.all.jobs"
+        self.ask(self.bob, kinds.SUBSCRIBE, group)
+        self.ask(self.eve, kinds.SUBSCRIBE, group)
+        with self.crowd(2), self.crowd(3):
+            self.bob.send(kinds.UNSUBSCRIBE, group)
+            self.eve.send(kinds.UNSUBSCRIBE, group)
+            release = self.hold(1, 2)
+            self.ann.guest.send(kinds.PUBLISH, "jobs", b"x", seq=0)
+            self.all.settle()
+            later = self.hold(2, 3)
+            release()
+            self.bob.send(kinds.SUBSCRIBE, group)
+            later()
+        self.assertEqual(self.bodies(self.bob, kinds.EVENT), [b"x"])
+
     def test_hello_has_waited_for_a_start(self):
         """It is as old as its connection, and does not take the session from a later one."""
         self.all.messages[2].delivery.meeting.begin(lambda: [9], 1.0)

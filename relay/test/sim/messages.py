@@ -264,6 +264,8 @@ class World:
 
     def move(self, client: Client | None = None) -> None:
         """One loses its connection, perhaps in the middle of a call, and is back at some node."""
+        if client is not None:
+            client.take()
         client = client or self.anybody()
         if client in self.clients and client is not None and client.here and client.welcome is not None:
             node = self.dice.choice(list(self.cluster.cores))
