@@ -48,7 +48,7 @@ enum { KEPT_OVERHEAD = 128 };              /* relay/core/session.py */
     X(RoutedPull, provider) X(RoutedPull, provider_seq) X(RoutedPull, registration) X(RoutedPull, index)               \
     X(RoutedPull, open) X(RoutedPull, asked)                                                                           \
     X(Outlet, encoding) X(Outlet, encode) X(Outlet, outbox) X(Outlet, send) X(Outlet, ended) X(Outbox, paused)         \
-    X(Outbox, _write) X(Message, kind) X(Message, body) X(Message, fields) X(Sender, binary)
+    X(Outbox, _write) X(Message, kind) X(Message, body) X(Message, seq) X(Message, fields) X(Sender, binary)
 
 /* Names of the methods and attributes that are asked for by name. */
 #define NAMES(X)                                                                                                      \

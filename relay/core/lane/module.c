@@ -93,7 +93,7 @@ PyDoc_STRVAR(spread_doc,
 PyDoc_STRVAR(release_doc,
              "release(kept, count, cost)\n--\n\n"
              "Take count messages from the left of the deque kept; returns what they have cost, asking cost(message)\n"
-             "unless it is a session frame without fields.");
+             "unless it is a session frame whose fields are numbers and texts.");
 
 static PyMethodDef methods[] = {
     {"prepare", prepare, METH_O, prepare_doc},
