@@ -90,6 +90,30 @@ def backoff_s(least_s: float, most_s: float, failures: int, random: float) -> fl
     return longest * (0.5 + random / 2)
 
 
+class Room:
+    """How much waits in an outbox, and whose it is."""
+
+    def __init__(self, counts: DeliveryCounts, client_share: float) -> None:
+        self.bytes = Shares(client_share)
+        self._events = Shares(client_share)
+        self._counts = counts
+
+    def takes(self, entry: Entry, config: Destination) -> bool:
+        """Whether ``entry`` is within the limits, and within its client's share of them."""
+        return not (
+            self._counts.waiting >= config.pending_max
+            or self.bytes.held + entry.size > config.pending_bytes_max
+            or self._events.is_used_up(entry.client, config.pending_max)
+            or self.bytes.is_used_up(entry.client, config.pending_bytes_max)
+        )
+
+    def count(self, entry: Entry, times: int) -> None:
+        """``times``: 1 when it comes, -1 when it goes."""
+        self._counts.waiting += times
+        self._events.add(entry.client, times)
+        self.bytes.add(entry.client, times * entry.size)
+
+
 class Outbox:
     """``changed`` is called when there may be something to send. ``random``: a number in [0, 1) for each call.
     ``prefix``: of the store's queues for this kind of destination. ``client_share``: as in ``Shares``."""
@@ -118,8 +142,7 @@ class Outbox:
         self._later = later
         self._counts = counts
         self._changed = changed
-        self._events = Shares(client_share)
-        self._bytes = Shares(client_share)
+        self._room = Room(counts, client_share)
         self._fresh: list[Entry] = []
         """Not handed to the store yet: until the end of the turn, or until the store was read."""
         self._lanes = Lanes()
@@ -147,13 +170,10 @@ class Outbox:
     def take(self, lane: str, event: bytes, at_ms: int, client: str = "") -> None:
         """Keep ``event`` until it was told; over the limits, or over the share of ``client``, it is dropped."""
         entry = Entry(lane, event, at_ms, client=client)
-        config = self.config
-        full = self._counts.waiting >= config.pending_max or self._bytes.held + entry.size > config.pending_bytes_max
-        full = full or self._events.is_used_up(client, config.pending_max)
-        if full or self._bytes.is_used_up(client, config.pending_bytes_max):
+        if not self._room.takes(entry, self.config):
             self._counts.dropped["full"] += 1
             return
-        self._count(entry, 1)
+        self._room.count(entry, 1)
         self._fresh.append(entry)
         if self._loaded and not self._submitting:
             self._submitting = True
@@ -198,7 +218,7 @@ class Outbox:
         damaged = []
         for item in items:
             entry = Entry(item.ordering_key, _event_of(item), item.at_ms, item.number, item.deliveries)
-            self._count(entry, 1)
+            self._room.count(entry, 1)
             if entry.event:
                 self._lanes.append(entry)
             else:
@@ -310,13 +330,8 @@ class Outbox:
                 name=self._label, count=len(errors), error=str(errors[0]),
             )  # fmt: skip
 
-    def _count(self, entry: Entry, times: int) -> None:
-        self._counts.waiting += times
-        self._events.add(entry.client, times)
-        self._bytes.add(entry.client, times * entry.size)
-
     def _forget(self, entry: Entry, why: str) -> None:
-        self._count(entry, -1)
+        self._room.count(entry, -1)
         if why:
             self._counts.dropped[why] += 1
 

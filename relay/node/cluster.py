@@ -8,6 +8,7 @@ import secrets
 import shutil
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -119,16 +120,6 @@ def open_kept(config: Cluster, directory: Path, incarnation: bytes, reactor: Any
     ageing.clock = reactor
     started = False
 
-    def background(work: Callable[[], Any], done: Callable[[Any, BaseException | None], object]) -> None:
-        def told(success: bool, result: Any) -> None:
-            if success:
-                reactor.callFromThread(done, result, None)
-            else:
-                failure: Failure = result
-                reactor.callFromThread(done, None, failure.value)
-
-        pool.callInThreadWithCallback(told, work)
-
     def start() -> None:
         nonlocal started
         started = True
@@ -153,7 +144,20 @@ def open_kept(config: Cluster, directory: Path, incarnation: bytes, reactor: Any
         else:
             end()
 
-    return Kept(Stores(wal, snapshots, GroupWrite, background), wal.run_once, start, stop)
+    return Kept(Stores(wal, snapshots, GroupWrite, partial(_background, pool, reactor)), wal.run_once, start, stop)
+
+
+def _background(
+    pool: ThreadPool, reactor: Any, work: Callable[[], Any], done: Callable[[Any, BaseException | None], object]
+) -> None:  # Any: the reactor; what the work gives
+    def told(success: bool, result: Any) -> None:
+        if success:
+            reactor.callFromThread(done, result, None)
+        else:
+            failure: Failure = result
+            reactor.callFromThread(done, None, failure.value)
+
+    pool.callInThreadWithCallback(told, work)
 
 
 def _end_fatal(error: BaseException) -> None:

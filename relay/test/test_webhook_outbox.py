@@ -402,4 +402,4 @@ class ModelTests(SynchronousTestCase):
             world.clock.pump([1.0] * 30)
         self.assertEqual(done, taken)
         self.assertEqual((world.counts.waiting, world.kept(), world.counts.dropped), (0, [], {}))
-        self.assertEqual((len(world.outbox._lanes), world.outbox._bytes.held), (0, 0))
+        self.assertEqual((len(world.outbox._lanes), world.outbox._room.bytes.held), (0, 0))
