@@ -60,6 +60,7 @@ class Majula(Section, frozen=True, kw_only=True):
     targets: Annotated[tuple[MajulaTarget, ...], Meta(description="what tunnels of linked nodes may reach")] = ()
     forwards: Annotated[tuple[MajulaForward, ...], Meta(description="tunnels from relay to linked nodes")] = ()
     files: Annotated[MajulaFiles | None, Meta(description="let linked nodes download and upload files")] = None
+    started_max: Annotated[Positive, Meta(description="tunnels that the API may open, or register")] = 64
     streams_max: Annotated[Positive, Meta(description="tunnel connections and file transfers at a time")] = 256
     stream_window_bytes: Annotated[
         Positive, Meta(description="what one of them has under way; keep it within a quarter of `slow.queue_bytes_max`")

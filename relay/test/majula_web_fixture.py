@@ -109,7 +109,8 @@ class WebCase(SynchronousTestCase):
         hub.local.update(self.application.providers())
         self.addCleanup(self.application.stop)
         admission = Admission(Keys(config.api, hub.wheel), lambda: config)
-        routes = Paths(Operations(hub, core.router, desk, self.elections), admission).routes(4096)
+        operations = Operations(hub, core.router, desk, self.elections, lambda: self.fail("there are no links"))
+        routes = Paths(operations, admission).routes(4096)
         routes += SignalingPaths(desk, admission, hub.wall).routes()
         self.door = Door(*self.protocols, site=Site(routes), **listener or {})
         self.door.entrance.gate = core.gate

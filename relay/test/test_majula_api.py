@@ -135,7 +135,7 @@ class Admitted(WebCase):
             (PUB, 401), (f"{PUB}&api_key=publish", 200), (f"{PUB}&api_key=read", 403), (f"{PUB}&api_key=narrow", 403),
             ("/majula/sub?topic=t&api_key=publish", 403), ("/majula/h/ann?api_key=publish", 403),
             ("/majula/h/bob?api_key=narrow", 403), ("/majula/sub?topic=t&api_key=narrow", 403),
-            ("/majula/raft/get?api_key=narrow", 403),
+            ("/majula/raft/get?api_key=narrow", 403), ("/majula/frp?api_key=operate", 403),
         ):  # fmt: skip
             self.assertEqual(self.ask(target, far=True)[0], status, target)
         self.assertEqual(self.said(self.upgrade("/majula/ws/ann", far=True))[0], 401)

@@ -7,6 +7,7 @@ import json
 from base64 import b64decode, b64encode
 from collections.abc import Callable
 from itertools import count
+from pathlib import Path
 from random import Random
 from time import monotonic, time
 from typing import Any
@@ -20,7 +21,8 @@ from twisted.trial.unittest import TestCase
 
 from relay.bench.ports import free_port
 from relay.config import Config, Kcp, Listener, Timing
-from relay.config.majula import Majula, MajulaForward, MajulaTarget
+from relay.config.api import Api
+from relay.config.majula import Majula, MajulaFiles, MajulaForward, MajulaTarget
 from relay.dialects.majula import frames
 from relay.dialects.majula.frames import Frame
 from relay.node.capability import Capabilities
@@ -56,7 +58,8 @@ class ThreeNodes(TestCase):
         """A node, whose seconds pass only in ``until``."""
         majula = Majula(node=name, token=TOKEN, idle_timeout_s=3600, call_timeout_s=3600, **options)
         timing = Timing(drain_s=0, unready_s=0, close_timeout_s=0.2, handshake_timeout_s=600)
-        config = Config(data=self.mktemp(), listeners=listeners, majula=majula, timing=timing)
+        api = Api(this_machine="admin")
+        config = Config(data=self.mktemp(), listeners=listeners, majula=majula, timing=timing, api=api)
         node = Capabilities(config, REACTOR, capabilities(config))
         self.addCleanup(node.stopService)
         self.addCleanup(node.drain)
@@ -102,6 +105,57 @@ class ThreeNodes(TestCase):
         self.assertEqual([each.got for each in visitors], [*sent, b""])
         for visitor in visitors:
             visitor.transport.loseConnection()
+        await self.until(lambda: not any(each[MajulaNode].network.streams.stubs for each in (b, c)))
+
+    async def test_api(self) -> None:
+        """``b`` is asked over HTTP for a tunnel to ``c`` and for a file in each direction."""
+        link, web, port, other = (free_port() for _ in range(4))
+        service = REACTOR.listenTCP(0, Factory.forProtocol(Echo), interface="127.0.0.1")
+        self.addCleanup(service.stopListening)
+        target, data = f"127.0.0.1:{service.getHost().port}", Random(1).randbytes(300_000)
+        here, there = (Path(self.mktemp()) for _ in range(2))
+        c = self.start(
+            "c", Listener(address=f"tcp:{link}:interface=127.0.0.1", protocols=("majula",)),
+            targets=(MajulaTarget(address=target),), files=MajulaFiles(folder=str(there), write=True),
+        )  # fmt: skip
+        b = self.start(
+            "b", Listener(address=f"tcp:{web}:interface=127.0.0.1", protocols=("majula", "http")), started_max=1,
+            peers=(f"tcp://127.0.0.1:{link}",), files=MajulaFiles(folder=str(here), write=True),
+        )  # fmt: skip
+        await self.until(lambda: all(len(each[Core].hub.sessions) >= 2 for each in (b, c)), b, c)
+
+        async def visit(at: int, sent: bytes) -> Any:  # Any: with its transport
+            visitor: Any = await connectProtocol(TCP4ClientEndpoint(REACTOR, "127.0.0.1", at), Visitor())
+            visitor.transport.write(sent)
+            return visitor
+
+        async def ask(query: str, words: str) -> None:
+            head = f"GET /majula/{query}&remote_node=c HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
+            visitor = await visit(web, head.encode())
+            await self.until(lambda: visitor.over)
+            self.assertIn(words, visitor.got.decode())
+
+        (here / "one").write_bytes(data)
+        await ask("upload?local_path=one&remote_path=two", "upload dispatched")
+        await self.until((there / "two").exists)
+        await ask("download?local_path=three&remote_path=two", "download dispatched")
+        await self.until((here / "three").exists)
+        self.assertEqual((here / "three").read_bytes(), data)
+        for query, words in (
+            ("upload?local_path=none&remote_path=x", "No such file"), ("upload?local_path=../x&remote_path=x", " 400 "),
+            ("frp?local_addr=a..b:1&remote_addr=x", "an IP address"),
+            ("download?local_path=one&remote_path=two", "no file is replaced"),
+            (f"frp?local_addr=127.0.0.1:{web}&remote_addr={target}", "in use"),
+            *[(f"frp?local_addr=127.0.0.1:{port}&remote_addr={target}", "Dynamic FRP listener started")] * 2,
+            (f"frp?local_addr=127.0.0.1:{other}&remote_addr={target}", "majula.started_max"),
+        ):  # fmt: skip
+            await ask(query, words)
+        starts, said = b[MajulaNode].starts, {"local_addr": f"127.0.0.1:{port}", "remote_addr": target}
+        await starts.carry_out("frp/register", said | {"remote_node": "c", "code": "echo"})
+        self.assertEqual((await starts.carry_out("frp/start", {"code": "echo"}))["status"], "ok")
+        visitor = await visit(port, b"hello")
+        await self.until(lambda: visitor.got == b"hello")
+        visitor.transport.loseConnection()
         await self.until(lambda: not any(each[MajulaNode].network.streams.stubs for each in (b, c)))
 
 

@@ -31,7 +31,8 @@ def imported(old: Old) -> Json:
         port = old.take(f"majula_servers.{each}.port", 0)
         listeners.append({"name": f"api-{port}", "address": f"tcp:{port}", "protocols": ["majula", "http"]})
     old.notes.append(f"majula_servers: {KEY_NOTE}")
-    old.notes.append("majula_servers: pages of other origins need `websocket.origins`; /frp and /map are not served")
+    old.notes.append("majula_servers: pages of other origins need `websocket.origins`; /frp needs the role admin")
+    old.notes.append("channels: linked nodes reach only the addresses and files of `majula.targets` and `majula.files`")
     old.drop("signaling_server", "relay asks no signaling server for links; it dials `majula.peers`")
     old.drop("raft", "groups are keys of relay's cluster, which needs a section `cluster`; their data are not taken")
     return {"listeners": listeners, "majula": {"node": node, "token": token, **options}, **KEYED}

@@ -6,8 +6,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred, DeferredList
-from twisted.internet.error import CannotListenError
-from twisted.internet.interfaces import IListeningPort
 from twisted.internet.threads import deferToThreadPool
 from twisted.python.threadpool import ThreadPool
 
@@ -15,14 +13,13 @@ from relay.client.options import ClientOptions
 from relay.client.tx import TwistedRuntime
 from relay.config import Config, Listener
 from relay.dialects.table import MAJULA
-from relay.errors import ConfigError
+from relay.errors import ConfigError, RelayError
 from relay.node.capability import Capabilities, Capability
 from relay.node.clients import Clients
 from relay.node.core import Core
-from relay.node.majula.check import host_and_port
 from relay.node.majula.connections import Dialler
 from relay.node.majula.home import Home
-from relay.node.majula.tunnels import Forwarding
+from relay.node.majula.starts import Starts
 from relay.node.tunnels.capability import Tunneling
 from relay.protocols.entrance import Entrance
 
@@ -48,7 +45,7 @@ class MajulaNode(Capability):
         in_thread = partial(deferToThreadPool, node.reactor, self._threads)
         self._home = Home(options, core.hub, self._entrance, self._tunnel, in_thread)
         self.network = self._home.network
-        self._ports: list[IListeningPort] = []
+        self.starts = Starts(self._home, node.reactor, core.hub.wheel)
         runtime = TwistedRuntime(node.reactor, ClientOptions())
         self._diallers = [
             Dialler(self._entrance, runtime, each, options.idle_timeout_s) for each in options.peers
@@ -64,12 +61,10 @@ class MajulaNode(Capability):
         except OSError as error:
             raise ConfigError(f"majula.files.folder: {error.filename}: {error.strerror}") from None
         for index, forward in enumerate(self.network.options.forwards):
-            place, factory = host_and_port(forward.listen), Forwarding(self.network, self._entrance.wheel, forward)
-            assert place is not None
             try:
-                self._ports.append(self._node.reactor.listenTCP(place[1], factory, interface=place[0]))
-            except CannotListenError as error:
-                raise ConfigError(f"majula.forwards[{index}].listen: {forward.listen}: {error.socketError}") from None
+                self.starts.listen(forward)
+            except RelayError as error:
+                raise ConfigError(f"majula.forwards[{index}].listen: {error}") from None
         for each in self._diallers:
             each.dial()
 
@@ -86,8 +81,7 @@ class MajulaNode(Capability):
         """Dial and accept no more, and end the streams; the links are closed with all other connections."""
         for each in self._diallers:
             each.stop()
-        while self._ports:
-            self._ports.pop().stopListening()
+        self.starts.stop()
         for stub in list(self.network.streams.stubs.values()):
             # The other node would take a close for the end of its file.
             stub.reset("the node is stopping", tell=False)

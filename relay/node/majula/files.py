@@ -16,7 +16,7 @@ from twisted.internet.defer import Deferred, DeferredQueue
 
 from relay import errors
 from relay.config.majula import MajulaFiles
-from relay.dialects.majula.streams import Streams, Stub
+from relay.dialects.majula.streams import End, Streams, Stub
 from relay.wire.files import check_file_name
 
 READ_BYTES: Final = 131_072
@@ -93,6 +93,28 @@ class Folder:
             if not end.over:
                 stub.reset("the transfer has failed")
 
+    async def start(
+        self, filename: str, writing: bool, connect: Callable[[End], Stub], made: Callable[[Stub], None]
+    ) -> None:
+        """As ``carry``, over a stream that ``connect`` asks another node for, once the name here is found to fit."""
+        name = filename.removeprefix(f"{self._path}/")
+        check_file_name(name)
+        if writing and not self._options.write:
+            raise errors.Denied("this node takes no files (majula.files.write)")
+        path, end = self._path / name, _File(writing)
+        try:
+            await self._in_thread(self._look if writing else _readable, path)
+            stub = end.stub = connect(end)
+            try:
+                await (self._take if writing else self._send)(path, end, made)
+            finally:
+                if not end.over:
+                    stub.reset("the transfer has failed")
+        except OSError as error:
+            raise errors.Unavailable(f"{name}: {error.strerror}") from None
+        if end.arrived.pending and not writing:
+            raise errors.Unavailable(str(end.arrived.pending[0]) or "the other node has closed the stream early")
+
     async def _send(self, path: Path, end: _File, made: Callable[[Stub], None]) -> None:
         with await self._in_thread(_plain, path) as file:
             made(end.stub)
@@ -145,6 +167,11 @@ def _plain(path: Path) -> BinaryIO:
         os.close(descriptor)
         raise errors.Denied(f"{path.name} is not a plain file")
     return os.fdopen(descriptor, "rb")
+
+
+def _readable(path: Path) -> None:
+    """Raises as ``_plain``."""
+    _plain(path).close()
 
 
 def _keep(file: BinaryIO, part: Path, path: Path) -> None:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
 
 import msgspec
 from twisted.internet.defer import Deferred
@@ -44,7 +44,11 @@ class Openings:
 
     def ask(self, node: str, function: str, params: bytes, answer: Callable[[bytes], None]) -> None:
         """``answer`` gets the result once; as in Majula, that of a failure has the key ``error``."""
-        running = Deferred.fromCoroutine(self._answer(node, function, params, answer))
+        self.keep(self._answer(node, function, params, answer), function)
+
+    def keep(self, work: Coroutine[Any, Any, None], function: str) -> None:  # Any: what it waits for
+        """Let ``work`` go on among those that are ``running``."""
+        running = Deferred.fromCoroutine(work)
         self.running.add(running)
         running.addErrback(lambda failure: log.failure("majula: {function} failed", failure, function=function))
         running.addCallback(lambda _: self.running.discard(running))

@@ -33,17 +33,15 @@ if TYPE_CHECKING:
     from relay.cluster.elections import RaftElections
     from relay.core.hub import Hub
     from relay.core.router import Router
+    from relay.node.majula.starts import Starts
 
 log = Logger()
 
 LEARNERS: Final = "a learner of relay is a node with `voter: false` in cluster.peers: docs/cluster-kv.md"
 PROXY: Final = "paths are mapped to backends by relay's reverse proxy: docs/proxy.md"
-TUNNELS: Final = "ports are opened by majula.forwards (docs/majula.md) or `relay expose` (docs/tunnels.md)"
-FILES: Final = "files are sent by `relay send`: docs/files.md"
 MISSING: Final = {
     **dict.fromkeys(("join_raft_learner", "join_raft_learner_with_fast_sync", "leave_raft_learner"), LEARNERS),
     **dict.fromkeys(("map", "map/start", "map/stop", "map/list"), PROXY),
-    "frp": TUNNELS, "upload": FILES, "download": FILES,
 }  # fmt: skip
 """Paths for which relay has other means."""
 METHODS: Final = {
@@ -54,18 +52,22 @@ METHODS: Final = {
     "LEAVE_RAFT_LEARNER": "leave_raft_learner",
     "REGISTER_NGINX_FRP_AND_RUN": "map/start", "UNREGISTER_NGINX_FRP": "map/stop",
     "UPLOAD_FILE": "upload", "DOWNLOAD_FILE": "download", "START_FRP_LISTENER_WITHOUT_REGISTRATION": "frp",
-    "REGISTER_FRP": "frp", "REGISTER_FRP_WITH_ADDR": "frp", "START_FRP_LISTENER_WITH_REGISTRATION": "frp",
-    "START_FRP_LISTENER_WITH_LOCAL_ADDR": "frp",
+    "REGISTER_FRP": "frp/register", "REGISTER_FRP_WITH_ADDR": "frp/register",
+    "START_FRP_LISTENER_WITH_REGISTRATION": "frp/start", "START_FRP_LISTENER_WITH_LOCAL_ADDR": "frp/start",
 }  # fmt: skip
 """The path that does what a package asks for."""
-BY_PATH: Final = frozenset((*METHODS.values(), *MISSING))
+BY_PATH: Final = frozenset((*METHODS.values(), *MISSING)) - {"frp/register", "frp/start"}
+STREAMS: Final = ("frp", "upload", "download")
 
 
 class Operations:
-    """One per node. ``elections``: as for ``Groups``. All methods raise ``RelayError``."""
+    """One per node. ``elections``: as for ``Groups``; ``starts()``: with a token. All methods raise ``RelayError``."""
 
-    def __init__(self, hub: Hub, router: Router, desk: Desk, elections: Callable[[], RaftElections]) -> None:
+    def __init__(
+        self, hub: Hub, router: Router, desk: Desk, elections: Callable[[], RaftElections], starts: Callable[[], Starts]
+    ) -> None:
         self.hub = hub
+        self._starts = starts
         self._router = router
         self._desk = desk
         self._asking = Asking(hub)
@@ -139,12 +141,17 @@ class Operations:
         if path == "connect_to_node":
             texts(args, "target_node_id")
             raise errors.Unavailable("signaling client not available")
-        if "operate" not in caller.permissions or not caller.may.rule("push").all:
-            raise errors.Denied(f"/majula/{path} needs the role operate for all names: api.keys or api.this_machine")
+        part, _, action = path.partition("/")
+        role = "admin" if part in STREAMS else "operate"  # as for relay's own tunnel.open
+        if role not in caller.permissions or not caller.may.rule("push").all:
+            raise errors.Denied(f"/majula/{part} needs the role {role} for all names: api.keys or api.this_machine")
         caller.check_of_node()
+        if part in STREAMS:
+            said = await self._starts().carry_out(path, args)
+            log.info("{who} from {host}: {path} {said}", who=caller.who, host=caller.address, path=path, said=said)
+            return said
         if "$raft" not in self.hub.doors:
             raise errors.Unsupported(f"/majula/{path} needs a section cluster, if only of one node: docs/cluster-kv.md")
-        part, _, action = path.partition("/")
         return await (self._groups.keys if part == "raft" else self._groups.elect)(action, caller, args)
 
     async def _services(self, caller: Caller, provider: str) -> list[tuple[str, str]]:

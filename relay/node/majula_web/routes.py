@@ -18,6 +18,7 @@ from relay.node.majula_web.signaling import SignalingPaths
 
 if TYPE_CHECKING:
     from relay.cluster.elections import RaftElections
+    from relay.node.majula.starts import Starts
 
 
 class MajulaWeb:
@@ -27,7 +28,7 @@ class MajulaWeb:
         self._node = node
         core = self._core = node[Core]
         self._admission = Admission(node[Administration].api.keys, lambda: node.config)
-        self._operations = Operations(core.hub, core.router, core.desk, self._elections)
+        self._operations = Operations(core.hub, core.router, core.desk, self._elections, self._starts)
 
     def routes(self, listener: Listener, request_bytes_max: int) -> list[Route]:
         """For a ``Site``."""
@@ -44,3 +45,11 @@ class MajulaWeb:
         if self._node.place is not None:
             raise errors.Unsupported("Majula's elections need workers: 1; `$raft.campaign` works with any number")
         return self._node[ClusterMember].elections()
+
+    def _starts(self) -> Starts:
+        from relay.node.majula.capability import MajulaNode
+
+        try:
+            return self._node[MajulaNode].starts
+        except KeyError:
+            raise errors.Unsupported("tunnels and files lead to linked nodes, which need majula.token") from None
