@@ -16,6 +16,7 @@ from zope.interface import implementer
 from relay.core.limits import is_loopback
 from relay.dialects.table import SIGNALING
 from relay.nat.ice.binding import AMPLIFICATION_MAX, Corners, answer_at
+from relay.nat.ice.reflection import reflected
 from relay.nat.ice.stun import Place, is_stun, plain
 from relay.protocols.datagram_port import DatagramPort
 from relay.protocols.datagrams import Address, Batch
@@ -87,8 +88,6 @@ class StunPort(DatagramPort):
     def _reflect(self, datagram: bytes, place: Address) -> None:
         """Majula's question. Its whole answer is too large for a source that may be forged: one without a connection
         gets what fits."""
-        from relay.dialects.majula.signaling import reflected
-
         host, port = plain(place)
         known = is_loopback(host) or self.factory.entrance.addresses.of(host)
         said = reflected(datagram, host, port, None if known else AMPLIFICATION_MAX * len(datagram))

@@ -13,7 +13,8 @@ from relay.config import Config, Listener
 from relay.config.auth import Anonymous, Auth, Permit
 from relay.config.direct import Direct
 from relay.config.majula_web import MajulaSignaling
-from relay.dialects.majula.signaling import NAME, reflected
+from relay.dialects.majula.signaling import NAME
+from relay.nat.ice.reflection import reflected
 from relay.node.check import problems
 from relay.protocols.stun import StunPort
 from relay.test.majula_web_fixture import Socket, WebCase

@@ -7,7 +7,7 @@
                                               $direct.end
 
 So an answer reaches the node that has asked and no other, and ``from`` is the id that was registered, whatever a node
-writes there. ``reflected`` is the server's part over UDP.
+writes there. The part over UDP is ``relay.nat.ice.reflection``.
 """
 
 from __future__ import annotations
@@ -41,8 +41,6 @@ NOT_FOUND: Final = "target node not found"
 HEARTBEAT: Final = 1
 REGISTERED: Final = 2
 """The seqs of the pings by which these are answered in their turn."""
-QUESTION_BYTES_MAX: Final = 1024
-"""Of a datagram; Majula's server reads no more."""
 
 Text = Annotated[str, Meta(max_length=255)]
 
@@ -74,13 +72,6 @@ class _Response(_Info):
     public_addr: Text = ""
     success: bool = False
     error_msg: Annotated[str, Meta(max_length=1024)] = ""
-
-
-class _Question(msgspec.Struct, forbid_unknown_fields=True):
-    """An answer is none: by a forged source two servers could be made to answer each other for ever."""
-
-    node_id: Text
-    port: Annotated[int, Meta(ge=0, le=65_535)] = 0
 
 
 @attrs.define
@@ -299,24 +290,3 @@ class Signaling(Machine):
 def moment(unix_s: float) -> datetime:
     """What JSON has as RFC 3339."""
     return datetime.fromtimestamp(unix_s, UTC)
-
-
-def reflected(question: bytes, host: str, port: int, bytes_max: int | None) -> bytes | None:
-    """The answer to a datagram from ``host`` and ``port``; None: it is no question. Of its keys the last are left out
-    until it fits into ``bytes_max``."""
-    if len(question) > QUESTION_BYTES_MAX:
-        return None
-    try:
-        asked = msgspec.json.decode(question, type=_Question)
-    except UNREADABLE:
-        return None
-    said = {
-        "success": True, "public_addr": f"[{host}]:{port}" if ":" in host else f"{host}:{port}", "public_port": port,
-        "public_ip": host, "node_id": asked.node_id, "local_port": asked.port, "error_message": "",
-    }  # fmt: skip
-    while "public_addr" in said:
-        answer = msgspec.json.encode(said)
-        if bytes_max is None or len(answer) <= bytes_max:
-            return answer
-        said.popitem()
-    return None
