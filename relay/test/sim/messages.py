@@ -10,9 +10,10 @@ die.
     SlowCluster: the production code of cores and exchanges on one fake clock; no socket, thread or random of its own
 
 What must hold all the time: a publisher's messages arrive in its order and never twice, only at who subscribed; a
-request has one answer; all that also of sessions that move. When all links stand again and it is quiet: every node
-knows what the others have; a device has one session; who is subscribed, online or provides is reached from every node;
-nobody waits for anything. Beside that the invariants of ``slow_links`` hold.
+request has one answer; nobody is called absent who is at the caller's node; all that also of sessions that move. When
+all links stand again and it is quiet: every node knows what the others have; a device has one session; who is
+subscribed, online or provides is reached from every node; nobody waits for anything. Beside that the invariants of
+``slow_links`` hold.
 
 A fault often repairs what the one before has broken. So a run is several rounds, each with a few kinds of faults and
 judged at its end. In some rounds faults strike the two nodes that a client has just made to talk (``mishap``).
@@ -33,12 +34,11 @@ from typing import Any, Final
 import msgspec
 
 from relay.config import Config, Limits, Timing
-from relay.test.core_fixture import Guest
 from relay.test.sim import link_invariants, move_invariants
+from relay.test.sim.message_client import Client, matches
 from relay.test.sim.seeds import main
 from relay.test.sim.slow_links import SlowCluster
 from relay.wire import kinds
-from relay.wire.handshake import Resume, Welcome, read
 from relay.wire.message import Message
 from relay.wire.remote import OPERATE, Target
 
@@ -50,7 +50,6 @@ TICK_S: Final = 0.025
 CLIENTS_MAX: Final = 12
 CHANNELS: Final = ("a", "b", "c.1", "c.2")
 PATTERNS: Final = ("c.*", "**")
-ANSWERS: Final = (kinds.REPLY, kinds.ERROR)
 QUIET_S: Final = 14.0
 """Longer than a node that is away is remembered, and than a session waits for its client."""
 MISHAP_S: Final = (0.0, 0.025, 0.05, 0.1, 0.2, 0.4)
@@ -59,110 +58,6 @@ BLINK_S: Final = (0.0, 0.05, 0.4)
 MEET_S: Final = 1.2
 """Longer than between two signs of life."""
 CONFIG: Final = Config(timing=Timing(resume_window_s=5.0), limits=Limits(provider_grace_s=1.0))
-
-
-class Client:
-    """One client: what it asked for, and what it got."""
-
-    def __init__(self, world: World, node: int, user: str, device: str) -> None:
-        self.world = world
-        self.node = node
-        self.user = user
-        self.guest = Guest(world.cluster.cores[node])
-        self.wanted: set[str] = set()  # subscribed, or about to be
-        self.open: dict[int, str] = {}  # requests without an answer
-        self.watched: dict[str, set[str]] = {}  # who is in a channel, by the list and all changes behind it
-        self.heard: dict[tuple[str, str], int] = {}  # the last number of each publisher and channel
-        self.published: Counter[str] = Counter()
-        self.provides = False
-        self.owed: list[tuple[float, Message]] = []  # pulls, with when it answers them
-        self.device = device
-        self.welcome: Welcome | None = None
-        self.received = 0
-        self.hello()
-
-    def hello(self, resume: Resume | None = None) -> None:
-        """The first frame of a connection."""
-        more = {} if resume is None else {"resume": resume}
-        said = {"user": self.user, "device": self.device, "features": ["resume"], **more}
-        self.guest.send(kinds.HELLO, "", said, seq=0)
-
-    def move(self, node: int) -> None:
-        """The connection breaks, and the client comes back at ``node``."""
-        assert self.welcome is not None
-        self.take()
-        self.guest.vanish()
-        seq = self.guest.seq
-        self.guest, self.node = Guest(self.world.cluster.cores[node]), node
-        self.guest.seq = seq
-        self.hello(Resume(self.welcome.session, self.welcome.secret, self.received))
-
-    def welcomed(self, message: Message) -> None:
-        """It goes on, or begins anew."""
-        welcome = read(message, Welcome)
-        if not welcome.resumed:
-            if self.welcome is not None:
-                self.world.counts["lost"] += 1
-            self.received = 0
-            self.wanted.clear()
-            self.open.clear()
-            self.watched.clear()
-            self.owed.clear()
-            self.provides = False
-        elif self.welcome is not None:
-            self.world.counts["moved"] += 1
-            if self.world.dice.random() < self.world.unlucky / 2:
-                self.world.cluster.clock.callLater(0, self.world.move, self)
-            welcome = msgspec.structs.replace(welcome, secret=self.welcome.secret)
-        self.welcome = welcome
-
-    @property
-    def here(self) -> bool:
-        """Whether it was welcomed and is connected."""
-        return self.guest.connection.session is not None and self.guest.peer.closed is None
-
-    def ask(self, kind: int, name: str = "", body: object = None, **more: Any) -> None:
-        """A request."""
-        seq = self.guest.send(kind, name, body, **more)
-        self.open[seq] = f"{kinds.KINDS[kind]} {name}"
-
-    def take(self) -> None:
-        """What came: checked, and pulls answered."""
-        if not (self.guest.got or self.owed):
-            return
-        got, now_s = self.guest.got[:], self.world.cluster.clock.seconds()
-        self.guest.got.clear()
-        for message in got:
-            if message.kind == kinds.WELCOME:
-                self.welcomed(message)
-            self.received += message.kind >= kinds.SESSION_KIND_MIN or message.get(kinds.SKIPPED, 0)
-            if message.kind in ANSWERS and message.seq and not message.flags & kinds.MORE:
-                self.world.check(message.seq in self.open, f"{self.user}: a second answer to {message.seq}")
-                asked = self.open.pop(message.seq, "")
-                if asked.startswith("subscribe") and message.codec == kinds.JSON and b'"presence"' in message.body:
-                    listed = msgspec.json.decode(message.body)["presence"]
-                    self.watched[asked.split()[1]] = {each.get("id", each["session"]) for each in listed}
-            elif message.kind in (kinds.JOINED, kinds.LEFT) and message.name in self.watched:
-                member = msgspec.json.decode(message.body)
-                change = set.add if message.kind == kinds.JOINED else set.discard
-                change(self.watched[message.name], member.get("id", member["session"]))
-            elif message.kind == kinds.EVENT:
-                self._event(message)
-            elif message.kind == kinds.PULL:
-                self.owed.append((now_s + self.world.dice.choice((0, 0, 0.3, 2.0)), message))
-        for each in [each for each in self.owed if each[0] <= now_s]:
-            if self.here:
-                self.owed.remove(each)
-                self.guest.send(kinds.REPLY, "", each[1].body, seq=each[1].seq)
-
-    def _event(self, event: Message) -> None:
-        matching = any(_matches(wanted, event.name) for wanted in self.wanted)
-        self.world.check(matching, f"{self.user} got {event.name}, and wants {self.wanted}")
-        publisher, number = msgspec.json.decode(event.body)
-        key = (publisher, event.name)
-        last = self.heard.get(key, 0)
-        self.world.check(number > last, f"{self.user} got {number} of {publisher} in {event.name} behind {last}")
-        self.heard[key] = number
 
 
 class World:
@@ -181,7 +76,7 @@ class World:
         self.steps: tuple[tuple[int, Callable[[], object]], ...] = (
             (10, self.connect), (3, self.leave), (2, self.vanish), (12, self.move), (14, self.subscribe),
             (5, self.unsubscribe), (20, self.publish), (5, self.push), (6, self.provide), (10, self.pull),
-            (4, self.twins), (1, self.operate),
+            (4, self.twins), (1, self.operate), (5, self.call),
         )  # fmt: skip
         self.faults: tuple[tuple[int, Callable[[], object]], ...] = (
             (5, self.cut), (8, self.blink), (5, self.stop_link), (5, self.dial), (4, self.mend), (2, self.cut_off),
@@ -321,6 +216,17 @@ class World:
         client = self.anybody()
         if client is not None:
             client.ask(kinds.PULL, "add", [], deadline_ms=3000)
+
+    def call(self) -> None:
+        """One calls a user, whose device may be about to connect anew beside it, and looks for the answer often."""
+        client, other = self.anybody(), self.anybody()
+        if client is None or other is None:
+            return
+        if other.node != client.node and self.dice.random() < 0.5:
+            self.clients.append(Client(self, client.node, other.user, other.device))
+            self.pass_time(self.dice.choice(MISHAP_S[:4]))
+        if client.here:
+            client.call(other.user, lambda: self.pass_time(TICK_S))
 
     def operate(self) -> None:
         """A node asks another for something that is answered at once, as operators do."""
@@ -469,7 +375,7 @@ def _reaches(world: World, node: int, truth: dict[str, set[str]]) -> None:
     """From ``node`` everybody is reached, and seen."""
     asker = world.cluster.guest(node, "judge")
     for name in CHANNELS:
-        members = set().union(*(found for wanted, found in truth.items() if _matches(wanted, name)))
+        members = set().union(*(found for wanted, found in truth.items() if matches(wanted, name)))
         body = [f"judge{node} {world.cluster.clock.seconds()}", 1]
         seqs = [asker.send(kinds.PUBLISH, name, body), asker.send(kinds.PRESENCE, name)]
         world.pass_time(TICK_S)
@@ -481,10 +387,6 @@ def _reaches(world: World, node: int, truth: dict[str, set[str]]) -> None:
         listed = {each["session"] for each in msgspec.json.decode(asker.answer(seqs[1]).body)["members"]}
         world.check(listed == truth[name], f"{name} from {node}: {listed} there, {truth[name]} subscribed")
     asker.send(kinds.GOODBYE, "", {"reason": kinds.NORMAL, "name": "normal"}, seq=0)
-
-
-def _matches(wanted: str, name: str) -> bool:
-    return wanted in (name, "**") or (wanted == "c.*" and name.startswith("c."))
 
 
 if __name__ == "__main__":

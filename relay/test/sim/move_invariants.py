@@ -138,8 +138,8 @@ class MoveInvariants:
         if leaving.gone and move.before is None:
             move.before = departing
             self._gone.append((old, leaving))
-            if leaving.session in old.comparing:
-                return "it has left before it was told which members differ"
+        if leaving._ticket and leaving.session in old.comparing:
+            return "it leaves before it was told which members differ"
         if leaving.arrived:
             return "it is taken for arrived"
         session = arriving._session

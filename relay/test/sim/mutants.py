@@ -41,8 +41,8 @@ run()
 """
 
 OF_MESSAGES: Final = (
-    "clock.py", "link_invariants.py", "messages.py", "move_invariants.py", "moves.py", "queue_links.py", "queues.py",
-    "slots.py", "slow_links.py", "travellers.py", "worlds.py",
+    "clock.py", "link_invariants.py", "message_client.py", "messages.py", "move_invariants.py", "moves.py",
+    "queue_links.py", "queues.py", "slots.py", "slow_links.py", "travellers.py", "worlds.py",
 )  # fmt: skip
 """The simulations with clients of messages; the other modules are the simulator of groups, but for …"""
 APART: Final = ("mutants.py", "command.py", "seeds.py")

@@ -1,0 +1,147 @@
+"""A client of ``relay.test.sim.messages``: it checks what it gets, and begins anew when its session is lost."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from relay import errors
+from relay.test.core_fixture import Guest
+from relay.wire import kinds
+from relay.wire.handshake import Resume, Welcome, read
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.test.sim.messages import World
+
+LOOKS: Final = 8
+"""For the answer to a call: as long as the slowest link takes there and back."""
+ANSWERS: Final = (kinds.REPLY, kinds.ERROR)
+
+
+class Client:
+    """One client: what it asked for, and what it got."""
+
+    def __init__(self, world: World, node: int, user: str, device: str) -> None:
+        self.world = world
+        self.node = node
+        self.user = user
+        self.guest = Guest(world.cluster.cores[node])
+        self.wanted: set[str] = set()  # subscribed, or about to be
+        self.open: dict[int, str] = {}  # requests without an answer
+        self.watched: dict[str, set[str]] = {}  # who is in a channel, by the list and all changes behind it
+        self.heard: dict[tuple[str, str], int] = {}  # the last number of each publisher and channel
+        self.published: Counter[str] = Counter()
+        self.absent = 0  # the last request that has found nobody
+        self.provides = False
+        self.owed: list[tuple[float, Message]] = []  # pulls, with when it answers them
+        self.device = device
+        self.welcome: Welcome | None = None
+        self.received = 0
+        self.hello()
+
+    def hello(self, resume: Resume | None = None) -> None:
+        """The first frame of a connection."""
+        more = {} if resume is None else {"resume": resume}
+        said = {"user": self.user, "device": self.device, "features": ["resume"], **more}
+        self.guest.send(kinds.HELLO, "", said, seq=0)
+
+    def move(self, node: int) -> None:
+        """The connection breaks, and the client comes back at ``node``."""
+        assert self.welcome is not None
+        self.take()
+        self.guest.vanish()
+        seq = self.guest.seq
+        self.guest, self.node = Guest(self.world.cluster.cores[node]), node
+        self.guest.seq = seq
+        self.hello(Resume(self.welcome.session, self.welcome.secret, self.received))
+
+    def welcomed(self, message: Message) -> None:
+        """It goes on, or begins anew."""
+        welcome = read(message, Welcome)
+        if not welcome.resumed:
+            if self.welcome is not None:
+                self.world.counts["lost"] += 1
+            self.received = 0
+            self.wanted.clear()
+            self.open.clear()
+            self.watched.clear()
+            self.owed.clear()
+            self.provides = False
+        elif self.welcome is not None:
+            self.world.counts["moved"] += 1
+            if self.world.dice.random() < self.world.unlucky / 2:
+                self.world.cluster.clock.callLater(0, self.world.move, self)
+            welcome = msgspec.structs.replace(welcome, secret=self.welcome.secret)
+        self.welcome = welcome
+
+    @property
+    def here(self) -> bool:
+        """Whether it was welcomed and is connected."""
+        return self.guest.connection.session is not None and self.guest.peer.closed is None
+
+    def ask(self, kind: int, name: str = "", body: object = None, **more: Any) -> None:
+        """A request."""
+        seq = self.guest.send(kind, name, body, **more)
+        self.open[seq] = f"{kinds.KINDS[kind]} {name}"
+
+    def call(self, user: str, tick: Callable[[], object]) -> None:
+        """Ask ``user``, and look for the answer behind each ``tick()``."""
+        guest = self.guest
+        self.ask(kinds.PULL, "hi", [], user=user, deadline_ms=3000)
+        seq, sessions = guest.seq, guest.core.hub.sessions
+        for _ in range(LOOKS):
+            if seq not in self.open or guest.got or guest is not self.guest:
+                return
+            there = [each for each in sessions.values() if each.user == user and each.moving is None]
+            tick()
+            if self.absent == seq and guest is self.guest:
+                self.world.check(not any(each.id in sessions for each in there), f"{user} is here, and called absent")
+
+    def take(self) -> None:
+        """What came: checked, and pulls answered."""
+        if not (self.guest.got or self.owed):
+            return
+        got, now_s = self.guest.got[:], self.world.cluster.clock.seconds()
+        self.guest.got.clear()
+        for message in got:
+            if message.kind == kinds.WELCOME:
+                self.welcomed(message)
+            self.received += message.kind >= kinds.SESSION_KIND_MIN or message.get(kinds.SKIPPED, 0)
+            if message.kind in ANSWERS and message.seq and not message.flags & kinds.MORE:
+                self.world.check(message.seq in self.open, f"{self.user}: a second answer to {message.seq}")
+                if message.get(kinds.ERROR_CODE) == errors.NoReceiver.code:
+                    self.absent = message.seq
+                asked = self.open.pop(message.seq, "")
+                if asked.startswith("subscribe") and message.codec == kinds.JSON and b'"presence"' in message.body:
+                    listed = msgspec.json.decode(message.body)["presence"]
+                    self.watched[asked.split()[1]] = {each.get("id", each["session"]) for each in listed}
+            elif message.kind in (kinds.JOINED, kinds.LEFT) and message.name in self.watched:
+                member = msgspec.json.decode(message.body)
+                change = set.add if message.kind == kinds.JOINED else set.discard
+                change(self.watched[message.name], member.get("id", member["session"]))
+            elif message.kind == kinds.EVENT:
+                self._event(message)
+            elif message.kind == kinds.PULL:
+                self.owed.append((now_s + self.world.dice.choice((0, 0, 0.3, 2.0)), message))
+        for each in [each for each in self.owed if each[0] <= now_s]:
+            if self.here:
+                self.owed.remove(each)
+                self.guest.send(kinds.REPLY, "", each[1].body, seq=each[1].seq)
+
+    def _event(self, event: Message) -> None:
+        matching = any(matches(wanted, event.name) for wanted in self.wanted)
+        self.world.check(matching, f"{self.user} got {event.name}, and wants {self.wanted}")
+        publisher, number = msgspec.json.decode(event.body)
+        key = (publisher, event.name)
+        last = self.heard.get(key, 0)
+        self.world.check(number > last, f"{self.user} got {number} of {publisher} in {event.name} behind {last}")
+        self.heard[key] = number
+
+
+def matches(wanted: str, name: str) -> bool:
+    """Whether a subscription is for the channel ``name``."""
+    return wanted in (name, "**") or (wanted == "c.*" and name.startswith("c."))
