@@ -6,6 +6,7 @@ most literal segments counts. Handlers in this node (``Hub.local``) stand before
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -73,6 +74,8 @@ class Procedures:
         self.routes = Routes(hub)
         self._hub = hub
         self.random = random
+        self.answering: Counter[Session] = Counter()
+        """How many registrations of a session wait for other nodes."""
 
     # --- asking ---------------------------------------------------------------------------------------------------
 
@@ -316,6 +319,7 @@ class Procedures:
         if self._hub.elsewhere is None:
             self._hub.answer(session, message.seq)
         else:
+            self.answering[session] += 1
             self._hub.elsewhere.when_told(partial(_registered, self, session, message, key_of(name, prefix)))
 
     def revoke(self, session: Session, key: str, why: str) -> bool:
@@ -415,6 +419,9 @@ class Procedures:
 
 def _registered(procedures: Procedures, session: Session, message: Message, key: str) -> None:
     """All nodes know of it: so this one knows of a single provider that has come elsewhere at the same moment."""
+    procedures.answering[session] -= 1
+    if not procedures.answering[session]:
+        del procedures.answering[session]
     hub, registration = session.hub, session.registrations.get(key)
     single = registration is not None and registration.procedure.policy == "single"
     if single and hub.elsewhere is not None and hub.elsewhere.prevails(session.realm.name, key):

@@ -145,6 +145,17 @@ class StalledTests(RaceTestCase):
         self.all.settle(1.0)
         self.assertEqual(self.resumed(guest), [True])
 
+    def test_registers_and_moves(self):
+        """It leaves behind the answer: one that followed it would be lost with the link."""
+        with self.crowd(3):
+            self.eve.send(kinds.SUBSCRIBE, "room")
+            self.ann.guest.send(kinds.REGISTER, "work")
+            self.ann.leave()
+            self.knock(2)
+            self.assertEqual([each.moving for each in self.all.cores[2].hub.sessions.values()], [None])
+        self.all.settle(1.0)
+        self.assertEqual([each.kind for each in self.ann.read()], [kinds.REPLY])
+
     def test_ends_on_its_way(self):
         """Who watches at its new node sees it leave, and who has called it there hears so at once."""
         self.ask(self.ann.guest, kinds.SUBSCRIBE, "room")

@@ -175,6 +175,7 @@ class Leaving:
         if (
             session in router.held
             or session in router.channels.answering
+            or session in router.procedures.answering
             or session in self._moves.comparing
             or (line is not None and line.waiting)
             or any(each.recovery is not None for each in session.subscriptions.values())
