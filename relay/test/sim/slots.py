@@ -6,9 +6,9 @@
           └─▶ faults    a node is killed, started again, cut off, or deaf; a leader hands over; a snapshot is taken
     SlotCluster: the production code over SQLite files, with disks, links and a clock in memory
 
-What must hold all the time: each node tells a channel's publications in order, without gap and once in each of its
-lives; a batch is answered once, with an outcome for each; a node that has caught up shows all that was acknowledged
-before. In two seeds of three, commands are given up sooner than most faults last.
+What must hold all the time: each node tells a channel's publications in order, once in each of its lives, and without
+a gap that it does not report; a batch is answered once, with an outcome for each; a node that has caught up shows all
+that was acknowledged before. In two seeds of three, commands are given up sooner than most faults last.
 
 When all is mended: every node has the same, and stores what it is given; nobody waits;
 what was acknowledged is there, at its place; what was said not to be done is not; nothing is there twice; a key stands
@@ -23,7 +23,7 @@ import shutil
 import sys
 import tempfile
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random
 from typing import Any, Final
@@ -67,6 +67,8 @@ class World:
         self.told: list[tuple[int, dict[str, list[tuple[int, bytes]]]]] = []
         """What each life of a node told."""
         self.number = 0
+        for node in self.cluster.nodes:
+            self.follow(node)
 
     def run(self) -> list[str]:
         """What was violated."""
@@ -126,6 +128,8 @@ class World:
     def read(self) -> None:
         """Some node catches up, and says how far a channel goes."""
         node, channel = self.dice.choice([*self.cluster.nodes]), self.dice.choice(CHANNELS)
+        if not self.cluster.nodes[node].slots.table:
+            return  # it has not heard yet which groups there are
         slot, least = self.cluster.slot(node, channel), self.last[channel]
 
         def found(page: Page) -> None:
@@ -161,7 +165,8 @@ class World:
         """One that is down comes back."""
         down = [node for node in self.cluster.groups.members if node not in self.cluster.nodes]
         if down:
-            self.cluster.start(self.dice.choice(down))
+            self.cluster.start(node := self.dice.choice(down))
+            self.follow(node)
 
     def cut(self) -> None:
         """Two nodes have no link."""
@@ -194,6 +199,15 @@ class World:
     def some_slots(self) -> list[Any]:
         """Groups of a node."""
         return list(self.cluster.nodes[self.dice.choice([*self.cluster.nodes])].slots)
+
+    def follow(self, node: int) -> None:
+        """A node that takes over the state of another says so, and tells its channels anew from there."""
+        life = self.cluster.nodes[node]
+
+        def skipped(theirs: Callable[[str, str], bool]) -> None:
+            self.told.append((node, {each: life.told.pop(each, []) for each in CHANNELS if theirs("r", each)}))
+
+        life.slots.on_skipped.append(skipped)
 
     def remember(self, node: int) -> None:
         """What this life of a node has told."""
