@@ -165,6 +165,12 @@ class Requests:
         if not node or not self._nodes.ask(node, asked.realm, asked.ask, asked.message):
             self._failed(number, errors.Unavailable("no node of the cluster leads the queue now"))
 
+    def send_waiting(self, consuming: Consuming) -> None:
+        """It consumes somewhere again, or has ended."""
+        waiting, consuming.waiting = consuming.waiting, []
+        for each in waiting:
+            self.send(each)
+
     def take(self, answer: Message) -> None:
         """A node that leads queues has an answer."""
         number = answer.seq

@@ -148,12 +148,7 @@ class QueueClients:
         consumers.pop(consuming.consume.name, None)
         if not consumers:
             self.sessions.pop(consuming.session, None)
-        self._go_on(consuming)
-
-    def _go_on(self, consuming: Consuming) -> None:
-        waiting, consuming.waiting = consuming.waiting, []
-        for each in waiting:
-            self.requests.send(each)
+        self.requests.send_waiting(consuming)
 
     def push(self, session: Session, message: Message, queue: str) -> None:
         """Store a push in the queue of that stored name; the answer follows."""
@@ -226,7 +221,7 @@ class QueueClients:
             return
         else:
             self._forget(consuming)
-        self._go_on(consuming)
+        self.requests.send_waiting(consuming)
 
     def told(self, node: int, session_id: str, message: Message) -> None:
         """``node``, which leads queues, has an answer, or a message for a consumer."""

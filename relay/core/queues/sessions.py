@@ -110,7 +110,7 @@ class QueueSessions:
 
     def consume(self, session: Session, message: Message) -> None:
         """Take messages from a queue; again: with other credits and lease."""
-        self._begin(self._enter(session, message), message.seq)
+        _begin(self._hub, self._enter(session, message), message.seq)
 
     def consume_anew(
         self, session: Session, message: Message, held: Sequence[int], refuse: Callable[[errors.RelayError], object]
@@ -136,7 +136,7 @@ class QueueSessions:
                     consumer.drop(number)
                 else:
                     self._desk.outcomes.release(consumer, number)
-            self._begin(consumer, message.seq)
+            _begin(self._hub, consumer, message.seq)
 
         read_claimed(queue, leased)
 
@@ -172,12 +172,6 @@ class QueueSessions:
             consumer.forgive()
             consumer.credits, consumer.lease_s, consumer.stopped = credits, lease_s, False
         return consumer
-
-    def _begin(self, consumer: SessionConsumer, seq: int) -> None:
-        consumer.queue.join(consumer)  # first: a node's own sessions speak again within the answer
-        fields = {kinds.CREDITS: consumer.credits, kinds.LEASE_MS: int(consumer.lease_s * 1000)}
-        self._hub.answer(consumer.session, seq, fields)
-        consumer.queue.run()
 
     def unconsume(self, session: Session, message: Message) -> None:
         """Take no more."""
@@ -232,28 +226,16 @@ class QueueSessions:
 
     def renew(self, session: Session, message: Message) -> None:
         """It is still at work on these."""
-        offsets = self._offsets(message, read(message, Settlement))
+        offsets = _offsets(self._hub, message, read(message, Settlement))
         consumer = self.sessions.get(session, _NONE).get(message.name)
         missing = [each for each in offsets if consumer is None or not self._desk.outcomes.extend(consumer, each)]
         if message.seq:
             _answer(self._hub, session, message.seq, missing)
 
-    def _offsets(self, message: Message, wanted: Settlement) -> dict[int, None]:
-        """The messages that a frame speaks of, each once."""
-        offset = message.get(kinds.OFFSET)
-        offsets = dict.fromkeys(wanted.offsets if offset is None else (offset, *wanted.offsets))
-        if not offsets:
-            raise errors.BadBody("give the offset of a message, or offsets in the body")
-        if len(offsets) > self._hub.config.queue_limits.offsets_max:
-            raise errors.LimitExceeded(
-                f"at most {self._hub.config.queue_limits.offsets_max} offsets at once (queue_limits.offsets_max)"
-            )
-        return offsets
-
     def _settle_all(self, session: Session, message: Message, consumer: SessionConsumer) -> None:
         wanted = read(message, Settlement)
         queue, outcomes = consumer.queue, self._desk.outcomes
-        offsets = self._offsets(message, wanted)
+        offsets = _offsets(self._hub, message, wanted)
         delay_s = None if wanted.delay_ms is None else wanted.delay_ms / 1000
         if delay_s is not None and not 0 <= delay_s <= queue.rule.delay_s_max:
             raise errors.BadBody(f"delay_ms must be 0 to {int(queue.rule.delay_s_max * 1000)}")
@@ -305,3 +287,23 @@ def _answer(hub: Hub, session: Session, seq: int, missing: list[int]) -> None:
         session.send(write(kinds.REPLY, {"missing": missing}, seq))
     else:
         hub.answer(session, seq)
+
+
+def _begin(hub: Hub, consumer: SessionConsumer, seq: int) -> None:
+    consumer.queue.join(consumer)  # first: a node's own sessions speak again within the answer
+    fields = {kinds.CREDITS: consumer.credits, kinds.LEASE_MS: int(consumer.lease_s * 1000)}
+    hub.answer(consumer.session, seq, fields)
+    consumer.queue.run()
+
+
+def _offsets(hub: Hub, message: Message, wanted: Settlement) -> dict[int, None]:
+    """The messages that a frame speaks of, each once."""
+    offset = message.get(kinds.OFFSET)
+    offsets = dict.fromkeys(wanted.offsets if offset is None else (offset, *wanted.offsets))
+    if not offsets:
+        raise errors.BadBody("give the offset of a message, or offsets in the body")
+    if len(offsets) > hub.config.queue_limits.offsets_max:
+        raise errors.LimitExceeded(
+            f"at most {hub.config.queue_limits.offsets_max} offsets at once (queue_limits.offsets_max)"
+        )
+    return offsets
