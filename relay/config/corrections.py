@@ -47,10 +47,11 @@ def line_for(name: str, value: object) -> str:
     return "" if "\n" in line or len(line) > LINE_CHARACTERS_MAX else line
 
 
-def corrected_value(path: Path, shape: inspect.Type, value: object) -> str:
-    """The line with the value that was meant at ``path``; '' when nothing near to ``value`` would be right."""
+def corrected_value(path: Path, shape: inspect.Type, value: object, around: object) -> str:
+    """The line with the value that was meant at ``path``; '' when nothing near to ``value`` would be right.
+    ``around``: the section or list that it stands in."""
     name = next((step for step in reversed(path) if isinstance(step, str)), "")
-    if not name or shapes.is_secret(shape) or value is None:
+    if not name or shapes.is_secret(shape):
         return ""
     if name in ("address", "listen") and (address := endpoint_for(value)):
         return line_for(name, address)
@@ -58,6 +59,9 @@ def corrected_value(path: Path, shape: inspect.Type, value: object) -> str:
         return line_for("- address" if len(path) == 2 else "listeners: [{address", address) + "}]" * (len(path) == 1)
     for each in shapes.choices(shape):
         meant = _meant(name, each, value)
+        if meant is not None and isinstance(around, list):
+            items = ((_meant(name, each, item), item) for item in around)
+            return line_for(name, [item if better is None else better for better, item in items])
         if meant is not None:
             return line_for(name, meant)
     return ""

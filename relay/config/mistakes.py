@@ -73,7 +73,7 @@ def explain(
     elif missing := _MISSING.fullmatch(what):
         what = f"{missing[1]} is missing"
     elif shape is not None:
-        line = corrected_value(path, shape, value)
+        line = "" if value is None else corrected_value(path, shape, value, _around(tree, path))
         what = _expected(shape, value) + (f"; write `{line}`" if line else "")
     return f"{source(path)}: {dotted(path)}: {what}" if path else f"{source(path)}: {what}"
 
@@ -101,9 +101,7 @@ def mend(error: msgspec.ValidationError, tree: Any) -> Path:  # Any: as above
         shape = shapes.child(shape, missing[1]) if shape is not None else None
     if not path or shape is None:
         raise LookupError(place["what"])
-    around, last = tree, path[-1]
-    for step in path[:-1]:
-        around = around[step]
+    around, last = _around(tree, path), path[-1]
     outer = shapes.section(shapes.at(path[:-1]) or shapes.root())
     field = shapes.field(outer, last) if outer is not None and isinstance(last, str) else None
     if field is not None and not field.required:
@@ -172,6 +170,13 @@ def _find(tree: Any, place: str) -> tuple[Path, inspect.Type | None, Any]:  # An
         except (KeyError, IndexError, TypeError):
             value = None
     return path, shape, value
+
+
+def _around(tree: Any, path: Path) -> Any:  # Any: as above
+    """The section or list in which the value at ``path`` stands."""
+    for step in path[:-1]:
+        tree = tree[step]
+    return tree
 
 
 def _culprit(values: dict[str, object], shape: inspect.Type | None) -> str:

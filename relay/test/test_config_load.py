@@ -159,6 +159,9 @@ class SentenceTests(ConfigCase):
             ("data: 5", "data: expected text that is not empty, got 5; write `data: '5'`"),
             ("data: 2020-01-01", 'data: expected text that is not empty, got "2020-01-01"'),
             ("addresses: a", 'addresses: expected a list, got "a"; write `addresses: [a]`'),
+            ("due_cluster: {role: gate, address: a, peers: [{id: a, address: a, routes: [1, '60', '61']}]}",
+             "due_cluster.peers[0].routes[1]: expected a whole number of at least -2147483648 and at most 2147483647, "
+             'got "60"; write `routes: [1, 60, 61]`'),
             ("limits: 5", "limits: expected a section of settings, got 5"),
             ("listeners: [{address: a, tls: 5}]", "listeners[0].tls: expected a section of settings or null, got 5"),
             ("listeners:", "listeners: expected a list, got null"),
