@@ -345,7 +345,8 @@ class GateTests(LinkedCase):
         """Those of the allowed networks, so many of them, with a handshake, in the protocol."""
         self.join(allow=("127.0.0.0/8",), links_max=2)
         self.assertIsNone(self.links.buildProtocol(IPv4Address("TCP", "192.0.2.7", 1)))
-        for wrong in (link.write(Request(link.STAT, 1, link.USER)), b"GET / HTTP/1.1\r\n"):
+        long_id = link.write(Request(link.HANDSHAKE, 1, link.NODE, text="n" * 256))
+        for wrong in (link.write(Request(link.STAT, 1, link.USER)), b"GET / HTTP/1.1\r\n", long_id):
             other = self.attached(self.links)
             self.assertIsNone(self.links.buildProtocol(HERE))
             other.feed(wrong)
@@ -432,7 +433,7 @@ class ServerTests(WithServers):
         self.addCleanup(redis.close)
         redis.start().ask("HSET", "due:locate:user:7:node", "game", "a")
         endpoint = HostnameEndpoint(self.reactor, "127.0.0.1", redis.port)
-        locator = Locator(DueLocator(), "relay", endpoint, self.reactor, lambda *_: None)
+        locator = Locator(DueLocator(timeout_s=600), "relay", endpoint, self.reactor, lambda *_: None)
         event = '{"uid":7,"type":%d,"insID":"b","insKind":"node","insName":"game"}'
 
         async def run() -> None:

@@ -8,7 +8,7 @@ bodies of requests.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from struct import Struct
 from struct import error as TooShort  # noqa: N812 - it is a class
 from typing import Final
@@ -79,21 +79,35 @@ class Request(msgspec.Struct, gc=False):
 
 
 class Frames:
-    """Cuts one direction of a link into frames, and leaves out heartbeats."""
+    """Cuts one direction of a link into frames, and leaves out heartbeats. With ``skipped``, one that is too large is
+    passed over and reported to it: due's gates pass on a client's frame of any size."""
 
     def __init__(self, frame_bytes_max: int) -> None:
         self._frame_bytes_max = frame_bytes_max
         self._waiting = bytearray()
+        self._skipping_bytes = 0
+        self.skipped: Callable[[FrameTooLarge], None] | None = None
 
     def receive(self, data: bytes) -> Iterator[bytes]:
         """Those that ``data`` completes, each with a whole head. Raises ``RemoteProtocolError``."""
         waiting = self._waiting
         waiting += data
-        while len(waiting) >= SIZE.size:
+        while True:
+            if self._skipping_bytes:
+                passed = min(self._skipping_bytes, len(waiting))
+                self._skipping_bytes -= passed
+                del waiting[:passed]
+            if len(waiting) < SIZE.size:
+                return
             size = SIZE.size + SIZE.unpack_from(waiting)[0]
             if size > self._frame_bytes_max:
                 most = self._frame_bytes_max
-                raise FrameTooLarge(f"a frame of {size} bytes; at most {most} are allowed (limits.frame_bytes_max)")
+                error = FrameTooLarge(f"a frame of {size} bytes; at most {most} are allowed (limits.frame_bytes_max)")
+                if self.skipped is None:
+                    raise error
+                self.skipped(error)
+                self._skipping_bytes = size
+                continue
             if len(waiting) < size:
                 return
             frame = bytes(waiting[:size])

@@ -31,6 +31,7 @@ log = Logger()
 
 HANDSHAKE_SEQ: Final = 1
 REPLY_BYTES_MAX: Final = 64
+ID_CHARACTERS_MAX: Final = 255
 RETRY_S: Final = 1.0
 """A peer that could not be reached is left alone for so long: else each frame of each client would connect."""
 WARN_S: Final = 10.0
@@ -158,11 +159,12 @@ class Incoming(_Link):
         request = link.read(frame)
         if self.id and request.route != link.HANDSHAKE:
             self._links.served().serve(self, request)
-        elif not self.id and request.route == link.HANDSHAKE and request.text:
+        elif not self.id and request.route == link.HANDSHAKE and 0 < len(request.text) <= ID_CHARACTERS_MAX:
             self.kind, self.id = request.kind, request.text
+            self._frames.skipped = lambda error: self._links.warn("large", f"dropped, from {self.id!r}: {error}")
             self.answer(request, link.OK)
         else:
-            raise RemoteProtocolError("a link begins with one handshake that has an id")
+            raise RemoteProtocolError(f"a link begins with one handshake; an id has 1-{ID_CHARACTERS_MAX} characters")
 
     def _look(self) -> None:
         links = self._links
@@ -229,12 +231,11 @@ class Outgoing(protocol.Factory):
             connecting.addTimeout(links.section.connect_s, links.clock).addCallbacks(self._greeted, self._failed)
 
     def close(self) -> None:
-        """Behind what was written."""
+        """Behind what was written, if the instance takes that within ``connect_s``."""
         if self._connecting is not None:
             self._connecting.cancel()
         if self._open is not None:
-            self._open.transport.unregisterProducer()
-            self._open.transport.loseConnection()
+            self._open.close()
 
     def _greeted(self, asking: _Asking) -> None:
         self._connecting, self._open = None, asking
@@ -267,6 +268,13 @@ class _Asking(_Link):
         self._lost = lost
         self._beats = LoopingCall(self._beat)
         self._beats.clock = links.clock
+        self._deadline: IDelayedCall | None = None
+
+    def close(self) -> None:
+        links = self._links
+        self._deadline = links.clock.callLater(links.section.connect_s, self.transport.abortConnection)
+        self.transport.unregisterProducer()
+        self.transport.loseConnection()
 
     def take(self, frame: bytes) -> None:
         if self.greeted.called or frame != link.reply(self._links.own, link.OK):
@@ -284,6 +292,8 @@ class _Asking(_Link):
 
     def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
         self._beats.stop()
+        if self._deadline is not None and self._deadline.active():
+            self._deadline.cancel()
         self._lost(self)
         if not self.greeted.called:
             self.greeted.errback(reason)

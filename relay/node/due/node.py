@@ -82,10 +82,12 @@ class Guests:
         if source.kind != link.GATE or request.route not in (link.TRIGGER, link.DELIVER):
             raise errors.Unsupported("as a node, relay takes the events and frames of gates only")
         key = (source.id, request.target)
-        if request.route == link.TRIGGER and request.kind == link.DISCONNECTED:
+        if request.route == link.TRIGGER and request.kind in (link.CONNECTED, link.DISCONNECTED):
+            # A gate that has started again counts its cids anew, maybe before its old links are found dead.
             if key in self._guests:
                 self._guests.pop(key).gone()
-            return
+            if request.kind == link.DISCONNECTED:
+                return
         if request.route == link.DELIVER and not self._form.is_data(request.frame):
             raise errors.BadBody("the frame does not fit due_cluster.clients")
         guest = self._guests.get(key)
