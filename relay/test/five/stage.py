@@ -18,11 +18,15 @@ import jwt
 from relay.bench.ports import free_port
 from relay.client.aio import connect
 from relay.client.events import Event
+from relay.client.options import ClientOptions
 from relay.test.five import pipes
 from relay.test.five.pipes import HOST, Pipe
 from relay.test.token_fixture import SECRET
 
 API_KEY: Final = "the-key-of-the-back-ends-in-this-test"
+SCENARIO_S: Final = 120.0
+PATIENCE_S: Final = 600.0
+"""For the time-outs of node and clients that no scenario is about: a machine that stalls must not reach them."""
 BELOW: Final[dict[str, dict[str, Any]]] = {
     "UDP": {"transport": "udp"},
     "QUIC": {"transport": "quic"},
@@ -122,7 +126,8 @@ class Stage(contextlib.AsyncExitStack):
 
     async def own(self, user: str = "") -> Any:
         """relay's Python client."""
-        return await self.enter_async_context(await connect(self.url, user=user or self.name()))
+        options = ClientOptions(connect_timeout_s=PATIENCE_S, request_timeout_s=PATIENCE_S, close_timeout_s=SCENARIO_S)
+        return await self.enter_async_context(await connect(self.url, user=user or self.name(), options=options))
 
     async def provider(self, name: str, answer: Callable[[Event], Any] = lambda pull: pull.body[::-1]) -> Any:
         """relay's client provides a procedure, which reverses bodies; a queue of what it gets."""

@@ -30,7 +30,7 @@ from relay.test.five import (
     with_teleport,
 )
 from relay.test.five.pipes import HOST
-from relay.test.five.stage import API_KEY, Row, Stage
+from relay.test.five.stage import API_KEY, PATIENCE_S, SCENARIO_S, Row, Stage
 from relay.test.interop import build, go, go_version
 from relay.test.node_process import NodeProcess
 from relay.test.token_fixture import SECRET
@@ -42,7 +42,6 @@ ROWS: Final = [
 """Those of the one node that need no Go."""
 SECOND_ROWS: Final = [*with_due_cluster.GATE_ROWS, *with_majula_api.CLUSTER_ROWS]
 """Those of a second node: it is a gate among those of due where the first is a node, and a cluster of one."""
-SCENARIO_S: Final = 30.0
 GO_MIN: Final = (1, 25)
 
 
@@ -59,6 +58,8 @@ def serving(second: bool = False) -> Iterator[NodeProcess]:
     }
     key = {"name": "back end", "hash": f"sha256${hashlib.sha256(API_KEY.encode()).hexdigest()}", "role": "operate"}
     node = NodeProcess({"auth": auth, "api": {"keys": [key]}, "handlers": {"plugins": ["relay.test.five.plugin:Five"]}})
+    node.config["timing"] |= {"handshake_timeout_s": PATIENCE_S, "heartbeat_s": PATIENCE_S}
+    node.config["limits"] = {"deadline_s_default": PATIENCE_S}
     try:
         tls = dict(zip(("certificate", "key"), make_certificate(str(node.folder)), strict=True))
         if second:

@@ -11,7 +11,7 @@ from relay.test.five.cable import MESSAGE, USER, Packet
 from relay.test.five.due import Format, Frame
 from relay.test.five.due_link import OK, Link, i64
 from relay.test.five.pipes import HOST
-from relay.test.five.stage import Stage, Way, rows, same
+from relay.test.five.stage import PATIENCE_S, Stage, Way, rows, same
 
 AS_NODE: Final = Way("due", "link, TCP", "relay as node", listens=False)
 AS_GATE: Final = Way("due", "link, TCP", "relay as gate", listens=False)
@@ -25,9 +25,10 @@ pack = Format().pack
 def section(way: Way) -> dict[str, Any]:
     """``due_cluster``."""
     ours, other = {"id": "relay", "address": f"{HOST}:{way.port}"}, {"id": "other", "address": f"{HOST}:{OTHER.port}"}
+    waits = {"connect_s": PATIENCE_S, "heartbeat_s": PATIENCE_S}
     if way is AS_GATE:
-        return ours | {"role": "gate", "peers": [other | {"routes": [ROUTE]}]}
-    return ours | {"role": "node", "peers": [other], "clients": {"routes": with_due.ROUTES}}
+        return ours | waits | {"role": "gate", "peers": [other | {"routes": [ROUTE]}]}
+    return ours | waits | {"role": "node", "peers": [other], "clients": {"routes": with_due.ROUTES}}
 
 
 class Other:

@@ -10,11 +10,11 @@ from relay.test.five import majula as its
 from relay.test.five import with_cable, with_teleport
 from relay.test.five.cable import CHANNEL, MESSAGE, Packet
 from relay.test.five.majula import Node
-from relay.test.five.stage import Stage, Way, failure, rows, same
+from relay.test.five.stage import PATIENCE_S, Stage, Way, failure, rows, same
 
 TOKEN: Final = "default_token"
 RELAY: Final = "relay"
-SECTION: Final = {"node": RELAY, "token": TOKEN}
+SECTION: Final = {"node": RELAY, "token": TOKEN, "idle_timeout_s": PATIENCE_S, "call_timeout_s": PATIENCE_S}
 LINKS: Final = [Way("majula", each, "node link") for each in ("TCP", "TLS", "KCP")]
 TCP: Final = LINKS[0]
 
