@@ -30,7 +30,7 @@ def checked(body: bytes) -> bytes:
         msgspec.json.decode(body, type=msgspec.Raw)
         if not body.isascii():
             body.decode()
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise BadBody(f"json body: {error}") from None
     return body
 

@@ -14,9 +14,13 @@ from relay.config import Config
 from relay.config.majula import Majula
 from relay.dialects.majula import frames
 from relay.dialects.majula.frames import Frame
+from relay.dialects.majula.link import Link
 from relay.node.majula.home import Home
+from relay.protocols.entrance import Arrival
+from relay.protocols.peer import Peer
+from relay.protocols.stream import MachineStream
 from relay.test.core_fixture import Core
-from relay.test.entrance_fixture import Door
+from relay.test.entrance_fixture import CLIENT, Door
 from relay.test.fakes import WireTransport
 
 TOKEN = "default_token"
@@ -61,6 +65,16 @@ class Relay:
         """The users that stand for nodes."""
         self.door.turn()
         return sorted(each for each in self.core.hub.realms["default"].users if each.startswith("majula:"))
+
+    def dialled(self) -> WireTransport:
+        """A link that it has opened."""
+        entrance, transport = self.door.entrance, WireTransport(CLIENT)
+        link = Link(entrance, dialled=True)
+        entrance.arrive(CLIENT.host)
+        peer = Peer(Arrival(entrance, None, CLIENT.host), transport, "tcp", link)
+        transport.protocol = MachineStream(entrance, peer, link)
+        transport.protocol.makeConnection(transport)
+        return transport
 
     def second(self) -> None:
         """One passes."""
@@ -124,7 +138,7 @@ class Mesh:
     def __init__(self, *links: str) -> None:
         self.relays = {node: Relay(node) for node in sorted(set("".join(links)))}
         self.wires: dict[str, tuple[WireTransport, WireTransport]] = {
-            each: (self.relays[each[0]].door.connect(), self.relays[each[1]].door.connect()) for each in links
+            each: (self.relays[each[0]].dialled(), self.relays[each[1]].door.connect()) for each in links
         }
         self.carry()
 

@@ -93,7 +93,7 @@ class Frames(MajulaCase):
         self.assertEqual(signed.rpartition("|")[2], "b1547afd58df35c64273bb2826706db8")
 
     def test_captured_start(self) -> None:
-        """relay in the place of node1: it registers first, echoes the cost request, and repeats node2's link."""
+        """relay in the place of node1: it registers, echoes the cost request, and repeats node2's link."""
         relay = Relay("node1")
         node2 = Neighbour(relay, "node2")
         (register,) = node2.take(frames.REGISTER)
@@ -167,13 +167,20 @@ class Frames(MajulaCase):
     def test_too_large(self) -> None:
         """A fragment is refused by its head, and fragments count together; before the register, less is allowed."""
         self.relay.door.entrance.limits = Limits(frame_bytes_max=2000)
-        for said, ended in ((b"\2\0\7\xd1", "half"), (b"\4\0\0\1 " * 2000, ""), (b"\4\0\0\1 " * 2001, "half")):
-            n2 = Neighbour(self.relay, "n2")
-            n2.transport.feed(said)
-            self.assertEqual(n2.transport.ended, ended)
-        early = self.relay.door.connect()
-        early.feed(b"\4\xff\xff\xff")
-        self.assertEqual(early.ended, "half")
+        self.eve.send(kinds.SUBSCRIBE, "t")
+        n2 = Neighbour(self.relay, "n2")
+        for size in (2001, 9000, 2000):
+            frame = Frame(frames.PUBLISH, "t|", source="n2", to="relay")
+            frame.data += "x" * (size + 4 - len(frames.write(frame, 4096)))
+            n2.transport.feed(frames.write(frame, 64))
+        self.assertEqual([each.body.decode() for each in self.eve.take(kinds.EVENT)], [frame.data[2:]])
+        self.assert_logged("is dropped: a message of more than 2000 bytes")
+        n2.transport.feed(b"\2\0\7\xd1")
+        self.assertEqual(n2.transport.ended, "half")
+        for said in (b"\4\xff\xff\xff", (b"\4\0\4\0" + bytes(1024)) * 65):
+            early = self.relay.door.connect()
+            early.feed(said)
+            self.assertEqual(early.ended, "half")
 
 
 class Registers(MajulaCase):
@@ -205,6 +212,13 @@ class Registers(MajulaCase):
             self.assertIn(words, self.refusal(frame))
         self.assertIn("certificate", self.refusal(frames.register("n3", TOKEN, now, 1), "n2"))
 
+    def test_strangers_get_no_register(self) -> None:
+        """They could link to another node with it."""
+        stranger = self.relay.door.connect()
+        stranger.feed(frames.write(frames.register("n2", "guessed", 10**9, 1), 4096))
+        self.relay.door.turn()
+        self.assertEqual(stranger.take(), b"")
+
     def test_links_max(self) -> None:
         """One that has ended makes room."""
         self.use(links_max=1)
@@ -224,7 +238,7 @@ class Registers(MajulaCase):
             self.relay.second()
             n2.send(frames.HEARTBEAT, {})
         self.assertEqual([bool(each.ended) for each in (self.n1.transport, n2.transport, mute)], [True, False, True])
-        self.assertEqual((self.relay.nodes(), len(unframed(mute.take()))), (["majula:n2"], 1))
+        self.assertEqual((self.relay.nodes(), mute.take()), (["majula:n2"], b""))
 
     def test_seen(self) -> None:
         """What is remembered is bounded in time and in number."""

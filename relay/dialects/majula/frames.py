@@ -54,7 +54,7 @@ class Frame(msgspec.Struct, rename="pascal", gc=False):
 
     type: int
     data: str = ""
-    bundle_to: list[NodeId] | None = None
+    bundle_to: list[str] | None = None
     entity: str = ""
     source: NodeId = msgspec.field(default="", name="From")
     to: NodeId = ""
@@ -107,6 +107,11 @@ def carrying(type_: int, value: object, entity: str = "", invoke_id: int = 0) ->
     return Frame(type_, msgspec.json.encode(value).decode(), entity=entity, invoke_id=invoke_id)
 
 
+def is_node(text: str) -> bool:
+    """Whether relay can have a session for a node with this id."""
+    return 0 < len(text) <= NODE_CHARACTERS_MAX and text.isprintable()
+
+
 def register(node: str, token: str, unix_s: int, nonce: int) -> Frame:
     """The first message of a link."""
     signed = f"{node}|{unix_s}|{nonce}"
@@ -121,7 +126,7 @@ def registered(frame: Frame, token: str) -> int:
     node, seconds, _, signature = parts
     if not hmac.compare_digest(signature.encode(), _signature("|".join(parts[:3]), token).encode()):
         raise RemoteProtocolError("the register is signed with another token (majula.token)")
-    if node != frame.source or not node or not node.isprintable():
+    if node != frame.source or not is_node(node):
         raise RemoteProtocolError("From of the register must be the signed node id, in printable characters")
     if not (seconds.isascii() and seconds.isdigit() and len(seconds) < 20):
         raise RemoteProtocolError("the time in the register is not a number of seconds")

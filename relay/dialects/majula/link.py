@@ -4,6 +4,9 @@
 
 The core sees a session that may do nothing: it has the limits, the outbox and the time-outs of any connection. What
 the messages mean is the matter of the one ``Network`` that all links of a process share.
+
+Whoever holds a fresh register is let in by every node that has not seen it. So an accepted link gets relay's only in
+answer to a valid one. An admitted link carries the messages of many clients: one that cannot be used is dropped alone.
 """
 
 from __future__ import annotations
@@ -61,11 +64,13 @@ class Link(Framed[None]):
     name = MAJULA
     line: LinkLine
 
-    def __init__(self, setting: Setting) -> None:
+    def __init__(self, setting: Setting, dialled: bool = False) -> None:
         super().__init__(setting)
+        self._dialled = dialled
         self.peer = ""
         self._network: Network | None = setting.common.get(MAJULA)
         self._fragments = bytearray()
+        self._skipping = False
         self._admitted = False
         self.heard = False
 
@@ -81,10 +86,11 @@ class Link(Framed[None]):
         self.line.write(b"", frames.write(frame, self._network.options.fragment_bytes))
 
     def opened(self, turns: Turns) -> Iterable[Message]:
-        """Both sides register at once."""
+        """Who has dialled registers first."""
         if self._network is not None:
             self.identity = self._network.identity
-            self.write(self._network.greeting())
+            if self._dialled:
+                self.write(self._network.greeting())
         return super().opened(turns)
 
     def size_of(self, data: bytes, at: int) -> int:
@@ -95,7 +101,11 @@ class Link(Framed[None]):
             return 0
         size = int.from_bytes(data[at + 1 : at + HEAD_BYTES])
         if len(self._fragments) + size > self.frame_bytes_max:
-            raise FrameTooLarge(f"a message of more than {self.frame_bytes_max} bytes (limits.frame_bytes_max)")
+            error = FrameTooLarge(f"a message of more than {self.frame_bytes_max} bytes (limits.frame_bytes_max)")
+            if not self._admitted:
+                raise error
+            self._fragments, self._skipping = bytearray(), True
+            self._dropped(error)
         return HEAD_BYTES + size
 
     def take(self, fragment: bytes) -> Iterable[Message]:
@@ -103,16 +113,27 @@ class Link(Framed[None]):
         network = self._network
         if network is None:
             raise RemoteProtocolError(NO_TOKEN)
+        if self._skipping:
+            self._skipping = fragment[0] == MORE
+            return NOTHING
         self._fragments += fragment[HEAD_BYTES:]
         if fragment[0] == MORE or not self._fragments:
             return NOTHING
-        frame, self._fragments = frames.read(bytes(self._fragments)), bytearray()
+        data, self._fragments = bytes(self._fragments), bytearray()
         if self._admitted:
             self.heard = True
-            network.receive(self, frame)
+            try:
+                frame = frames.read(data)
+            except RemoteProtocolError as error:
+                self._dropped(error)
+            else:
+                network.receive(self, frame)
         elif not self.peer:
+            frame = frames.read(data)
             network.check(self, frame)
             self.peer = frame.source
+            if not self._dialled:
+                self.write(network.greeting())
             return (hello(Login(client=f"majula link {self.peer}", silence_s=network.options.idle_timeout_s)),)
         return NOTHING
 
@@ -129,3 +150,6 @@ class Link(Framed[None]):
         if self._admitted and self._network is not None:
             self._admitted = False
             self._network.lost(self)
+
+    def _dropped(self, error: RemoteProtocolError) -> None:
+        self.setting.warn("majula unreadable", f"majula: a message from {self.peer!r} is dropped: {error}")

@@ -35,6 +35,7 @@ from relay.wire import kinds
 from relay.wire.bodies import decode_body, encode_body
 from relay.wire.handshake import Goodbye, Login, RegisterOptions, write
 from relay.wire.message import Fields, Message
+from relay.wire.names import NAME_BYTES_MAX
 
 if TYPE_CHECKING:
     from relay.dialects.majula.network import Network
@@ -46,6 +47,8 @@ OPENING: Final = "_"
 """So the functions of ``init`` begin that have a node dial an address or open a file."""
 NOT_FOUND: Final = "function not found or no callback registered"
 NO_PROVIDER: Final = errors.number_of(errors.NoProvider())
+ENVELOPE_BYTES: Final = 1024
+"""Of a message beside its ``Data``, with room for the ids that each hop changes."""
 OFFER: Final = msgspec.json.encode(RegisterOptions(policy="round_robin"))
 
 
@@ -164,7 +167,7 @@ class Member(Framed[Asked]):
                 self._call(message)
             elif message.kind == kinds.PUSH:
                 private = Private(names.client_of(message.name), msgspec.Raw(json_of(message)))
-                self._network.send(self.node, frames.carrying(frames.P2P, private))
+                self._send(frames.carrying(frames.P2P, private))
             elif message.kind == kinds.CANCEL:
                 self._calls.pop(self._invoked.pop(message.seq, 0), None)
             elif message.kind == kinds.UNREGISTER:
@@ -180,7 +183,11 @@ class Member(Framed[Asked]):
     def respond(self, asked: Asked, result: bytes = b"null", error: str = "") -> None:
         """Answer a call of the node."""
         response = Response(asked.function, msgspec.Raw(result), error)
-        self._network.send(self.node, frames.carrying(frames.RESPONSE, response, invoke_id=asked.invoke_id))
+        try:
+            self._send(frames.carrying(frames.RESPONSE, response, invoke_id=asked.invoke_id))
+        except errors.BadBody as large:
+            response = Response(asked.function[:NAME_BYTES_MAX], NULL, str(large))
+            self._network.send(self.node, frames.carrying(frames.RESPONSE, response, invoke_id=asked.invoke_id))
 
     # --- from the node ----------------------------------------------------------------------------------------------
 
@@ -193,6 +200,10 @@ class Member(Framed[Asked]):
             self._say(Message(end, name))
         limit = self._network.options.topics_max
         for name in sorted(set(wanted) - held):
+            if len(name) > NAME_BYTES_MAX:
+                sentence = f"majula: topics and functions of {self.node!r} with more than {NAME_BYTES_MAX} bytes"
+                self.setting.warn("majula names", f"{sentence} are ignored")
+                continue
             if len(held) >= limit:
                 sentence = f"majula: topics and functions of {self.node!r} beyond {limit} are ignored"
                 self.setting.warn("majula topics", f"{sentence} (majula.topics_max)")
@@ -268,7 +279,7 @@ class Member(Framed[Asked]):
             payload = (json_of(message) if message.codec == kinds.MSGPACK else message.body).decode()
         except UnicodeDecodeError:
             raise errors.BadBody("the payload of a topic must be UTF-8") from None
-        self._network.send(self.node, Frame(frames.PUBLISH, f"{topic}|{payload}"))
+        self._send(Frame(frames.PUBLISH, f"{topic}|{payload}"))
 
     def _call(self, message: Message) -> None:
         service = names.service_of(message.name)
@@ -281,10 +292,18 @@ class Member(Framed[Asked]):
             raise errors.BadBody("the parameters of a Majula function must be a JSON object")
         invoke_id = next(self._network.invoke_ids)
         request = Request(service[1], msgspec.Raw(b"{}" if params == b"null" else params))
-        if not self._network.send(self.node, frames.carrying(frames.REQUEST, request, service[0], invoke_id)):
+        if not self._send(frames.carrying(frames.REQUEST, request, service[0], invoke_id)):
             raise errors.NoReceiver(f"there is no route to the node {self.node}")
         if message.kind == kinds.PULL:
             self._calls[invoke_id], self._invoked[message.seq] = message.seq, invoke_id
+
+    def _send(self, frame: Frame) -> bool:
+        """As ``Network.send``. Escaped, a body may be seven times as large: then it would overflow the link that all
+        clients share. Raises ``BadBody``."""
+        limit = self.setting.limits.frame_bytes_max
+        if len(msgspec.json.encode(frame.data)) + ENVELOPE_BYTES > limit:
+            raise errors.BadBody(f"as a message of Majula it has more than {limit} bytes (limits.frame_bytes_max)")
+        return self._network.send(self.node, frame)
 
 
 def json_of(message: Message) -> bytes:
@@ -302,6 +321,6 @@ def _failure_in(result: bytes) -> str:
     """A result with the key ``error`` is a failure in Majula."""
     try:
         error = msgspec.json.decode(result, type=_Failed).error if result.startswith(b"{") else None
+        return "" if error is None else str(error)
     except frames.UNREADABLE:
         return "the call has failed"
-    return "" if error is None else str(error)

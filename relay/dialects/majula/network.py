@@ -11,7 +11,6 @@ Nothing waits for a route: without one a call fails at once, and any other messa
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from datetime import UTC, datetime
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
@@ -22,6 +21,7 @@ from relay.dialects.majula.frames import Frame
 from relay.dialects.majula.member import Member
 from relay.dialects.majula.neighbours import Neighbours, Seen
 from relay.dialects.majula.offers import Offers
+from relay.dialects.majula.own import rfc3339
 from relay.dialects.majula.routes import LinkSet, Routes
 from relay.dialects.majula.streams import Streams
 from relay.errors import BadBody
@@ -132,7 +132,9 @@ class Network:
         try:
             if frame.type in DIRECT:
                 self._direct(link, frame)
-            elif not frame.source or frame.source == self.options.node or self.seen.again(_key(frame), now_s):
+            elif not frames.is_node(frame.source):
+                raise BadBody("From is empty, or has control characters")
+            elif frame.source == self.options.node or self.seen.again(_key(frame), now_s):
                 return
             elif frame.type in frames.FLOODED:
                 self.neighbours.flood(frame, link.peer)
@@ -224,8 +226,8 @@ class Network:
 
     def _beat(self, links: list[Link]) -> None:
         unix_s, now_s = self.home.setting.wall(), self.home.now()
-        time = datetime.fromtimestamp(unix_s, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-        beat = self._own(frames.carrying(frames.HEARTBEAT, self.routes.told(next(self._versions), time, now_s)))
+        known = self.routes.told(next(self._versions), rfc3339(unix_s), now_s)
+        beat = self._own(frames.carrying(frames.HEARTBEAT, known))
         beat.ttl = 1
         probe = str(int(unix_s * 1e9))
         for link in links:

@@ -15,28 +15,29 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from heapq import heappop, heappush
-from typing import Annotated, Final
+from typing import Final
 
 import msgspec
 
-from relay.dialects.majula.frames import Int64, NodeId
+from relay.dialects.majula.frames import Int64, is_node
 
 COST_MIN: Final = 1
 """In ns. Without a cost of nothing or less, each hop brings a message nearer."""
+CHANNEL_CHARACTERS_MAX: Final = 255
 
 
 class Edge(msgspec.Struct, gc=False):
     """One direction of a link, as in a heartbeat. ``cost``: its round trip in ns."""
 
-    source: NodeId = ""
-    target: NodeId = ""
+    source: str = ""
+    target: str = ""
     cost: Int64 = 0
     version: Int64 = 0
-    channel: Annotated[str, msgspec.Meta(max_length=255)] = msgspec.field(default="", name="Channel")
+    channel: str = msgspec.field(default="", name="Channel")
     updated: str = msgspec.field(default="", name="LastUpdateTime")
 
 
-LinkSet = dict[NodeId, dict[NodeId, Edge] | None]
+LinkSet = dict[str, dict[str, Edge] | None]
 
 
 class _Known(msgspec.Struct, gc=False):
@@ -67,7 +68,10 @@ class Routes:
             if source == self._me or (source != neighbour and source in self.own):
                 continue
             for target, edge in (edges or {}).items():
+                if not (is_node(source) and is_node(target)):
+                    continue
                 edge.source, edge.target, edge.updated = source, target, ""
+                edge.channel = edge.channel[:CHANNEL_CHARACTERS_MAX]
                 known = self._known.get((source, target))
                 if known is None and len(self._known) >= self._links_max:
                     room = False

@@ -125,7 +125,7 @@ class Dialler:
     def opened(self, transport: Transport, reached: bool = True) -> None:
         """From now on the core watches the time."""
         self._cancel()
-        link = Link(self._entrance)
+        link = Link(self._entrance, dialled=True)
         self._open = link, _Outside(self._entrance, link, self._address, transport)
         self._open[1].start()
 

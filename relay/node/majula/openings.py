@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 from twisted.internet.defer import Deferred
@@ -22,14 +22,17 @@ log = Logger(namespace="relay.majula")
 OPEN_FILE: Final = "_open_file_dynamic"
 CLOSE_FILE: Final = "_close_file"
 
+_Text = Annotated[str, msgspec.Meta(max_length=4096)]
+"""As long as a path; the log repeats it."""
+
 
 class _Wanted(msgspec.Struct):
     """The parameters of all of them."""
 
     stub_id: StubId
-    code: str = ""
-    tcp_target: str = ""
-    filename: str = ""
+    code: _Text = ""
+    tcp_target: _Text = ""
+    filename: _Text = ""
     mode: str = ""
 
 
@@ -65,14 +68,14 @@ class Openings:
             if not opened:
                 raise errors.Unavailable("the stream was closed before it was open")
         except errors.RelayError as error:
-            self._network.home.setting.warn(function, f"majula: {function[:40]!r} of {node!r} has failed: {error}")
+            self._network.home.setting.warn(error.label, f"majula: {function[:40]!r} of {node!r} has failed: {error}")
             if not opened:
                 answer(msgspec.json.encode({"error": str(error)}))
 
     async def _open(self, node: str, function: str, params: bytes, made: Callable[[Stub], None]) -> None:
         if function not in (CONNECT, CONNECT_TO, OPEN_FILE, CLOSE_FILE):
             raise errors.NotFound(NOT_FOUND)
-        wanted = parameters(params, _Wanted)
+        wanted, limit = parameters(params, _Wanted), self._network.options.streams_max
         if not wanted.stub_id:
             raise errors.BadBody("Params: stub_id is empty")
         if function == CLOSE_FILE:
@@ -81,6 +84,9 @@ class Openings:
                 raise errors.NotFound("there is no such stub")
             stub.peer_closed()
             made(stub)
+        elif len(self.running) >= limit:
+            # A stream that is closed while it dials, or waits for the disk, is no stub any more.
+            raise errors.Full(f"the limit of {limit} tunnel connections and files is reached (majula.streams_max)")
         elif function == CONNECT:
             await self._targets.open(node, wanted.stub_id, "", wanted.code, made)
         elif function == CONNECT_TO:
