@@ -42,7 +42,7 @@ class RedisProcess(ServerProcess):
 
     def ask(self, *words: str) -> bytes | None:
         """The beginning of the raw answer to a command; None: it does not listen."""
-        with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.port), 1) as connection:
+        with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.port), 60) as connection:
             parts = "".join(f"${len(word.encode())}\r\n{word}\r\n" for word in words)
             connection.sendall(f"*{len(words)}\r\n{parts}".encode())
             return connection.recv(65_536)

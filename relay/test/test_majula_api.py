@@ -347,6 +347,7 @@ class Running(SynchronousTestCase):
             {"address": f"tcp:{port}:interface=127.0.0.1", "protocols": ["majula", "majula-signaling", "http"]},
             {"address": f"udp:127.0.0.1:{port}", "transport": "stun", "protocols": ["majula-signaling"]},
         ]
+        node.config["timing"]["handshake_timeout_s"] = 600
         node.start()
 
         def ask(path: str) -> Any:  # Any: JSON

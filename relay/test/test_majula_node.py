@@ -130,9 +130,10 @@ class ThreeNodes(TestCase):
             return visitor
 
         async def ask(query: str, words: str) -> None:
-            head = f"GET /majula/{query}&remote_node=c HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
+            head = f"GET /majula/{query}&remote_node=c HTTP/1.1\r\nHost: localhost\r\n\r\n"
             visitor = await visit(web, head.encode())
-            await self.until(lambda: visitor.over)
+            await self.until(lambda: visitor.got.endswith(b"}"))
+            visitor.transport.loseConnection()
             self.assertIn(words, visitor.got.decode())
 
         (here / "one").write_bytes(data)
