@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from typing import Final
 
-from relay.config import Config
+from relay.config import Config, addresses
 from relay.config.majula import Majula
 from relay.dialects.table import MAJULA
 
 TUNNEL: Final = "tunnel:"
-_HOST_PORT: Final = re.compile(r"([\w.-]+|\[[0-9A-Fa-f:.]+\]):([0-9]{1,5})")
 
 
 def host_and_port(address: str) -> tuple[str, int] | None:
     """The parts of ``HOST:PORT``; None for anything else."""
-    found = _HOST_PORT.fullmatch(address)
-    return (found[1].strip("[]"), int(found[2])) if found and 0 < int(found[2]) < 2**16 else None
+    try:
+        return addresses.host_and_port(address)
+    except ValueError:
+        return None
 
 
 def check_majula(config: Config) -> Iterator[str]:
