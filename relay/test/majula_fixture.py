@@ -103,8 +103,8 @@ class Neighbour:
     def send(self, type_: int, data: object, **more: Any) -> Frame:  # Any: fields of Frame
         """Send a message of its own to relay, unless ``more`` says otherwise; ``data`` is text, or becomes JSON."""
         to = "" if type_ in frames.FLOODED else self.relay.options.node
-        given = {"source": self.node, "to": to, "route": to, "ttl": 100, "version_seq": next(self._numbers)} | more
-        frame = Frame(type_, data if isinstance(data, str) else json.dumps(data), **given)
+        more = {"source": self.node, "to": to, "route": to, "ttl": 100, "version_seq": next(self._numbers), **more}
+        frame = Frame(type_, data if isinstance(data, str) else json.dumps(data), **more)
         self.write(frame)
         return frame
 

@@ -79,14 +79,14 @@ class Request(msgspec.Struct, gc=False):
 
 
 class Frames:
-    """Cuts one direction of a link into frames, and leaves out heartbeats. With ``skipped``, one that is too large is
-    passed over and reported to it: due's gates pass on a client's frame of any size."""
+    """Cuts one direction of a link into frames, and leaves out heartbeats. One that is too large is passed over, if
+    there is a ``too_large`` and it does not raise its error."""
 
-    def __init__(self, frame_bytes_max: int) -> None:
+    def __init__(self, frame_bytes_max: int, too_large: Callable[[FrameTooLarge], None] | None = None) -> None:
         self._frame_bytes_max = frame_bytes_max
         self._waiting = bytearray()
         self._skipping_bytes = 0
-        self.skipped: Callable[[FrameTooLarge], None] | None = None
+        self._too_large = too_large
 
     def receive(self, data: bytes) -> Iterator[bytes]:
         """Those that ``data`` completes, each with a whole head. Raises ``RemoteProtocolError``."""
@@ -103,9 +103,9 @@ class Frames:
             if size > self._frame_bytes_max:
                 most = self._frame_bytes_max
                 error = FrameTooLarge(f"a frame of {size} bytes; at most {most} are allowed (limits.frame_bytes_max)")
-                if self.skipped is None:
+                if self._too_large is None:
                     raise error
-                self.skipped(error)
+                self._too_large(error)
                 self._skipping_bytes = size
                 continue
             if len(waiting) < size:

@@ -24,7 +24,7 @@ from relay.core.log_limit import Seldom, and_others
 from relay.dialects.due import link
 from relay.dialects.due.link import Frames, Request
 from relay.dialects.due.machine import SILENT_INTERVALS_MAX
-from relay.errors import Full, RemoteProtocolError, Unavailable
+from relay.errors import FrameTooLarge, Full, RemoteProtocolError, Unavailable
 from relay.protocols.entrance import host_of
 
 log = Logger()
@@ -92,7 +92,7 @@ class _Link(protocol.Protocol):
     def __init__(self, links: Links, name: str, frame_bytes_max: int) -> None:
         self._links = links
         self._name = name
-        self._frames = Frames(frame_bytes_max)
+        self._frames = Frames(frame_bytes_max, self.too_large)
         self._waiting_bytes: int | None = None
         self._closed = False
 
@@ -112,6 +112,10 @@ class _Link(protocol.Protocol):
     def take(self, frame: bytes) -> None:
         """Raises ``RemoteProtocolError``."""
         raise NotImplementedError
+
+    def too_large(self, error: FrameTooLarge) -> None:
+        """Raises it, unless the frame is to be passed over."""
+        raise error
 
     # --- IProtocol, IPushProducer -----------------------------------------------------------------------------------
 
@@ -161,10 +165,15 @@ class Incoming(_Link):
             self._links.served().serve(self, request)
         elif not self.id and request.route == link.HANDSHAKE and 0 < len(request.text) <= ID_CHARACTERS_MAX:
             self.kind, self.id = request.kind, request.text
-            self._frames.skipped = lambda error: self._links.warn("large", f"dropped, from {self.id!r}: {error}")
             self.answer(request, link.OK)
         else:
             raise RemoteProtocolError(f"a link begins with one handshake; an id has 1-{ID_CHARACTERS_MAX} characters")
+
+    def too_large(self, error: FrameTooLarge) -> None:
+        """due's gates pass on a client's frame of any size: it must not cost the link of all."""
+        if not self.id:
+            raise error
+        self._links.warn("large", f"a frame from {self.id!r} is dropped: {error}")
 
     def _look(self) -> None:
         links = self._links
