@@ -13,6 +13,7 @@ traces, ways               follow messages, while somebody looks; ``streams`` an
 refusals, log_lines        what was refused lately, and what helps; the last lines of the log
 grpc                       the same for gRPC, from a ``.proto`` file made of the table
 api, keys, problems        the HTTP API: its paths, who may use it, its errors; ``openapi`` describes it
+other_pages                for APIs that change things by GET: whether a foreign page is behind a request
 console                    the operators' pages: plain modules over the HTTP API, checked by their types
 site, metrics, figures     the page, health, ``/metrics``; what the node did lately
 =========================  ============================================================================================

@@ -16,7 +16,8 @@ import msgspec
 from relay import errors
 from relay.admin import problems
 from relay.admin.desk import Caller, Desk
-from relay.admin.keys import Keys, traced
+from relay.admin.keys import CHALLENGE, THIS_MACHINE, Keys, traced
+from relay.admin.other_pages import browser_would_tell, from_other_page
 from relay.admin.table import channels, cluster, messages, node, sessions, users
 from relay.admin.table.row import PAGE_MAX, Operation, Reply
 from relay.admin.table.row import Request as Asked
@@ -190,11 +191,13 @@ def _sent(methods: Methods, request: Request, data: bytes) -> Awaitable[Reached]
 
 async def _serve(desk: Desk, keys: Keys, request: Request) -> Response:
     data = await request.read()
-    if request.get(b"sec-fetch-site") == b"cross-site":
+    if from_other_page(request):
         # /kickUser changes something by GET, which any page can have a browser send.
-        raise Refused(HTTPStatus.FORBIDDEN, "pages of other sites may not use this API")
+        raise Refused(HTTPStatus.FORBIDDEN, "pages of other origins may not use this API")
     found = keys.of_back_end(request)
     caller = traced(found if isinstance(found, Caller) else await found, request)
+    if caller.source == THIS_MACHINE and not browser_would_tell(request):
+        raise Refused(HTTPStatus.UNAUTHORIZED, "without an API key, ask for localhost or 127.0.0.1", CHALLENGE)
     try:
         said = await _answer(Methods(desk, caller), request, data)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:

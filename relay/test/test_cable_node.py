@@ -86,6 +86,7 @@ class BackEnds(SynchronousTestCase):
         for status, found in (
             (401, self.ask("/kickUser?uid=u7", key="")), (400, self.ask("/kickUser")),
             (403, self.ask("/kickUser?uid=u7", sec_fetch_site="cross-site")), (403, self.ask("/kickNode", {"id": 2})),
+            (403, self.ask("/kickUser?uid=u7", sec_fetch_site="same-site")),
             (400, self.ask("/sendToUser", b"hi")), (400, self.ask("/sendToAll", b"hi", message_kind="256")),
             (400, self.ask("/joinChannel", b"{")), (400, self.ask("/joinChannel", {"uid": "u7", "channels": {}})),
         ):  # fmt: skip

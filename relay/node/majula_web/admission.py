@@ -22,10 +22,10 @@ from relay.admin import problems
 from relay.admin.asking import METHOD
 from relay.admin.desk import Caller
 from relay.admin.keys import CHALLENGE, PERMISSIONS, THIS_MACHINE, TICKET, Keys, traced
+from relay.admin.other_pages import browser_would_tell, from_other_page
 from relay.config import Config
 from relay.core.auth.authentication import asks_anonymous, elsewhere
 from relay.core.identity import Identity
-from relay.core.origin import same_host
 from relay.core.permissions import permissions_for
 from relay.http.message import JSON, NO_STORE, Handler, Headers, Refused, Request, Response
 from relay.protocols.answers import arrival_of, shared
@@ -35,8 +35,6 @@ ANONYMOUS: Final = b"anonymous"
 SECRETS: Final = ("api_key", TICKET)
 """Fields of a query that say who asks."""
 _SECRET: Final = re.compile(f"(?:^|&)(?:{'|'.join(SECRETS)})=[^&]")
-_TRUSTWORTHY: Final = re.compile(rb"(?:(?:[\w.-]+\.)?localhost|127(?:\.\d+){3}|\[::1\])(?::\d+)?", re.IGNORECASE)
-"""Hosts to which browsers send Sec-Fetch-Site without TLS (W3C Secure Contexts, section 3.1); 0.0.0.0 is none."""
 KEY_NEEDED: Final = "an API key is needed: Authorization: Bearer KEY, or ?api_key=KEY; `relay key api` makes one"
 
 
@@ -58,7 +56,7 @@ class Admission:
         else:
             found = self._without_key(request)
         caller = found if isinstance(found, Caller) else await found
-        if not caller.token and not _has_key(caller) and not _TRUSTWORTHY.fullmatch(request.get(b"host") or b""):
+        if not caller.token and not _has_key(caller) and not browser_would_tell(request):
             raise Refused(HTTPStatus.UNAUTHORIZED, KEY_NEEDED, CHALLENGE)
         return traced(caller, request)
 
@@ -121,7 +119,7 @@ def guarded(serve: Callable[[Request, Headers], Awaitable[Response]]) -> Handler
 
     async def handler(request: Request) -> Response:
         headers = shared(request)
-        if not headers and _from_other_page(request):
+        if not headers and from_other_page(request):
             sentence = "pages of other origins may use this API by fetch only, if websocket.origins names them"
             raise Refused(HTTPStatus.FORBIDDEN, sentence)
         try:
@@ -132,11 +130,3 @@ def guarded(serve: Callable[[Request, Headers], Awaitable[Response]]) -> Handler
             raise refused_for(error, headers) from None
 
     return handler
-
-
-def _from_other_page(request: Request) -> bool:
-    """Images, scripts, links and forms by GET have no Origin. Another port of localhost is "same-site"."""
-    if request.get(b"sec-fetch-site") not in (None, b"same-origin", b"none"):
-        return True
-    referer, host = (request.all(each).decode("latin-1") for each in (b"referer", b"host"))
-    return bool(referer) and not same_host("/".join(referer.split("/")[:3]), host)
