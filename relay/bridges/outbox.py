@@ -93,9 +93,9 @@ def backoff_s(least_s: float, most_s: float, failures: int, random: float) -> fl
 class Room:
     """How much waits in an outbox, and whose it is."""
 
-    def __init__(self, counts: DeliveryCounts, client_share: float) -> None:
-        self.bytes = Shares(client_share)
-        self._events = Shares(client_share)
+    def __init__(self, counts: DeliveryCounts, client_percent: int) -> None:
+        self.bytes = Shares(client_percent)
+        self._events = Shares(client_percent)
         self._counts = counts
 
     def takes(self, entry: Entry, config: Destination) -> bool:
@@ -116,7 +116,7 @@ class Room:
 
 class Outbox:
     """``changed`` is called when there may be something to send. ``random``: a number in [0, 1) for each call.
-    ``prefix``: of the store's queues for this kind of destination. ``client_share``: as in ``Shares``."""
+    ``prefix``: of the store's queues for this kind of destination. ``client_percent``: as in ``Shares``."""
 
     def __init__(
         self,
@@ -130,7 +130,7 @@ class Outbox:
         counts: DeliveryCounts,
         changed: Callable[[], None],
         prefix: str = WEBHOOKS,
-        client_share: float = 1.0,
+        client_percent: int = 100,
     ) -> None:
         self.config = config
         self._queue = prefix + config.name
@@ -142,7 +142,7 @@ class Outbox:
         self._later = later
         self._counts = counts
         self._changed = changed
-        self._room = Room(counts, client_share)
+        self._room = Room(counts, client_percent)
         self._fresh: list[Entry] = []
         """Not handed to the store yet: until the end of the turn, or until the store was read."""
         self._lanes = Lanes()

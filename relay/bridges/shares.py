@@ -1,6 +1,6 @@
 """Room that many clients use, of which none may take all.
 
-Each may hold a share of what the others leave: at 0.9 one client leaves a tenth, two leave a hundredth. Equal parts
+Each may hold a share of what the others leave: at 90 % one client leaves a tenth, two leave a hundredth. Equal parts
 would idle most of the room where one client, a back end, is all that there is.
 """
 
@@ -22,15 +22,15 @@ def sender_of(message: Message) -> str:
 class Shares:
     """``held``: by all together."""
 
-    def __init__(self, share: float) -> None:
+    def __init__(self, percent: int) -> None:
         self.held = 0
-        self._share = share
+        self._percent = percent
         self._clients: dict[str, int] = {}
 
     def is_used_up(self, client: str, room: int) -> bool:
         """Whether ``client`` has its share of ``room``."""
         own = self._clients.get(client, 0)
-        return own > 0 and own >= self._share * (room - self.held + own)
+        return own > 0 and 100 * own >= self._percent * (room - self.held + own)
 
     def add(self, client: str, amount: int) -> None:
         """It holds so much more, or less."""

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import Meta
 
 from relay.config.cluster_messages import ClusterMessages
-from relay.config.types import Count, Name, Positive, PositiveSeconds, Secret, Section, Share, Text
+from relay.config.types import Count, Name, Percent, Positive, PositiveSeconds, Secret, Section, Text
 
 Word = Annotated[str, Meta(pattern="^[A-Za-z0-9][A-Za-z0-9_-]{0,47}$")]
 """What every broker takes as a part of its names."""
@@ -105,9 +105,9 @@ class Sink(Route, frozen=True, kw_only=True):
     pending_bytes_max: Annotated[Positive, Meta(description="bytes in the outbox; more are dropped and counted")] = (
         67_108_864
     )
-    client_share: Annotated[
-        Share, Meta(description="part of the outbox, less the messages of others, that one user may fill")
-    ] = 0.9
+    client_percent: Annotated[
+        Percent, Meta(description="part of the outbox, less the messages of others, that one user may fill")
+    ] = 90
     attempts_max: Annotated[
         Count, Meta(description="refusals after which a message in the outbox is dropped and counted; 0: no limit")
     ] = 0

@@ -6,7 +6,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
-from relay.config.types import Name, Positive, PositiveSeconds, Secret, Section, Share, Text
+from relay.config.types import Name, Percent, Positive, PositiveSeconds, Secret, Section, Text
 
 REGISTRY: Final = "registry"
 """In ``find``: look there."""
@@ -48,9 +48,9 @@ class OutsideService(Section, frozen=True, kw_only=True):
     ] = ""
     timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for a call")] = 30.0
     calls_max: Annotated[Positive, Meta(description="calls under way from this node; more fail as `full`")] = 256
-    client_share: Annotated[
-        Share, Meta(description="part of `calls_max`, less the calls of others, that one user may have under way")
-    ] = 0.9
+    client_percent: Annotated[
+        Percent, Meta(description="part of `calls_max`, less the calls of others, that one user may have under way")
+    ] = 90
     reply_bytes_max: Annotated[Positive, Meta(description="largest answer")] = 262_144
 
 

@@ -21,7 +21,7 @@ Count = Annotated[int, Meta(ge=0, le=WHOLE_MAX)]
 Positive = Annotated[int, Meta(gt=0, le=WHOLE_MAX)]
 Seconds = Annotated[float, Meta(ge=0, le=SECONDS_MAX)]
 PositiveSeconds = Annotated[float, Meta(gt=0, le=SECONDS_MAX)]
-Share = Annotated[float, Meta(gt=0, le=1)]
+Percent = Annotated[int, Meta(gt=0, le=100)]
 Text = Annotated[str, Meta(min_length=1)]
 Name = Annotated[str, Meta(min_length=1, max_length=NAME_BYTES_MAX)]
 

@@ -73,7 +73,7 @@ class Bridges(Capability):
             outbox = Outbox(
                 config, node[Storage].queues, core.hub.wheel, now_ms=_now_ms, random=random.random,
                 later=partial(node.reactor.callLater, 0), counts=counts, changed=bell.ring, prefix=SINKS,
-                client_share=config.client_share,
+                client_percent=config.client_percent,
             )  # fmt: skip
             feed = self._outboxes[config.name] = OutboxFeed(outbox)
         self._sinks.append(Sink(config, self._site(bridge, config), module_of(bridge.kind), feed, bell, counts))

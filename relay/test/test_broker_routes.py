@@ -106,7 +106,7 @@ class World:
             outbox = Outbox(
                 config, core.queue_store, core.hub.wheel, now_ms=lambda: int(core.hub.wall() * 1000), random=lambda: 1,
                 later=partial(core.clock.callLater, 0), counts=self.counts, changed=bell.ring, prefix=SINKS,
-                client_share=config.client_share,
+                client_percent=config.client_percent,
             )  # fmt: skip
             feed = kept = OutboxFeed(outbox)
             outbox.start()
@@ -228,7 +228,7 @@ class SinkTests(SynchronousTestCase):
     def test_share_of_a_client(self):
         """A user that floods, by any of its sessions, leaves room for others, in messages and in bytes; it has its
         share again when its messages have left."""
-        for limit in ({"pending_max": 10}, {"pending_bytes_max": 110_000, "client_share": 0.8}):
+        for limit in ({"pending_max": 10}, {"pending_bytes_max": 110_000, "client_percent": 80}):
             world = World().sink(channel="a", **limit)
             world.broker.away = True
             for user in ("ann", "ann", "bob"):

@@ -89,7 +89,7 @@ class Fairness(SynchronousTestCase):
             return str(answer.error or "")
 
         self.assertEqual([refusal("ann") for _ in range(9)], [""] * 9)
-        self.assertIn("client_share", refusal("ann"))
+        self.assertIn("client_percent", refusal("ann"))
         self.assertEqual(refusal("bob"), "")
         held[0].callback((b"", kinds.RAW))
         self.assertEqual(refusal("ann"), "")

@@ -70,7 +70,7 @@ class Provider:
         self._clock = clock
         self._paths = {each.name: each.path for each in service.procedures}
         self._under_way: set[Deferred[Any]] = set()  # Any: nobody looks at the results
-        self._shares = Shares(service.client_share)
+        self._shares = Shares(service.client_percent)
         self._loops = (
             Again(f"looking for the service {self.name}", self._look, registry.look_s, clock),
             Again(f"checking the service {self.name}", self._check_all, registry.look_s, clock),
@@ -112,7 +112,7 @@ class Provider:
         client = client_of(session.user, session.id)
         if self._shares.is_used_up(client, self._service.calls_max):
             self.outcomes["refused"] += 1
-            raise errors.Full(f"the caller has too many calls of the service {self.name} under way (its client_share)")
+            raise errors.Full(f"the caller has too many calls of {self.name} under way (its client_percent)")
         waiting = Deferred.fromCoroutine(self._call(_headers(session, message), message))
         self._under_way.add(waiting)
         self._shares.add(client, 1)
