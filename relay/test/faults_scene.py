@@ -167,6 +167,8 @@ class Scene:
         while time.monotonic() < until:
             try:
                 leader = await self.cluster.leader(*nodes)
+                if name == "transfer" and leader == node:
+                    return  # the others have given it its share of the groups
                 client = await connect(self.cluster.nodes[leader].url, options=ONCE)
                 try:
                     await ask(client, name, node=node)
