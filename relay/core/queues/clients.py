@@ -74,13 +74,7 @@ class QueueClients:
         consuming = self.sessions.get(session, {}).get(INBOX)
         if consuming is not None:
             self._forget(consuming)
-            self._left(consuming, consuming.node)
-
-    def _left(self, consuming: Consuming, node: int) -> None:
-        """``node`` need keep nothing of the consumer."""
-        session, left = consuming.session, QueueAsk(remote.LEFT, consuming.queue)
-        if node:
-            self._nodes.ask(node, session.realm.name, left, Message(0, consuming.consume.name, sender=session.sender))
+            _left(self._nodes, consuming, consuming.node)
 
     def _tell(self, session: Session, what: int) -> None:
         """The nodes where it consumes hear what becomes of it."""
@@ -139,7 +133,7 @@ class QueueClients:
                 consuming.held.pop(each, None)
         if consuming.stopped and not consuming.held and not consuming.ended:
             self._forget(consuming)
-            self._left(consuming, consuming.node)
+            _left(self._nodes, consuming, consuming.node)
         answered(answer)
 
     def _forget(self, consuming: Consuming) -> None:
@@ -210,7 +204,7 @@ class QueueClients:
         present = self.sessions.get(session, {}).get(name)
         if present is not consuming:
             if present is None and answer.kind != kinds.ERROR:  # it has gone meanwhile
-                self._left(consuming, node)
+                _left(self._nodes, consuming, node)
             return
         if answer.kind != kinds.ERROR:
             consuming.node, consuming.known = node, True
@@ -274,3 +268,10 @@ class QueueClients:
         for each in moving:
             if not each.ended and not each.node:
                 self.join(each)
+
+
+def _left(nodes: IQueueNodes, consuming: Consuming, node: int) -> None:
+    """``node`` need keep nothing of the consumer."""
+    session, left = consuming.session, QueueAsk(remote.LEFT, consuming.queue)
+    if node:
+        nodes.ask(node, session.realm.name, left, Message(0, consuming.consume.name, sender=session.sender))
