@@ -136,11 +136,11 @@ class Arrivals:
             if self._claims.meets((realm, target.name, target.device or ""), neighbour.node):
                 text = f"the device connects to node {self._node} now"
                 self._refuse(neighbour, number, message, errors.Conflict(text))
-                self._claim_again(neighbour, realm, target, message)  # the refusal may be too late
+                self._neighbours.post.send(neighbour, _claim(realm, target, message))  # the refusal may be too late
                 return
         elif target.what == remote.OLDER and (realm, target.name, target.device or "") in self._claims:
             # A session of the device is about to begin here, and that node was not there to be told.
-            self._claim_again(neighbour, realm, target, message)
+            self._neighbours.post.send(neighbour, _claim(realm, target, message))
         try:
             found = self._here.tell(realm, target, message)
         except Exception as error:  # noqa: BLE001 - as above
@@ -153,10 +153,6 @@ class Arrivals:
                 lambda reached: self._count(neighbour, number, reached, reached),
                 lambda failure: self._refuse(neighbour, number, message, failure.value),
             ).addErrback(self._not_told)
-
-    def _claim_again(self, neighbour: Neighbour, realm: str, device: Target, message: Message) -> None:
-        claim = encode(Target(remote.DEVICE, device.name, device.device))
-        self._neighbours.post.send(neighbour, told_record(realm.encode(), message, claim))
 
     def _target(self, packed: bytes) -> Target:
         target = self._targets.get(packed)
@@ -290,6 +286,11 @@ class Arrivals:
 
     def _about(self, neighbour: Neighbour, frame: bytes, flags: int, at: int, end: int) -> None:
         self._neighbours.introduced(neighbour, batches.read_about(frame, at, end))
+
+
+def _claim(realm: str, device: Target, message: Message) -> bytes:
+    """The record that claims a device again."""
+    return told_record(realm.encode(), message, encode(Target(remote.DEVICE, device.name, device.device)))
 
 
 def _follow(message: Message, mark: str) -> None:
