@@ -79,7 +79,8 @@ class Requests(WebCase):
         said = {"fun": "add", "args": {"a": 5, "b": "6"}, "client": "c1", "provider": "calc", "target_node": "node1"}
         self.assertEqual(self.said(first), (200, said | {"result": {"sum": 11}, "success": True}))
         self.pass_time(6.2)
-        failed = {"args": {}, "result": None, "success": False, "error": "RPC to calc on node1 failed", "detail": ANY}
+        failed: dict[str, object] = {"args": {}, "result": None, "success": False, "detail": ANY}
+        failed["error"] = "RPC to calc on node1 failed"
         self.assertEqual(self.said(second), (200, said | failed))
 
     def test_built_in(self) -> None:
@@ -169,11 +170,12 @@ class Admitted(WebCase):
             ({"X_Forwarded_For": "192.0.2.7"}, 401), ({"Origin": "https://app.example"}, 401),
             ({"method": "HEAD"}, 405),
         ):  # fmt: skip
-            self.assertEqual(self.taken(self.begin(PUB, **headers))[9:12], b"%d" % status, headers)
+            self.assertEqual(self.taken(self.begin(PUB, None, False, **headers))[9:12], b"%d" % status, headers)
         self.assertEqual(self.said(self.upgrade("/majula/ws/a", Origin="https://other.example"))[0], 403)
         self.assertEqual(eve.take(kinds.EVENT), [])
         for more, body in (({"method": "OPTIONS"}, b'"Options Request!"'), ({"X_API_Key": "publish"}, ANY)):
-            found = self.answer(self.begin(PUB, Origin="https://app.example", Sec_Fetch_Site="cross-site", **more))
+            headers = {"Origin": "https://app.example", "Sec_Fetch_Site": "cross-site"} | more
+            found = self.answer(self.begin(PUB, None, False, **headers))
             allowed = found.headers[b"access-control-allow-origin"]
             self.assertEqual((found.status, found.body, allowed), (200, body, b"https://app.example"))
 
@@ -262,10 +264,11 @@ class Packages(WebCase):
         values = st.none() | st.integers() | st.floats(allow_nan=False) | texts
         keys = ["_target_node", "_provider", "target_node", "target_client", "a", "b", "min", "max", "rpc_provider"]
         methods = ["SUBSCRIBE", "UNSUBSCRIBE", "PUBLISH", "SEND", "REGISTER_RPC", "UNREGISTER_RPC", "RETURN_RESULT"]
-        fields = {
+        usual: Any = rpc("")["args"]  # Any: JSON
+        fields: dict[str, st.SearchStrategy[object]] = {
             "method": st.just("RPC") | st.sampled_from(methods) | st.sampled_from([*METHODS]), "topic": texts,
             "fun": texts, "invokeid": st.integers(), "result": values,
-            "args": st.dictionaries(st.sampled_from(keys), values).map(lambda found: rpc("")["args"] | found),
+            "args": st.dictionaries(st.sampled_from(keys), values).map(lambda found: usual | found),
         }  # fmt: skip
 
         @given(st.fixed_dictionaries(fields) | st.text().map(str.encode) | st.just(b'{"args":{"a":' + b"[" * 5000))
@@ -303,7 +306,8 @@ class Groups(WebCase):
         said = {"status": "ok", "group": "g", "key": "k"}
         written = (200, said | {"result": {"success": True, "message": ANY}})
         self.assertEqual(self.done("raft/put", key="k", value={"n": 1}), written)
-        self.assertEqual(self.cluster.keys[1].state.keys.get("majula/g/k").value, b'{"n":1}')
+        pair = self.cluster.keys[1].state.keys.get("majula/g/k")
+        self.assertEqual(pair and pair.value, b'{"n":1}')
         self.assertEqual(self.done("raft/get", key="k"), (200, said | {"result": {"success": True, "value": {"n": 1}}}))
         self.assertEqual(self.done("raft/delete", key="k"), written)
         self.assertEqual(self.done("raft/get", key="k"), (500, {"error": "leveldb: not found"}))

@@ -82,10 +82,10 @@ class ThreeNodes(TestCase):
         service = REACTOR.listenTCP(0, Factory.forProtocol(Echo), interface="127.0.0.1")
         self.addCleanup(service.stopListening)
         target = f"127.0.0.1:{service.getHost().port}"
-        over_kcp = {"transport": "kcp", "kcp": Kcp(cipher="null", error_correction="10/3")}
+        theirs = Kcp(cipher="null", error_correction="10/3")
         a = self.start(
             "a", Listener(address=f"tcp:{tcp}:interface=127.0.0.1", protocols=("majula",)),
-            Listener(address=f"udp:127.0.0.1:{kcp}", protocols=("majula",), **over_kcp),
+            Listener(address=f"udp:127.0.0.1:{kcp}", protocols=("majula",), transport="kcp", kcp=theirs),
         )  # fmt: skip
         forwards = (
             MajulaForward(listen=f"127.0.0.1:{good}", node="c", code="echo"),

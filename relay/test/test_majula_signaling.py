@@ -13,8 +13,10 @@ from relay.config import Config, Listener
 from relay.config.auth import Anonymous, Auth, Permit
 from relay.config.direct import Direct
 from relay.config.majula_web import MajulaSignaling
+from relay.core.hub import Hub
 from relay.dialects.majula.signaling import NAME
 from relay.nat.ice.reflection import reflected
+from relay.nat.signaling import Calls
 from relay.node.check import problems
 from relay.protocols.stun import StunPort
 from relay.test.majula_web_fixture import Socket, WebCase
@@ -24,6 +26,12 @@ from relay.wire import kinds
 RESPONSE = "kcp_connection_response"
 REQUEST = "request_kcp_connection"
 QUESTION = b'{"node_id":"node1","port":4000}'
+
+
+def calls_of(hub: Hub) -> int:
+    """How many calls for a direct path the node has."""
+    assert isinstance(hub.calls, Calls)
+    return len(hub.calls)
 
 
 def request(to: str, invoke_id: str = "i1") -> dict[str, Any]:  # Any: JSON
@@ -72,7 +80,7 @@ class Requests(SignalingCase):
         self.assertEqual(self.node("c").send(response("a", "forged")), [])
         self.assertEqual(b.send(response("a")), [])
         self.assertEqual(a.take(), [frame(RESPONSE, "b", "a", response("a")["data"])])
-        self.assertEqual((b.send(response("a")), a.take(), len(self.core.hub.calls)), ([], [], 0))
+        self.assertEqual((b.send(response("a")), a.take(), calls_of(self.core.hub)), ([], [], 0))
 
     def test_same_invoke_id(self) -> None:
         """Two nodes that use one id get each its own response."""
@@ -95,7 +103,7 @@ class Requests(SignalingCase):
         a.send(request("b"))
         b.transport.lose()
         self.assert_fails(a.take(), "")
-        self.assertEqual(len(self.core.hub.calls), 0)
+        self.assertEqual(calls_of(self.core.hub), 0)
 
     def test_permission(self) -> None:
         """A node needs the permission ``direct``."""
@@ -122,7 +130,7 @@ class Requests(SignalingCase):
         eve.send(kinds.REPLY, seq=eve.take(kinds.PULL)[0].seq)
         self.pass_time(self.core.config.timing.handshake_timeout_s + 1)
         self.assert_fails(a.take(), "timing.handshake_timeout_s")
-        self.assertEqual(len(self.core.hub.calls), 0)
+        self.assertEqual(calls_of(self.core.hub), 0)
 
 
 class Nodes(SignalingCase):
@@ -199,7 +207,8 @@ class Addresses(SignalingCase):
 
     def told(self, question: bytes, host: str) -> list[Any]:  # Any: JSON
         """What the port answers."""
-        port, sent = StunPort(self.door.factory, self.door.clock), []
+        port = StunPort(self.door.factory, self.door.clock)
+        sent: list[Any] = []  # Any: datagrams
         port.send = lambda datagrams, place: sent.extend(datagrams)  # type: ignore[method-assign]  # it has no socket
         port.receive([(question, (host, 5000))])
         return sent

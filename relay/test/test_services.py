@@ -71,14 +71,16 @@ class Fairness(SynchronousTestCase):
 
     def test_share_of_a_client(self):
         """One user leaves room for others, and has its share again when a call has ended."""
-        core, held = Core(), []
+        core = Core()
+        held: list[Deferred[tuple[bytes, int]]] = []
 
         async def call(*asked: object) -> tuple[bytes, int]:
             held.append(Deferred())
             return await held[-1]
 
         service = OutsideService(name="s", procedures=(ServiceProcedure(name="p", path="/p"),), calls_max=10)
-        provider = Provider(service, Registry(kind="etcd"), Listed(), SimpleNamespace(call=call), core.clock)
+        listed: Any = Listed()  # Any: for a catalog
+        provider = Provider(service, Registry(kind="etcd"), listed, SimpleNamespace(call=call), core.clock)
         provider.instances.update([Instance("x")])
         provider.instances.known["x"].well = True
 
