@@ -24,6 +24,9 @@ NETWORK: Final = "198.18.0"
 TOOLS: Final = ("ip", "nft", "nsenter", "tc")
 NODES_MAX: Final = 250
 """Addresses of the network."""
+BRIDGE: Final = "02:00:00:00:00:01"
+"""Without an address of its own a bridge takes the lowest of its ports: a new port would cut off those who send to the
+bridge as their router, for as long as they remember the old one."""
 _count = itertools.count()
 
 
@@ -62,7 +65,7 @@ class Network:
         self._spaces: dict[int, str] = {}
         run("ip", "netns", "add", self._switch)
         try:
-            run("ip", "-n", self._switch, "link", "add", "bridge", "type", "bridge")
+            run("ip", "-n", self._switch, "link", "add", "bridge", "address", BRIDGE, "type", "bridge")
             run("ip", "-n", self._switch, "link", "set", "bridge", "up")
         except OSError:
             self.close()
