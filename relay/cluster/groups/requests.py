@@ -9,8 +9,9 @@ A proposal::
                                 └──link lost, another leader, time-out──▶ unknown
 
 The leader appends a command once, at one ``(index, term)``. If another term's entry is applied at that index, the
-command is nowhere (log matching, paper 5.3): so the outcome is certain without an identity in the entry. What is placed
-and not applied when time is up is unknown: it may still be committed by a later leader.
+command is nowhere (log matching, paper 5.3): so the outcome is certain without an identity in the entry. The same holds
+when a later term's entry is applied before that index, as terms do not fall along the log. What is placed and not
+applied when time is up is unknown: it may still be committed by a later leader.
 
 While no leader is known, or leadership is being handed over, proposals stay queued until time is up.
 
@@ -159,6 +160,8 @@ class Proposals:
                 else:
                     self.fail((done,), Unavailable(OVERWRITTEN))
         blocks.extendleft(reversed(kept))
+        while blocks and blocks[0].term < entries[-1].term:  # an idle group would never get to their places
+            self.fail(blocks.popleft().dones, Unavailable(OVERWRITTEN))
 
     def skipped(self, index: int) -> None:
         """A snapshot took the place of the entries up to ``index``: what their outcome was cannot be known here."""
