@@ -2,7 +2,7 @@
 
     looks ─▶ (time, entry) … ─▶ one is older than the window, or there are too many keys ─▶ ``ForgetKeys(entry)``
 
-So nodes whose clocks differ agree. A leader that is new begins to measure: keys then last up to twice as long.
+So nodes whose clocks differ agree. Every node measures, from its start: keys from before last up to twice as long.
 """
 
 from __future__ import annotations
@@ -14,8 +14,11 @@ from relay.cluster.slots.ports import View
 from relay.interfaces import IRaftGroup
 from relay.slot_commands import ForgetKeys
 
-NOTES: Final = 8
-"""Of one window: by so much longer may a key last."""
+NOTES_MIN: Final = 8
+NOTES_MAX: Final = 10_000
+"""Of one window. Keys end note by note."""
+YOUNG_S: Final = 15.0
+"""Between two notes. Younger keys stay however many there are: a node asks again for a put for 10 s, by its key."""
 
 
 class KeyAges:
@@ -26,17 +29,20 @@ class KeyAges:
         self._view = view
         self._window_s = window_s
         self._keys_max = keys_max
+        self._step_s = min(max(YOUNG_S, window_s / NOTES_MAX), window_s / NOTES_MIN)
         self._notes: deque[tuple[float, int]] = deque()
 
     def look(self, now_s: float) -> ForgetKeys | None:
         """Once a second; what is to be proposed."""
         notes = self._notes
-        if not self._group.leading or not self._view.keys:
+        if not self._view.keys:
             notes.clear()
             return None
-        if not notes or now_s - notes[-1][0] >= self._window_s / NOTES:
+        if not notes or now_s - notes[-1][0] >= self._step_s:
             notes.append((now_s, self._group.applied))
         index = 0
-        while notes and (notes[0][0] <= now_s - self._window_s or (self._view.keys > self._keys_max and not index)):
+        if self._view.keys > self._keys_max and notes[0][0] <= now_s - YOUNG_S:
             index = notes.popleft()[1]
-        return ForgetKeys(index) if index else None
+        while notes and notes[0][0] <= now_s - self._window_s:
+            index = notes.popleft()[1]
+        return ForgetKeys(index) if index and self._group.leading else None
