@@ -9,6 +9,8 @@
 
 A command carries the number of a life and its own number in it, and the group does the next one only
 (``relay.slot_commands``). So what is proposed twice is done once, and a leader that dies costs its clients a moment.
+Nothing new is proposed behind a known gap, and what stands behind one is proposed again without waiting for its
+outcome: else a steady sender would always have a command behind a gap, and never get out of it.
 What ends without an answer may still be done: its ``outcome`` is ``unknown``.
 """
 
@@ -16,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from itertools import dropwhile
 from typing import Final
 
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
@@ -27,21 +30,22 @@ from relay.slot_commands import Command, Operation, encode
 
 AGAIN_S: Final = 0.02
 """Before what was lost is proposed again: a tenth of the shortest election."""
+COPIES_MAX: Final = 2
+"""Proposals of one command that are under way at once."""
 
 Done = Callable[[Applied | None, RelayError | None], object]
 
 
 class _Sent:
-    """``under_way``: a proposal of it has not ended; ``lost``: one has, and did not do it."""
+    """``under_way``: its proposals that have neither failed nor been passed over by the store."""
 
-    __slots__ = ("data", "done", "lost", "since_s", "under_way", "unknown")
+    __slots__ = ("data", "done", "since_s", "under_way", "unknown")
 
     def __init__(self, data: bytes, done: Done, since_s: float) -> None:
         self.data = data
         self.done = done
         self.since_s = since_s
-        self.under_way = False
-        self.lost = False
+        self.under_way = 0
         self.unknown = False  # it may be done yet
 
 
@@ -82,7 +86,8 @@ class Line:
             return
         self._last += 1
         self._sent[self._last] = _Sent(data, done, self._clock.seconds())
-        self._propose(self._last)
+        if self._again is None:
+            self._propose(self._last)
 
     def applied(self, entry: Applied) -> bool:
         """An entry was applied here; False when it is not of this line."""
@@ -96,8 +101,7 @@ class Line:
             return True
         sent = self._sent.get(command.number)
         if sent is not None:  # else it was done before
-            sent.lost = True  # one before it is missing
-            self._look(sent)
+            self._lost(sent)  # one before it is missing
         return True
 
     def restored(self) -> None:
@@ -117,22 +121,19 @@ class Line:
 
     def _propose(self, number: int) -> None:
         sent = self._sent[number]
-        sent.under_way, sent.lost = True, False
+        sent.under_way += 1
         self._group.propose(sent.data, partial(self._ended, self._life, number))
 
     def _ended(self, life: int, number: int, result: object, error: RelayError | None) -> None:
         """A proposal has ended. One that was applied is heard of in ``applied``."""
         sent = self._sent.get(number) if life == self._life else None
-        if sent is None:
-            return
-        sent.under_way = False
-        if error is not None:
-            sent.lost = True
+        if sent is not None and error is not None:
             sent.unknown = sent.unknown or error.outcome == "unknown"
-        self._look(sent)
+            self._lost(sent)
 
-    def _look(self, sent: _Sent) -> None:
-        if sent.lost and not sent.under_way and self._again is None:
+    def _lost(self, sent: _Sent) -> None:
+        sent.under_way = max(0, sent.under_way - 1)  # one whose outcome was unknown may be passed over as well
+        if not sent.under_way and self._again is None:
             self._again = self._clock.callLater(AGAIN_S, self._propose_again)
 
     def _propose_again(self) -> None:
@@ -142,8 +143,9 @@ class Line:
         if self._clock.seconds() - next(iter(self._sent.values())).since_s >= self._timeout_s:
             self._give_up("the cluster has no majority, or is too slow")
             return
-        for number in [number for number, sent in self._sent.items() if sent.lost and not sent.under_way]:
-            self._propose(number)
+        for number, sent in list(dropwhile(lambda each: each[1].under_way, self._sent.items())):
+            if sent.under_way < COPIES_MAX:
+                self._propose(number)
 
     def _give_up(self, why: str, *, unknown: bool = False) -> None:
         """Tell all who wait, and begin another life: what is on its way may be done yet, and nothing behind a gap."""
@@ -153,5 +155,5 @@ class Line:
         sent, self._sent = self._sent, {}
         self._life, self._last = self._new_life(), 0
         for each in sent.values():
-            unsure = unknown or each.unknown or not each.lost
+            unsure = unknown or each.unknown or each.under_way
             each.done(None, Unavailable(why, outcome="unknown" if unsure else "not_done"))

@@ -1,7 +1,12 @@
-"""Many items for the groups that have them: a command for each group, or several where they are large."""
+"""Many items for the groups that have them: a command for each group, or several where they are large.
+
+A batch is reported behind the earlier ones with which it shares a group, though one of them may wait for a slower
+group: messages of a queue, and events for groups of subscribers, are delivered as they are reported.
+"""
 
 from __future__ import annotations
 
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
@@ -16,6 +21,17 @@ PIECE_ITEMS: Final = 2000
 """Of one command, at most; a larger item goes alone."""
 
 Item = TypeVar("Item")
+
+
+class _Batch:
+    """``left``: its commands that have not ended; ``lines``: the batches of each of its groups."""
+
+    __slots__ = ("left", "lines", "report")
+
+    def __init__(self, left: int, lines: list[deque[_Batch]], report: Callable[[], object]) -> None:
+        self.left = left
+        self.lines = lines
+        self.report = report
 
 
 class Pieces(Generic[Item]):
@@ -39,6 +55,7 @@ class Pieces(Generic[Item]):
         self._operation = operation
         self._take = take
         self._checked = checked
+        self._lines: defaultdict[int, deque[_Batch]] = defaultdict(deque)
 
     def send(self, batch: Sequence[Item], done: Callable[[Sequence[Item]], object]) -> None:
         """``done(batch)``, once, when each item was stored or has its ``error``."""
@@ -58,25 +75,37 @@ class Pieces(Generic[Item]):
             groups.setdefault(slot.number, (slot, []))[1].append((each, size))
         limit = min(PIECE_BYTES, self._bytes_max)
         pieces = [(slot, piece) for slot, items in groups.values() for piece in cut(items, limit)]
-        left = len(pieces)
-        if not left:
+        if not pieces:
             done(batch)
             return
+        waiting = _Batch(len(pieces), [self._lines[number] for number in groups], partial(done, batch))
+        for line in waiting.lines:
+            line.append(waiting)
 
         def stored(piece: Sequence[Item], entry: Applied | None, error: RelayError | None) -> None:
-            nonlocal left
             if entry is None:
                 for each in piece:
                     each.error = error  # type: ignore[attr-defined]  # as above
             else:
                 for each, found in zip(piece, entry.batch, strict=True):
                     self._take(each, found)
-            left -= 1
-            if not left:
-                done(batch)
+            waiting.left -= 1
+            _report(waiting)
 
         for slot, piece in pieces:
             slot.line.send(self._operation(piece), partial(stored, piece))
+
+
+def _report(ended: _Batch) -> None:
+    """Report it if its turn has come, and those that have waited for it."""
+    due = [ended]
+    while due:
+        batch = due.pop()
+        if not batch.left and all(line and line[0] is batch for line in batch.lines):
+            for line in batch.lines:
+                line.popleft()
+            due += [line[0] for line in batch.lines if line]
+            batch.report()
 
 
 def cut(items: list[tuple[Item, int]], limit: int) -> Iterator[list[Item]]:

@@ -5,9 +5,7 @@ Only the node that leads a group runs its queues (``relay.core.queues.host``), s
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Final
 
 from zope.interface import implementer
@@ -29,31 +27,20 @@ class SlotQueues:
 
     def __init__(self, slots: Slots, command_bytes_max: int) -> None:
         self._slots = slots
-        self._putting: deque[list[Callable[[], None]]] = deque()
-        """Of each batch of puts, oldest first: how it is reported, once it is stored."""
         self._puts = Pieces(slots, command_bytes_max, _place_of_put, puts_of, _take_put)
         self._settles = Pieces(
             slots, command_bytes_max, _place_of_settle, settles_of, _take_settle, checked=False
         )  # fmt: skip
 
     def put(self, batch: Sequence[Put], done: Callable[[Sequence[Put]], None]) -> None:
-        """Store messages. Batches are reported in order, though one may wait for a slower group than the next: the
-        messages of a queue are delivered as they are reported."""
+        """Store messages; those of a queue are reported in order."""
         fitting = []
         for each in batch:
             if each.queue_bytes_max and self._held(each) > each.queue_bytes_max:
                 each.error = Full(f"the queue is at its limit of {each.queue_bytes_max} bytes (bytes_max in its rule)")
             else:
                 fitting.append(each)
-        report: list[Callable[[], None]] = []
-        self._putting.append(report)
-
-        def stored(_: object) -> None:
-            report.append(partial(done, batch))
-            while self._putting and self._putting[0]:
-                self._putting.popleft()[0]()
-
-        self._puts.send(fitting, stored)
+        self._puts.send(fitting, lambda _: done(batch))
 
     def _held(self, put: Put) -> int:
         """What the queue would hold with ``put``."""
