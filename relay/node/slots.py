@@ -118,7 +118,7 @@ class SlotStores:
         nodes = QueueNodes(node, self.slots, exchange)
         clients = QueueClients(hub, nodes, queues.hosted, core.router.behind, core.prefix)
         host = QueueHost(hub, nodes, queues)
-        nodes.use(host.asked, clients.told)
+        nodes.use(host, clients, hub.wheel)
         leading = nodes.leading = Leading(self.slots, Leadership(queues, clients, host), self._reactor)
 
         def happened(what: Put | Settle | Pause) -> None:
@@ -127,12 +127,6 @@ class SlotStores:
 
         self._joining.happened = happened
         queues.join(clients)
-
-        def lost(node: int) -> None:
-            clients.lost(node)
-            host.lost(node)
-
-        exchange.follow(lost, lambda node: clients.look())
 
     def share_sessions(self, core: Core, exchange: Exchange, own: ISessionStore | None) -> Replicated:
         """Have stored sessions and wills outlive the node; ``own``: where it kept them before."""

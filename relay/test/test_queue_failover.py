@@ -5,9 +5,12 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from msgspec import structs
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config.queues import QueueRule
+from relay.core.queues import moving
+from relay.core.queues.asked import ANSWER_S, ASK_S
 from relay.core.queues.leadership import CLAIMS_S
 from relay.errors import Unavailable
 from relay.records import ACKED, Put, Settle
@@ -270,6 +273,112 @@ class Failover(test_slot_queues.ThreeNodes):
         done(batch)
         self.cluster.run()
         self.assertEqual(self.got(self.bob), [])
+
+    def test_credits(self):
+        """Those that a consumer has added count at the next leader."""
+        self.consume(self.bob, 0)
+        self.bob.send(kinds.CREDIT, "jobs", credits=2)
+        self.cluster.run()
+        self.cluster.lead(2)
+        self.put(self.ann, b"1", b"2", b"3")
+        self.cluster.run(OVER_S)
+        self.assertEqual(len(self.got(self.bob)), 2)
+
+    def test_nobody_takes_an_acknowledgement(self):
+        """It fails in time, as other requests do; the consumer goes on when somebody leads."""
+        self.hold()
+        self.cluster.kill(1)
+        self.cluster.run(2.0)
+        seq = self.bob.send(kinds.ACK, "jobs", offset=1)
+        self.cluster.run(ASK_S + 1.2)
+        self.assertEqual(self.bob.answer(seq).get(kinds.OUTCOME), "not_done")
+        self.cluster.lead(2)
+        self.cluster.run(OVER_S)
+        self.assertEqual([number for number, _, _ in self.got(self.bob)], [1])
+
+    def test_never_answered(self):
+        """A leader that stays, and says nothing, keeps no client waiting for ever."""
+        self.cluster.mute.add(1)
+        seq = self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")
+        self.cluster.run(ANSWER_S + 1.5)
+        self.assertEqual(self.ann.answer(seq).get(kinds.OUTCOME), "unknown")
+
+    def test_bytes_that_wait(self):
+        """Puts for another node count against ``pending_bytes_max`` until they are answered."""
+        hub = self.cluster.nodes[2].core.hub
+        limits = structs.replace(hub.config.queue_limits, pending_bytes_max=2500)
+        self.patch(hub, "config", structs.replace(hub.config, queue_limits=limits))
+        for _ in range(2):
+            answers = self.put(self.ann, *[bytes(1000)] * 3)
+            self.assertEqual([each.kind for each in answers], [kinds.REPLY, kinds.REPLY, kinds.ERROR])
+
+    def test_answer_for_an_earlier_life(self):
+        """It does not acknowledge a put of the node's next life."""
+        self.cluster.slow[1] = []
+        self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")
+        self.cluster.run()
+        self.cluster.kill(2)
+        self.cluster.begin(2)
+        self.keep("put")
+        ann = self.guest(2, "ann")
+        ann.take()
+        ann.send(kinds.PUSH, "job", b"2", queue="jobs")
+        self.cluster.arrive(1)
+        self.cluster.run()
+        self.assertEqual(ann.take(), [])
+
+    def move(self) -> Guest:
+        """Bob's consumer goes on at node 2, under the id of its session."""
+        there = self.guest(2, "bob")
+        old, new = self.cluster.nodes[3], self.cluster.nodes[2]
+        (session,) = old.core.hub.sessions.values()
+        moved = next(each for each in new.core.hub.sessions.values() if each.user == "bob")
+        moved.sender = session.sender
+        del old.core.hub.sessions[session.id]
+        new.core.hub.sessions[session.id] = moved
+        moving.take_over(new.clients, moved, moving.hand_over(old.clients, session))
+        return there
+
+    def test_moves_between_two_attempts(self):
+        """The old node had found no leader, and does not take the consumer back from the new one."""
+        self.consume(self.bob)
+        self.cluster.believed[3] = 0
+        self.cluster.nodes[3].clients.look()
+        self.cluster.run()
+        bob = self.move()
+        self.cluster.believed.clear()
+        self.cluster.run(0.3)
+        self.put(self.ann, b"1")
+        self.assertEqual(self.got(bob), [(1, b"1", 1)])
+
+    def test_moves_before_its_consume_arrives(self):
+        """That of the old node reaches the leader behind that of the new one."""
+        self.consume(self.bob)
+        late: list[Any] = []
+        carrying = self.patch(self.cluster, "carry", lambda *arguments: late.append(arguments) or True)
+        self.cluster.nodes[3].clients.lost(1)
+        self.cluster.run()
+        carrying.restore()
+        bob = self.move()
+        self.cluster.run()
+        self.cluster.carry(*late.pop())
+        self.cluster.run(0.3)
+        self.put(self.ann, b"1")
+        self.assertEqual(self.got(bob), [(1, b"1", 1)])
+
+    def test_acknowledgement_holds_a_move(self):
+        """Also while it waits for a leader; a consumer that only looks for one may move."""
+        self.hold()
+        node = self.cluster.nodes[3]
+        (session,) = node.core.hub.sessions.values()
+        self.cluster.kill(1)
+        self.cluster.run()
+        self.assertFalse(node.clients.requests.asks(session))
+        self.bob.send(kinds.ACK, "jobs", offset=1)
+        self.assertTrue(node.clients.requests.asks(session))
+        self.cluster.lead(2)
+        self.cluster.run(0.3)
+        self.assertFalse(node.clients.requests.asks(session))
 
 
 class SeveralGroups(SynchronousTestCase):

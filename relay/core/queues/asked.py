@@ -11,14 +11,17 @@ and in its turn (``put_order``). An acknowledgement that was asked for again, an
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
+from zlib import crc32
 
 from relay import errors
 from relay.core.hub import error_message
 from relay.core.pending import error_of
 from relay.core.queues.put_order import PutOrder
+from relay.core.wheel import Call
 from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.remote import QueueAsk
@@ -34,9 +37,14 @@ DEPOSED_S: Final = 0.25
 """So long a node that leads no more may answer a put, as one that hands over in order does."""
 ASK_S: Final = 10.0
 """A request that no leader takes for so long fails."""
+ANSWER_S: Final = 20.0
+"""So does one that a leader has not answered: longer than its store waits for a majority."""
+SWEEP_S: Final = 1.0
+"""Between two looks for both."""
 OWN_KEY: Final = "\x01"
 """Begins the keys of puts that have none of their client's."""
 SEQ_MAX: Final = 0xFFFF_FFFF
+NO_LEADER: Final = "no node of the cluster leads the queue now"
 
 Answered = Callable[[Message], object]
 
@@ -46,8 +54,8 @@ class Consuming:
     did before. ``waiting``: what it asked for meanwhile. ``held``: by number, which of its ``deliveries`` each was."""
 
     __slots__ = (
-        "away", "consume", "deliveries", "ended", "held", "joining", "known", "node", "queue", "session", "stopped",
-        "waiting",
+        "away", "consume", "deliveries", "ended", "held", "joining", "known", "moved", "node", "queue", "session",
+        "stopped", "waiting",
     )  # fmt: skip
 
     def __init__(self, session: Session, queue: str, consume: Message) -> None:
@@ -62,8 +70,14 @@ class Consuming:
         self.away = False
         """Its client was, when that began."""
         self.known = False
+        self.moved = False
+        """It goes on at another node: this one says nothing of it any more."""
         self.stopped = False
         self.waiting: list[Asked] = []
+
+
+def unheard(answer: Message) -> None:
+    """For a request that no client has made."""
 
 
 class Asked:
@@ -98,9 +112,14 @@ class Requests:
         self._nodes = nodes
         self._life = life
         self._joined = joined
-        self._last = 0
+        self._last = crc32(life.encode())  # a late answer for another life, or node, must fit no request of this one
         self._puts = 0
         self._open = 0
+        self._bytes = 0
+        self._asking: Counter[Session] = Counter()
+        self._parked: dict[Consuming, None] = {}
+        """Those that have something ``waiting``."""
+        self._sweeps = Call(self._sweep)
         self._asked: dict[int, Asked] = {}
         self._orders: dict[tuple[str, str], PutOrder] = {}
         self._serial = 0
@@ -118,7 +137,7 @@ class Requests:
 
     def asks(self, session: Session) -> bool:
         """Whether something that ``session`` asked about its messages is not answered."""
-        return any(each.consuming is not None and each.consuming.session is session for each in self._asked.values())
+        return session in self._asking
 
     def key(self, key: str) -> str:
         """``key``, or one that no other put has."""
@@ -132,9 +151,17 @@ class Requests:
     ) -> None:
         """Ask. ``answered`` gets the reply or an error, with a ``seq`` of ours. Raises ``Full``, but not for a
         consumer that has to go on at another leader: each has one such request at most."""
-        if not ask.anew and self._open >= self._hub.config.queue_limits.pending_max:
+        limits, size = self._hub.config.queue_limits, len(message.body)
+        if not ask.anew and self._open >= limits.pending_max:
             raise errors.Full("too many requests wait for the cluster's queues (queue_limits.pending_max); try again")
+        if consuming is None and self._bytes + size > limits.pending_bytes_max:
+            raise errors.Full("too much waits for the cluster's queues (queue_limits.pending_bytes_max); try again")
         self._open += 1
+        self._bytes += size
+        if consuming is not None and answered is not unheard:
+            self._asking[consuming.session] += 1
+        if self._open == 1:
+            self._hub.wheel.add(self._sweeps, SWEEP_S)
         asked = Asked(realm, message, ask, consuming, answered, self._hub.clock.seconds())
         if message.kind != kinds.PUSH:
             self.send(asked)
@@ -150,12 +177,13 @@ class Requests:
     def send(self, asked: Asked) -> None:
         """Send it where it belongs now."""
         consuming, joins = asked.consuming, asked.ask.anew
-        if consuming is not None and not joins and consuming.ended:
+        if consuming is not None and (consuming.moved or (not joins and consuming.ended)):
             gone = errors.NotFound(f"this session does not consume queue {consuming.consume.name}")
             self.end(asked, Message(kinds.REPLY) if asked.message.kind == kinds.UNCONSUME else error_message(gone, 0))
             return
         if consuming is not None and not joins and not consuming.node:
             consuming.waiting.append(asked)
+            self._parked[consuming] = None
             return
         # What a consumer says goes where it has its messages from.
         node = self._nodes.leader(asked.realm, asked.ask.queue) if consuming is None or joins else consuming.node
@@ -163,11 +191,12 @@ class Requests:
         asked.node, asked.message.seq = node, number
         self._asked[number] = asked
         if not node or not self._nodes.ask(node, asked.realm, asked.ask, asked.message):
-            self._failed(number, errors.Unavailable("no node of the cluster leads the queue now"))
+            self._failed(number, errors.Unavailable(NO_LEADER))
 
     def send_waiting(self, consuming: Consuming) -> None:
         """It consumes somewhere again, or has ended."""
         waiting, consuming.waiting = consuming.waiting, []
+        self._parked.pop(consuming, None)
         for each in waiting:
             self.send(each)
 
@@ -205,6 +234,14 @@ class Requests:
     def end(self, asked: Asked, answer: Message) -> None:
         """That is its answer."""
         self._open -= 1
+        if not self._open:
+            self._sweeps.cancel()
+        self._bytes -= len(asked.message.body)
+        if asked.consuming is not None and asked.answered is not unheard:
+            session = asked.consuming.session
+            self._asking[session] -= 1
+            if not self._asking[session]:
+                del self._asking[session]
         if answer.fields is not None and asked.ask.key.startswith(OWN_KEY):
             answer.fields.pop(kinds.REPEATED, None)  # by ourselves, not by the client
         if asked.consuming is not None and asked.ask.anew:
@@ -226,6 +263,18 @@ class Requests:
                 self._hub.wheel.after(DEPOSED_S, partial(self._deposed, number))
             elif consuming is not None and (deposed or (not asked.ask.anew and consuming.node != asked.node)):
                 self._deposed(number)
+
+    def _sweep(self) -> None:
+        """What has waited for too long fails."""
+        self._hub.wheel.add(self._sweeps, SWEEP_S)
+        before_s = self._hub.clock.seconds() - ANSWER_S
+        for number in [number for number, asked in self._asked.items() if asked.since_s <= before_s]:
+            self._failed(number, errors.Unavailable("the node that leads the queue does not answer", outcome="unknown"))
+        for consuming in list(self._parked):
+            over = dict.fromkeys(filter(self._is_over, consuming.waiting))
+            consuming.waiting = [each for each in consuming.waiting if each not in over]
+            for each in over:
+                self._give_up(each, errors.Unavailable(NO_LEADER))
 
     def _deposed(self, number: int) -> None:
         self._failed(number, errors.Unavailable("another node leads the queue now", outcome="unknown"))

@@ -18,7 +18,7 @@ from relay import errors
 from relay.core.frame_order import QUEUE, Behind
 from relay.core.idempotency import check_key
 from relay.core.pending import error_of
-from relay.core.queues.asked import Answered, Consuming, Requests
+from relay.core.queues.asked import Answered, Consuming, Requests, unheard
 from relay.core.queues.registry import INBOX
 from relay.core.queues.sessions import QueueSessions, Settlement
 from relay.records import Put
@@ -115,6 +115,8 @@ class QueueClients:
             # What is refused may be delivered again before the answer.
             until = found.deliveries if kind == kinds.NACK else None
             answered = partial(self._settled, found, others if offset is None else (offset, *others), until, answered)
+        elif found is not None and kind == kinds.CREDIT:
+            answered = partial(_credited, found, found.consume, answered)
         copy = msgspec.structs.replace(message, sender=session.sender)
         ask = QueueAsk(queue=stored, away=kind == kinds.CONSUME and session.peer is None)
         self.requests.begin(session.realm.name, copy, ask, found, answered)
@@ -188,7 +190,7 @@ class QueueClients:
 
     # --- consumers ------------------------------------------------------------------------------------------------
 
-    def join(self, consuming: Consuming, answered: Answered = lambda answer: None) -> None:
+    def join(self, consuming: Consuming, answered: Answered = unheard) -> None:
         """Consume at the node that leads the queue, and say what is held already."""
         session = consuming.session
         ask = QueueAsk(queue=consuming.queue, held=tuple(consuming.held), away=session.peer is None, anew=True)
@@ -270,8 +272,15 @@ class QueueClients:
                 self.join(each)
 
 
+def _credited(consuming: Consuming, consume: Message, answered: Answered, answer: Message) -> None:
+    """The next leader is asked for as many credits as it has now, unless it has consumed anew since ``consume``."""
+    if answer.kind != kinds.ERROR and consuming.consume is consume:
+        consume.fields = {**(consume.fields or {}), kinds.CREDITS: answer.get(kinds.CREDITS, 0)}
+    answered(answer)
+
+
 def _left(nodes: IQueueNodes, consuming: Consuming, node: int) -> None:
-    """``node`` need keep nothing of the consumer."""
+    """``node`` need keep nothing of the consumer, unless that goes on at another node."""
     session, left = consuming.session, QueueAsk(remote.LEFT, consuming.queue)
-    if node:
+    if node and not consuming.moved:
         nodes.ask(node, session.realm.name, left, Message(0, consuming.consume.name, sender=session.sender))

@@ -138,7 +138,11 @@ class QueueHost:
 
     def _consume(self, session: Any, node: int, ask: QueueAsk, message: Message) -> None:  # Any: as below
         session.peer = None if ask.away else CONNECTED
-        session.node = node  # another one, when it has moved
+        if session.node != node:
+            # It has moved. If this is a late word of the node that it has left, the other one consumes again.
+            for name in list(self._queues.hosted.sessions.get(session, ())):
+                session.send(Message(kinds.UNCONSUME, name))
+            session.node = node
         if ask.anew or ask.held:  # an earlier version does not say ``anew``
             refuse = partial(self._refuse, node, session.id, message.seq)
             self._queues.hosted.consume_anew(session, message, ask.held, refuse)

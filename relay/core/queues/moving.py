@@ -28,6 +28,9 @@ class Consumed(msgspec.Struct, frozen=True):
 def hand_over(clients: QueueClients, session: Session) -> tuple[Consumed, ...]:
     """It consumes here no more; the nodes that lead its queues hear of it from its new one."""
     found = clients.sessions.pop(session, {}).values()
+    for each in found:
+        each.moved = True
+        clients.requests.send_waiting(each)
     return tuple(Consumed(each.queue, encode_frame(each.consume), tuple(each.held), each.stopped) for each in found)
 
 

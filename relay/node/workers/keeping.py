@@ -119,15 +119,8 @@ class Keeping(Capability):
         hub, router = self._core.hub, self._core.router
         queues = router.queues
         clients = QueueClients(hub, nodes, queues.hosted, router.behind, self._core.prefix)
-        host = QueueHost(hub, nodes, queues)
-        nodes.use(host.asked, clients.told)
+        nodes.use(QueueHost(hub, nodes, queues), clients, hub.wheel)
         queues.join(clients)
-
-        def lost(node: int) -> None:
-            clients.lost(node)
-            host.lost(node)
-
-        self._exchange.follow(lost, lambda node: clients.look())
         return clients
 
     # --- in a cluster -------------------------------------------------------------------------------------------------

@@ -25,7 +25,7 @@ SLOTS: Final = (
      "if command and type(command.operation) is Appends"),
     ("read-without-the-leader", "cluster.slots.slots", "        self.group.read_index(read)\n",
      "        read(None, None)\n"),
-    ("done-with-the-first-piece", "cluster.slots.pieces", "            waiting.left -= 1\n", "            waiting.left = 0\n"),
+    ("done-with-the-first-piece", "cluster.slots.pieces", "waiting.left -= 1", "waiting.left = 0"),
     ("error-for-the-first-only", "cluster.slots.pieces", "                for each in piece:\n",
      "                for each in piece[:1]:\n"),
     ("last-command-taken-twice", "store.sqlite_view_writer", "if number != self._lives.get(life, 0) + 1:",
