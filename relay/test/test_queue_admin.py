@@ -127,7 +127,8 @@ class Commands(SynchronousTestCase):
 
     def test_refused(self):
         """What is no command is refused; a queue that is not there is empty."""
-        for body in ({"op": "drop"}, {}, {"op": "peek", "limit": 0}, {"op": "remove", "offsets": [0]}):
+        numbers = [{"op": "remove", "offsets": [each]} for each in (0, 2**63)]
+        for body in ({"op": "drop"}, {}, {"op": "peek", "limit": 0}, {"op": "peek", "after": 2**63}, *numbers):
             seq = self.ann.send(kinds.QUEUE_KIND, "jobs", body)
             self.assertEqual(self.ann.answer(seq).get(kinds.ERROR_CODE), errors.BadBody.code, body)
         for op, answer in (

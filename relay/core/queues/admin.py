@@ -36,6 +36,8 @@ if TYPE_CHECKING:
     from relay.core.session import Session
 
 PEEK_DEFAULT: Final = 20
+NUMBER_MAX: Final = (1 << 63) - 1
+"""A cluster cannot read a command with a larger one, and all of the node's that follow would wait behind it."""
 CHUNK: Final = 500
 CHUNK_BYTES: Final = 8_388_608
 """Dead messages that are requeued or removed in one step, about; a step is one batch of the store."""
@@ -75,6 +77,8 @@ class QueueAdmin:
             raise errors.BadBody(f"op must be one of {', '.join(self._ops)}")
         if command.limit < 1 or command.after < 0 or any(each < 1 for each in command.offsets):
             raise errors.BadBody("limit and offsets must be 1 or more, after 0 or more")
+        if max((command.after, *command.offsets)) > NUMBER_MAX:
+            raise errors.BadBody(f"after and offsets must be at most {NUMBER_MAX}")
         if len(command.offsets) > self._hub.config.queue_limits.offsets_max:
             raise errors.LimitExceeded(
                 f"at most {self._hub.config.queue_limits.offsets_max} offsets at once (queue_limits.offsets_max)"
