@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import sys
+import tracemalloc
 from unittest import mock
 
 from hypothesis import given
@@ -10,6 +12,7 @@ from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.messages import interest as interest_module
+from relay.cluster.messages import parted as parted_module
 from relay.cluster.messages.batches import (
     ASK,
     EVENT,
@@ -29,6 +32,7 @@ from relay.cluster.messages.batches import (
 )
 from relay.cluster.messages.directory import Directory, Known
 from relay.cluster.messages.interest import CHANNEL, HERE, OCCUPIED, USER, WATCHED, Interest, Key, Telling
+from relay.cluster.messages.parted import Parted
 from relay.errors import RemoteProtocolError
 from relay.test.strategies import messages, runs
 from relay.wire import kinds
@@ -179,3 +183,37 @@ class InterestTests(SynchronousTestCase):
         for wanted, node in held:
             expected |= (1 << node) if matches(wanted, name) else 0
         self.assertEqual(directory.members("r", name), expected)
+
+
+class PartedTests(SynchronousTestCase):
+    """The tables of the directory."""
+
+    @given(st.lists(st.tuples(st.integers(0, 70), st.integers(0, 3), st.integers(0, 3)), max_size=60))
+    def test_as_a_dict(self, changes: list[tuple[int, int, int]]) -> None:
+        """Whole or in parts it has what a dict would have; a copy gives up each key once, and changes nothing."""
+        table: Parted[int] = Parted()
+        plain: dict[int, int] = {}
+        with mock.patch.object(parted_module, "WHOLE_MAX", 4):
+            for key, bits, of in changes:
+                before = plain.pop(key, 0)
+                self.assertEqual(table.put(key, bits & of, of), before)
+                if after := before & ~of | bits & of:
+                    plain[key] = after
+                self.assertEqual((table.get(key), key in table, len(table)), (after, key in plain, len(plain)))
+        copy = table.copy()
+        self.assertEqual(sorted(copy.pop() for _ in plain), sorted(plain))
+        self.assertEqual((len(copy), table), (0, plain))
+
+    def test_short_steps(self) -> None:
+        """No key makes a large table take memory in proportion to all of it, as a dict does when it grows."""
+        table: Parted[str] = Parted()
+        plain: dict[str, int] = {}
+        most = 0
+        tracemalloc.start()
+        self.addCleanup(tracemalloc.stop)
+        for name in map(str, range(25_000)):
+            before = tracemalloc.get_traced_memory()[0]
+            table.put(name, 1)
+            most = max(most, tracemalloc.get_traced_memory()[0] - before)
+            plain[name] = 1
+        self.assertLess(most, sys.getsizeof(plain) / 8)

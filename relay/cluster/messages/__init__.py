@@ -8,6 +8,7 @@
 ``arrivals``                         what clients of other nodes want here
 ``announcements``, ``interest``      what other nodes must know of this one, and when they do
 ``directory``, ``mirror``            what is known of them: who has what; members that are watched here
+``parted``                           the tables of the directory, which grow in short steps
 ``comparisons``                      those members are asked for again, where something may have been missed
 ``neighbour``, ``neighbours``        the other nodes, their links and losses
 ``processes``                        the workers of all nodes reach each other over the links of the nodes

@@ -100,7 +100,7 @@ class Delivery:
             nodes = self._directory.watchers(realm, message.name) & self._neighbours.usable
         elif target.what == remote.SESSION:
             # Also to the node that its id names: a session that moves is on both, and each takes its part.
-            nodes = self._directory.sessions.get(target.name, 0) & self._neighbours.usable
+            nodes = self._directory.sessions.get(target.name) & self._neighbours.usable
             nodes |= self._neighbours.owner(target.name)
         else:
             nodes = self.find(realm, target)
@@ -124,7 +124,7 @@ class Delivery:
         """The nodes on which ``target`` is, as bits, but for those ``passed``."""
         nodes = self._neighbours.usable & ~passed
         if target.what in (remote.SESSION, remote.COMMANDS):
-            moved = self._directory.sessions.get(target.name, 0) & nodes
+            moved = self._directory.sessions.get(target.name) & nodes
             return moved & -moved or self._neighbours.owner(target.name) & nodes
         if target.what in (remote.USER, remote.OLDER):
             nodes &= self._directory.users(realm, target.name)

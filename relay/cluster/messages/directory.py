@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from relay.cluster.messages.interest import CHANNEL, HERE, OCCUPIED, PROCEDURE, SESSION, STEP, USER, WATCHED
+from relay.cluster.messages.parted import Parted
 from relay.wire.names import GROUP_PREFIX, PatternTable, is_pattern
 
 if TYPE_CHECKING:
@@ -30,8 +31,8 @@ class Known:
         self.boot = 0
         self.version = 0
         self.filling = False
-        self.bits: dict[Key, int] = {}
-        self.stale: dict[Key, None] = {}
+        self.bits: Parted[Key] = Parted()
+        self.stale: Parted[Key] = Parted()
         """What it had before it began to tell all."""
 
 
@@ -41,24 +42,19 @@ class Names:
     __slots__ = ("names", "patterns")
 
     def __init__(self) -> None:
-        self.names: dict[str, int] = {}
+        self.names: Parted[str] = Parted()
         self.patterns: PatternTable[int] = PatternTable()
 
     def set(self, name: str, bit: int, wanted: bool) -> None:
         """Whether the node ``bit`` has ``name``."""
         if is_pattern(name):
             (self.patterns.add if wanted else self.patterns.remove)(name, bit)
-            return
-        nodes = self.names.get(name, 0)
-        nodes = nodes | bit if wanted else nodes & ~bit
-        if nodes:
-            self.names[name] = nodes
         else:
-            self.names.pop(name, None)
+            _mark(self.names, name, bit, wanted)
 
     def find(self, name: str) -> int:
         """The nodes that have ``name`` or a pattern that it belongs to."""
-        nodes = self.names.get(name, 0)
+        nodes = self.names.get(name)
         if len(self.patterns):
             for bit in self.patterns.match(name):
                 nodes |= bit
@@ -76,8 +72,8 @@ class Place:
         self.groups: PatternTable[tuple[str, int]] = PatternTable()
         """Under the pattern of each group its name, with a node that has members."""
         self.watchers = Names()
-        self.occupied: dict[str, int] = {}
-        self.users: dict[str, int] = {}
+        self.occupied: Parted[str] = Parted()
+        self.users: Parted[str] = Parted()
         self.providers: dict[str, dict[int, int]] = {}
         self.provider_patterns: PatternTable[str] = PatternTable()
 
@@ -88,7 +84,6 @@ class Place:
             self.users or self.occupied or self.providers or self.members.names or self.watchers.names
             or len(self.members.patterns) or len(self.watchers.patterns) or len(self.groups)
         )  # fmt: skip
-
 
     def provide(self, key: str, bit: int, value: int) -> None:
         """A node has providers of a procedure, or with 0 none."""
@@ -111,7 +106,7 @@ class Directory:
 
     def __init__(self, turned: Callable[[Key, bool], object]) -> None:
         self.places: dict[str, Place] = {}
-        self.sessions: dict[str, int] = {}
+        self.sessions: Parted[str] = Parted()
         """Those that are not on the node that their id names."""
         self.groups = 0
         """How many there are, each counted for every node that has members of it."""
@@ -120,14 +115,14 @@ class Directory:
     def take(self, known: Known, version: int, changes: list[Change], reset: bool) -> None:
         """What a node tells of itself; ``version`` 0: more follows."""
         if reset:
-            known.stale = dict.fromkeys(known.bits)
+            known.stale = known.bits.copy()
             known.version = 0
             known.filling = True
-        stale = known.stale
+        stale = known.stale or None
         for what, realm, name, bits in changes:
             key = (what, realm, name)
             if stale:
-                stale.pop(key, None)
+                stale.put(key, 0)
             self._set(known, key, bits)
         if version:
             known.version = version
@@ -137,25 +132,19 @@ class Directory:
         """A node is gone: ``sweep`` takes away what it had."""
         known.boot = known.version = 0
         known.filling = False
-        known.stale = dict.fromkeys(known.bits)
+        known.stale = known.bits.copy()
 
     def sweep(self, known: Known, limit: int = STEP) -> bool:
         """Take away some of what a node has no more; whether there is more of it."""
         stale = known.stale
         for _ in range(min(limit, len(stale))):
-            key, _ = stale.popitem()
-            self._set(known, key, 0)
+            self._set(known, stale.pop(), 0)
         return bool(stale)
 
     def _set(self, known: Known, key: Key, after: int) -> None:
-        before = known.bits.get(key, 0)
-        changed = before ^ after
+        changed = known.bits.put(key, after) ^ after
         if not changed:
             return
-        if after:
-            known.bits[key] = after
-        else:
-            del known.bits[key]
         what, realm, name = key
         if what == SESSION:
             _mark(self.sessions, name, known.bit, bool(after & HERE))
@@ -203,20 +192,15 @@ class Directory:
     def occupied(self, realm: str, name: str) -> int:
         """The nodes with members, or members that may be back."""
         place = self.places.get(realm)
-        return 0 if place is None else place.occupied.get(name, 0)
+        return 0 if place is None else place.occupied.get(name)
 
     def users(self, realm: str, user: str) -> int:
         """The nodes with sessions of a user."""
         place = self.places.get(realm)
-        return 0 if place is None else place.users.get(user, 0)
+        return 0 if place is None else place.users.get(user)
 
 
-def _mark(table: dict[str, int], name: str, bit: int, wanted: bool) -> bool:
+def _mark(table: Parted[str], name: str, bit: int, wanted: bool) -> bool:
     """Set a node's bit; whether that made the first one, or took the last."""
-    before = table.get(name, 0)
-    after = before | bit if wanted else before & ~bit
-    if after:
-        table[name] = after
-    else:
-        table.pop(name, None)
-    return (before == 0) != (after == 0)
+    before = table.put(name, bit if wanted else 0, bit)
+    return before == (0 if wanted else bit)
