@@ -149,7 +149,7 @@ class SqliteView(SqliteStore):
     def refusal(self, realm: str, size: int) -> str:
         """Why ``size`` more bytes of ``realm`` should not be proposed, as a sentence; '' when they may."""
         writer, limits = self.writer, self._limits
-        if writer.full:
+        if writer.full or not size:  # what adds nothing may make room
             return writer.full
         if writer.room.bytes < size:
             return f"the store has no room: {self.path} is at its limit of {limits.file_bytes_max} bytes"

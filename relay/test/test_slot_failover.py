@@ -1,4 +1,4 @@
-"""Durable histories behind a change of leader: soon, once in the log, in order, and with their idempotency keys."""
+"""Groups of slots behind a change of leader, and at their limits: they go on soon, in order, and with their keys."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.links.frames import BULK
 from relay.cluster.slots.keys import YOUNG_S, KeyAges
-from relay.records import Append
+from relay.config.store import Store
+from relay.errors import Full
+from relay.records import ACKED, Append, Put, Settle
 from relay.test.group_cluster import STEP_S
 from relay.test.slot_cluster import NOW_MS, SlotCluster
 
@@ -75,6 +77,44 @@ class Failover(SynchronousTestCase):
         slow.held = False
         slow.run_once()
         self.assertEqual([each.frame for each in reported], [b"2", b"0", b"0", b"1"])
+
+
+class OverTheLimit(SynchronousTestCase):
+    """Room is looked at before a command is proposed, so those under way take a store over its limit."""
+
+    def drains(self, store: Store) -> None:
+        """It takes no more puts, but acknowledgements, and then puts again."""
+        cluster = SlotCluster(self.mktemp(), store=store)
+        self.addCleanup(cluster.close)
+        queues = cluster.nodes[1].queues
+
+        def stored(method: Any, batch: list[Any]) -> set[type]:
+            done: list[object] = []
+            method(batch, done.append)
+            cluster.until(lambda: done)
+            cluster.groups.run(0.01)
+            return {type(each.error) for each in batch if each.error is not None}
+
+        def put(count: int) -> set[type]:
+            return stored(queues.put, [Put("r", "q", bytes(30_000), NOW_MS) for _ in range(count)])
+
+        count = 0
+        while not put(7):
+            count += 7
+        self.assertEqual(put(1), {Full})
+        self.assertEqual(stored(queues.settle, [Settle("r", "q", each + 1, ACKED) for each in range(count)]), set())
+        for view in cluster.nodes[1].views:
+            view.tick()
+        cluster.groups.run(0.01)
+        self.assertEqual(put(1), set())
+
+    def test_realm(self):
+        """``realm_bytes_max``."""
+        self.drains(Store(realm_bytes_max=100_000))
+
+    def test_file(self):
+        """``file_bytes_max``."""
+        self.drains(Store(file_bytes_max=1 << 20))
 
 
 class Keys(SynchronousTestCase):

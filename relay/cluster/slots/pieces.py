@@ -97,8 +97,8 @@ class Pieces(Generic[Item]):
 
 
 def _report(ended: _Batch) -> None:
-    """Report it if its turn has come, and those that have waited for it."""
-    due = [ended]
+    """Report those of its groups whose turn has come, and those that have waited for them."""
+    due = [line[0] for line in ended.lines]
     while due:
         batch = due.pop()
         if not batch.left and all(line and line[0] is batch for line in batch.lines):
