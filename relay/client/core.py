@@ -76,7 +76,7 @@ class Core:
             kinds.LEFT: self._presence,
             kinds.OCCUPIED: self._presence,
             kinds.VACATED: self._presence,
-            kinds.REPLY: self.requests.replied,
+            kinds.REPLY: self._replied,
             kinds.ERROR: self._error,
             kinds.PULL: self.calls.pull,
             kinds.PUSH: self._push,
@@ -222,6 +222,11 @@ class Core:
     def _presence(self, message: Message, now: float) -> None:
         listeners = self.subscriptions.chosen(message.name, lambda options: options.presence)
         self._effects.append(Deliver(tuple(listeners), message))
+
+    def _replied(self, message: Message, now: float) -> None:
+        if message.fields is not None and kinds.OFFSET in message.fields:
+            self.positions.published(self.requests.asked(message.seq), message)
+        self.requests.replied(message, now)
 
     def _error(self, message: Message, now: float) -> None:
         if message.seq:

@@ -89,6 +89,15 @@ class Positions:
             track.heard_at = now
             self._take(track, message, now)
 
+    def published(self, sent: Message | None, reply: Message) -> None:
+        """The answer to ``sent`` has an offset. If that is of a publication which does not come back, it is no gap."""
+        if sent is None or sent.kind != kinds.PUBLISH or not sent.flags & kinds.NO_ECHO or reply.get(kinds.REPEATED):
+            return
+        track = self._tracks.get(sent.name)
+        place = reply.get(kinds.EPOCH), reply.get(kinds.OFFSET)
+        if track is not None and not track.filling and place == (track.epoch, track.offset + 1):
+            track.offset += 1
+
     def left_out(self, now: float) -> None:
         """The server left out frames; whether events were among them is to be seen."""
         for track in self._tracks.values():

@@ -163,6 +163,11 @@ class Requests:
         self._forget(request)
         return not sent
 
+    def asked(self, seq: int) -> Message | None:
+        """The request of that number, while it waits for its answer."""
+        request = self._table.get(seq)
+        return None if request is None else request.outgoing.message
+
     def replied(self, message: Message, now: float) -> None:
         """A reply or error with a ``seq`` arrived."""
         request = self._table.get(message.seq)

@@ -41,9 +41,13 @@ class JoinedClient:
         self.client.subscriptions.join(name, f"{listener} {name}", wanted, self.server.now)
         self.pump()
 
-    def publish(self, name: str, body: bytes = b"", flags: int = 0) -> None:
-        """Publish without an answer."""
-        self.client.requests.tell(Message(kinds.PUBLISH, name, body, flags=flags), self.server.now)
+    def publish(self, name: str, body: bytes = b"", flags: int = 0, *, ack: bool = False) -> None:
+        """Publish; with ``ack`` the answer is in ``settled``, under the body."""
+        message = Message(kinds.PUBLISH, name, body, flags=flags)
+        if ack:
+            self.client.requests.ask(message, body, self.server.now)
+        else:
+            self.client.requests.tell(message, self.server.now)
         self.pump()
 
     def cut(self, end: bool) -> None:

@@ -20,7 +20,7 @@ NAMES = ("mem.1", "mem.2", "disk.1")
 
 STEPS = st.one_of(
     st.tuples(st.just("publish"), st.sampled_from(NAMES), st.integers(1, 7)),
-    st.tuples(st.just("own"), st.sampled_from(NAMES), st.integers(0, 1)),
+    st.tuples(st.just("own"), st.sampled_from(NAMES), st.integers(0, 2)),
     st.tuples(st.just("store"), st.just(""), st.integers(1, 3)),
     st.tuples(st.just("cut"), st.just(""), st.integers(0, 1)),
     st.tuples(st.just("wait"), st.just(""), st.integers(1, 4)),
@@ -66,7 +66,7 @@ class World:
             body = b"%d" % self.number
             if count:
                 self.own.add(body)
-            joined.publish(name, body, kinds.NO_ECHO if count else 0)
+            joined.publish(name, body, kinds.NO_ECHO if count else 0, ack=count == 2)
             core.histories.submit()
         elif what == "store":
             core.store(count)
@@ -164,6 +164,15 @@ class Recovering(SynchronousTestCase):
             world.step(*step)
         world.settle()
         world.check(self)
+
+    def test_own_is_no_gap(self) -> None:
+        """The answer to a publication that does not come back says where it is: history need not be asked."""
+        world = World(("mem.1",), 10)
+        for what, count in (("publish", 1), ("own", 2), ("publish", 1)):
+            world.step(what, "mem.1", count)
+            world.joined.pass_time(0.1)
+        self.assertEqual([each[0] for each in world.joined.seen["mem.1"] if isinstance(each, tuple)], [1, 3])
+        self.assertEqual(world.core.hub.metrics.frames_in[kinds.HISTORY], 0)
 
     def test_the_check_can_fail(self) -> None:
         """A client that does not look at offsets is found out."""
