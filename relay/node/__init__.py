@@ -11,6 +11,7 @@ agent                       the node's HTTP client
 keys                        files with the node's keys and those of other servers
 plugins                     loads the application's plugins
 signals, logs               what a running process is asked by signals; where it writes its log
+heap                        freed memory goes back to the system
 check                       checks across settings: conflicts, missing files, unsafe combinations
 advice                      what the log says at the start about settings that may surprise
 """

@@ -36,6 +36,7 @@ from relay.errors import ConfigError
 from relay.hooks import Hooks
 from relay.interfaces import IHistory, IPresence, IQueueStore
 from relay.node.capability import TICK_S, Capabilities, Capability
+from relay.node.heap import Heap, trimmer
 from relay.node.plugins import load_plugins
 from relay.node.stores import Storage
 from relay.protocols.entrance import Entrance
@@ -57,6 +58,7 @@ class Core(Capability):
         self._storage = storage
         self._agent: IAgent | None = None
         self._due: float | None = None
+        self._heap = Heap(trimmer())
         self._keeps_data = node.keeps_data
         self._shared_bytes_max = 0 if node.place is None else WHOLE_MAX
         self.node_id = node_id(Path(config.data))
@@ -140,13 +142,14 @@ class Core(Capability):
         self.router.queues.schedules.reconfigure()
 
     def tick(self, now_s: float) -> None:
-        """Look at the event loop's lag and at slow peers, and call the plugins' hook."""
+        """Look at the event loop's lag, at slow peers and at the heap, and call the plugins' hook."""
         metrics = self.hub.metrics
         metrics.lag_s = 0.0 if self._due is None else max(0.0, now_s - self._due)
         metrics.lag_s_max = max(metrics.lag_s_max, metrics.lag_s)
         self._due = now_s + TICK_S
         self.flusher.sweep(now_s)
         self.router.last_values.sweep()
+        self._heap.look(now_s)
         if self.hooks.tick is not None:
             self.hooks.tick(now_s)
 

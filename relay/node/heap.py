@@ -1,0 +1,44 @@
+"""Memory that the process has freed goes back to the system.
+
+glibc keeps what is freed in the middle of its heaps, and each thread has heaps of its own. Left alone, a node is as
+large as the sum of all peaks that any of them ever had: a snapshot, a crowd of sessions that came and went.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Callable
+from typing import Final
+
+from relay.admin.metrics import resident_bytes
+
+PAUSE_S: Final = 10.0
+"""Between two trims, at least: each walks all free blocks."""
+GROWTH_BYTES: Final = 1 << 20
+GROWTH_SHARE: Final = 1 / 128
+"""A process that has grown by less than the larger of these two since the last trim is left alone."""
+
+
+def trimmer() -> Callable[[], object]:
+    """What gives free pages back; other C libraries than glibc do that by themselves."""
+    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+    return (lambda: None) if trim is None else (lambda: trim(ctypes.c_size_t(0)))
+
+
+class Heap:
+    """One per process. ``size()``: its resident bytes."""
+
+    def __init__(self, trim: Callable[[], object], size: Callable[[], int] = resident_bytes) -> None:
+        self._trim = trim
+        self._size = size
+        self._trimmed_bytes = size()
+        self._due_s = 0.0
+
+    def look(self, now_s: float) -> None:
+        """Trim, if the process has grown."""
+        if now_s < self._due_s:
+            return
+        self._due_s = now_s + PAUSE_S
+        if self._size() - self._trimmed_bytes >= max(GROWTH_BYTES, self._trimmed_bytes * GROWTH_SHARE):
+            self._trim()
+            self._trimmed_bytes = self._size()
