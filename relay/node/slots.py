@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, DeferredList
-from twisted.internet.task import LoopingCall, deferLater
+from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
 from relay.cluster.messages.exchange import Exchange
@@ -48,7 +48,6 @@ SLOTS_DIRECTORY: Final = "slots"
 LIFE_BITS: Final = 63
 CATCH_UP_S: Final = 1.0
 """A session that moves waits no longer for histories; then it begins again."""
-HAND_OVER_S: Final = 0.05
 KEYS_S_MIN: Final = 120.0
 """Nodes ask again for a put that was not answered, by a key of their own."""
 
@@ -172,15 +171,8 @@ class SlotStores:
 
     async def hand_over_memory(self) -> None:
         """The node is about to stop: wait until others lead the groups whose histories it has, and have taken them."""
-        leader = None if self._memory is None else self._memory.leader
-        while leader is not None and (groups := [number for number, each in leader.held.items() if each.store]):
-            if not any(each.leader for each in (self.slots.numbered[number].group for number in groups)):
-                return  # the others have stopped
-            for number in groups:
-                group = self.slots.numbered[number].group
-                if group.leading:
-                    group.transfer(0, lambda result, error: None)
-            await deferLater(self._reactor, HAND_OVER_S)
+        if self._memory is not None and self._memory.leader is not None:
+            await self._memory.leader.hand_over()
 
     def catch_up(self, then: Callable[[bool], object]) -> None:
         """Call with True when the clients here have been told of all that was stored anywhere before; with False when

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import random
 from typing import Any
+from unittest import mock
 
 import msgspec
+from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import ChannelRule, Config
@@ -85,6 +87,18 @@ class MemoryTests(SynchronousTestCase):
         back, said = self.subscriber(self.leader, since={"offset": 0, "epoch": empty["epoch"]})
         self.assertEqual((said["recovered"], len(back.take(kinds.EVENT))), (True, 5))
         self.assertEqual(self.all.stores[self.leader].figures(), {"memory_bytes": 0})
+
+    def test_stops(self):
+        """A leader that stops stays until the next one has it all, also while nobody leads for a moment."""
+        first = self.ask(self.guest(self.third), kinds.PUBLISH, b"1")
+        group, leader = self.group(self.leader), self.all.leaders[self.leader]
+        with mock.patch.object(type(group), "leader", 0):
+            over = Deferred.fromCoroutine(leader.hand_over())
+            self.assertNoResult(over)
+        self.all.until(lambda: over.called)
+        self.all.kill(self.leader)
+        second = self.ask(self.guest(self.third), kinds.PUBLISH, b"2")
+        self.assertEqual(places([second])[0][:2], (first.get(kinds.EPOCH), 2))
 
     def test_leaders_change(self):
         """However often, under publications of all nodes: none is refused, lost, doubled or out of order."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from relay.cluster.slots.memory_leader import MemoryLeader
 from relay.cluster.slots.memory_node import MemoryNode, SlotLeaders
 from relay.cluster.slots.orphans import Orphans
 from relay.cluster.slots.sessions import SlotSessions
@@ -27,6 +28,7 @@ class WholeCluster:
         self.cores = self.messages.cores
         self.orphans: dict[int, Orphans] = {}
         self.stores: dict[int, Stores] = {}
+        self.leaders: dict[int, MemoryLeader] = {}
         self._own = own or {}
         for node in self.slots.nodes:
             self._begin(node)
@@ -43,7 +45,7 @@ class WholeCluster:
         exchange = self.messages.messages[node]
         memory: MemoryNode = MemoryNode(SlotLeaders(slots), exchange, core.histories, core.hub.wheel, clock)
         stores = self.stores[node] = Stores(self.config.store, "", clock, core.hub.wall, groups.dice.randbytes)
-        memory.lead(slots, stores.moving_history)
+        self.leaders[node] = memory.lead(slots, stores.moving_history)
         for each in slots:
             slots.on_leader[-1](each.number)  # they have begun before
         first = groups.dice.getrandbits(62)

@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol
 
 import msgspec
 from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from relay.cluster.messages.far_history import OwnHistory, Row
@@ -28,6 +29,10 @@ from relay.records import Append, Page, Range
 log = Logger()
 
 STEP_S: Final = 1.0
+HAND_OVER_S: Final = 0.05
+UNLED_LOOKS: Final = 10
+"""Groups without a leader for so many looks of a hand-over: the others have stopped. Any change of leaders takes a
+moment."""
 NOT_LEADING: Final = "this node does not lead the channel's history in that term"
 
 
@@ -129,6 +134,20 @@ class MemoryLeader:
         for group, each in self.held.items():
             if each.served:
                 self._work.tell(node, "serves", (group, each.served))
+
+    async def hand_over(self) -> None:
+        """The node is about to stop: wait until others lead the groups whose histories it has, and have taken them."""
+        unled = 0
+        while unled < UNLED_LOOKS and (numbers := [number for number, each in self.held.items() if each.store]):
+            groups = [self._slots.numbered[number].group for number in numbers]
+            unled = 0 if any(each.leader for each in groups) else unled + 1
+            for each in groups:
+                if each.leading:
+                    each.transfer(0, lambda result, error: None)
+            await deferLater(self._clock, HAND_OVER_S)
+        for held in self.held.values():
+            if not held.store:
+                held.keep(None, 0)  # or the next leader would ask for it, and find this node gone
 
     def _of(self, group: int) -> Held:
         if group not in self.held:
