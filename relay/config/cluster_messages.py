@@ -32,7 +32,7 @@ class ClusterMessages(Section, frozen=True, kw_only=True):
         Seconds,
         Meta(
             description="a node of a `cluster` that starts lets clients wait until it has links to the other nodes "
-            "that run, at most for this long"
+            "that run; for one that is silent this long, for one that is slow three times as long"
         ),
     ] = 3.0
     members_max: Annotated[

@@ -44,16 +44,24 @@ class Timing(Section, frozen=True, kw_only=True):
         Seconds | None,
         Meta(
             description="a stopping node closes its connections one after the other over this time; 0: all at once; "
-            "null: 500 a second, and all within 3 seconds"
+            "null: 500 a second, and all within 3 seconds; where other nodes take its sessions, within "
+            "`handover_max_s` less `handover_s`"
         ),
     ] = None
     handover_s: Annotated[
         Seconds,
         Meta(
-            description="a stopping node of several waits this long for its sessions to go on at the other nodes; it "
-            "ends as soon as they have"
+            description="a stopping node of several waits for its sessions to go on at the other nodes until none has "
+            "for this long; it ends as soon as all have"
         ),
     ] = 4.0
+    handover_max_s: Annotated[
+        Seconds,
+        Meta(
+            description="it waits no longer than this from its first goodbye, or than `handover_s` from its last; keep "
+            "it below the time that the service manager leaves a node to stop"
+        ),
+    ] = 20.0
     unready_s: Annotated[
         Seconds,
         Meta(

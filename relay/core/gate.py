@@ -256,7 +256,7 @@ class Gate:
         done: Deferred[None] = Deferred()
         over_s = self.hub.config.timing.drain_s
         if over_s is None:
-            over_s = min(len(self.connections) / GOODBYES_PER_S, GOODBYES_S_MAX)
+            over_s = min(len(self.connections) / GOODBYES_PER_S, self._goodbyes_s_max())
         Farewell(
             self.hub.clock, self.connections, over_s,
             lambda each, left_s: self.send_away(each, "the node is stopping", after_s=left_s),
@@ -271,3 +271,10 @@ class Gate:
 
         look()
         return done
+
+    def _goodbyes_s_max(self) -> float:
+        """Sessions that move take their time: a client that is sent away faster would wait for its own in vain."""
+        moves, timing = self.hub.moves, self.hub.config.timing
+        if moves is None or not timing.handover_s or not moves.has_heirs():
+            return GOODBYES_S_MAX
+        return max(GOODBYES_S_MAX, timing.handover_max_s - timing.handover_s)

@@ -31,7 +31,9 @@ class Clients(Capability):
 
     async def _drain(self) -> None:
         """Say goodbye to everybody, and hand the sessions over to other nodes."""
+        hub = self.gate.hub
+        timing = hub.config.timing
+        until_s = hub.clock.seconds() + timing.handover_max_s
         await self.gate.drain()
-        moves = self.gate.hub.moves
-        if moves is not None:
-            await moves.hand_over(self.gate.hub.config.timing.handover_s)
+        if hub.moves is not None:
+            await hub.moves.hand_over(timing.handover_s, max(until_s - hub.clock.seconds(), timing.handover_s))

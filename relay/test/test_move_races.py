@@ -8,8 +8,10 @@ from functools import partial
 from typing import Any
 
 from relay import errors
+from relay.cluster.messages.batches import TELL
 from relay.config import ChannelRule, Config, Timing
 from relay.config.history import ChannelHistory
+from relay.core import gate
 from relay.core.moves.order import UnderWay
 from relay.test.core_fixture import Guest
 from relay.test.test_messages import MessageTestCase
@@ -91,6 +93,21 @@ class StartTests(RaceTestCase):
         self.all.settle(0.2)
         self.assertEqual((self.resumed(gone), self.resumed(guest)), ([], [False]))
 
+    def test_busy_itself(self):
+        """While it opens its files it hears nobody: that is not held against them."""
+        self.all.clock.advance(5.0)
+        self.all.settle(1.0)
+        self.assertFalse(self.meeting.over)
+
+    def test_slow(self):
+        """A node that says something is waited for longer, but not for ever."""
+        self.all.transports[4].held.add(1)
+        self.all.join(4)
+        self.all.settle(8.8)
+        self.assertFalse(self.meeting.over)
+        self.all.settle(0.4)
+        self.assertTrue(self.meeting.over)
+
     def test_hook(self):
         """A plugin is asked about those that have waited, too."""
 
@@ -117,8 +134,57 @@ class StartTests(RaceTestCase):
         self.assertEqual((self.resumed(guest), self.meeting.over), ([True], True))
 
 
+class StopTests(RaceTestCase):
+    """Node 1 stops, and its sessions are slow to go."""
+
+    def leave_slowly(self, within_s: float) -> int:
+        """One of nine goes each 0.4 s; how many are left at the end."""
+        others = [self.ann, *(Traveller(self.all, 1, f"user{number}") for number in range(8))]
+        for each in others:
+            each.leave()
+        left = moves(self.all.cores[1]).hand_over(1.0, within_s)
+        for each in others:
+            self.all.settle(0.3)
+            self.assertTrue(each.come(2).resumed)
+        self.all.settle(1.0)
+        count: int = self.successResultOf(left)
+        return count
+
+    def test_goes_on(self):
+        """It stays as long as sessions go."""
+        self.assertEqual(self.leave_slowly(10.0), 0)
+
+    def test_limit(self):
+        """But not beyond its limit."""
+        self.assertEqual(self.leave_slowly(1.8), 5)
+
+    def test_goodbyes(self):
+        """Clients are sent away no faster than their sessions can move, as far as ``handover_max_s`` allows."""
+        self.patch(gate, "GOODBYES_PER_S", 1)
+        guests = [Guest(self.all.cores[1]) for _ in range(40)]
+        for each in guests:
+            each.send(kinds.HELLO, "", {"features": ["resume"], "heartbeat_s": 60}, seq=0)
+        self.all.cores[1].gate.drain()
+        self.all.settle(8.0)
+        self.assertApproximates(sum(each.peer.closed is not None for each in guests), 20, 2)
+        self.all.settle(8.2)
+        self.assertTrue(all(each.peer.closed is not None for each in guests))
+
+
 class MeanwhileTests(RaceTestCase):
     """Messages, while their sender or their receiver moves."""
+
+    def test_asked_seldom(self):
+        """A node that is slow to mark the moment is not asked for that at each look."""
+        self.ann.leave()
+        release = self.hold(3, 2)
+        self.knock(2)
+        self.all.settle(0.3)
+        told = self.all.transports[2].ops[3, TELL]
+        self.all.settle(1.0)
+        self.assertIn(self.all.transports[2].ops[3, TELL] - told, range(2, 6))
+        release()
+        self.assertEqual(self.resumed(self.ann.guest), [True])
 
     def test_not_overtaken(self):
         """What it said over a slow link comes before what it says at the new node."""

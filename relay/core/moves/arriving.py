@@ -41,6 +41,8 @@ log = Logger()
 
 ARRIVE_S: Final = 5.0
 """So long a session may take to arrive."""
+ASK_AGAIN_S: Final = 0.25
+"""Before nodes are asked for their marks again. Mostly they are only busy, and would be more so."""
 SEQ_GAP: Final = 1 << 20
 """Pulls are numbered here so far behind those that its old node goes on to give; no round is full within some moves."""
 NOTHING: Final = Message(0)
@@ -57,6 +59,8 @@ class Arriving:
         self._moves = moves
         self._ticket = moves.arrivals.begin()
         self._mark: Target | None = None
+        self._asked, self._asked_s = 0, 0.0
+        """The nodes that were asked for it last, and when."""
         self._hub = moves.hub
         self._node = node
         self._done: Done | None = done
@@ -159,7 +163,10 @@ class Arriving:
 
     def _ask_for_marks(self) -> None:
         others = self._moves.others() & ~self._node & ~self._marked
-        if others and self._mark is not None and self._done is not None:
+        now_s = self._hub.clock.seconds()
+        due = others & ~self._asked or now_s >= self._asked_s + ASK_AGAIN_S
+        if others and due and self._mark is not None and self._done is not None:
+            self._asked, self._asked_s = others, now_s
             self._elsewhere.tell("-", msgspec.structs.replace(self._mark, node=others), NOTHING, None, None)
 
     def _made(self, entering: records.Entering) -> Session:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hmac
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable
 from itertools import count
@@ -158,10 +159,10 @@ class Moves:
             self.router.table[message.kind](gone.session, message)
         return 1
 
-    def hand_over(self, within_s: float) -> Deferred[int]:
+    def hand_over(self, patience_s: float, within_s: float = math.inf) -> Deferred[int]:
         """This node is about to stop, and its clients are gone: have the other nodes take the sessions that wait. Fires
-        with how many are left."""
-        self._handing_over = HandingOver(self, within_s)
+        with how many are left, as ``HandingOver`` says."""
+        self._handing_over = HandingOver(self, patience_s, within_s)
         return self._handing_over.done
 
     # --- what becomes of them ---------------------------------------------------------------------------------------
@@ -177,6 +178,11 @@ class Moves:
     def others(self) -> int:
         """The other nodes, as bits."""
         return self.elsewhere.find("-", Target(remote.ALL))
+
+    def has_heirs(self) -> bool:
+        """Whether there are nodes that go on when this one stops, which its workers do not."""
+        own = remote.node_of(self.elsewhere.node)
+        return any(remote.node_of(each.node) != own for each in self.elsewhere.others())
 
     def own(self, session: str) -> bool:
         """Whether its id names this node."""

@@ -1,7 +1,7 @@
 """A node that is about to stop hands its sessions over.
 
     goodbye ─▶ clients come back elsewhere, and fetch theirs ─▶ nobody has for a moment ─▶ the rest is offered to the
-               other nodes in turn, where it waits for its clients ─▶ all have gone, or it is long enough
+               other nodes in turn, where it waits for its clients ─▶ all have gone, or none goes any more
 """
 
 from __future__ import annotations
@@ -35,14 +35,16 @@ with the second they have what was passed on. What is on a link when it ends is 
 
 
 class HandingOver:
-    """``done`` fires with the number of sessions that are left, after ``within_s`` at the latest."""
+    """``done`` fires with the number of sessions that are left: when none has gone for ``patience_s``, and after
+    ``within_s`` at the latest."""
 
-    def __init__(self, moves: Moves, within_s: float) -> None:
+    def __init__(self, moves: Moves, patience_s: float, within_s: float) -> None:
         self.done: Deferred[int] = Deferred()
         self.offered: dict[str, float] = {}
         """When each session was offered."""
         self._moves = moves
         self._clock = moves.hub.clock
+        self._patience_s = patience_s
         self._until_s = self._clock.seconds() + within_s
         self._quiet_s = self._clock.seconds()
         self._left = len(moves.hub.sessions)
@@ -61,9 +63,14 @@ class HandingOver:
         gone = (each for known in moves.gone.values() for each in known.values())
         busy = waiting or moves.arriving or any(each.busy or not each.arrived for each in gone)
         self._idle = 0 if busy else self._idle
-        if self._alone or self._idle >= IDLE_ROUNDS or now_s >= self._until_s or not self._ask(not busy):
+        late = now_s >= min(self._quiet_s + self._patience_s, self._until_s)
+        if self._alone or self._idle >= IDLE_ROUNDS or late or not self._ask(not busy):
             if waiting:
-                log.warn("{count} sessions could not be handed over: their clients begin new ones", count=len(waiting))
+                log.warn(
+                    "{count} sessions could not be handed over (timing.handover_s, handover_max_s): their clients "
+                    "begin new ones",
+                    count=len(waiting),
+                )
             self.done.callback(len(waiting))
             return
         if now_s - self._quiet_s >= QUIET_S or self.offered:

@@ -30,7 +30,7 @@ LIVED_S: Final = 5.0
 AGAIN_S: Final = 1.0
 AGAIN_S_MAX: Final = 10.0
 STOP_S: Final = 15.0
-"""A worker that has not ended by then is killed: more than its goodbyes take."""
+"""A worker that has not ended so long after the time for handing over is killed: more than its goodbyes take."""
 LOOK_S: Final = 0.02
 
 
@@ -198,7 +198,7 @@ class Crew(Capability):
             self.drain()
         self.place.sockets.keep(())
         ended: Deferred[None] = Deferred()
-        until = self.reactor.seconds() + STOP_S
+        until = self.reactor.seconds() + self.config.timing.handover_max_s + STOP_S
         running = [each.process for each in self.workers if each.process is not None]
 
         def look() -> None:
