@@ -87,6 +87,7 @@ async def _connected(command: Command, options: Options) -> int:
         secure=_secure(options), kcp=KcpSettings(key=options["kcp_key"]),
         close_timeout_s=min(timeout_s, 5.0), operates=options.get("operates", False),
         tracing=traced.tracing(os.environ), heartbeat_s=options.get("heartbeat_s", 0.0),
+        resume=options.get("resume", True),
     )  # fmt: skip
     client = await connect(
         *options["urls"], prefer=options["prefer"],

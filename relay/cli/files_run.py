@@ -34,7 +34,8 @@ def run_send(options: Options) -> int:
 
 def run_receive(options: Options) -> int:
     """``relay receive``; its exit status."""
-    return run_command(_receive, options, endless=True, loop=fast_loop)
+    # A transfer goes on by a new offer. If a killed receiver's session waited for a resume, its senders would, too.
+    return run_command(_receive, options | {"resume": False}, endless=True, loop=fast_loop)
 
 
 async def _send(client: Client, options: Options) -> int:

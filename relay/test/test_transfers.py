@@ -10,6 +10,7 @@ import random
 import shutil
 import tempfile
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -164,6 +165,20 @@ class BetweenClients(Transfers):
         self.assertEqual([await each.process.wait() for each in (sender, receiver)], [0, 0])
         self.has()
         self.has("stored.txt", b"kept")
+
+    @scene
+    async def test_killed_receiver(self) -> None:
+        """A sender hears at once that ``relay receive`` is gone: it does not wait for a session that nobody resumes."""
+        receiver = await self.command("receive", str(self.inbox), "--from", "ann", "--user", "r6")
+        await receiver.event("ready")
+        receiver.process.kill()
+        await receiver.process.wait()
+        ask = partial((await self.client("ann")).pull, "file.data", user="r6", timeout_s=10)
+        with self.assertRaises(errors.NoReceiver):
+            try:
+                await ask()
+            except errors.ProviderLost:  # the node has seen the end of the connection only now
+                await ask()
 
 
 class Liars(Transfers):
