@@ -13,7 +13,7 @@ import os
 import shutil
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
@@ -54,12 +54,15 @@ class _Run:
         self.process.communicate()
 
 
-def measure(reactor: str, size: int = SIZE) -> list[Figure]:
-    """The figures. Raises ``ConfigError`` without room for the file twice."""
+def measure(reactor: str, say: Callable[[str], object], size: int = SIZE) -> list[Figure]:
+    """The figures; ``say`` gets each step as it begins. Raises ``ConfigError`` without room for the file twice."""
     with folder() as at, node(reactor, more={"slow": {"queue_bytes_max": Slow().queue_bytes_max}}) as server:
         if shutil.disk_usage(at).free < 2.2 * size:
             raise ConfigError(f"this benchmark needs {2.2 * size / 1e9:.1f} GB in {at.parent}")
+        what = f"{size / 2**30:g} GiB"
+        say(f"writing a file of {what}")
         digest = _write(at / NAME, size)
+        say("sending it")
         with _pair(server, at) as (sender, _):
             began, spent = time.monotonic(), cpu_s(server.pid)
             sender[0].until("progress")
@@ -67,6 +70,7 @@ def measure(reactor: str, size: int = SIZE) -> list[Figure]:
             sender[0].until("sent")
             ended, spent = time.monotonic(), cpu_s(server.pid) - spent
         wrong = _hash(at / "in" / NAME) != digest
+        say(f"sending it again, with {KILLS} kills")
         before = _read_bytes(server.pid)
         with _pair(server, at) as (sender, receiver):
             for kill in range(KILLS):
@@ -77,7 +81,6 @@ def measure(reactor: str, size: int = SIZE) -> list[Figure]:
             sender[0].until("sent")
         twice = (_read_bytes(server.pid) - before - size) / KILLS / 2**20
         wrong_after_kills = _hash(at / "in" / NAME) != digest
-    what = f"{size / 2**30:g} GiB"
     return [
         Figure(f"{what}, from the offer to the disk", size / (ended - hashed) / 1e6, "MB/s", least=RATE_LEAST),
         Figure("the same with the sender's start and its hashing", size / (ended - began) / 1e6, "MB/s"),

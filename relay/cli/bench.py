@@ -188,7 +188,7 @@ def _figures(
     elif workload == "tunnel":
         found = tunnel.measure(reactor, seconds)
     elif workload == "files":
-        found = files.measure(reactor)
+        found = files.measure(reactor, lambda step: click.echo(f"relay: {step}", err=True))
     elif workload == "rooms":
         found = rooms.measure(reactor, seconds)
     elif workload == "proxy":
