@@ -196,34 +196,42 @@ func (c *conn) fill() error {
 func (c *conn) run(handle func(*conn, *event), after func(*conn, int)) error {
 	var ev event
 	for {
-		count := 0
-		for {
-			n, err := c.next(&ev)
-			if err != nil {
-				return err
-			}
-			if n == 0 {
-				break
-			}
-			if ev.kind == failure {
-				return fmt.Errorf("refused: %s", ev.body)
-			}
-			if ev.kind != nothing {
-				count++
-				handle(c, &ev)
-			}
-		}
-		if len(c.out) > 0 {
-			if err := c.send(c.out); err != nil {
-				return err
-			}
-			c.out = c.out[:0]
-		}
-		if after != nil && count > 0 {
-			after(c, count)
+		if err := c.digest(&ev, handle, after); err != nil {
+			return err
 		}
 		if err := c.fill(); err != nil {
 			return err
 		}
 	}
+}
+
+// digest is what run does with one read.
+func (c *conn) digest(ev *event, handle func(*conn, *event), after func(*conn, int)) error {
+	count := 0
+	for {
+		n, err := c.next(ev)
+		if err != nil {
+			return err
+		}
+		if n == 0 {
+			break
+		}
+		if ev.kind == failure {
+			return fmt.Errorf("refused: %s", ev.body)
+		}
+		if ev.kind != nothing {
+			count++
+			handle(c, ev)
+		}
+	}
+	if len(c.out) > 0 {
+		if err := c.send(c.out); err != nil {
+			return err
+		}
+		c.out = c.out[:0]
+	}
+	if after != nil && count > 0 {
+		after(c, count)
+	}
+	return nil
 }

@@ -80,7 +80,7 @@ func (r relayMessages) parse(data []byte, ev *event) (int, error) { panic("only 
 func (r relayMessages) asMessages() dialect                       { return r }
 
 func main() {
-	r := &run{started: time.Now(), released: make(chan struct{})}
+	r := &run{started: time.Now(), released: make(chan struct{}), sleep: sleepExactly}
 	var (
 		dialectName = flag.String("dialect", "relay", "what to speak")
 		workload    = flag.String("workload", "echo", "echo, fanout, push, rpc, connect, idle, spread, groups, put, etcd, store")

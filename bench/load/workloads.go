@@ -12,8 +12,9 @@ import (
 
 // A run: what was asked for, and what is counted while it goes.
 type run struct {
-	receivers string        // push: where they connect, if not at address
-	released  chan struct{} // closed when paced sending may begin
+	receivers string              // push: where they connect, if not at address
+	released  chan struct{}       // closed when paced sending may begin
+	sleep     func(time.Duration) // between two paced sends
 
 	address, source              string
 	user, channel, procedure     string
@@ -141,12 +142,16 @@ func (r *run) paced(send func(number int, intended time.Duration)) {
 	for i := 0; !r.ending.Load(); i++ {
 		intended := begin + time.Duration(float64(i)*interval)
 		for wait := intended - r.now(); wait > 0; wait = intended - r.now() {
-			// The runtime's timers are rounded to a millisecond when nothing else goes on.
-			pause := syscall.NsecToTimespec(int64(wait))
-			syscall.Nanosleep(&pause, nil)
+			r.sleep(wait)
 		}
 		send(i, intended)
 	}
+}
+
+// sleepExactly: the runtime's timers are rounded to a millisecond when nothing else goes on.
+func sleepExactly(wait time.Duration) {
+	pause := syscall.NsecToTimespec(int64(wait))
+	syscall.Nanosleep(&pause, nil)
 }
 
 // echo: each connection has window calls in flight, or all together rate a second.
@@ -403,13 +408,18 @@ func (r *run) spread(channels int) error {
 
 // groups: channels with so many members each, one for each connection; rate publications a second, to all in turn.
 // Each connection is served at once: opening many takes longer than the server waits for the answer to a ping.
+// Every delivery is timed.
 func (r *run) groups(members int) error {
-	conns, publisher, err := r.audience(func(c *conn) error {
-		err := c.ask(c.speak.subscribe(nil, r.channel+strconv.Itoa(c.number/members)))
-		if err == nil {
-			go r.serve(c, r.listener(c.number, members), r.counted)
-		}
+	serve, err := r.crowd(func(_ *conn, ev *event) { r.arrived(ev.body) })
+	if err != nil {
 		return err
+	}
+	r.sleep = time.Sleep // up to a millisecond late, which counts as latency; the other holds the crowd's only thread
+	conns, publisher, err := r.audience(func(c *conn) error {
+		if err := c.ask(c.speak.subscribe(nil, r.channel+strconv.Itoa(c.number/members))); err != nil {
+			return err
+		}
+		return serve(c)
 	})
 	if err != nil {
 		return err
