@@ -355,7 +355,12 @@ class Failover(test_slot_queues.ThreeNodes):
         """That of the old node reaches the leader behind that of the new one."""
         self.consume(self.bob)
         late: list[Any] = []
-        carrying = self.patch(self.cluster, "carry", lambda *arguments: late.append(arguments) or True)
+
+        def carry(*arguments: Any) -> bool:
+            late.append(arguments)
+            return True
+
+        carrying = self.patch(self.cluster, "carry", carry)
         self.cluster.nodes[3].clients.lost(1)
         self.cluster.run()
         carrying.restore()

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from twisted.trial.unittest import SynchronousTestCase
+from zope.interface import implementer
 
 from relay.cluster.messages.queue_links import BACKLOG_QUEUES, QueueLinks
 from relay.core.queues.clients import QueueClients
 from relay.core.queues.host import QueueHost
+from relay.interfaces import IQueueNodes
 from relay.test.core_fixture import Guest
 from relay.test.message_cluster import MemoryTransport, MessageCluster
 from relay.test.queue_fixture import QueueCore
@@ -23,6 +25,7 @@ class Narrow(MemoryTransport):
         return self.waiting_bytes(node, lane) < 3 * QUEUE_BYTES and super().send(node, lane, frame)
 
 
+@implementer(IQueueNodes)
 class Nodes(QueueLinks):
     """Node 1 leads."""
 

@@ -121,9 +121,10 @@ class Keys(SynchronousTestCase):
     """A group gets one entry with one key each second; keys last for a day, and 600 may be kept."""
 
     def setUp(self) -> None:
-        self.group: Any = SimpleNamespace(leading=True, applied=0)
+        group: Any = SimpleNamespace(leading=True, applied=0)
+        self.group = group
         self.view: Any = SimpleNamespace(keys=0)
-        self.ages = KeyAges(self.group, self.view, 86_400.0, 600)
+        self.ages = KeyAges(group, self.view, 86_400.0, 600)
         self.over = 0
 
     def kept(self, seconds: int, each: int = 1) -> list[int]:
