@@ -62,6 +62,48 @@ static enum outcome send_to(PyObject *const *args, PyObject *session, struct enc
     return outcome;
 }
 
+#define AHEAD 32 /* receivers; what they take stays in the first cache */
+
+/* Has the processor fetch what sending to the next receivers of `place` will touch. With many connections none of it is
+ * in a cache, and each object says where the next is: taken step by step for all receivers, the waits overlap. Changes
+ * nothing, and no Python runs meanwhile. */
+static void fetch_ahead(PyObject *receivers, Py_ssize_t place)
+{
+    PyObject *at[AHEAD];
+    size_t count = 0;
+    for (; count < AHEAD && PyDict_Next(receivers, &place, at + count, NULL); count++) {
+        __builtin_prefetch(at[count]);
+        __builtin_prefetch(&AT(at[count], Session, peer));
+        __builtin_prefetch(&AT(at[count], Session, unacked));
+    }
+    for (size_t each = 0; each < count; each++) {
+        at[each] = IS(at[each], Session) ? AT(at[each], Session, peer) : NULL;
+        if (at[each] != NULL) {
+            __builtin_prefetch(at[each]);
+            __builtin_prefetch(&AT(at[each], Outlet, send));
+        }
+    }
+    for (size_t each = 0; each < count; each++) {
+        PyObject *peer = at[each];
+        at[each] = IS_A(peer, Outlet) ? AT(peer, Outlet, outbox) : NULL;
+        if (at[each] != NULL) {
+            __builtin_prefetch(AT(peer, Outlet, send));
+            __builtin_prefetch(at[each]);
+            __builtin_prefetch(&AT(at[each], Outbox, paused));
+        }
+    }
+    for (size_t each = 0; each < count; each++) {
+        at[each] = IS(at[each], StraightOutbox) ? AT(at[each], Outbox, _write) : NULL;
+        __builtin_prefetch(at[each]);
+    }
+    for (size_t each = 0; each < count; each++)
+        if (is_exactly(at[each], &PyMethod_Type)) {
+            const char *transport = (const char *)PyMethod_GET_SELF(at[each]);
+            __builtin_prefetch(transport);
+            __builtin_prefetch(transport + 64);
+        }
+}
+
 PyObject *lane_spread(PyObject *module, PyObject *const *args, Py_ssize_t count)
 {
     if (count != ARGUMENTS || !IS_DICT(args[RECEIVERS]) || !IS_DICT(args[FRAMES]) ||
@@ -75,7 +117,11 @@ PyObject *lane_spread(PyObject *module, PyObject *const *args, Py_ssize_t count)
     enum outcome outcome = TAKEN;
     PyObject *session;
     Py_ssize_t place = 0;
-    while (outcome != FAILED && PyDict_Next(args[RECEIVERS], &place, &session, NULL)) {
+    for (size_t seen = 0; outcome != FAILED; seen++) {
+        if (seen % AHEAD == 0)
+            fetch_ahead(args[RECEIVERS], place);
+        if (!PyDict_Next(args[RECEIVERS], &place, &session, NULL))
+            break;
         if (session == args[SKIP])
             continue;
         Py_INCREF(session);
