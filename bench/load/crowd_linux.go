@@ -20,7 +20,7 @@ type crowd struct {
 	handle func(*conn, *event)
 	epoll  int
 	lock   sync.Mutex
-	conns  map[int32]*conn // by descriptor
+	conns  []*conn // by descriptor
 	buffer []byte
 	event  event
 }
@@ -39,7 +39,7 @@ func (r *run) crowd(handle func(*conn, *event)) (func(*conn) error, error) {
 		return nil, err
 	}
 	runtime.GOMAXPROCS(1) // a second thread would only look for work
-	all := &crowd{run: r, handle: handle, epoll: epoll, conns: map[int32]*conn{}, buffer: make([]byte, bufferBytesMax)}
+	all := &crowd{run: r, handle: handle, epoll: epoll, buffer: make([]byte, bufferBytesMax)}
 	go func() { r.check(readable.Read(func(uintptr) bool { all.drain(); return false })) }()
 	return all.add, nil
 }
@@ -60,7 +60,8 @@ func (all *crowd) add(c *conn) error {
 	c.net.Close()
 	c.net = socket{fd: fd}
 	all.lock.Lock()
-	all.conns[int32(fd)] = c
+	all.conns = append(all.conns, make([]*conn, max(0, fd+1-len(all.conns)))...)
+	all.conns[fd] = c
 	all.lock.Unlock()
 	return syscall.EpollCtl(all.epoll, syscall.EPOLL_CTL_ADD, fd, &syscall.EpollEvent{Events: syscall.EPOLLIN, Fd: int32(fd)})
 }
