@@ -16,13 +16,14 @@ import (
 //
 // Its system calls never block, and are raw: the runtime's monitor wakes up every 20 µs after any other.
 type crowd struct {
-	run    *run
-	handle func(*conn, *event)
-	epoll  int
-	lock   sync.Mutex
-	conns  []*conn // by descriptor
-	buffer []byte
-	event  event
+	run     *run
+	handle  func(*conn, *event)
+	epoll   int
+	lock    sync.Mutex
+	conns   []*conn // by descriptor
+	buffer  []byte
+	event   event
+	fetched int // so that fetch is not optimised away
 }
 
 // crowd gives a function that serves a connection as serve does, and returns at once.
@@ -80,6 +81,9 @@ func (all *crowd) drain() {
 		}
 		all.lock.Lock()
 		for _, each := range ready[:n] {
+			all.fetch(all.conns[each.Fd])
+		}
+		for _, each := range ready[:n] {
 			if err := all.read(int(each.Fd), all.conns[each.Fd]); err != nil {
 				all.run.fail(err)
 				syscall.Close(int(each.Fd))
@@ -90,6 +94,14 @@ func (all *crowd) drain() {
 	}
 }
 
+// fetch brings a connection into the cache. Without system calls between them, the waits for several overlap.
+func (all *crowd) fetch(c *conn) {
+	all.fetched += c.have + len(c.out)
+	if stream, is := c.speak.(*relayStream); is && stream.books == nil {
+		all.fetched++
+	}
+}
+
 // read reads once; a connection keeps only the beginning of a frame that is not whole.
 func (all *crowd) read(fd int, c *conn) error {
 	if c.have-c.at >= len(all.buffer) {
@@ -97,7 +109,8 @@ func (all *crowd) read(fd int, c *conn) error {
 	}
 	kept := copy(all.buffer, c.buffer[c.at:c.have])
 	room := all.buffer[kept:]
-	n, _, errno := syscall.RawSyscall(syscall.SYS_READ, uintptr(fd), uintptr(unsafe.Pointer(&room[0])), uintptr(len(room)))
+	n, _, errno := syscall.RawSyscall6(
+		syscall.SYS_RECVFROM, uintptr(fd), uintptr(unsafe.Pointer(&room[0])), uintptr(len(room)), 0, 0, 0)
 	switch {
 	case errno == syscall.EAGAIN:
 		return nil
