@@ -17,6 +17,10 @@ setup(
     # With the map given, an editable install adds this directory to the path instead of an import
     # hook; only so does ``twisted.plugin`` find ``twisted/plugins/relay_plugin.py`` in a checkout.
     package_dir={"": "."},
-    ext_modules=[compiled("relay.wire._plain", "relay/wire"), compiled("relay.core.lane._lane", "relay/core/lane")],
+    ext_modules=[
+        compiled("relay.wire._plain", "relay/wire"),
+        compiled("relay.core.lane._lane", "relay/core/lane"),
+        compiled("relay.reactor._sending", "relay/reactor"),
+    ],
     packages=[*find_packages(include=["relay", "relay.*"]), "twisted.plugins"],
 )

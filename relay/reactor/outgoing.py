@@ -26,6 +26,7 @@ from twisted.internet.interfaces import IHalfCloseableProtocol, IProducer, IPull
 from twisted.internet.protocol import Protocol
 from twisted.python.failure import Failure
 
+from relay.reactor import sending
 from relay.reactor.handle import borrowed
 from relay.reactor.turn import Turn
 
@@ -51,6 +52,7 @@ class JoinedOutput(asyncio.Protocol):
 
     __slots__ = (
         "_blocked",
+        "_descriptor",
         "_on_drain",
         "_out",
         "_size",
@@ -75,6 +77,7 @@ class JoinedOutput(asyncio.Protocol):
         self._out = _NOTHING
         self._size = 0  # bytes in _out; 0 exactly when there is nothing in it
         self._blocked = True  # until uvloop has the socket
+        self._descriptor = -1  # while compiled code may send to the socket itself; uvloop closes it after ``_drop``
         self._writable = False  # connected and not half-closed
         self._on_drain = False  # whether anybody waits for the output to have drained: a producer, or a close
 
@@ -123,6 +126,7 @@ class JoinedOutput(asyncio.Protocol):
         if size:
             out = self._out
             # Fast path: one piece; in here, as a call for each stream of each turn would cost 60 ns.
+            # Its twin is in _sending.c.
             if len(out) == 1:
                 self._out = _NOTHING
                 self._size = 0
@@ -178,9 +182,14 @@ class JoinedOutput(asyncio.Protocol):
         self._out = _NOTHING
         self._size = 0
         self._writable = False
+        self._descriptor = -1
 
     def _drained(self) -> None:
         raise NotImplementedError
+
+
+if sending.prepare is not None:
+    sending.prepare(JoinedOutput, _NOTHING)
 
 
 class Outgoing(JoinedOutput):

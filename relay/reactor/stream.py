@@ -104,6 +104,7 @@ class Stream(Outgoing, Described):
         self.reading = False
         half = IHalfCloseableProtocol(self.protocol, None)
         if half is None:
+            self._descriptor = -1
             self.uv.abort()
         else:
             try:

@@ -23,6 +23,8 @@ from twisted.logger import Logger
 from twisted.python.log import ILogContext
 from zope.interface import Interface, implementer
 
+from relay.reactor.sending import next_unsent
+
 if TYPE_CHECKING:
     from relay.reactor.uv import UvReactor
 
@@ -94,10 +96,10 @@ class Turn:
                     function()
                 except Exception:  # noqa: BLE001 - logged; one callback must not cost the others their turn
                     _log.failure("callback at the end of the turn failed")
-        dirty = self.dirty
+        dirty = iter(self.dirty)
         self.dirty = []
         self.scheduled = False
-        for stream in dirty:
+        while (stream := next_unsent(dirty, None)) is not None:
             try:
                 stream.flush()
             except Exception:  # noqa: BLE001 - logged; the other streams must still be sent
