@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import random
+import socket
 from typing import Any
 
 from hypothesis import given, settings
@@ -11,10 +13,11 @@ from twisted.internet.interfaces import IDelayedCall
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
+from relay.reactor import sending
 from relay.reactor.outgoing import FLUSH_BYTES, JOIN_BYTES_MAX, JoinedOutput
 from relay.reactor.tcp import TcpServer
 from relay.reactor.turn import IReactorTurn, Turn, TurnClock
-from relay.test.reactor_fixture import ReactorTestCase
+from relay.test.reactor_fixture import Paused, ReactorTestCase
 
 
 class Kernel(asyncio.Transport):
@@ -263,6 +266,42 @@ class JoinedOverSocketTests(ReactorTestCase):
 
         case.drive(body)
         case.doCleanups()
+
+    def test_full_socket(self) -> None:
+        """One piece a turn until the kernel takes a part of one, or none: each byte arrives once, in its place."""
+
+        async def body() -> None:
+            server, client = await self.pair(Paused)
+            client.wire.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+            written = b""
+            while client.wire.unsent < FLUSH_BYTES:
+                piece = random.Random(len(written)).randbytes(50_001)
+                client.wire.write(piece)
+                written += piece
+                await self.later()
+            client.wire.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, len(written))
+            client.wire.loseConnection()
+            server.wire.resumeProducing()
+            await server.ended()
+            self.assertEqual(server.data, written)
+
+        self.drive(body)
+
+    def test_compiled_send(self) -> None:
+        """Compiled code, where there is any, sends a single piece itself, and leaves several to the stream."""
+
+        async def body() -> None:
+            server, client = await self.pair()
+            await self.turns()
+            client.wire.write(b"a")
+            left = sending.next_unsent(iter([client.wire]), None)
+            self.assertEqual((left, client.wire.unsent), (None, 0) if sending.prepare else (client.wire, 1))
+            client.wire.write(b"b")
+            client.wire.write(b"c")
+            self.assertIs(sending.next_unsent(iter([client.wire]), None), client.wire)
+            self.assertEqual(await server.received(3), b"abc")
+
+        self.drive(body)
 
     def runTest(self) -> None:
         """Nothing: the property builds its own cases."""
