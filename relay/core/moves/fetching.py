@@ -101,11 +101,19 @@ class Fetch:
             self._found(here)
         elif not node or self._waited_s() >= FETCH_S:
             self._give_up(node)
-        elif node < 0 or name in moves.arriving or len(moves.arriving) >= moves.hub.config.limits.moving_sessions_max:
+        elif node < 0 or name in moves.arriving:
             moves.hub.wheel.after(LOOK_S, self.go_on)
+        elif moves.crowded:
+            # Not by looking: thousands who did would take the time of those that they wait for.
+            moves.in_line[self] = moves.hub.wheel.after(FETCH_S - self._waited_s(), self._leave_line)
         else:
             wanted = msgspec.structs.replace(self._wanted, move=moves.name_a_move(), waited_s=self._age_s())
             moves.arriving[name] = Arriving(moves, node, wanted, self._came)
+
+    def _leave_line(self) -> None:
+        """It is its turn, or too late."""
+        self._moves.in_line.pop(self).cancel()
+        self.go_on()
 
     def _give_up(self, node: int) -> None:
         """Its client begins a new session: the old one must not hold its registrations against that."""
@@ -125,6 +133,8 @@ class Fetch:
     def _came(self, session: Session | None, error: errors.RelayError | None) -> None:
         moves = self._moves
         del moves.arriving[self._wanted.name]
+        while moves.in_line and not moves.crowded:
+            next(iter(moves.in_line))._leave_line()
         if session is not None:
             moves.came += 1
             log.info("session {id} of {user!r} has moved here in {ms:.0f} ms", id=session.id, user=session.user,

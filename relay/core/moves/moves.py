@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hmac
 import math
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable
 from itertools import count
 from typing import TYPE_CHECKING
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from relay.core.router import Router
     from relay.core.session import Session
     from relay.core.sessions import Sessions
+    from relay.core.wheel import Timed
     from relay.interfaces import IElsewhere
     from relay.wire.remote import Source
 
@@ -60,6 +61,8 @@ class Moves:
         self.resumes = Resumes(hub.wheel)
         self._numbers = count(1)
         self.arriving: dict[str, Arriving] = {}
+        self.in_line: OrderedDict[Fetch, Timed] = OrderedDict()
+        """Those that wait until fewer arrive, each with the end of its patience."""
         self._handing_over: HandingOver | None = None
         self._catch_up: Callable[[CaughtUp], object] | None = None
 
@@ -68,6 +71,11 @@ class Moves:
         """The other nodes."""
         assert self.hub.elsewhere is not None
         return self.hub.elsewhere
+
+    @property
+    def crowded(self) -> bool:
+        """Whether as many sessions arrive as may at once."""
+        return len(self.arriving) >= self.hub.config.limits.moving_sessions_max
 
     def share(self, catch_up: Callable[[CaughtUp], object]) -> None:
         """Nodes have histories in common: ``catch_up`` calls when this one has told its sessions of all that any of

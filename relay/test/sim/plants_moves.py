@@ -50,7 +50,7 @@ MOVES: Final = (
     ("earlier-hello-wins-here", "core.moves.fetching", "        if resumes.overtaken(session, waited_s):\n",
      "        if False:\n"),
     ("hello-as-old-as-welcome", "core.moves.fetching", "resumes.note(session, waited_s)", "resumes.note(session)"),
-    ("fetched-twice-at-once", "core.moves.fetching", "elif node < 0 or name in moves.arriving or", "elif node < 0 or"),
+    ("fetched-twice-at-once", "core.moves.fetching", "elif node < 0 or name in moves.arriving:", "elif node < 0:"),
     ("stops-before-arrival", "core.moves.stopping", "each.busy or not each.arrived for", "each.busy for"),
     ("stops-under-calls", "core.moves.stopping", "each.busy or not each.arrived for", "not each.arrived for"),
     ("stops-without-a-last-word", "core.moves.stopping", "IDLE_ROUNDS: Final = 2", "IDLE_ROUNDS: Final = 1"),
