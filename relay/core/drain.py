@@ -51,8 +51,14 @@ class Farewell:
         self._leave = leave
         self._began_s = clock.seconds()
         self._next: IDelayedCall | None = None
+        self._jammed: Callable[[], bool] = lambda: False
+        self._spare_s = 0.0
         self.asked = 0
         self._go_on()
+
+    def pause_while(self, jammed: Callable[[], bool], spare_s: float) -> None:
+        """Ask nobody while ``jammed()``, which may make it longer by ``spare_s`` in all."""
+        self._jammed, self._spare_s = jammed, spare_s
 
     def cancel(self) -> None:
         """Ask no more of them."""
@@ -61,6 +67,9 @@ class Farewell:
             self._next.cancel()
 
     def _go_on(self) -> None:
+        if self._spare_s > 0 and self._jammed():
+            self._next = self._clock.callLater(STEP_S_MIN, self._paused, self._clock.seconds())
+            return
         waiting, over_s = self._waiting, self._over_s
         step_s = over_s / len(waiting) if waiting else 0.0
         now_s = self._clock.seconds() - self._began_s
@@ -72,6 +81,12 @@ class Farewell:
         if self.asked < len(self._waiting):
             due_s = self.asked * step_s - now_s
             self._next = self._clock.callLater(max(due_s, STEP_S_MIN) if due_s > 0 else 0, self._go_on)
+
+    def _paused(self, since_s: float) -> None:
+        paused_s = self._clock.seconds() - since_s
+        self._began_s += paused_s
+        self._spare_s -= paused_s
+        self._go_on()
 
 
 class Drain:

@@ -254,14 +254,7 @@ class Gate:
         self._stopping = True
         self.draining.cancel()
         done: Deferred[None] = Deferred()
-        over_s = self.hub.config.timing.drain_s
-        if over_s is None:
-            over_s = min(len(self.connections) / GOODBYES_PER_S, self._goodbyes_s_max())
-        Farewell(
-            self.hub.clock, self.connections, over_s,
-            lambda each, left_s: self.send_away(each, "the node is stopping", after_s=left_s),
-        )  # fmt: skip
-        deadline = self.hub.clock.seconds() + over_s + self.hub.config.timing.close_timeout_s
+        deadline = self.hub.clock.seconds() + self._say_goodbye() + self.hub.config.timing.close_timeout_s
 
         def look() -> None:
             if not self.connections or self.hub.clock.seconds() >= deadline:
@@ -272,9 +265,22 @@ class Gate:
         look()
         return done
 
-    def _goodbyes_s_max(self) -> float:
-        """Sessions that move take their time: a client that is sent away faster would wait for its own in vain."""
-        moves, timing = self.hub.moves, self.hub.config.timing
-        if moves is None or not timing.handover_s or not moves.has_heirs():
-            return GOODBYES_S_MAX
-        return max(GOODBYES_S_MAX, timing.handover_max_s - timing.handover_s)
+    def _say_goodbye(self) -> float:
+        """To one after the other; how long that takes at most. Where sessions move, their clients come back at once,
+        and no faster than the other nodes take them: they would wait for their sessions in vain."""
+        clock, moves, timing = self.hub.clock, self.hub.moves, self.hub.config.timing
+        if moves is not None and not (timing.handover_s and moves.has_heirs()):
+            moves = None
+        over_s = longest_s = timing.drain_s or 0.0
+        if timing.drain_s is None:
+            longest_s = max(GOODBYES_S_MAX, 0.0 if moves is None else timing.handover_max_s - timing.handover_s)
+            over_s = min(len(self.connections) / GOODBYES_PER_S, longest_s)
+
+        def leave(connection: Connection, left_s: float) -> None:
+            self.send_away(connection, "the node is stopping", after_s=left_s if moves is None else 0.0)
+
+        farewell = Farewell(clock, self.connections, over_s, leave)
+        if moves is None:
+            return over_s
+        farewell.pause_while(moves.jam(), longest_s - over_s)
+        return longest_s

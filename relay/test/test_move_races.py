@@ -9,7 +9,7 @@ from typing import Any
 
 from relay import errors
 from relay.cluster.messages.batches import TELL
-from relay.config import ChannelRule, Config, Timing
+from relay.config import ChannelRule, Config, Limits, Timing
 from relay.config.history import ChannelHistory
 from relay.core import gate
 from relay.core.moves.order import UnderWay
@@ -168,7 +168,23 @@ class StopTests(RaceTestCase):
         self.all.settle(8.0)
         self.assertApproximates(sum(each.peer.closed is not None for each in guests), 20, 2)
         self.all.settle(8.2)
-        self.assertTrue(all(each.peer.closed is not None for each in guests))
+        self.assertEqual({each.goodbye().reconnect_after_ms for each in guests}, {0})
+
+    def test_jam(self):
+        """While too many wait to leave the others keep their connections, but not for longer than it can spare."""
+        self.patch(gate, "GOODBYES_PER_S", 10)
+        core = self.all.cores[1]
+        limits, timing = Limits(moving_sessions_max=1), Timing(handover_s=10, handover_max_s=1)
+        self.patch(gate, "GOODBYES_S_MAX", 1.5)
+        core.hub.reconfigure(Config(channels=(KEPT,), limits=limits, timing=timing))
+        others = [Traveller(self.all, 1, f"user{number}").guest for number in range(4)]
+        core.gate.drain()
+        self.hold(3, 1)
+        self.knock(2)
+        self.all.settle(1.0)
+        self.assertEqual([each.peer.closed is not None for each in others], [True, False, False, False])
+        self.all.settle(0.7)
+        self.assertTrue(all(each.peer.closed is not None for each in others))
 
 
 class MeanwhileTests(RaceTestCase):

@@ -192,6 +192,16 @@ class Moves:
         own = remote.node_of(self.elsewhere.node)
         return any(remote.node_of(each.node) != own for each in self.elsewhere.others())
 
+    def jam(self) -> Callable[[], bool]:
+        """What tells whether, of the sessions that lose their connections from now on, as many wait to leave as a node
+        takes at once. Not where none leaves: then it is their clients who stay away."""
+
+        def away() -> int:
+            return len(self.hub.sessions) - len(self.sessions.connections)
+
+        most = away() + self.hub.config.limits.moving_sessions_max
+        return lambda: bool(self.departures) and away() >= most
+
     def own(self, session: str) -> bool:
         """Whether its id names this node."""
         return session.rpartition("-")[0] == self.prefix

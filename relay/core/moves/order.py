@@ -26,6 +26,9 @@ class UnderWay:
         self._open: dict[int, None] = {}
         self._waiting: deque[tuple[int, Deferred[int]]] = deque()
 
+    def __len__(self) -> int:
+        return len(self._open)
+
     def begin(self) -> int:
         """One more; its ticket."""
         ticket = next(self._tickets)
