@@ -46,6 +46,10 @@ class IElsewhere(Interface):
     def tell(realm: str, target: Target, message: Message, sender: Any, done: Done | None) -> int:  # Any: as above
         """``message`` to whom ``target`` says."""
 
+    def push(realm: str, user: str, stamp: bytes, frame: bytes) -> bool:
+        """``tell`` for the lane: a push to ``user`` that wants no answer, as a binary frame without its sender, whose
+        fields are ``stamp``. False: nothing was done, as no node has the user or one needs a closer look."""
+
     def others() -> Sequence[Other]:
         """The other nodes, also those that were lost a moment ago."""
 
@@ -123,6 +127,7 @@ class IHere(Interface):
     """This node's core, as other nodes see it."""
 
     source: Source = Attribute("Told whose message is being carried out.")
+    lane: Callable[..., tuple[int, int]] | None = Attribute("``arrive`` of the compiled code, with its ``Lane``.")
 
     def publish(realm: str, event: Message) -> int:
         """``event`` to the members of its channel; how many it reached."""

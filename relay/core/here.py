@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -11,6 +12,8 @@ from zope.interface import implementer
 
 from relay import errors
 from relay.core.channels.selection import choose, receivers
+from relay.core.lane import compiled
+from relay.core.lane.routes import lane_of
 from relay.core.moves.moves import Moves
 from relay.core.remote import addressed, age_of, take_commands
 from relay.core.users import PREFIX as USER_PREFIX
@@ -43,6 +46,8 @@ class Here:
     def __init__(self, hub: Hub, router: Router, sessions: Sessions, prefix: str) -> None:
         self.source = Source()
         self.moves = Moves(hub, router, sessions, self.source, prefix)
+        lane = lane_of(hub, router)
+        self.lane = None if lane is None else partial(compiled.arrive, lane)
         self._hub = hub
         self._router = router
         self._sessions = sessions

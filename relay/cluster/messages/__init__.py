@@ -6,6 +6,7 @@
 ``exchange``                         all of it, put together
 ``delivery``, ``questions``          what clients here want of other nodes; who has not answered
 ``arrivals``                         what clients of other nodes want here
+``pushes``                           the plain pushes among that, in compiled code
 ``announcements``, ``interest``      what other nodes must know of this one, and when they do
 ``directory``, ``mirror``            what is known of them: who has what; members that are watched here
 ``parted``                           the tables of the directory, which grow in short steps

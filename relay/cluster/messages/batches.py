@@ -84,6 +84,7 @@ ORIGINS_KNOWN_MAX: Final = 20_000
 
 _HEAD: Final = Struct("<IBB")
 _TOLD: Final = Struct("<IBBIHH")
+_TELL: Final = Struct("<IBBIHHB")  # with the length of the realm
 _TOLD_HEAD: Final = Struct("<IHH")
 _NUMBERED: Final = Struct("<IBBI")
 _NUMBER: Final = Struct("<I")
@@ -91,6 +92,7 @@ _VERSIONED: Final = Struct("<IBBQ")
 _VERSION: Final = Struct("<Q")
 _COUNT: Final = Struct("<III")
 _BEHIND_LENGTH: Final = 2  # op and flags
+_TOLD_BEHIND_LENGTH: Final = _TOLD.size - 4
 _PREFIX: Final = bytes((BATCH,))
 
 T = TypeVar("T")
@@ -134,9 +136,16 @@ def told_record(realm: bytes, message: Message, target: bytes = b"", number: int
         frame = encode_frame(
             Message(message.kind, message.name, message.body, message.codec, message.flags, message.seq, message.fields)
         )
-    length = _TOLD.size - 4 + len(origin) + len(target) + len(frame)
+    length = _TOLD_BEHIND_LENGTH + len(origin) + len(target) + len(frame)
     head = _TOLD.pack(length, op or (TELL if target else EVENT), 0, number, len(origin), len(target))
     return b"".join((head, origin, target, frame))
+
+
+def tell_record(realm: bytes, stamp: bytes, target: bytes, frame: bytes) -> bytes:
+    """``told_record`` without a number, of parts that are written already; ``stamp``: the sender's fields."""
+    origin, size = 1 + len(realm) + len(stamp), len(target)
+    head = _TELL.pack(_TOLD_BEHIND_LENGTH + origin + size + len(frame), TELL, 0, 0, origin, size, len(realm))
+    return b"".join((head, realm, stamp, target, frame))
 
 
 class Origins:
@@ -166,25 +175,31 @@ class Origins:
         return number, found[0], message, frame[target_at:message_at]
 
     def _learn(self, origin: bytes) -> tuple[str, Sender | None]:
-        behind = 1 + origin[0] if origin else 0
-        if not 1 <= behind <= len(origin):  # 1: of all realms, from an operator
-            raise RemoteProtocolError("a message without its realm")
-        try:
-            realm = origin[1:behind].decode()
-        except UnicodeDecodeError:
-            raise RemoteProtocolError("a realm that is not UTF-8") from None
-        sender = None
-        stamp = origin[behind:]
-        if stamp:
-            fields = decode_frame(join_frame(0, b"", b"", 0, 0, stamp)).fields or {}
-            user, session, device = (
-                fields.get(each, "") for each in (kinds.FROM_USER, kinds.FROM_SESSION, kinds.FROM_DEVICE)
-            )
-            sender = Sender(realm, user, session, device, stamp, stamp_json(Sender(realm, user, session, device)))
+        found = read_origin(origin)
         if len(self._known) >= ORIGINS_KNOWN_MAX:
             self._known.clear()
-        self._known[origin] = realm, sender
-        return realm, sender
+        self._known[origin] = found
+        return found
+
+
+def read_origin(origin: bytes) -> tuple[str, Sender | None]:
+    """Realm and sender. Raises ``RemoteProtocolError``."""
+    behind = 1 + origin[0] if origin else 0
+    if not 1 <= behind <= len(origin):  # 1: of all realms, from an operator
+        raise RemoteProtocolError("a message without its realm")
+    try:
+        realm = origin[1:behind].decode()
+    except UnicodeDecodeError:
+        raise RemoteProtocolError("a realm that is not UTF-8") from None
+    sender = None
+    stamp = origin[behind:]
+    if stamp:
+        fields = decode_frame(join_frame(0, b"", b"", 0, 0, stamp)).fields or {}
+        user, session, device = (
+            fields.get(each, "") for each in (kinds.FROM_USER, kinds.FROM_SESSION, kinds.FROM_DEVICE)
+        )
+        sender = Sender(realm, user, session, device, stamp, stamp_json(Sender(realm, user, session, device)))
+    return realm, sender
 
 
 # --- the others ---------------------------------------------------------------------------------------------------

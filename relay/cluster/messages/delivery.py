@@ -18,7 +18,7 @@ from zope.interface import implementer
 
 from relay import errors
 from relay.cluster.messages.announcements import Announcements
-from relay.cluster.messages.batches import ASK, EVENT, TELL, encode, numbered_record, told_record
+from relay.cluster.messages.batches import ASK, EVENT, TELL, encode, numbered_record, tell_record, told_record
 from relay.cluster.messages.calls import Calls
 from relay.cluster.messages.claims import Claims, Over
 from relay.cluster.messages.comparisons import Comparisons
@@ -75,6 +75,7 @@ class Delivery:
         self.questions = Questions(wheel, neighbours.options.answer_s)
         self.comparisons = Comparisons(neighbours, self.questions, mirror)
         self.others = partial(_others, neighbours, self.comparisons)
+        self.push = partial(_push, neighbours, directory)
         self.crowding = Crowding(neighbours.post, neighbours.options.queue_bytes_max, wheel)
         self._neighbours = neighbours
         self._post = neighbours.post
@@ -315,6 +316,20 @@ class Delivery:
         """Whether no linked node with a smaller number reports, too."""
         others = self._neighbours.of(self._neighbours.usable)
         return not any(each.node < self.node and each.about is not None and each.about.reports for each in others)
+
+
+def _push(neighbours: Neighbours, directory: Directory, realm: str, user: str, stamp: bytes, frame: bytes) -> bool:
+    """``tell`` for the lane, where nothing waits for the nodes of ``user``; False: nothing was done."""
+    there = neighbours.of(directory.users(realm, user) & neighbours.usable)
+    if not there:
+        return False
+    record = tell_record(realm.encode(), stamp, encode(Target(remote.USER, user)), frame)
+    for each in there:
+        if each.busy or len(record) >= each.frame_bytes_max:
+            return False
+    for each in there:
+        neighbours.post.send(each, record)
+    return True
 
 
 def _others(neighbours: Neighbours, comparisons: Comparisons) -> list[Other]:

@@ -18,6 +18,7 @@ from relay.cluster.messages.interest import OCCUPIED, STEP, Interest, Key
 from relay.cluster.messages.mirror import Mirror
 from relay.cluster.messages.neighbour import MessageOptions, Neighbour
 from relay.cluster.messages.neighbours import Neighbours
+from relay.cluster.messages.pushes import Pushes
 from relay.core.wheel import Wheel
 from relay.interfaces import IHere, IRaftTransport
 from relay.wire import remote
@@ -87,7 +88,8 @@ class Exchange:
 
     def start(self) -> None:
         """Take what comes. Links may stand before."""
-        self.neighbours.start(self.arrivals.take)
+        lane = self.here.lane
+        self.neighbours.start(self.arrivals.take if lane is None else Pushes(lane, self.arrivals).take)
 
     def stop(self) -> None:
         """The opposite."""

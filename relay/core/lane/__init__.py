@@ -6,6 +6,7 @@
 ``reading.c``    the loop over the frames of a read
 ``calls.c``      pulls and replies
 ``tells.c``      pushes and publications
+``links.c``      pushes to and from other nodes
 ``batch.c``      what they send, joined for its receivers; ``keeping.c`` keeps it for a resume
 ``spread.c``     the loop of ``Hub.deliver``
 ``module.c``     where the slots of the core's classes are; ``lane.h`` lists them, and has the rules of all these files

@@ -309,15 +309,21 @@ static int64_t send_to_one(struct run *run, PyObject *sender, struct made *made)
  * sessions the last one has reached, or -1 with an exception. */
 int64_t settle(struct run *run)
 {
-    struct batch *batch = &run->batch;
-    if (!batch->count)
+    if (!run->batch.count)
         return 0;
+    return settle_from(run, stamp_of(run, run->batch.route) == NULL ? Py_None : AT(run->session, Session, sender));
+}
+
+/* The same of a batch that is not empty, and is from `sender`: a Sender, or None. */
+int64_t settle_from(struct run *run, PyObject *sender)
+{
+    struct batch *batch = &run->batch;
     struct made made;
     made.joined[ON_STREAM] = made.joined[IN_WEBSOCKET] = made.fields = NULL;
     made.count = 0;
     made.bytes_out = 0;
     made.kept_bytes = (int64_t)(batch->body_bytes + batch->count * KEPT_OVERHEAD);
-    PyObject *sender = Py_NewRef(stamp_of(run, batch->route) == NULL ? Py_None : AT(run->session, Session, sender));
+    Py_INCREF(sender);
     run->looked = false;
     int64_t reached = batch->first.kind ? count_arrived(run, &batch->first, batch->count, batch->body_bytes) : 0;
     if (reached == 0 && batch->to == Py_None)

@@ -7,11 +7,13 @@ from typing import Final
 
 from relay.wire.plain import compiled
 
-VERSION: Final = 3
+VERSION: Final = 4
 
 _module: Final = compiled("relay.core.lane._lane", VERSION)
 prepare: Callable[[dict[str, type]], None] | None = _module and _module.prepare
 run: Callable[..., int] = _module and _module.run
 """Only for who has a ``Lane``."""
+arrive: Callable[..., tuple[int, int]] = _module and _module.arrive
+"""Likewise."""
 spread: Callable[..., tuple[int, int]] | None = _module and _module.spread
 release: Callable[..., int] | None = _module and _module.release

@@ -40,9 +40,9 @@ enum { KEPT_OVERHEAD = 128 };              /* relay/core/session.py */
     X(Session, received_bytes) X(Session, calls) X(Session, pending) X(Session, next_seq) X(Session, asked_bytes)      \
     X(Identity, permissions)                                                                                           \
     X(Hub, config) X(Hub, hooks) X(Hub, metrics) X(Hub, local) X(Hub, elsewhere) X(Hub, on_accepted) X(Hub, on_sent)   \
-    X(Hub, on_delivered)                                                                                               \
+    X(Hub, on_delivered) X(Hub, realms)                                                                                \
     X(Metrics, frames_in) X(Metrics, bytes_in) X(Metrics, frames_out) X(Metrics, bytes_out) X(Metrics, delivered)      \
-    X(Realm, users) X(Realm, procedures) X(Procedure, providers)                                                       \
+    X(Realm, name) X(Realm, users) X(Realm, procedures) X(Procedure, providers)                                        \
     X(Registration, session) X(Registration, pending) X(Registration, pending_max)                                     \
     X(RoutedPull, bucket) X(RoutedPull, hub) X(RoutedPull, caller) X(RoutedPull, seq) X(RoutedPull, done)              \
     X(RoutedPull, provider) X(RoutedPull, provider_seq) X(RoutedPull, registration) X(RoutedPull, index)               \
@@ -53,7 +53,7 @@ enum { KEPT_OVERHEAD = 128 };              /* relay/core/session.py */
 /* Names of the methods and attributes that are asked for by name. */
 #define NAMES(X)                                                                                                      \
     X(receive) X(decode) X(refresh) X(learn) X(permits) X(members) X(choose) X(ask) X(watch) X(rest) X(answer)         \
-    X(conclude) X(store) X(count_bytes) X(before_message) X(after_message)
+    X(conclude) X(store) X(count_bytes) X(before_message) X(after_message) X(push) X(is_elsewhere)
 
 struct shapes {
 #define X(type) PyTypeObject *type;
@@ -172,8 +172,9 @@ struct run {
     struct batch batch;
 };
 
-/* What became of a frame. AGAIN: nothing yet, the batch before it has to be settled. */
-enum outcome { FAILED = -1, LEFT, TAKEN, AGAIN };
+/* What became of a frame. AGAIN: nothing yet, the batch before it has to be settled. PASSED: other nodes have it,
+ * and nothing is left to do. */
+enum outcome { FAILED = -1, LEFT, TAKEN, AGAIN, PASSED };
 
 /* reading.c */
 PyObject *lane_run(PyObject *module, PyObject *const *args, Py_ssize_t count);
@@ -189,6 +190,10 @@ enum outcome reply(struct run *run, const struct frame *frame);
 enum outcome tell(struct run *run, const struct frame *frame);
 int store(struct run *run, PyObject *sender);
 
+/* links.c */
+enum outcome ask_elsewhere(struct run *run, const struct frame *frame, PyObject *user, PyObject *to);
+PyObject *lane_arrive(PyObject *module, PyObject *const *args, Py_ssize_t count);
+
 /* batch.c */
 PyObject *join(const struct batch *batch, size_t first, size_t count, PyObject *sender, enum framing framing);
 PyObject *straight(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max);
@@ -198,6 +203,7 @@ void add_entry(struct run *run, const struct frame *frame, uint32_t seq, PyObjec
 bool brings_report(const struct run *run, const struct frame *frame);
 int count_arrived(struct run *run, const struct frame *first, size_t frames, size_t body_bytes);
 int64_t settle(struct run *run);
+int64_t settle_from(struct run *run, PyObject *sender);
 void empty(struct batch *batch);
 
 /* keeping.c */

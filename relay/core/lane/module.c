@@ -4,7 +4,7 @@
 
 #include <structmember.h>
 
-#define VERSION 3 /* relay/core/lane/compiled.py takes this one only */
+#define VERSION 4 /* relay/core/lane/compiled.py takes this one only */
 
 struct shapes shapes;
 
@@ -85,6 +85,12 @@ PyDoc_STRVAR(run_doc,
              "WebSocket's client. Returns where the first begins that is not whole, broken, larger than size_max or\n"
              "another frame of WebSocket, or that came behind the end of the peer.");
 
+PyDoc_STRVAR(arrive_doc,
+             "arrive(lane, batch, at, origins, users, failed)\n--\n\n"
+             "Deliver the plain pushes of another node's batch from at on; failed(error) hears of one that has raised.\n"
+             "origins gives realm and sender by their bytes, users the user of a target. Returns where the records\n"
+             "begin and end that have to go the long way before the next such push.");
+
 PyDoc_STRVAR(spread_doc,
              "spread(message, receivers, skip, key, flags, cost, kept_bytes_max, frames, others)\n--\n\n"
              "The loop of Hub.deliver over the dict receivers; who needs a closer look is appended to others. frames\n"
@@ -98,6 +104,7 @@ PyDoc_STRVAR(release_doc,
 static PyMethodDef methods[] = {
     {"prepare", prepare, METH_O, prepare_doc},
     {"run", (PyCFunction)(void (*)(void))lane_run, METH_FASTCALL, run_doc},
+    {"arrive", (PyCFunction)(void (*)(void))lane_arrive, METH_FASTCALL, arrive_doc},
     {"spread", (PyCFunction)(void (*)(void))lane_spread, METH_FASTCALL, spread_doc},
     {"release", (PyCFunction)(void (*)(void))lane_release, METH_FASTCALL, release_doc},
     {NULL, NULL, 0, NULL},

@@ -115,7 +115,7 @@ static enum outcome attempt(struct run *run, const struct frame *frame)
     const unsigned kind = frame->kind;
     if (frame->flags || (kind != PULL && kind != REPLY && kind != PUSH && kind != PUBLISH))
         return LEFT;
-    if (kind != PULL && kind != REPLY && AT(run->hub, Hub, elsewhere) != Py_None)
+    if (kind == PUBLISH && AT(run->hub, Hub, elsewhere) != Py_None)
         return LEFT; /* other nodes have to be told */
     if (!run->looked && look(run) < 0)
         return FAILED;

@@ -34,6 +34,7 @@ from relay.interfaces import IAnswer, IDirectProvider, ILocalProvider
 from relay.wire import kinds, names
 from relay.wire.binary import decode_frame
 from relay.wire.message import Message, Sender
+from relay.wire.remote import USER, Target
 
 if TYPE_CHECKING:
     from relay.core.permissions import Action, Permissions
@@ -131,6 +132,11 @@ class Lane:
             if any(each is not None and each.selective for each in sources):
                 return None
         return receivers(realm, route.name) or _NOBODY
+
+    def is_elsewhere(self, session: Session, user: str) -> bool:
+        """Whether other nodes have to be told of a push to ``user``."""
+        elsewhere = self.hub.elsewhere
+        return elsewhere is not None and elsewhere.find(session.realm.name, Target(USER, user)) != 0
 
     def choose(self, procedure: Procedure) -> Registration | None:
         """Whose turn it is among several providers."""

@@ -28,6 +28,8 @@ static enum outcome find_user(struct run *run, const struct frame *frame, PyObje
         *to = Py_XNewRef(PyDict_GetItemWithError(AT(realm, Realm, users), user));
         if (*to == NULL && PyErr_Occurred())
             outcome = FAILED;
+        else if (AT(run->hub, Hub, elsewhere) != Py_None)
+            outcome = ask_elsewhere(run, frame, user, *to);
     }
     Py_DECREF(user);
     return outcome;
@@ -139,7 +141,7 @@ enum outcome tell(struct run *run, const struct frame *frame)
     else
         outcome = make_room(run, frame, batch->to, run->route, batch->kind);
     if (outcome != TAKEN)
-        return outcome;
+        return outcome == PASSED ? TAKEN : outcome;
     add_entry(run, frame, 0, NULL, false);
     return frame->seq ? answer(run, frame) : TAKEN;
 }

@@ -73,8 +73,8 @@ class Everywhere:
     def _users(self) -> Iterator[tuple[str, int]]:
         places, workers = self._links.exchange.directory.places, self._workers()
         for name in {*self._hub.realms, *places}:
-            own, others = _of(self._hub, name, "users"), places[name].users if name in places else {}
-            yield name, len(own) + sum(each not in own for each, bits in others.items() if bits & workers)
+            own, others = _of(self._hub, name, "users"), places[name].users.items() if name in places else ()
+            yield name, len(own) + sum(each not in own for each, bits in others if bits & workers)
 
     def _channels(self) -> Iterator[tuple[str, int]]:
         places, workers = self._links.exchange.directory.places, self._workers()
