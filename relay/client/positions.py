@@ -40,6 +40,11 @@ def is_part(options: SubscribeOptions) -> bool:
     return bool(options.tags or options.max_rate or options.skip_own)
 
 
+def _is_whole(subscriptions: Interests[SubscribeOptions], name: str) -> bool:
+    """Whether some subscription gets every event of the channel."""
+    return bool(subscriptions.chosen(name, lambda options: not is_part(options)))
+
+
 class Positions:
     """All positions of one client, and the delivery of events. Follows ``subscriptions``."""
 
@@ -140,17 +145,13 @@ class Positions:
             self._tell(track, False)  # the log that the position belongs to is lost
             track.epoch, track.offset = epoch, offset
             self._deliver(message)
-        elif offset == track.offset + 1 or (offset > track.offset and not self._whole(track.name)):
+        elif offset == track.offset + 1 or (offset > track.offset and not _is_whole(self._subscriptions, track.name)):
             # The first publication gives a channel its epoch.
             track.epoch, track.offset = epoch, offset
             self._deliver(message)
         elif offset > track.offset:
             track.held = [message]
             self._fills.begin(track, now)
-
-    def _whole(self, name: str) -> bool:
-        """Whether some subscription gets every event of the channel."""
-        return bool(self._subscriptions.chosen(name, lambda options: not is_part(options)))
 
     def _tell(self, track: Track, recovered: bool) -> None:
         track.away = False
@@ -216,7 +217,7 @@ class Positions:
                     self._check(track, now)
 
     def _check(self, track: Track, now: float) -> None:
-        if not track.filling and self._whole(track.name):
+        if not track.filling and _is_whole(self._subscriptions, track.name):
             self._fills.begin(track, now)
 
     def _page(self, track: Track, page: dict[int, Message], end: HistoryEnd, now: float) -> bool:
