@@ -100,6 +100,11 @@ class MemoryTests(SynchronousTestCase):
         second = self.ask(self.guest(self.third), kinds.PUBLISH, b"2")
         self.assertEqual(places([second])[0][:2], (first.get(kinds.EPOCH), 2))
 
+    def test_stops_with_nothing(self):
+        """One that has nothing need not stay, and serves as long as it does."""
+        self.successResultOf(Deferred.fromCoroutine(self.all.leaders[self.leader].hand_over()))
+        self.assertEqual(self.ask(self.guest(self.third), kinds.PUBLISH, b"1").get(kinds.OFFSET), 1)
+
     def test_leaders_change(self):
         """However often, under publications of all nodes: none is refused, lost, doubled or out of order."""
         dice = random.Random(5)

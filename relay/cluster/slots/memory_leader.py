@@ -115,6 +115,7 @@ class MemoryLeader:
         self._new = new
         self._others = others
         self._settle = settle
+        self._stops = False
         slots.on_leader.append(lambda group: clock.callLater(0, self._changed, group))
         work.take("append", tuple[int, int, list[Row]], partial(self._serve, OwnHistory.far_append))
         work.take("read", tuple[int, int, tuple[int, Range]], partial(self._serve, OwnHistory.far_read))
@@ -145,9 +146,7 @@ class MemoryLeader:
                 if each.leading:
                     each.transfer(0, lambda result, error: None)
             await deferLater(self._clock, HAND_OVER_S)
-        for held in self.held.values():
-            if not held.store:
-                held.keep(None, 0)  # or the next leader would ask for it, and find this node gone
+        self._stops = True
 
     def _of(self, group: int) -> Held:
         if group not in self.held:
@@ -264,7 +263,9 @@ class MemoryLeader:
         if term > held.elected:
             held.elected = term
             held.close()
-        found = held.served, 0 if held.store is None else held.term
+        # A node that stops does not stay for an empty one: it would be gone when it is asked for that.
+        offered = bool(held.store) if self._stops else held.store is not None
+        found = held.served, held.term if offered else 0
         if held.store:
             self._settle(lambda: answer(found, None))  # what the next one tells must not pass what this one has told
         else:
