@@ -16,7 +16,9 @@ PAUSE_S: Final = 10.0
 """Between two trims, at least: each walks all free blocks."""
 GROWTH_BYTES: Final = 1 << 20
 GROWTH_SHARE: Final = 1 / 128
-"""A process that has grown by less than the larger of these two since the last trim is left alone."""
+"""A process that has grown by less than the larger of these two since the last trim is left alone …"""
+ALONE_S: Final = 300.0
+"""… but no longer than this: what it frees does not show in its size."""
 
 
 def trimmer() -> Callable[[], object]:
@@ -33,12 +35,15 @@ class Heap:
         self._size = size
         self._trimmed_bytes = size()
         self._due_s = 0.0
+        self._alone_s = 0.0
 
     def look(self, now_s: float) -> None:
-        """Trim, if the process has grown."""
+        """Trim, if the process has grown, or has not been for long."""
         if now_s < self._due_s:
             return
         self._due_s = now_s + PAUSE_S
-        if self._size() - self._trimmed_bytes >= max(GROWTH_BYTES, self._trimmed_bytes * GROWTH_SHARE):
+        self._alone_s += PAUSE_S
+        grown = self._size() - self._trimmed_bytes >= max(GROWTH_BYTES, self._trimmed_bytes * GROWTH_SHARE)
+        if grown or self._alone_s >= ALONE_S:
             self._trim()
-            self._trimmed_bytes = self._size()
+            self._trimmed_bytes, self._alone_s = self._size(), 0.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.metrics import resident_bytes
-from relay.node.heap import GROWTH_BYTES, PAUSE_S, Heap, trimmer
+from relay.node.heap import ALONE_S, GROWTH_BYTES, PAUSE_S, Heap, trimmer
 
 BLOCK_BYTES = 64 << 10
 """Less than what the C library maps by itself."""
@@ -32,3 +32,11 @@ class HeapTests(SynchronousTestCase):
             size += grown
             heap.look(now_s)
             self.assertEqual(len(trims), count)
+
+    def test_after_a_crowd(self) -> None:
+        """What was freed without any growth is given back, too."""
+        trims: list[int] = []
+        heap = Heap(lambda: trims.append(now_s), lambda: 50 << 20)
+        for now_s in range(int(2 * ALONE_S)):
+            heap.look(now_s)
+        self.assertEqual(trims, [ALONE_S - PAUSE_S, 2 * ALONE_S - PAUSE_S])
