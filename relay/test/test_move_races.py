@@ -170,6 +170,14 @@ class StopTests(RaceTestCase):
         self.all.settle(8.2)
         self.assertEqual({each.goodbye().reconnect_after_ms for each in guests}, {0})
 
+    def test_no_heirs(self):
+        """Nodes that have died take nothing, though they are still remembered."""
+        self.assertTrue(moves(self.all.cores[1]).has_heirs())
+        self.all.kill(2)
+        self.all.kill(3)
+        self.all.settle(0.1)
+        self.assertFalse(moves(self.all.cores[1]).has_heirs())
+
     def test_jam(self):
         """While too many wait to leave the others keep their connections, but not for longer than it can spare."""
         self.patch(gate, "GOODBYES_PER_S", 10)

@@ -190,7 +190,7 @@ class Moves:
     def has_heirs(self) -> bool:
         """Whether there are nodes that go on when this one stops, which its workers do not."""
         own = remote.node_of(self.elsewhere.node)
-        return any(remote.node_of(each.node) != own for each in self.elsewhere.others())
+        return any(each.bit and remote.node_of(each.node) != own for each in self.elsewhere.others())
 
     def jam(self) -> Callable[[], bool]:
         """What tells whether, of the sessions that lose their connections from now on, as many wait to leave as a node

@@ -30,7 +30,9 @@ LIVED_S: Final = 5.0
 AGAIN_S: Final = 1.0
 AGAIN_S_MAX: Final = 10.0
 STOP_S: Final = 15.0
-"""A worker that has not ended so long after the time for handing over is killed: more than its goodbyes take."""
+"""A worker that has not ended so long after worker 0 is done is killed: more than its goodbyes take …"""
+HANDED_OVER_S: Final = 5.0
+"""… unless it may still hand sessions over to other nodes, or did so no longer ago than this."""
 LOOK_S: Final = 0.02
 
 
@@ -156,6 +158,7 @@ class Crew(Capability):
         self.reactor = node.reactor
         self.config = node.config
         self.stopping = False
+        self._handing_over_until_s = 0.0
         self.workers = [Worker(number, self) for number in range(1, self.place.count)]
 
     def startService(self) -> None:
@@ -185,6 +188,7 @@ class Crew(Capability):
     def drain(self) -> None:
         """They say goodbye to their clients while this process does."""
         self.stopping = True
+        self._handing_over_until_s = self.reactor.seconds() + self.config.timing.handover_max_s
         # As long as a copy of a socket is open, connections come that nobody accepts any more.
         self.reactor.callLater(self.config.timing.unready_s, self.place.sockets.keep, ())
         for each in self.workers:
@@ -198,7 +202,7 @@ class Crew(Capability):
             self.drain()
         self.place.sockets.keep(())
         ended: Deferred[None] = Deferred()
-        until = self.reactor.seconds() + self.config.timing.handover_max_s + STOP_S
+        until = max(self.reactor.seconds() + STOP_S, self._handing_over_until_s + HANDED_OVER_S)
         running = [each.process for each in self.workers if each.process is not None]
 
         def look() -> None:
