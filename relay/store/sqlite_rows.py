@@ -4,7 +4,7 @@ Python's sqlite3 lets go of the interpreter's lock around each step of a stateme
 loop lets go of it in turn: with a row a step a busy loop makes a commit ten times longer. So few rows go in with one
 step, many by powers of two, up to ``ROWS_MAX`` with one step, and answers come out as one text.
 
-    13 rows ─▶ one statement with 13 rows
+    17 rows ─▶ one statement with 17 rows
     77 rows ─▶ one statement with 64 rows, one with 13
 """
 
@@ -17,7 +17,7 @@ from typing import Any, Final
 
 ROWS_MAX: Final = 512
 """Twice as many are not faster; a statement is parsed once for each number of rows."""
-EXACT_MAX: Final = 16
+EXACT_MAX: Final = 20
 """So many rows go with one step: commits that are waited for have few. Each statement stays prepared, with 1 KB a row
 and the values that it had last."""
 VARIABLES_MAX: Final = 32_766
