@@ -7,11 +7,15 @@ large as the sum of all peaks that any of them ever had: a snapshot, a crowd of 
 from __future__ import annotations
 
 import ctypes
+import os
 from collections.abc import Callable
 from typing import Final
 
 from relay.admin.metrics import resident_bytes
 
+HEAPS: Final = 2
+"""Instead of eight for each core. Threads mostly wait, for the disk or for the interpreter."""
+M_ARENA_MAX: Final = -8
 PAUSE_S: Final = 10.0
 """Between two trims, at least: each walks all free blocks."""
 GROWTH_BYTES: Final = 1 << 20
@@ -19,6 +23,13 @@ GROWTH_SHARE: Final = 1 / 128
 """A process that has grown by less than the larger of these two since the last trim is left alone …"""
 ALONE_S: Final = 300.0
 """… but no longer than this: what it frees does not show in its size."""
+
+
+def share_heaps() -> None:
+    """Have threads that begin from now on share ``HEAPS``: a trim does not reach the end of a thread's own."""
+    library = ctypes.CDLL(None)
+    if hasattr(library, "malloc_trim") and "MALLOC_ARENA_MAX" not in os.environ:
+        library.mallopt(M_ARENA_MAX, HEAPS)
 
 
 def trimmer() -> Callable[[], object]:

@@ -30,6 +30,7 @@ from relay.node.banner import banner
 from relay.node.capability import TICK_S, Capabilities
 from relay.node.core import Core
 from relay.node.descriptors import take_all
+from relay.node.heap import share_heaps
 from relay.node.listeners import Listeners
 from relay.node.logs import Levels, LogWriter, observer
 from relay.node.obstacles import moved
@@ -115,6 +116,7 @@ class Node(MultiService):
         from twisted.internet import reactor
 
         make_steady(reactor)
+        share_heaps()
         take_all(self.config.limits.connections_max if self.path is not None else 0)
         look_beside(self.path)
         with self._mistakes():

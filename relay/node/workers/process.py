@@ -21,6 +21,7 @@ from relay.config import Config
 from relay.errors import ConfigError
 from relay.node.capability import TICK_S, Capabilities
 from relay.node.descriptors import take_all
+from relay.node.heap import share_heaps
 from relay.node.logs import Levels, LogWriter, observer
 from relay.node.parts import capabilities
 from relay.node.plugins import look_beside
@@ -143,6 +144,7 @@ def main() -> None:
     globalLogBeginner.beginLoggingTo([writer])
     make_steady(reactor)
     take_all(0)
+    share_heaps()
     look_beside(note.path)
     place = Place(note.number, note.count, sockets, note.path, note.logfile, note.folder, note.start, node=note.node)
     try:
