@@ -19,7 +19,7 @@ setup(
     package_dir={"": "."},
     ext_modules=[
         compiled("relay.wire._plain", "relay/wire"),
-        compiled("relay.core.lane._lane", "relay/core/lane"),
+        compiled("relay.core.fastpath._lane", "relay/core/fastpath"),
         compiled("relay.reactor._sending", "relay/reactor"),
     ],
     packages=[*find_packages(include=["relay", "relay.*"]), "twisted.plugins"],

@@ -2,11 +2,11 @@
 
     python bench/kcp_speed.py [--rounds 3] [--seconds 2] [--sessions 20000]
 
-Servers: relay's KCP port in a process of its own, on relay's reactor (``relay.test.kcp_peer``), and kcp-go in the
-program of ``bench/kcp``. The load is kcp-go's, so that both serve the same clients. Each row is the median of the
-rounds, with the smallest and largest; the processor time is the server's, in microseconds for one echo or one KB.
-``one way … of a core``: sender and receiver in one process, over real sockets, by the processor time that each took,
-which is the same on a machine that has other work.
+Servers: relay's KCP port in a process of its own, on relay's reactor (``relay.test.interop.peers.kcp_peer``), and
+kcp-go in the program of ``bench/kcp``. The load is kcp-go's, so that both serve the same clients. Each row is the
+median of the rounds, with the smallest and largest; the processor time is the server's, in microseconds for one echo or
+one KB. ``one way … of a core``: sender and receiver in one process, over real sockets, by the processor time that each
+took, which is the same on a machine that has other work.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ import msgspec
 from twisted.internet.task import Clock
 
 from relay.config.kcp import Kcp
-from relay.protocols.datagrams import DatagramSocket, bound_socket
-from relay.protocols.kcp_endpoint import cipher_for, options_of
-from relay.test.interop import BINARY, KEY, Row, build, go, go_flags, process
-from relay.test.kcp_peer import listen
+from relay.protocols.datagram.sockets import DatagramSocket, bound_socket
+from relay.protocols.kcp.endpoint import cipher_for, options_of
+from relay.test.interop.peers.kcp_peer import listen
+from relay.test.interop.run import BINARY, KEY, Row, build, go, go_flags, process
 from relay.wire.kcp.ciphers import cipher_of
 from relay.wire.kcp.options import PROFILES
 from relay.wire.kcp.session import KcpSession
@@ -64,7 +64,7 @@ def settings(cipher: str) -> dict[str, Any]:
 def relay_server(cipher: str, serve: str) -> Any:
     """A context manager of the process."""
     wanted = json.dumps([{"settings": settings(cipher), "serve": serve}])
-    return process([sys.executable, "-m", "relay.test.kcp_peer", wanted], preexec_fn=pinned(0))
+    return process([sys.executable, "-m", "relay.test.interop.peers.kcp_peer", wanted], preexec_fn=pinned(0))
 
 
 def go_server(cipher: str, what: str) -> Any:
@@ -81,7 +81,7 @@ def port_of(name: str, served: Any) -> int:
 
 def echo(name: str, payload: int, depth: int, cipher: str, seconds: float) -> tuple[float, float]:
     """Echoes a second over 50 sessions, and the server's microseconds for each."""
-    with (relay_server(cipher, "echo") if name == "relay" else go_server(cipher, "serve")) as served:
+    with relay_server(cipher, "echo") if name == "relay" else go_server(cipher, "serve") as served:
         port = port_of(name, served)
         before = cpu_s(served.pid)
         command = [
@@ -97,7 +97,7 @@ def echo(name: str, payload: int, depth: int, cipher: str, seconds: float) -> tu
 
 def flood(name: str, cipher: str, seconds: float) -> tuple[float, float]:
     """Bytes a second that kcp-go sends to a server that throws them away, and the server's microseconds for a KB."""
-    with (relay_server(cipher, "discard") if name == "relay" else go_server(cipher, "sink")) as served:
+    with relay_server(cipher, "discard") if name == "relay" else go_server(cipher, "sink") as served:
         port = port_of(name, served)
         before = cpu_s(served.pid)
         command = [

@@ -5,7 +5,7 @@
 One way in both directions, the handshake, and with a ticket the first answer (0-RTT). Each row is the median of the
 rounds, with the smallest and largest. ``of a core``: bytes for each second of the processor that the server (and for
 relay's client the client) took, which is the same on a machine that has other work. The server is the product's port
-on relay's reactor, in a process of its own (``relay.test.quic_peer``); relay's client runs on asyncio.
+on relay's reactor, in a process of its own (``relay.test.interop.peers.quic_peer``); relay's client runs on asyncio.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from kcp_speed import cpu_s, pinned
 
 from relay.client.aio import AsyncioRuntime
 from relay.client.options import ClientOptions, TlsFiles
-from relay.client.plan import parse
-from relay.test.interop import build, go
-from relay.test.interop_quic import our_server, run
+from relay.client.protocol.reconnect import parse
+from relay.test.interop.quic_go import our_server, run
+from relay.test.interop.run import build, go
 
 COUNT: Final = 40
 """Connections of which the median is taken."""
 
 
 class FlowLine:
-    """A ``relay.client.line.Line`` that asks for bytes, or sends them and waits for one."""
+    """A ``relay.client.transports.adapter.TransportAdapter`` that asks for bytes, or sends them and waits for one."""
 
     def __init__(self, back: int, coming: int) -> None:
         self.done: asyncio.Future[None] = asyncio.get_running_loop().create_future()

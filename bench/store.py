@@ -33,9 +33,9 @@ from time import perf_counter, process_time
 from typing import Any
 
 from relay.config.store import Store
-from relay.records import ACKED, Append, Put, Range, Retention, Settle
-from relay.store.memory import MemoryStore
-from relay.store.sqlite import SqliteStore
+from relay.interfaces.records import ACKED, HistoryAppend, HistoryQuery, QueuePut, QueueSettlement, Retention
+from relay.store.memory.store import MemoryStore
+from relay.store.sqlite.store import SqliteStore
 
 SIZES = (1, 16, 128, 1000)
 NAMES = ("bare", "writer", "threads", "single")
@@ -44,7 +44,7 @@ QUEUES = 100_000
 START = """
 import os, sys, time
 from relay.config.store import Store
-from relay.store.sqlite import SqliteStore
+from relay.store.sqlite.store import SqliteStore
 began = time.perf_counter()
 store = SqliteStore(sys.argv[1], Store(), lambda: 1, os.urandom)
 store.open()
@@ -110,10 +110,10 @@ class Bench:
         self.threaded.stop().addCallback(lambda _: stopped.append(True))
         self.loop.run(lambda: bool(stopped))
 
-    def batch(self, size: int) -> list[Append]:
+    def batch(self, size: int) -> list[HistoryAppend]:
         """Publications to ten channels."""
         at_ms = now_ms()
-        return [Append("default", f"c{n % 10}", self.body, at_ms, RETENTION) for n in range(size)]
+        return [HistoryAppend("default", f"c{n % 10}", self.body, at_ms, RETENTION) for n in range(size)]
 
     def bare(self, size: int, commits: int) -> list[float]:
         """Seconds of each commit."""
@@ -186,10 +186,10 @@ def queues(bench: Bench, messages: int, size: int) -> float:
         nonlocal left, open_batches
         left -= size
         open_batches += 1
-        store.queues.put([Put("default", f"q{n % 50}", bench.body, now_ms()) for n in range(size)], stored)
+        store.queues.put([QueuePut("default", f"q{n % 50}", bench.body, now_ms()) for n in range(size)], stored)
 
     def stored(batch: Any) -> None:
-        store.queues.settle([Settle("default", each.queue, each.number, ACKED) for each in batch], settled)
+        store.queues.settle([QueueSettlement("default", each.queue, each.number, ACKED) for each in batch], settled)
 
     def settled(batch: Any) -> None:
         nonlocal open_batches
@@ -211,7 +211,7 @@ def reading(bench: Bench, page: int) -> float:
     found = 0
     for _ in range(10):
         done: list[Any] = []
-        batch = [Append("default", "long", bench.body, now_ms(), Retention()) for _ in range(1000)]
+        batch = [HistoryAppend("default", "long", bench.body, now_ms(), Retention()) for _ in range(1000)]
         store.history.append(batch, done.append)
         bench.loop.run(lambda done=done: bool(done))  # type: ignore[misc]  # as above
     ended = False
@@ -223,10 +223,10 @@ def reading(bench: Bench, page: int) -> float:
             ended = True
         else:
             after = answer.publications[-1].offset
-            store.history.read(Range("default", "long", after=after, limit=page), took)
+            store.history.read(HistoryQuery("default", "long", after=after, limit=page), took)
 
     began = perf_counter()
-    store.history.read(Range("default", "long", limit=page), took)
+    store.history.read(HistoryQuery("default", "long", limit=page), took)
     bench.loop.run(lambda: ended)
     return (perf_counter() - began) * 1000
 
@@ -236,7 +236,7 @@ def start(directory: str) -> str:
     path = os.path.join(directory, "queues.db")
     store = Bench._store(path)
     for place in range(0, QUEUES, 10_000):
-        batch = [Put("default", f"$user.{place + n}", os.urandom(200), now_ms()) for n in range(10_000)]
+        batch = [QueuePut("default", f"$user.{place + n}", os.urandom(200), now_ms()) for n in range(10_000)]
         store.queues.put(batch, lambda _: None)
         store.run_once()
     store.stop()
@@ -251,7 +251,7 @@ def memory(body: bytes) -> float:
     retention = Retention(1000, 10_000_000, 60_000)
     best = 9e9
     for _ in range(7):
-        batches = [(Append("default", f"c{n % 10}", body, 10**12, retention),) for n in range(20_000)]
+        batches = [(HistoryAppend("default", f"c{n % 10}", body, 10**12, retention),) for n in range(20_000)]
         began = process_time()
         for each in batches:
             store.history.append(each, _nothing)

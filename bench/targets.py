@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterator
 import report
 
 from relay.bench.load import Result
-from relay.bench.target import Figure
+from relay.bench.measurement import Measurement
 
 Figures = dict[str, dict[str, list[Result]]]
 """By row and server, a result for each round."""
-Durable = tuple[Figure, Figure]
+Durable = tuple[Measurement, Measurement]
 """Beside bare SQLite: many publishers, and one."""
 
 AHEAD = (

@@ -21,9 +21,9 @@ from twisted.internet.task import Clock
 
 from relay.config import Secure
 from relay.config.udp import Udp
-from relay.protocols.datagrams import DatagramSocket, bound_socket
-from relay.protocols.udp import UdpPort
-from relay.test.entrance_fixture import Door
+from relay.protocols.datagram.sockets import DatagramSocket, bound_socket
+from relay.protocols.udp.port import UdpPort
+from relay.test.support.fixtures.listener import Door
 from relay.wire import kinds
 from relay.wire import udp_packets as packets
 from relay.wire.binary import encode_frame, encode_stream

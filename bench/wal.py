@@ -32,11 +32,11 @@ from queue import SimpleQueue
 from time import perf_counter, process_time
 
 from relay.cluster.raft.types import Entry, HardState
-from relay.store.files import OsFiles
-from relay.store.wal import WriteAheadLog
-from relay.store.wal_format import MARK_BYTES, RECORD_HEAD_BYTES
-from relay.store.wal_thread import LogThreads
-from relay.store.wal_writer import GroupWrite
+from relay.store.filesystem import OsFileSystem
+from relay.store.wal.format import MARK_BYTES, RECORD_HEAD_BYTES
+from relay.store.wal.log import WriteAheadLog
+from relay.store.wal.threads import LogThreads
+from relay.store.wal.writer import GroupWrite
 
 SIZES = (1, 16, 128)
 NAMES = ("bare", "log", "threads", "piped", "sqlite")
@@ -81,7 +81,7 @@ class Log:
 
     def __init__(self, directory: str, entry_bytes: int) -> None:
         self.data = os.urandom(entry_bytes)
-        self.log = WriteAheadLog(OsFiles(), os.path.join(directory, "log"))
+        self.log = WriteAheadLog(OsFileSystem(), os.path.join(directory, "log"))
         self.log.open()
         self.log.maintain()
         self.calls: SimpleQueue[tuple[Callable[..., object], tuple[object, ...]]] = SimpleQueue()
@@ -196,7 +196,7 @@ def measure(directory: str, rounds: int, batches: int, entry_bytes: int) -> None
 def recovery(directory: str, entry_bytes: int) -> None:
     """How long a segment takes to make, and a record to be read back."""
     path = os.path.join(directory, "recovery")
-    log = WriteAheadLog(OsFiles(), path)
+    log = WriteAheadLog(OsFileSystem(), path)
     start = perf_counter()
     log.open()
     made = perf_counter() - start
@@ -206,7 +206,7 @@ def recovery(directory: str, entry_bytes: int) -> None:
         log.run_once()
     log.close()
     start, used = perf_counter(), process_time()
-    found = WriteAheadLog(OsFiles(), path).open()
+    found = WriteAheadLog(OsFileSystem(), path).open()
     took, used = perf_counter() - start, process_time() - used
     print(f"a segment of {SEGMENT_BYTES >> 20} MiB is made in {made * 1e3:.0f} ms")
     print(f"recovery of {found.records} records: {took:.2f} s, {used / found.records * 1e6:.1f} us of processor each")

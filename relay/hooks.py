@@ -25,14 +25,14 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
-from relay.core.coroutines import MISTAKES, run
-from relay.core.operations import Operations
 from relay.errors import ConfigError, Refused, RelayError
 from relay.interfaces import INode, IPeer
+from relay.util.call_timing import CallTimer
+from relay.util.coroutines import MISTAKES, run
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
-    from relay.core.session import Session
+    from relay.core.sessions.session import Session
 
 HOOKS: Final = (
     "accept", "before_message", "after_message", "before_subscribe", "before_publish",
@@ -49,12 +49,12 @@ Result = Message | None
 Rewrite = Callable[["Session", Message], "Message | Awaitable[Message]"]
 
 
-class Step:
+class PluginHook:
     """One hook of one plugin: timed, counted, its errors made ``RelayError``."""
 
     __slots__ = ("_awaited", "_function", "_operations", "label")
 
-    def __init__(self, label: str, function: Callable[..., Any], operations: Operations, awaited: bool = True) -> None:
+    def __init__(self, label: str, function: Callable[..., Any], operations: CallTimer, awaited: bool = True) -> None:
         self.label = label
         self._awaited = awaited
         self._function = function  # Callable[..., Any]: a plugin's, whatever it is
@@ -119,10 +119,10 @@ class Hooks:
     def __init__(self, clock: IReactorTime, slow_operation_ms: int = 100, plugins: Iterable[Any] = ()) -> None:
         # Any: a plugin has the hooks that it has (IRelayPlugin).
         self._clock = clock
-        self._operations = Operations(clock, slow_operation_ms)
+        self._operations = CallTimer(clock, slow_operation_ms)
         self._paced: list[LoopingCall] = []
         self._background: set[Deferred[Any]] = set()  # Any: nobody looks at the results
-        self._ticking: set[Step] = set()
+        self._ticking: set[PluginHook] = set()
         self.seconds = self._operations.seconds
         self.errors = self._operations.errors
         self.use(plugins)
@@ -147,7 +147,7 @@ class Hooks:
         )
 
     def follow(self, told: Callable[[str, tuple[Any, ...], object, float], None] | None) -> None:
-        """Tell ``told`` of each hook that is done, as ``Operations.on_hook``; None: nobody. Any: what hooks take."""
+        """Tell ``told`` of each hook that is done, as ``CallTimer.on_hook``; None: nobody. Any: what hooks take."""
         self._operations.on_hook = told
 
     def add(self, plugin: Any) -> None:  # Any: as above
@@ -190,16 +190,16 @@ class Hooks:
             except MISTAKES:  # the others have to stop too
                 log.failure("the plugin {name} failed to stop", name=plugin.name)
 
-    def _steps(self, hook: str, plugins: Iterable[Any]) -> list[Step]:  # Any: as above
+    def _steps(self, hook: str, plugins: Iterable[Any]) -> list[PluginHook]:  # Any: as above
         found = ((plugin, getattr(plugin, hook, None)) for plugin in plugins)
         return [
-            Step(f"{plugin.name}.{hook}", function, self._operations, hook in AWAITED)
+            PluginHook(f"{plugin.name}.{hook}", function, self._operations, hook in AWAITED)
             for plugin, function in found
             if function is not None
         ]
 
     @staticmethod
-    def _checks(steps: list[Step]) -> Callable[..., Awaitable[None] | None] | None:
+    def _checks(steps: list[PluginHook]) -> Callable[..., Awaitable[None] | None] | None:
         """Hooks that refuse by raising; their results mean nothing."""
         if not steps:
             return None
@@ -211,7 +211,7 @@ class Hooks:
                     return Deferred.fromCoroutine(rest(result, steps[number + 1 :], args))
             return None
 
-        async def rest(result: Awaitable[object], others: list[Step], args: tuple[Any, ...]) -> None:
+        async def rest(result: Awaitable[object], others: list[PluginHook], args: tuple[Any, ...]) -> None:
             await result
             for step in others:
                 result_ = step(*args)
@@ -220,7 +220,7 @@ class Hooks:
 
         return check
 
-    def _tells(self, steps: list[Step]) -> Callable[..., None] | None:
+    def _tells(self, steps: list[PluginHook]) -> Callable[..., None] | None:
         """Hooks that nobody waits for, and whose errors refuse nothing."""
         if not steps:
             return None
@@ -231,7 +231,7 @@ class Hooks:
 
         return tell
 
-    def _tick(self, steps: list[Step]) -> Callable[[float], None] | None:
+    def _tick(self, steps: list[PluginHook]) -> Callable[[float], None] | None:
         """As ``_tells``; a plugin whose last tick is still under way is left out."""
         if not steps:
             return None
@@ -246,10 +246,10 @@ class Hooks:
 
         return tick
 
-    def _ticked(self, _: object, step: Step) -> None:
+    def _ticked(self, _: object, step: PluginHook) -> None:
         self._ticking.discard(step)
 
-    def _start(self, step: Step, args: tuple[Any, ...]) -> Deferred[Any] | None:  # Any: as above
+    def _start(self, step: PluginHook, args: tuple[Any, ...]) -> Deferred[Any] | None:  # Any: as above
         """Call a hook; the Deferred for the one that suspends, which is in the background then."""
         if len(self._background) >= BACKGROUND_MAX:
             self.errors[step.label] += 1
@@ -269,7 +269,7 @@ class Hooks:
         return result
 
 
-def _rewrites(steps: list[Step]) -> Rewrite | None:
+def _rewrites(steps: list[PluginHook]) -> Rewrite | None:
     """Hooks that may replace the message."""
     if not steps:
         return None
@@ -304,3 +304,7 @@ async def _maybe(plugin: Any, method: str, *args: object) -> None:  # Any: as ab
         result = function(*args)
         if isinstance(result, Awaitable):
             await result
+
+
+# Former names, kept for compatibility.
+Step = PluginHook

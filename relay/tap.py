@@ -1,7 +1,7 @@
 """``twistd relay``: its options, its reactor, and the node as a service.
 
 twistd imports the plugin and calls ``makeService`` before it imports the reactor, so the configuration can choose one
-here. What needs the reactor is made when the service starts (``relay.node.process``).
+here. What needs the reactor is made when the service starts (``relay.node.process.main``).
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from typing import Any, Final
 from twisted.python import usage
 
 from relay.config import Config
-from relay.config.load import centre_of, check, load
+from relay.config.loader.load import centre_of, check, load
 from relay.errors import ConfigError
-from relay.node.banner import banner
-from relay.node.capability import TICK_S
-from relay.node.obstacles import folders, moved, ports
-from relay.node.process import GC_THRESHOLDS, Node, log
+from relay.node.checks.preflight import folders, moved, ports
+from relay.node.process.banner import banner
+from relay.node.process.main import GC_THRESHOLDS, Node, log
+from relay.node.service import TICK_S
 
 __all__ = ["GC_THRESHOLDS", "TICK_S", "TWISTD_LOG", "Node", "Options", "banner", "choose_reactor", "log", "makeService"]
 
@@ -64,7 +64,9 @@ class Options(usage.Options):
         try:
             centre = centre_of(self["config"] or None, os.environ)
             if centre is not None:
-                from relay.node.centre import fetch_at_start  # only such a node loads a client for HTTP now
+                from relay.node.bridges.remote_config import (
+                    fetch_at_start,  # only such a node loads a client for HTTP now
+                )
 
                 if why := fetch_at_start(*centre, self._load):
                     print(f"relay: starting with the configuration of last time: {why}", file=sys.stderr)

@@ -1,4 +1,4 @@
-// Clients of due and Fabrica, made of those of their own modules that can be had, for relay.test.five.with_go.
+// Clients of due and Fabrica, made of those of their own modules that can be had, for relay.test.interop.compat.with_go.
 //
 //	five due     -peer HOST:PORT -transport TCP|WebSocket|KCP [-little] [-route 2] [-seq 2]
 //	five fabrica -peer HOST:PORT

@@ -1,4 +1,4 @@
-// A client of relay's QUIC made of quic-go: it checks or measures, and prints JSON. The server is relay.test.quic_peer,
+// A client of relay's QUIC made of quic-go: it checks or measures, and prints JSON. The server is relay.test.interop.peers.quic_peer,
 // which echoes the session's stream, streams of one frame and DATAGRAM frames, or a node.
 //
 //	quic echo      -bytes N                         the session's stream comes back equal

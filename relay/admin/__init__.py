@@ -1,6 +1,6 @@
 """What operators, monitors and programs that are no clients see of a node.
 
-    table/ ─▶ operations ─▶ every face: api (HTTP), procedures ($admin.NAME), relay.cli.operate, code in the node
+    table/ ─▶ operations ─▶ every face: api (HTTP), procedures ($admin.NAME), relay.cli.admin, code in the node
                                 └──▶ desk ─▶ messages, channels, queues, sessions, node: who does what was asked
 
 =========================  ============================================================================================
@@ -19,6 +19,6 @@ site, metrics, figures     the page, health, ``/metrics``; what the node did lat
 =========================  ============================================================================================
 
 One more operation is a row in a module of ``table`` and a function that takes it from the desk; faces, help and the
-OpenAPI document follow. ``docs/http-api.md`` lists all, and ``python -m relay.test.make_proto`` writes the file for
-gRPC anew.
+OpenAPI document follow. ``docs/http-api.md`` lists all, and ``python -m relay.test.tools.make_proto`` writes the file
+for gRPC anew.
 """

@@ -18,14 +18,14 @@ from prometheus_client.exposition import choose_encoder
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from relay.core.queues.counts import EVENTS
+from relay.core.queues.metrics import EVENTS
 from relay.http.message import Request, Response
 from relay.wire import kinds
 
 if TYPE_CHECKING:
-    from relay.core.gate import Gate
     from relay.core.metrics import Metrics
-    from relay.core.queues.registry import QueueDesk
+    from relay.core.queues.registry import QueueRegistry
+    from relay.core.sessions.admission import ConnectionAdmission
 
 GZIP_LEVEL: Final = 1
 """A tenth of the size for 1 ms of a node with 100 KB of metrics; a higher one saves little more."""
@@ -55,7 +55,7 @@ STORE_GAUGES: Final = {
 class NodeCollector(Collector):
     """Reads one node's tables when asked."""
 
-    def __init__(self, gate: Gate, started_at: float, doors: Doors, figures: Figures = dict) -> None:
+    def __init__(self, gate: ConnectionAdmission, started_at: float, doors: Doors, figures: Figures = dict) -> None:
         self._figures = figures
         self._gate = gate
         self._doors = doors
@@ -212,7 +212,7 @@ class NodeCollector(Collector):
             yield CounterMetricFamily(name, text, value=value)
         yield from self._each_queue(desk)
 
-    def _each_queue(self, desk: QueueDesk) -> Iterator[Metric]:
+    def _each_queue(self, desk: QueueRegistry) -> Iterator[Metric]:
         """By realm and queue, as far as ``queue_limits.metrics_max`` goes."""
         events = CounterMetricFamily(
             "relay_queue_events", "What happened to messages, by queue.", labels=["realm", "queue", "event"]
@@ -284,12 +284,16 @@ class _Collected(CollectorRegistry):
         return self._families
 
 
-class Exposition:
+class MetricsEndpoint:
     """``/metrics``, in the form that the client asks for. ``everywhere`` gives the families of all processes of the
     node, where there are several."""
 
     def __init__(
-        self, gate: Gate, doors: Doors = tuple, figures: Figures = dict, everywhere: Everywhere | None = None
+        self,
+        gate: ConnectionAdmission,
+        doors: Doors = tuple,
+        figures: Figures = dict,
+        everywhere: Everywhere | None = None,
     ) -> None:
         self._everywhere = everywhere
         self._registry = CollectorRegistry(auto_describe=False)

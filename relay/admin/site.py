@@ -8,9 +8,9 @@ from typing import Final
 
 import msgspec
 
-from relay.http.files import file
-from relay.http.message import JSON, NO_STORE, Handler, Headers, Refused, Request, Response
+from relay.http.message import JSON, NO_STORE, Handler, Headers, HttpError, Request, Response
 from relay.http.site import Route, Site
+from relay.http.static_memory import file
 
 CONSOLE: Final = (
     "api", "channels", "chart", "cluster", "confirm", "detail", "dom", "format", "list", "log", "main",
@@ -71,7 +71,7 @@ def answer(make: Callable[[], tuple[int, object]]) -> Handler:
 
 
 def local_only(handler: Handler) -> Handler:
-    """``handler`` for clients on this machine, as ``relay.core.locality`` has it."""
+    """``handler`` for clients on this machine, as ``relay.http.client_address`` has it."""
 
     async def serve(request: Request) -> Response:
         if not request.caller.local:
@@ -79,7 +79,7 @@ def local_only(handler: Handler) -> Handler:
                 "for clients on this machine that ask for localhost, not through a proxy; http.metrics: public serves "
                 "it to everybody"
             )
-            raise Refused(403, sentence)
+            raise HttpError(403, sentence)
         return await handler(request)
 
     return serve

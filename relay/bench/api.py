@@ -15,8 +15,8 @@ from typing import Final
 
 import msgspec
 
+from relay.bench.measurement import Measurement
 from relay.bench.server import Server, cores, cpu_s, node, pin
-from relay.bench.target import Figure
 from relay.config.grpc import INSTALLED as GRPC_INSTALLED
 from relay.dialects.relay_v1 import BinaryStream
 from relay.errors import RelayError
@@ -37,7 +37,7 @@ Way = Callable[[], int]
 """Publishes some, waits for the answers, and says how many it was."""
 
 
-def measure(reactor: str, seconds: float) -> list[Figure]:
+def measure(reactor: str, seconds: float) -> list[Measurement]:
     """The figures, of a node that is started for them; ``seconds`` for each way."""
     os.environ["RELAY_API__THIS_MACHINE"] = "publish"
     usable = set(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else set()
@@ -57,12 +57,12 @@ def measure(reactor: str, seconds: float) -> list[Figure]:
         del os.environ["RELAY_API__THIS_MACHINE"]
     batch = cost_us["batch"] / cost_us["relay, batch"]
     return [
-        Figure("publish over HTTP, one request each", cost_us["http"], "µs", most=HTTP_US_MOST),
-        *(Figure("the same over gRPC", cost_us[name], "µs") for name in ("grpc",) if name in cost_us),
-        Figure("the same over relay's protocol, one at a time", cost_us["relay"], "µs"),
-        Figure(f"publish over HTTP, {BATCH} in a batch", cost_us["batch"], "µs"),
-        Figure(f"the same over relay's protocol, {BATCH} at a time", cost_us["relay, batch"], "µs"),
-        Figure("a batch against the same over relay's protocol", batch, "times", most=BATCH_RATIO_MOST),
+        Measurement("publish over HTTP, one request each", cost_us["http"], "µs", most=HTTP_US_MOST),
+        *(Measurement("the same over gRPC", cost_us[name], "µs") for name in ("grpc",) if name in cost_us),
+        Measurement("the same over relay's protocol, one at a time", cost_us["relay"], "µs"),
+        Measurement(f"publish over HTTP, {BATCH} in a batch", cost_us["batch"], "µs"),
+        Measurement(f"the same over relay's protocol, {BATCH} at a time", cost_us["relay, batch"], "µs"),
+        Measurement("a batch against the same over relay's protocol", batch, "times", most=BATCH_RATIO_MOST),
     ]
 
 

@@ -12,7 +12,7 @@ from h2.events import DataReceived, StreamEnded, TrailersReceived
 from relay.admin.grpc import schema
 from relay.errors import RelayError
 from relay.wire.grpc_lengths import framed
-from relay.wire.protobuf import Classes
+from relay.wire.protobuf import GeneratedClasses
 
 RECEIVED: Final = 65_536
 HEAD: Final = [
@@ -26,7 +26,7 @@ class Link:
 
     def __init__(self, made: socket.socket, body: bytes) -> None:
         self._socket = made
-        message = Classes(schema.file())["Publish"](channel="bench.grpc", body=body.decode())
+        message = GeneratedClasses(schema.file())["Publish"](channel="bench.grpc", body=body.decode())
         self._request = framed(message.SerializeToString())
         self._engine = H2Connection(H2Configuration(client_side=True))
         self._engine.initiate_connection()

@@ -26,13 +26,13 @@ from typing import Any, Final
 import attrs
 
 from relay.bench.load import NATS_VERSION, Load, LoadFailed, Result, generator, go_program, run_all
+from relay.bench.measurement import Measurement
 from relay.bench.ports import free_port
 from relay.bench.server import START_S, Server, folder, node, node_config, process
-from relay.bench.target import Figure
 from relay.client.aio import connect
-from relay.cluster.messages.batches import frame_of, have_record, read_have, records_of
-from relay.cluster.messages.directory import Directory, Known
-from relay.cluster.messages.interest import CHANNEL, HERE, Interest, Telling
+from relay.cluster.routing.codec import frame_of, have_record, read_have, records_of
+from relay.cluster.routing.directory import InterestDirectory, PeerInterest
+from relay.cluster.routing.interest import CHANNEL, HERE, InterestCursor, LocalInterest
 from relay.errors import Unavailable
 
 NATS: Final = "github.com/nats-io/nats-server/v2"
@@ -51,7 +51,7 @@ STEP_MS_MAX: Final = 5.0
 Servers = Sequence[Server]
 
 
-def measure(reactor: str, seconds: float, rounds: int) -> list[Figure]:
+def measure(reactor: str, seconds: float, rounds: int) -> list[Measurement]:
     """All figures; each measurement takes ``seconds``. Raises ``LoadFailed``."""
     why = generator()[1]
     if why:
@@ -130,7 +130,7 @@ def _run(loads: list[Load], servers: Servers) -> Result:
     return result
 
 
-def _pushes(sides: dict[str, Servers], seconds: float, rounds: int) -> list[Figure]:
+def _pushes(sides: dict[str, Servers], seconds: float, rounds: int) -> list[Measurement]:
     costs: dict[str, list[float]] = {name: [] for name in sides}
     latencies: dict[str, list[float]] = {name: [] for name in sides}
     for turn in range(rounds):
@@ -147,14 +147,14 @@ def _pushes(sides: dict[str, Servers], seconds: float, rounds: int) -> list[Figu
         return median(two - one for one, two in zip(found["one node"], found["two nodes"], strict=True))
 
     return [
-        *(Figure(f"push, 50 in flight: {name}", median(costs[name]), "µs") for name in reversed(sides)),
-        Figure("  between nodes more than on one", more(costs), "µs", PUSH_MORE_US_MAX),
-        *(Figure(f"push, 1000 a second, p50: {name}", median(latencies[name]), "ms") for name in reversed(sides)),
-        Figure("  between nodes later than on one", more(latencies), "ms", PUSH_LATER_MS_MAX),
+        *(Measurement(f"push, 50 in flight: {name}", median(costs[name]), "µs") for name in reversed(sides)),
+        Measurement("  between nodes more than on one", more(costs), "µs", PUSH_MORE_US_MAX),
+        *(Measurement(f"push, 1000 a second, p50: {name}", median(latencies[name]), "ms") for name in reversed(sides)),
+        Measurement("  between nodes later than on one", more(latencies), "ms", PUSH_LATER_MS_MAX),
     ]
 
 
-def _durable(sides: dict[str, Servers], seconds: float, rounds: int) -> list[Figure]:
+def _durable(sides: dict[str, Servers], seconds: float, rounds: int) -> list[Measurement]:
     """Three generators, at a node each or all at one."""
     three = sides["two nodes"]
     found: dict[int, list[Result]] = {1: [], len(three): []}
@@ -173,24 +173,30 @@ def _durable(sides: dict[str, Servers], seconds: float, rounds: int) -> list[Fig
     for count, name, most in ((1, "one node", None), (len(three), "three nodes", DURABLE_US_MAX)):
         cost = median(each.cpu_us or 0.0 for each in found[count])
         rate: dict[str, Any] = {"rate": median(each.rate for each in found[count])}  # Any: JSON
-        figures.append(Figure(f"durable publication, {rate['rate']:,.0f} a second: {name}", cost, "µs", most, rate))
+        figures.append(
+            Measurement(f"durable publication, {rate['rate']:,.0f} a second: {name}", cost, "µs", most, rate)
+        )
     return figures
 
 
-def _interest(rounds: int) -> list[Figure]:
-    interest = Interest(1)
+def _interest(rounds: int) -> list[Measurement]:
+    interest = LocalInterest(1)
     for number in range(CHANNELS):
         interest.put((CHANNEL, "default", f"room.number.{number}"), HERE)
     told = [_tell(interest) for _ in range(rounds)]
     return [
-        Figure(f"{CHANNELS:,} channels told to a new node", median(map(sum, told)), "s", TOLD_S_MAX),
-        Figure("  the longest step", median(map(max, told)) * 1000, "ms", STEP_MS_MAX),
+        Measurement(f"{CHANNELS:,} channels told to a new node", median(map(sum, told)), "s", TOLD_S_MAX),
+        Measurement("  the longest step", median(map(max, told)) * 1000, "ms", STEP_MS_MAX),
     ]
 
 
-def _tell(interest: Interest) -> list[float]:
+def _tell(interest: LocalInterest) -> list[float]:
     """The processor's time for each step of both sides."""
-    telling, known, directory = Telling(interest, 0, 0), Known(1), Directory(lambda key, occupied: None)
+    telling, known, directory = (
+        InterestCursor(interest, 0, 0),
+        PeerInterest(1),
+        InterestDirectory(lambda key, occupied: None),
+    )
     steps = []
     while not telling.done:
         began = time.thread_time()

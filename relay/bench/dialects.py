@@ -17,14 +17,15 @@ from typing import Final
 
 import attrs
 
+from relay.bench.measurement import Measurement
 from relay.bench.ports import free_port
 from relay.bench.server import Server, cores, cpu_s, node, pin
-from relay.bench.target import Figure
 from relay.config.due import Due
-from relay.dialects.due.frames import Form
+from relay.dialects.cable import packets
+from relay.dialects.due.frames import FrameLayout
 from relay.dialects.teleport import frames
 from relay.errors import ConfigError
-from relay.wire import cable, kinds
+from relay.wire import kinds
 from relay.wire.binary import encode_stream
 from relay.wire.handshake import Hello, write
 from relay.wire.message import Message
@@ -43,7 +44,7 @@ OPTIONS: Final[dict[str, dict[str, object]]] = {
 
 
 @attrs.frozen
-class Speech:
+class DialectScript:
     """``greeting(user)`` begins a connection, and is answered. ``frame(seq, body, user)`` comes back with ``body`` at
     its end: as the answer, or at that user."""
 
@@ -57,21 +58,24 @@ def _hello(user: str) -> bytes:
 
 
 def _connect(user: str) -> bytes:
-    texts = b"".join(map(cable.text, (user, "bench", "")))
-    return cable.packet(cable.CONNECT, b"\1" + texts + cable.NO_PROPERTIES)
+    texts = b"".join(map(packets.text, (user, "bench", "")))
+    return packets.packet(packets.CONNECT, b"\1" + texts + packets.NO_PROPERTIES)
 
 
-CALL: Final = Speech("relay", lambda seq, body, _: encode_stream(Message(kinds.PULL, ECHO, body, seq=seq)), _hello)
-PUSH: Final = Speech(
+CALL: Final = DialectScript(
+    "relay", lambda seq, body, _: encode_stream(Message(kinds.PULL, ECHO, body, seq=seq)), _hello
+)
+PUSH: Final = DialectScript(
     "relay", lambda _, body, user: encode_stream(Message(kinds.PUSH, "m", body, fields={kinds.USER: user})), _hello
 )
-DUE: Final = Speech("due", lambda seq, body, _: Form(Due()).head_of(1, seq, len(body)) + body)
-TELEPORT: Final = Speech(
+DUE: Final = DialectScript("due", lambda seq, body, _: FrameLayout(Due()).head_of(1, seq, len(body)) + body)
+TELEPORT: Final = DialectScript(
     "teleport",
     lambda seq, body, _: frames.write(frames.V6, frames.Frame(frames.CALL, b"%d" % seq, "/bench/echo", ord("s"), body)),
 )
-CABLE: Final = Speech(
-    "cable", lambda _, body, user: cable.packet(cable.MESSAGE, b"\0" + cable.properties({cable.USER: user}) + body),
+CABLE: Final = DialectScript(
+    "cable", lambda _, body,
+    user: packets.packet(packets.MESSAGE, b"\0" + packets.properties({packets.USER: user}) + body),
     _connect,
 )  # fmt: skip
 COMPARED: Final = (
@@ -81,7 +85,7 @@ COMPARED: Final = (
 """Name, the dialect, relay's own, bytes of a body, and the ratio that is to be reached."""
 
 
-def measure(reactor: str, seconds: float, rounds: int, connections: int = CONNECTIONS) -> list[Figure]:
+def measure(reactor: str, seconds: float, rounds: int, connections: int = CONNECTIONS) -> list[Measurement]:
     """The figures, of nodes that are started for them."""
     usable = set(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else set()
     figures = []
@@ -114,7 +118,7 @@ def serving(reactor: str, pure: bool = False) -> Iterator[Server]:
         yield server
 
 
-def cost_us(server: Server, speech: Speech, size: int, window: int, connections: int, seconds: float) -> float:
+def cost_us(server: Server, speech: DialectScript, size: int, window: int, connections: int, seconds: float) -> float:
     """Processor time of the node for a frame and what follows from it."""
     body, tag = b"x" * (size - 1) + b"!", os.urandom(3).hex()
     users = [f"{tag}{number:03}" for number in range(connections)]
@@ -136,18 +140,18 @@ def cost_us(server: Server, speech: Speech, size: int, window: int, connections:
         return (cpu_s(server.pid) - before_s) / count * 1e6
 
 
-def _figures(name: str, rounds: list[list[float]], least: float) -> list[Figure]:
+def _figures(name: str, rounds: list[list[float]], least: float) -> list[Measurement]:
     dialect, own, pure = map(statistics.median, zip(*rounds, strict=True))
     to_own, to_pure = (statistics.median([each[side] / each[0] for each in rounds]) for side in (1, 2))
     return [
-        Figure(name, dialect, "µs", beside={"rounds": rounds}),
-        Figure(f"  to relay's own, {own:.3g} µs", to_own, "times", least=least),
-        Figure(f"  to relay's own without compiled code, {pure:.3g} µs", to_pure, "times"),
+        Measurement(name, dialect, "µs", beside={"rounds": rounds}),
+        Measurement(f"  to relay's own, {own:.3g} µs", to_own, "times", least=least),
+        Measurement(f"  to relay's own without compiled code, {pure:.3g} µs", to_pure, "times"),
     ]
 
 
 @contextlib.contextmanager
-def _greeted(server: Server, speech: Speech, user: str) -> Iterator[socket.socket]:
+def _greeted(server: Server, speech: DialectScript, user: str) -> Iterator[socket.socket]:
     port = int(server.addresses[speech.protocol].rpartition(":")[2])
     with socket.create_connection(("127.0.0.1", port), WAIT_S) as client:
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -25,8 +25,8 @@ from typing import Final
 import attrs
 
 from relay.bench.load import Result, run
+from relay.bench.measurement import Measurement
 from relay.bench.server import Server, cores, pin
-from relay.bench.target import Figure
 from relay.bench.workloads import loads
 
 RATE_LEAST: Final = 0.6
@@ -41,7 +41,7 @@ ROUND_S: Final = 4.0
 
 
 @attrs.frozen
-class Bare:
+class BaselineResult:
     """Bare commits: rows a second, the median time of one commit, processor time of a row."""
 
     rate: float
@@ -55,9 +55,9 @@ class Round:
 
     many: Result
     batch: float
-    bare: Bare
+    bare: BaselineResult
     one: Result
-    bare_one: Bare
+    bare_one: BaselineResult
 
     @property
     def rate_ratio(self) -> float:
@@ -70,7 +70,7 @@ class Round:
         return self.one.latency_us["p50"] / 1000 / self.bare_one.p50_ms
 
 
-class BareStore:
+class BaselineStore:
     """A SQLite file with a table of rowids and blobs."""
 
     def __init__(self, folder: Path, payload: int) -> None:
@@ -82,7 +82,7 @@ class BareStore:
         ):  # fmt: skip
             self._connection.execute(each)
 
-    def commits(self, size: int, seconds: float) -> Bare:
+    def commits(self, size: int, seconds: float) -> BaselineResult:
         """Commits of ``size`` rows, one after the other, on the server's core."""
         execute, many = self._connection.execute, self._connection.executemany
         rows = [(self._body,)] * size
@@ -98,7 +98,7 @@ class BareStore:
                 times.append(at - before)
             cpu = time.process_time() - cpu
         done = len(times) * size
-        return Bare(done / (at - began), statistics.median(times) * 1000, cpu / done * 1e6)
+        return BaselineResult(done / (at - began), statistics.median(times) * 1000, cpu / done * 1e6)
 
     def close(self) -> None:
         """Close the file."""
@@ -126,7 +126,7 @@ def counted(server: Server) -> tuple[int, int]:
     return int(float(found["relay_store_commits_total"])), int(float(found["relay_store_messages_total"]))
 
 
-def one_round(server: Server, bare: BareStore, transport: str, seconds: float, **given: object) -> Round:
+def one_round(server: Server, bare: BaselineStore, transport: str, seconds: float, **given: object) -> Round:
     """Everything once."""
     counts: list[tuple[int, int]] = []
     address = server.addresses[transport]
@@ -141,9 +141,9 @@ def one_round(server: Server, bare: BareStore, transport: str, seconds: float, *
     return Round(many, batch, beside, one, bare.commits(1, BARE_S))
 
 
-def measure(server: Server, transport: str, seconds: float, payload: int, **given: object) -> list[Figure]:
+def measure(server: Server, transport: str, seconds: float, payload: int, **given: object) -> list[Measurement]:
     """The figures of as many rounds as go into ``seconds``, at least three."""
-    bare = BareStore(server.folder, payload)
+    bare = BaselineStore(server.folder, payload)
     try:
         rounds = [
             one_round(server, bare, transport, MANY_S, payload=payload, **given)
@@ -166,12 +166,12 @@ def measure(server: Server, transport: str, seconds: float, payload: int, **give
         "bare_p50_ms": [each.bare_one.p50_ms for each in rounds],
     }  # fmt: skip
     return [
-        Figure("durable publications, answered", _middle(rates), "/s"),
-        Figure("messages in a commit of the node", _middle([each.batch for each in rounds]), ""),
-        Figure("bare SQLite in commits as large", _middle([each.bare.rate for each in rounds]), "/s"),
-        Figure("processor time of the node for each", _middle([each.many.cpu_us or 0.0 for each in rounds]), "µs"),
-        Figure(MANY, _middle(ratios), "x", None, many, RATE_LEAST),
-        Figure(ONE, _middle(waits), "x", P50_MOST, one),
+        Measurement("durable publications, answered", _middle(rates), "/s"),
+        Measurement("messages in a commit of the node", _middle([each.batch for each in rounds]), ""),
+        Measurement("bare SQLite in commits as large", _middle([each.bare.rate for each in rounds]), "/s"),
+        Measurement("processor time of the node for each", _middle([each.many.cpu_us or 0.0 for each in rounds]), "µs"),
+        Measurement(MANY, _middle(ratios), "x", None, many, RATE_LEAST),
+        Measurement(ONE, _middle(waits), "x", P50_MOST, one),
     ]
 
 

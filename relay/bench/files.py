@@ -17,8 +17,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
+from relay.bench.measurement import Measurement
 from relay.bench.server import Server, cpu_s, folder, node
-from relay.bench.target import Figure
 from relay.bench.tunnel import RELAY
 from relay.config import Slow
 from relay.errors import ConfigError
@@ -54,7 +54,7 @@ class _Run:
         self.process.communicate()
 
 
-def measure(reactor: str, say: Callable[[str], object], size: int = SIZE) -> list[Figure]:
+def measure(reactor: str, say: Callable[[str], object], size: int = SIZE) -> list[Measurement]:
     """The figures; ``say`` gets each step as it begins. Raises ``ConfigError`` without room for the file twice."""
     with folder() as at, node(reactor, more={"slow": {"queue_bytes_max": Slow().queue_bytes_max}}) as server:
         if shutil.disk_usage(at).free < 2.2 * size:
@@ -82,11 +82,11 @@ def measure(reactor: str, say: Callable[[str], object], size: int = SIZE) -> lis
         twice = (_read_bytes(server.pid) - before - size) / KILLS / 2**20
         wrong_after_kills = _hash(at / "in" / NAME) != digest
     return [
-        Figure(f"{what}, from the offer to the disk", size / (ended - hashed) / 1e6, "MB/s", least=RATE_LEAST),
-        Figure("the same with the sender's start and its hashing", size / (ended - began) / 1e6, "MB/s"),
-        Figure("the node on one core, by processor time", size / max(spent, 0.01) / 1e6, "MB/s"),
-        Figure(f"sent twice for each of {KILLS} kills, of either side in turn", twice, "MiB", most=TWICE_MOST),
-        Figure("files with a wrong SHA-256, of two", wrong + wrong_after_kills, "", most=0),
+        Measurement(f"{what}, from the offer to the disk", size / (ended - hashed) / 1e6, "MB/s", least=RATE_LEAST),
+        Measurement("the same with the sender's start and its hashing", size / (ended - began) / 1e6, "MB/s"),
+        Measurement("the node on one core, by processor time", size / max(spent, 0.01) / 1e6, "MB/s"),
+        Measurement(f"sent twice for each of {KILLS} kills, of either side in turn", twice, "MiB", most=TWICE_MOST),
+        Measurement("files with a wrong SHA-256, of two", wrong + wrong_after_kills, "", most=0),
     ]  # fmt: skip
 
 

@@ -24,22 +24,22 @@ import attrs
 from twisted.internet.task import Clock
 from zope.interface import implementer
 
-from relay.bench.target import Figure
+from relay.bench.measurement import Measurement
 from relay.config import ChannelRule, Config
 from relay.config.auth import EVERYTHING
 from relay.config.history import ChannelHistory
-from relay.core.channels.histories import Histories
-from relay.core.gate import Gate
+from relay.core.channels.histories import HistoryManager
 from relay.core.hub import Hub
 from relay.core.identity import Identity
-from relay.core.outbox import Flusher
 from relay.core.permissions import permissions_for
 from relay.core.realm import LocalDirectory
 from relay.core.router import Router
-from relay.core.sessions import Sessions
+from relay.core.sessions.admission import ConnectionAdmission
+from relay.core.sessions.manager import SessionManager
+from relay.core.sessions.outbox import Flusher
 from relay.hooks import Hooks
 from relay.interfaces import IPeer
-from relay.store.memory import MemoryStore
+from relay.store.memory.store import MemoryStore
 from relay.wire import kinds
 from relay.wire.binary import encode_stream
 from relay.wire.contracts import BINARY_STREAM
@@ -109,9 +109,11 @@ class Node:
         flusher = Flusher(lambda function: clock.callLater(0, function))
         self.hub = Hub(config, clock, flusher, LocalDirectory(), Hooks(clock), time.time)
         store = MemoryStore(config.store, lambda: int(time.time() * 1000), os.urandom)
-        self.router = Router(self.hub, random.random, lambda behind: Histories(self.hub, behind, lambda: store.history))
-        self.sessions = Sessions(self.hub, self.router, "bench", "b", os.urandom)
-        self.gate = Gate(self.hub, self.router, self.sessions, self._identify)
+        self.router = Router(
+            self.hub, random.random, lambda behind: HistoryManager(self.hub, behind, lambda: store.history)
+        )
+        self.sessions = SessionManager(self.hub, self.router, "bench", "b", os.urandom)
+        self.gate = ConnectionAdmission(self.hub, self.router, self.sessions, self._identify)
         self.receive = self.guest("publisher").receive
 
     def guest(self, user: str) -> Any:  # Any: the connection
@@ -179,14 +181,16 @@ def _turn(receive: Callable[[Message], None], name: str, body: bytes, answered: 
     return (time.process_time() - began) / TURN * 1e6
 
 
-def measure(seconds: float) -> list[Figure]:
+def measure(seconds: float) -> list[Measurement]:
     """The figures, in about that time."""
     figures = []
     rounds = max(5, int(seconds / 4 / 0.08))
     for members, answered in ((0, False), (1, False), (1, True), (100, False)):
         found = cost(members, answered, rounds)
         case = f"{members} member{'' if members == 1 else 's'}, {'answered' if answered else 'not answered'}"
-        figures.append(Figure(f"history in memory, {case}", found.more_us, "µs more", COST_US_MAX, attrs.asdict(found)))
+        figures.append(
+            Measurement(f"history in memory, {case}", found.more_us, "µs more", COST_US_MAX, attrs.asdict(found))
+        )
         name = f"without history, {case}, to a node that keeps none"
-        figures.append(Figure(name, found.plain_ratio, "x", PLAIN_RATIO_MAX))
+        figures.append(Measurement(name, found.plain_ratio, "x", PLAIN_RATIO_MAX))
     return figures

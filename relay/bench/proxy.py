@@ -19,12 +19,12 @@ from math import ceil
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from relay.bench.measurement import Measurement
 from relay.bench.ports import free_port
 from relay.bench.server import START_S, Server, cpu_s, folder
-from relay.bench.target import Figure
-from relay.bench.wrk import LARGE_BYTES, Load, backend, counted, start_wrk
+from relay.bench.wrk import LARGE_BYTES, WrkResult, backend, counted, start_wrk
 from relay.errors import ConfigError
-from relay.nat.proxy.programs import found
+from relay.nat.proxy.child_process import found
 
 DRIVERS: Final = ("builtin", "haproxy", "nginx")
 ROUNDS: Final = 3
@@ -44,7 +44,7 @@ end
 """relay remembers what it has found out about a head; with this no two are the same."""
 
 
-class Proxied(NamedTuple):
+class ProxyNode(NamedTuple):
     """A node, and the ports of its proxy and of its API."""
 
     server: Server
@@ -52,7 +52,7 @@ class Proxied(NamedTuple):
     api: int
 
 
-def measure(reactor: str, seconds: float) -> list[Figure]:
+def measure(reactor: str, seconds: float) -> list[Measurement]:
     """The figures; ``seconds`` for each driver and kind of request. Raises ``ConfigError`` without the programs."""
     missing = [each for each in ("wrk", "nginx", "haproxy") if found(each) is None]
     if missing:
@@ -68,18 +68,22 @@ def measure(reactor: str, seconds: float) -> list[Figure]:
     figures = []
     for kind, turns in (("the same request", same), ("every request another", varied)):
         for driver, (rate, cost_s) in turns.items():
-            figures.append(Figure(f"{kind}, {driver} ({cost_s * 1e6:.0f} µs each)", rate / 1000, "k/s"))
+            figures.append(Measurement(f"{kind}, {driver} ({cost_s * 1e6:.0f} µs each)", rate / 1000, "k/s"))
         ratio = turns["nginx"][1] / turns["builtin"][1]
-        figures.append(Figure(f"{kind}, builtin against nginx, by processor time", ratio, "times", least=RATIO_LEAST))
+        figures.append(
+            Measurement(f"{kind}, builtin against nginx, by processor time", ratio, "times", least=RATIO_LEAST)
+        )
     for driver, (_, cost_s) in large.items():
-        figures.append(Figure(f"answers of 16 MiB, {driver}, by processor time", LARGE_BYTES / cost_s / 1e9, "GB/s"))
+        figures.append(
+            Measurement(f"answers of 16 MiB, {driver}, by processor time", LARGE_BYTES / cost_s / 1e9, "GB/s")
+        )
     for driver, load in changed.items():
         name = f"failed of {load.requests} during {CHANGES} changes, {driver}"
-        figures.append(Figure(name, load.failed, "requests", most=None if driver == "nginx" else 0))
+        figures.append(Measurement(name, load.failed, "requests", most=None if driver == "nginx" else 0))
     return figures
 
 
-def _turns(nodes: dict[str, Proxied], turn_s: int, path: str, *arguments: str) -> dict[str, tuple[float, float]]:
+def _turns(nodes: dict[str, ProxyNode], turn_s: int, path: str, *arguments: str) -> dict[str, tuple[float, float]]:
     """Requests a second, and seconds of the processor for one."""
     turns: dict[str, list[tuple[float, float]]] = {driver: [] for driver in nodes}
     for _ in range(ROUNDS):
@@ -97,7 +101,7 @@ def _turns(nodes: dict[str, Proxied], turn_s: int, path: str, *arguments: str) -
     }
 
 
-def _changes(node: Proxied, ports: tuple[int, int], rate: float) -> Load:
+def _changes(node: ProxyNode, ports: tuple[int, int], rate: float) -> WrkResult:
     seconds = ceil(max((CHANGES + 2) * CHANGE_S, 1.5 * REQUESTS_LEAST / rate))
     wrk, began = start_wrk(node.port, seconds, "/"), time.monotonic()
     try:
@@ -122,7 +126,7 @@ def _table(port: int) -> dict[str, object]:
 
 
 @contextlib.contextmanager
-def _node(reactor: str, driver: str, service: int) -> Iterator[Proxied]:
+def _node(reactor: str, driver: str, service: int) -> Iterator[ProxyNode]:
     port, api = free_port(), free_port()
     listeners = [{"address": f"tcp:{api}:interface=127.0.0.1", "protocols": ["http"]}]
     proxy = {"driver": driver, **_table(service)}
@@ -140,4 +144,4 @@ def _node(reactor: str, driver: str, service: int) -> Iterator[Proxied]:
         command = [sys.executable, twistd, "--nodaemon", "--pidfile=", "relay", f"--config={at}/relay.json"]
         with Server(command, {"http": f"http://127.0.0.1:{api}"}, at) as server:
             _set(api, service)  # is answered when the driver goes by the table
-            yield Proxied(server, port, api)
+            yield ProxyNode(server, port, api)

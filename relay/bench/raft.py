@@ -39,7 +39,7 @@ LEADER_S: Final = 60.0
 POLL_S: Final = 0.2
 
 
-class Missing(ConfigError):
+class ToolNotInstalled(ConfigError):
     """Something to compare with is not installed."""
 
 
@@ -59,7 +59,7 @@ class Target:
         return [server.pid for server in self.servers]
 
 
-class Clients(Target):
+class ExternalLoad(Target):
     """Loaded from outside, by the compiled generator."""
 
     def __init__(self, name: str, workload: str, servers: Sequence[Server], address: str) -> None:
@@ -87,7 +87,7 @@ class Clients(Target):
         }
 
 
-class Within(Target):
+class InProcessLoad(Target):
     """Loaded in the leader's process; see :mod:`relay.bench.raft_node`."""
 
     name = "relay (log)"
@@ -159,12 +159,12 @@ def _sections(at: Path) -> list[dict[str, Any]]:  # Any: configurations as JSON
 def _check_generator() -> None:
     why = generator()[1]
     if why:
-        raise Missing(f"only the compiled generator writes keys: {why}")
+        raise ToolNotInstalled(f"only the compiled generator writes keys: {why}")
 
 
 @contextlib.contextmanager
 def relay_nodes(reactor: str) -> Iterator[Target]:
-    """Three nodes of this installation. Raises ``Missing``."""
+    """Three nodes of this installation. Raises ``ToolNotInstalled``."""
     _check_generator()
     with folder() as at, contextlib.ExitStack() as stack:
         twistd = shutil.which("twistd", path=str(Path(sys.executable).parent)) or "twistd"
@@ -180,12 +180,11 @@ def relay_nodes(reactor: str) -> Iterator[Target]:
             urls.append(f"tcp://127.0.0.1:{port}")
             waiting.append(Server(argv, {"tcp": urls[-1]}, place, pinned=False))
         servers = [stack.enter_context(each) for each in waiting]
-        yield Clients("relay", "put", servers, urls[_relay_leader(urls) - 1])
+        yield ExternalLoad("relay", "put", servers, urls[_relay_leader(urls) - 1])
 
 
 def _relay_leader(urls: Sequence[str]) -> int:
     """The leader's id, once it is known."""
-
 
     async def look() -> int:
         until = time.monotonic() + LEADER_S
@@ -216,7 +215,7 @@ def log_nodes(reactor: str) -> Iterator[Target]:
                 argv = [sys.executable, "-m", "relay.bench.raft_node", str(file)]
                 pipe = subprocess.PIPE
                 processes.append(subprocess.Popen(argv, stdin=pipe, stdout=pipe, stderr=log, text=True))
-            yield Within(processes)
+            yield InProcessLoad(processes)
         finally:
             for process in processes:
                 process.kill()
@@ -231,10 +230,12 @@ def log_nodes(reactor: str) -> Iterator[Target]:
 
 @contextlib.contextmanager
 def etcd_nodes(_: str) -> Iterator[Target]:
-    """Three nodes of etcd with its defaults. Raises ``Missing``."""
+    """Three nodes of etcd with its defaults. Raises ``ToolNotInstalled``."""
     lacking = [name for name in ("etcd", "etcdctl") if shutil.which(name) is None]
     if lacking:
-        raise Missing(f"not installed: {', '.join(lacking)}; Debian's packages are etcd-server and etcd-client")
+        raise ToolNotInstalled(
+            f"not installed: {', '.join(lacking)}; Debian's packages are etcd-server and etcd-client"
+        )
     _check_generator()
     with folder() as at, contextlib.ExitStack() as stack:
         clients, peers = [free_port() for _ in range(NODES)], [free_port() for _ in range(NODES)]
@@ -252,7 +253,7 @@ def etcd_nodes(_: str) -> Iterator[Target]:
             # The address is waited for below: a first node alone serves nobody.
             servers.append(stack.enter_context(Server(argv, {}, place, pinned=False)))
         addresses = [f"127.0.0.1:{port}" for port in clients]
-        yield Clients("etcd", "etcd", servers, f"tcp://{_etcd_leader(addresses)}")
+        yield ExternalLoad("etcd", "etcd", servers, f"tcp://{_etcd_leader(addresses)}")
 
 
 def _etcd_leader(addresses: Sequence[str]) -> str:
@@ -287,7 +288,7 @@ def measure(
         for name, start in TARGETS.items():
             try:
                 targets.append(stack.enter_context(start(reactor)))
-            except Missing as error:
+            except ToolNotInstalled as error:
                 missing[name] = str(error)
         for _ in range(rounds):
             for each in outstanding:

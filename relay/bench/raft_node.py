@@ -21,12 +21,12 @@ from typing import Any, Final
 import msgspec
 from zope.interface import implementer
 
-from relay.cluster.groups.groups import Groups
+from relay.cluster.multiraft.manager import MultiRaft
 from relay.cluster.raft.types import Entry
 from relay.config.cluster import Cluster
 from relay.errors import ConfigError
 from relay.interfaces import IStateMachine
-from relay.node.cluster import make_cluster
+from relay.node.cluster.builder import make_cluster
 from relay.tap import GC_THRESHOLDS, choose_reactor
 
 GROUP: Final = 1
@@ -60,7 +60,9 @@ class Counter:
 class Load:
     """Proposals one after another, ``outstanding`` at a time; ``told`` gets the figures."""
 
-    def __init__(self, groups: Groups, warmup_s: float, seconds: float, outstanding: int, size: int, told: Any) -> None:
+    def __init__(
+        self, groups: MultiRaft, warmup_s: float, seconds: float, outstanding: int, size: int, told: Any
+    ) -> None:
         # Any: a callable
         self._group = groups.groups[GROUP]
         self._data = os.urandom(size)
@@ -136,7 +138,7 @@ def main(path: str) -> int:
     from twisted.internet import reactor as installed
 
     reactor: Any = installed  # Any: a module, as far as types go
-    there: list[Groups] = []
+    there: list[MultiRaft] = []
 
     def tell(what: object) -> None:
         commands.sendLine(json.dumps(what).encode())
@@ -147,7 +149,7 @@ def main(path: str) -> int:
         elif words[0] == "load":
             Load(there[0], float(words[1]), float(words[2]), int(words[3]), int(words[4]), tell)
 
-    def started(groups: Groups) -> None:
+    def started(groups: MultiRaft) -> None:
         there.append(groups)
         gc.collect()
         gc.freeze()

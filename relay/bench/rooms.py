@@ -17,10 +17,10 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
 from typing import Final
 
+from relay.bench.measurement import Measurement
 from relay.bench.server import Server, cores, cpu_s, node, pin
-from relay.bench.target import Figure
 from relay.client.aio import connect
-from relay.client.rooms import Joined
+from relay.client.rooms import JoinedRoom
 from relay.wire.rooms import State
 
 PLAYERS: Final = 16
@@ -35,7 +35,7 @@ SETTINGS: Final[dict[str, object]] = {"rooms": {"classes": ["relay.bench.rooms_g
 Place = tuple[str, int]
 
 
-def measure(reactor: str, seconds: float) -> list[Figure]:
+def measure(reactor: str, seconds: float) -> list[Measurement]:
     """The figures, of nodes that are started for them; ``seconds`` for each."""
     usable = set(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else set()
     figures = []
@@ -49,17 +49,17 @@ def measure(reactor: str, seconds: float) -> list[Figure]:
     return figures
 
 
-async def _figures(server: Server, transport: str, seconds: float) -> list[Figure]:
+async def _figures(server: Server, transport: str, seconds: float) -> list[Measurement]:
     url = server.addresses[transport] + ("?form=json" if transport == "ws" else "")
     async with _game(url, 20) as game:
         before, began = cpu_s(server.pid), time.monotonic()
         await asyncio.sleep(seconds)
         percent = 100 * (cpu_s(server.pid) - before) / (time.monotonic() - began)
-    figures = [Figure(f"{PLAYERS} players by {transport}", percent, "% of a core", most=CORE_PERCENT_MOST)]
+    figures = [Measurement(f"{PLAYERS} players by {transport}", percent, "% of a core", most=CORE_PERCENT_MOST)]
     if transport == "ws":
         return figures
     port = int(url.partition("?")[0].rpartition(":")[2])
-    with contextlib.closing(BadWay(port)) as way:
+    with contextlib.closing(LossyProxy(port)) as way:
         async with _game(url.replace(f":{port}", f":{way.port}"), 4) as game:
             used, began = time.process_time(), time.monotonic()
             await asyncio.sleep(seconds)
@@ -67,9 +67,9 @@ async def _figures(server: Server, transport: str, seconds: float) -> list[Figur
     delays = sorted(game.delays)
     name = f"input to the others' picture by {transport}, {len(delays)} times,"
     return [
-        *figures, Figure(f"{name} p50", 1000 * delays[len(delays) // 2], "ms"),
-        Figure(f"{name} p99", 1000 * delays[len(delays) * 99 // 100], "ms", most=P99_MS_MOST),
-        Figure("meanwhile the players' process; near 100 it adds to the delay", percent, "% of a core"),
+        *figures, Measurement(f"{name} p50", 1000 * delays[len(delays) // 2], "ms"),
+        Measurement(f"{name} p99", 1000 * delays[len(delays) * 99 // 100], "ms", most=P99_MS_MOST),
+        Measurement("meanwhile the players' process; near 100 it adds to the delay", percent, "% of a core"),
     ]  # fmt: skip
 
 
@@ -80,7 +80,7 @@ class Game:
         self.delays: list[float] = []
         self._sent: defaultdict[str, list[float]] = defaultdict(list)
 
-    async def steer(self, room: Joined, rate: float) -> None:
+    async def steer(self, room: JoinedRoom, rate: float) -> None:
         """One player's inputs."""
         sent = self._sent[room.member]
         while True:
@@ -88,7 +88,7 @@ class Game:
             sent.append(time.monotonic())
             room.input((round(random.uniform(-1, 1), 2), round(random.uniform(-1, 1), 2), len(sent)))
 
-    async def watch(self, room: Joined) -> None:
+    async def watch(self, room: JoinedRoom) -> None:
         """One player's pictures."""
         seen: defaultdict[str, int] = defaultdict(int)
         state: State
@@ -118,7 +118,7 @@ async def _game(url: str, rate: float) -> AsyncIterator[Game]:
                     task.result()  # it has failed
 
 
-class BadWay:
+class LossyProxy:
     """Passes datagrams to a port of this machine, for each client from a socket of its own, and back.
 
     asyncio's own endpoints read one datagram a turn, which would be a delay that nobody has ordered.

@@ -12,9 +12,9 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from relay.client.aio import AsyncioRuntime
-from relay.client.framing import Framing, framing_for
 from relay.client.options import ClientOptions, KcpSettings, TlsFiles
-from relay.client.plan import parse
+from relay.client.protocol.reconnect import parse
+from relay.client.transports.websocket import Framing, framing_for
 from relay.wire.message import Message
 
 PLAIN: Final = ("tcp", "unix")
@@ -27,7 +27,8 @@ def is_plain(address: str) -> bool:
 
 
 class SdkLine:
-    """In the place of ``relay.client.line.Line``: bytes of one connection to messages and back."""
+    """In the place of ``relay.client.transports.adapter.TransportAdapter``: bytes of one connection to messages and
+    back."""
 
     def __init__(self, framing: Framing, opened: Callable[[SdkLine], None], received: Callable[[Message], None],
                  lost: Callable[[str], None]) -> None:  # fmt: skip

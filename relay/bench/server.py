@@ -149,7 +149,7 @@ def node_config(at: Path, reactor: str, jwt: bool = False) -> tuple[dict[str, An
             {"pattern": "durable.**", "history": {"kind": "durable", "messages_max": 10_000}},
             {"pattern": "memory.**", "history": {"kind": "memory", "messages_max": 0}},
         ],
-        "handlers": {"plugins": ["relay.bench.serving:plugin"], "discover": False},
+        "handlers": {"plugins": ["relay.bench.echo_server:plugin"], "discover": False},
         "limits": {"accepts_per_s_max": 1_000_000, "subscriptions_max": 1_000_000, "frame_bytes_max": 4_194_304},
         "slow": {"queue_bytes_max": 67_108_864},
         "timing": {"drain_s": 0.0, "close_timeout_s": 0.2},
@@ -244,8 +244,8 @@ def process(argv: Iterable[str], addresses: dict[str, str]) -> Iterator[Server]:
 
 @contextlib.contextmanager
 def bare_echo(reactor: str = "uv") -> Iterator[Server]:
-    """The bare echo of ``relay.bench.serving``."""
+    """The bare echo of ``relay.bench.echo_server``."""
     port = free_port()
-    argv = [sys.executable, "-m", "relay.bench.serving", reactor, str(port)]
+    argv = [sys.executable, "-m", "relay.bench.echo_server", reactor, str(port)]
     with process(argv, {"tcp": f"tcp://127.0.0.1:{port}"}) as server:
         yield server

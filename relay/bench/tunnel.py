@@ -18,12 +18,12 @@ from math import ceil
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from relay.bench.measurement import Measurement
 from relay.bench.ports import free_port
 from relay.bench.server import Server, cores, cpu_s, folder, node
-from relay.bench.target import Figure
 from relay.bench.wrk import LARGE_BYTES, backend, counted, start_wrk
 from relay.errors import ConfigError
-from relay.nat.proxy.programs import found
+from relay.nat.proxy.child_process import found
 
 ROUNDS: Final = 3
 RELAY: Final = (sys.executable, "-c", "from relay.cli.main import main; main()")
@@ -35,34 +35,34 @@ LOADS: Final = (
 """Name, wrk's arguments, what one request counts, unit, and what relay must reach."""
 
 
-class Way(NamedTuple):
+class TunnelSetup(NamedTuple):
     """Where visitors connect, and the processes of the tunnel's server and client."""
 
     port: int
     pids: tuple[int, ...] = ()
 
 
-def measure(reactor: str, seconds: float) -> list[Figure]:
+def measure(reactor: str, seconds: float) -> list[Measurement]:
     """The figures; ``seconds`` for each way and load. Raises ``ConfigError`` without the programs."""
     missing = [each for each in ("wrk", "nginx") if found(each) is None]
     if missing:
         raise ConfigError(f"this benchmark needs {', '.join(missing)}: apt install wrk nginx-light")
     ports, figures = (free_port(), free_port()), []
     with folder() as at, backend(at, ports), contextlib.ExitStack() as stack:
-        ways = {"relay": stack.enter_context(_relay(reactor, ports[0])), "no tunnel": Way(ports[0])}
+        ways = {"relay": stack.enter_context(_relay(reactor, ports[0])), "no tunnel": TunnelSetup(ports[0])}
         if found("frps") and found("frpc"):
             ways["frp"] = stack.enter_context(_frp(ports[0]))
         for name, arguments, worth, unit, least in LOADS:
             turns = [[_turn(way, ceil(seconds / ROUNDS), arguments) for way in ways.values()] for _ in range(ROUNDS)]
             for label, own in zip(ways, zip(*turns, strict=True), strict=True):
                 rate, *alone = (statistics.median(each) * worth for each in zip(*own, strict=True))
-                figures.append(Figure(f"{name}, {label}", rate, unit, least=least if label == "relay" else None))
+                figures.append(Measurement(f"{name}, {label}", rate, unit, least=least if label == "relay" else None))
                 for side, value in zip(("server", "client"), alone, strict=False):
-                    figures.append(Figure(f"    its {side} on one core, by processor time", value, unit))
+                    figures.append(Measurement(f"    its {side} on one core, by processor time", value, unit))
     return figures
 
 
-def _turn(way: Way, seconds: int, arguments: tuple[str, ...]) -> list[float]:
+def _turn(way: TunnelSetup, seconds: int, arguments: tuple[str, ...]) -> list[float]:
     """Requests a second, and for each process requests in a second of its processor time."""
     before = [cpu_s(pid) for pid in way.pids]
     load = counted(start_wrk(way.port, seconds, *arguments))
@@ -85,16 +85,16 @@ def _client(argv: list[str], port: int) -> Iterator[Server]:
 
 
 @contextlib.contextmanager
-def _relay(reactor: str, service: int) -> Iterator[Way]:
+def _relay(reactor: str, service: int) -> Iterator[TunnelSetup]:
     port = free_port()
     with node(reactor, transport="tls", more={"tunnels": {"quota": {"ports": [port]}, "drain_s": 0}}) as server:
         words = ["expose", "tcp", str(service), "--quiet", "--drain", "0", "--url", server.addresses["tls"]]
         with _client([*RELAY, *words], port) as client:
-            yield Way(port, (server.pid, client.pid))
+            yield TunnelSetup(port, (server.pid, client.pid))
 
 
 @contextlib.contextmanager
-def _frp(service: int) -> Iterator[Way]:
+def _frp(service: int) -> Iterator[TunnelSetup]:
     """With its defaults, which are TLS and one multiplexed connection."""
     control, port = free_port(), free_port()
     tunnel = {"name": "bench", "type": "tcp", "localPort": service, "remotePort": port}
@@ -103,7 +103,7 @@ def _frp(service: int) -> Iterator[Way]:
         with Server(argv, {"control": f"tcp://127.0.0.1:{control}"}, at) as server:
             argv = _with_file(at, "frpc", {"serverAddr": "127.0.0.1", "serverPort": control, "proxies": [tunnel]})
             with _client(argv, port) as client:
-                yield Way(port, (server.pid, client.pid))
+                yield TunnelSetup(port, (server.pid, client.pid))
 
 
 def _with_file(at: Path, program: str, settings: dict[str, object]) -> list[str]:

@@ -23,14 +23,14 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
+from relay.bench.measurement import Measurement
 from relay.bench.ports import free_port
 from relay.bench.server import Server, cores, cpu_s, folder, pin, resident_bytes
-from relay.bench.target import Figure
 from relay.errors import Unavailable
 from relay.nat.ice import stun
-from relay.nat.ice.stun import Place, Stun
-from relay.nat.ice.turn_accounts import credentials
-from relay.nat.ice.turn_allocation import CHANNEL
+from relay.nat.ice.stun import Place, StunMessage
+from relay.nat.ice.turn.accounts import credentials
+from relay.nat.ice.turn.allocation import CHANNEL
 
 HOST: Final = "127.0.0.1"
 SECRET: Final = "bench-secret"
@@ -46,7 +46,7 @@ TRIES: Final = 30
 QUIET_S: Final = 0.3
 
 
-class Visitor:
+class TurnClient:
     """A blocking TURN client with one channel. Its socket stays open until the end: to a port that comes again while
     its allocation lives, a server says 437."""
 
@@ -70,8 +70,8 @@ class Visitor:
             if answer.kind != stun.SUCCESS:
                 raise Unavailable(f"the TURN server says {answer.attributes.get(stun.ERROR_CODE)}")
 
-    def _ask(self, method: int, wishes: dict[int, Any]) -> Stun:  # Any: as in Stun
-        asked = Stun(method, stun.REQUEST, os.urandom(stun.TRANSACTION_BYTES), wishes | self._proof)
+    def _ask(self, method: int, wishes: dict[int, Any]) -> StunMessage:  # Any: as in Stun
+        asked = StunMessage(method, stun.REQUEST, os.urandom(stun.TRANSACTION_BYTES), wishes | self._proof)
         for _ in range(TRIES):
             try:
                 self.socket.send(stun.encode(asked, self._key))
@@ -111,7 +111,7 @@ def _server(name: str, reactor: str) -> Iterator[tuple[Server, Place]]:
             yield server, (HOST, port)
 
 
-def _echo(visitors: list[Visitor], peer: socket.socket, payload: int, seconds: float, burst: int) -> int:
+def _echo(visitors: list[TurnClient], peer: socket.socket, payload: int, seconds: float, burst: int) -> int:
     """Keep ``burst`` datagrams of each visitor under way; how many the server has relayed."""
     datagram, relayed = CHANNEL.pack(NUMBER, payload) + bytes(payload), 0
     with selectors.DefaultSelector() as selector:
@@ -136,7 +136,7 @@ def _echo(visitors: list[Visitor], peer: socket.socket, payload: int, seconds: f
     return relayed
 
 
-def _measure(name: str, reactor: str, seconds: float, payload: int, allocations: int) -> Iterator[Figure]:
+def _measure(name: str, reactor: str, seconds: float, payload: int, allocations: int) -> Iterator[Measurement]:
     """One server's figures; only relay's have bounds."""
     least, most = (PACKETS_PER_S_LEAST / 1000, ALLOCATION_BYTES_MOST) if name == "relay" else (None, None)
     with ExitStack() as stack:
@@ -144,11 +144,11 @@ def _measure(name: str, reactor: str, seconds: float, payload: int, allocations:
         peer = stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
         peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_194_304)
         peer.bind((HOST, 0))
-        visitors: list[Visitor] = []
+        visitors: list[TurnClient] = []
 
         def add(count: int) -> None:
             for _ in range(count):
-                visitor = Visitor(
+                visitor = TurnClient(
                     place, *credentials(SECRET.encode(), "default", f"u{len(visitors)}", time.time() + 600)
                 )
                 stack.callback(visitor.socket.close)
@@ -158,16 +158,16 @@ def _measure(name: str, reactor: str, seconds: float, payload: int, allocations:
         add(VISITORS)
         before = resident_bytes(server.pid)
         add(allocations)
-        yield Figure(f"{name}: an allocation", (resident_bytes(server.pid) - before) / allocations, "bytes", most)
+        yield Measurement(f"{name}: an allocation", (resident_bytes(server.pid) - before) / allocations, "bytes", most)
         for burst, how in ((1, "one at a time"), (IN_FLIGHT, f"{IN_FLIGHT} in flight")):
             used = cpu_s(server.pid)
             relayed = _echo(visitors[:VISITORS], peer, payload, seconds, burst) / 1000
             per_core = relayed / max(0.01, cpu_s(server.pid) - used)
-            yield Figure(f"{name}, {how}: relayed", relayed / seconds, "k packets/s")
-            yield Figure(f"{name}, {how}: for a second of its core", per_core, "k packets/s", least=least)
+            yield Measurement(f"{name}, {how}: relayed", relayed / seconds, "k packets/s")
+            yield Measurement(f"{name}, {how}: for a second of its core", per_core, "k packets/s", least=least)
 
 
-def measure(reactor: str, seconds: float, payload: int | None, allocations: int | None) -> list[Figure]:
+def measure(reactor: str, seconds: float, payload: int | None, allocations: int | None) -> list[Measurement]:
     """relay's figures, and coturn's where it is installed."""
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 65_536), hard))

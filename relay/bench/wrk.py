@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from relay.bench.server import Server, cores, pin
 from relay.errors import ConfigError
-from relay.nat.proxy.programs import found
+from relay.nat.proxy.child_process import found
 
 LARGE_BYTES: Final = 16 * 2**20
 
@@ -31,7 +31,7 @@ http {{
 """
 
 
-class Load(NamedTuple):
+class WrkResult(NamedTuple):
     """What wrk has counted."""
 
     requests: int
@@ -48,14 +48,14 @@ def start_wrk(port: int, seconds: int, path: str, *arguments: str) -> subprocess
     )  # fmt: skip
 
 
-def counted(wrk: subprocess.Popen[str]) -> Load:
+def counted(wrk: subprocess.Popen[str]) -> WrkResult:
     """Wait for its end. Raises ``ConfigError``."""
     said = wrk.communicate()[0]
     requests, rate = re.search(r"(\d+) requests in", said), re.search(r"Requests/sec: +([\d.]+)", said)
     if requests is None or rate is None:
         raise ConfigError(f"wrk has failed: {said}")
     failed = re.findall(r"(?:connect|read|write|timeout|responses:) (\d+)", said)
-    return Load(int(requests[1]), sum(map(int, failed)), int(requests[1]) / max(float(rate[1]), 1e-9))
+    return WrkResult(int(requests[1]), sum(map(int, failed)), int(requests[1]) / max(float(rate[1]), 1e-9))
 
 
 @contextlib.contextmanager

@@ -37,17 +37,17 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.iweb import IAgent
 
-from relay.bridges.lanes import Entry, Group
-from relay.bridges.outbox import Outbox
+from relay.bridges.outbox.outbox import DurableOutbox
+from relay.bridges.outbox.partitions import OutboxBatch, OutboxEntry
 from relay.config.webhooks import Webhook as WebhookConfig
 from relay.core.auth.grant import secret_text
-from relay.core.fetch import FetchFailed, fetch
-from relay.core.log_limit import Seldom
+from relay.core.channels.user_presence import PREFIX as USER_PREFIX
+from relay.core.lifecycle_events import LifecycleEvent, in_trace
 from relay.core.metrics import DeliveryCounts, Metrics
-from relay.core.occurrences import Occurrence, in_trace
-from relay.core.users import PREFIX as USER_PREFIX
-from relay.core.wheel import Call, Wheel
 from relay.interfaces import IQueueStore
+from relay.util.http_fetch import FetchFailed, fetch
+from relay.util.log_throttle import LogThrottle
+from relay.util.timer_wheel import TimerCall, TimerWheel
 from relay.wire.names import matches
 
 log = Logger()
@@ -66,7 +66,7 @@ ID_BYTES: Final = 9
 SESSION_PREFIX: Final = "$session."
 
 
-class Posting(Protocol):
+class RequestSpan(Protocol):
     """A request as a part of a trace."""
 
     traceparent: str
@@ -75,28 +75,28 @@ class Posting(Protocol):
         """It was answered, or there is no answer (0)."""
 
 
-class Webhook:
+class WebhookSender:
     """One webhook: sends what waits in its outbox, by at most ``parallel_max`` requests at once."""
 
-    def __init__(self, config: WebhookConfig, shared: Webhooks, counts: DeliveryCounts) -> None:
+    def __init__(self, config: WebhookConfig, shared: WebhookDispatcher, counts: DeliveryCounts) -> None:
         self.config = config
         self._shared = shared
         self._counts = counts
         self._secret = secret_text(config.secret, f"webhook {config.name}").encode()
-        self._seldom = Seldom(shared.clock)
+        self._seldom = LogThrottle(shared.clock)
         self._sending: set[Deferred[None]] = set()
         self._running = False
         self._refusals = 0
         self._pauses = 0
         """Since when it is down: 0, or how many there were."""
-        self._pause: Call | None = None
+        self._pause: TimerCall | None = None
         self._paused_until = 0.0
         self._probe_new = False
         self.error = ""
         """Why the last request failed, and when; likewise when one was taken. Unix time."""
         self.error_at = 0.0
         self.taken_at = 0.0
-        self.outbox = Outbox(
+        self.outbox = DurableOutbox(
             config, shared.store, shared.wheel, now_ms=lambda: int(shared.unix_time() * 1000), random=shared.random,
             later=lambda function: shared.clock.callLater(0, function), counts=counts, changed=self._send,
         )  # fmt: skip
@@ -141,7 +141,7 @@ class Webhook:
             group.expire()
         self._send()
 
-    def wants(self, occurrence: Occurrence) -> bool:
+    def wants(self, occurrence: LifecycleEvent) -> bool:
         """Whether it is told of this."""
         config = self.config
         if occurrence.realm != config.realm or occurrence.event not in config.events:
@@ -165,7 +165,7 @@ class Webhook:
                 self._sending.add(sending)
             sending.addBoth(self._sent, sending, group)
 
-    async def _post(self, group: Group) -> None:
+    async def _post(self, group: OutboxBatch) -> None:
         """One attempt."""
         shared, config = self._shared, self.config
         delivery, body = _body(config.name, group.entries)
@@ -203,7 +203,7 @@ class Webhook:
         else:
             self._failed(group, f"status {status}", refused=True)
 
-    def _failed(self, group: Group, why: str, refused: bool, asked_s: float = 0.0) -> None:
+    def _failed(self, group: OutboxBatch, why: str, refused: bool, asked_s: float = 0.0) -> None:
         """``asked_s``: for how long the receiver asks to be left alone."""
         self._counts.failed += 1
         self._refusals += 1
@@ -235,7 +235,7 @@ class Webhook:
         self._pause = None
         self._send()
 
-    def _sent(self, result: object, sending: Deferred[None], group: Group) -> None:
+    def _sent(self, result: object, sending: Deferred[None], group: OutboxBatch) -> None:
         self._sending.discard(sending)
         if isinstance(result, Failure):
             if not result.check(CancelledError):
@@ -246,7 +246,7 @@ class Webhook:
         self._send()
 
 
-class Webhooks(Service):
+class WebhookDispatcher(Service):
     """All of a node's. ``agent`` gives Twisted's HTTP client when it is wanted first."""
 
     def __init__(
@@ -256,7 +256,7 @@ class Webhooks(Service):
         store: IQueueStore,
         agent: Callable[[], IAgent],
         clock: IReactorTime,
-        wheel: Wheel,
+        wheel: TimerWheel,
         unix_time: Callable[[], float],
         random: Callable[[], float],
         random_bytes: Callable[[int], bytes],
@@ -271,15 +271,15 @@ class Webhooks(Service):
         self._metrics = metrics
         self._prefix = random_bytes(ID_BYTES).hex()
         self._count = 0
-        self.on_post: Callable[[str, list[bytes]], Posting | None] | None = None
+        self.on_post: Callable[[str, list[bytes]], RequestSpan | None] | None = None
         """Told of each request, by the webhook's name and its events, while traces are recorded."""
-        self._hooks: dict[tuple[str, str], Webhook] = {}
+        self._hooks: dict[tuple[str, str], WebhookSender] = {}
         self.reconfigure(configs)
 
     def __len__(self) -> int:
         return len(self._hooks)
 
-    def __iter__(self) -> Iterator[Webhook]:
+    def __iter__(self) -> Iterator[WebhookSender]:
         return iter(self._hooks.values())
 
     def reconfigure(self, configs: Iterable[WebhookConfig]) -> None:
@@ -295,11 +295,11 @@ class Webhooks(Service):
                 hook.reconfigure(config)
                 continue
             counts = self._metrics.webhooks[config.name] = DeliveryCounts()
-            hook = self._hooks[key] = Webhook(config, self, counts)
+            hook = self._hooks[key] = WebhookSender(config, self, counts)
             if self.running:
                 hook.start()
 
-    def take(self, occurrence: Occurrence) -> None:
+    def take(self, occurrence: LifecycleEvent) -> None:
         """Something happened."""
         self._count += 1
         event = b""
@@ -332,14 +332,14 @@ def signature(secret: bytes, stamp: int, body: bytes) -> str:
     return f"t={stamp},v1={digest}"
 
 
-def _lane(occurrence: Occurrence) -> str:
+def _lane(occurrence: LifecycleEvent) -> str:
     """What keeps its order: the channel, the user, the session."""
     if occurrence.channel:
         return occurrence.channel
     return SESSION_PREFIX + occurrence.session if occurrence.session else USER_PREFIX + occurrence.user
 
 
-def _body(name: str, entries: list[Entry]) -> tuple[str, bytes]:
+def _body(name: str, entries: list[OutboxEntry]) -> tuple[str, bytes]:
     """The id of a delivery, and its body. Events are put together as they are."""
     events = b",".join(each.event for each in entries)
     delivery = hashlib.sha256(b"\n".join(_id(each.event) for each in entries)).hexdigest()[:DELIVERY_ID_DIGITS]
@@ -348,5 +348,5 @@ def _body(name: str, entries: list[Entry]) -> tuple[str, bytes]:
 
 
 def _id(event: bytes) -> bytes:
-    """The id that ``Webhooks.take`` put at the beginning of an event's text."""
+    """The id that ``WebhookDispatcher.take`` put at the beginning of an event's text."""
     return event[7 : event.index(b'"', 7)] if event.startswith(b'{"id":"') else event

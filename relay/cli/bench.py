@@ -13,12 +13,12 @@ from typing import Any
 import click
 
 from relay.bench.load import PARTS, Result, compiled_for, generator, run_all
+from relay.bench.measurement import QUEUE_RATE_LEAST, Measurement
 from relay.bench.plot import chart
 from relay.bench.server import Server, node, resident_bytes
-from relay.bench.target import QUEUE_RATE_LEAST, Figure
 from relay.bench.workloads import NAMES, loads
-from relay.cli.numbers import FiniteRange
-from relay.client.plan import parse
+from relay.cli.param_types import FiniteRange
+from relay.client.protocol.reconnect import parse
 from relay.errors import ConfigError
 
 TRANSPORTS = ("tcp", "unix", "ws", "tls", "secure", "udp", "udps", "kcp", "quic")
@@ -151,11 +151,13 @@ def _raft(reactor: str, rounds: int, as_json: bool, given: dict[str, Any]) -> No
 
 
 def _engine(reactor: str, as_json: bool, given: dict[str, Any]) -> None:  # Any: values of the options
-    """The nodes of ``relay.bench.engine``, which are started here."""
-    from relay.bench import engine
+    """The nodes of ``relay.bench.cluster_backends``, which are started here."""
+    from relay.bench import cluster_backends
 
-    figures = engine.measure(given["seconds"], given["warmup"], given["payload"] or engine.PAYLOAD_BYTES, reactor)
-    click.echo(json.dumps({"workload": ENGINE, **figures}) if as_json else "\n".join(engine.table(figures)))
+    figures = cluster_backends.measure(
+        given["seconds"], given["warmup"], given["payload"] or cluster_backends.PAYLOAD_BYTES, reactor
+    )
+    click.echo(json.dumps({"workload": ENGINE, **figures}) if as_json else "\n".join(cluster_backends.table(figures)))
 
 
 def _figures(
@@ -163,7 +165,7 @@ def _figures(
 ) -> None:  # fmt: skip
     """Figures with what must be reached, each workload by its module."""
     # Imported here: the stores and the core are a third of a second that no other workload needs.
-    from relay.bench import api, files, history, proxy, rooms, stored, tunnel
+    from relay.bench import api, files, history, proxy, recovery, rooms, tunnel
 
     seconds: float = given["seconds"]
     load_before = os.getloadavg()[0] if hasattr(os, "getloadavg") else None
@@ -178,7 +180,7 @@ def _figures(
 
         found = dialects.measure(reactor, seconds, given["rounds"], given["connections"] or dialects.CONNECTIONS)
     elif workload == "queues":
-        found = stored.queues(reactor)
+        found = recovery.queues(reactor)
     elif workload == "turn":
         from relay.bench import turn
 
@@ -195,7 +197,7 @@ def _figures(
         found = proxy.measure(reactor, seconds)
     else:
         with node(reactor) as server:
-            found = stored.recovery(server) if workload == "recovery" else _durable(server, transport, given)
+            found = recovery.recovery(server) if workload == "recovery" else _durable(server, transport, given)
     if as_json:
         text = {"workload": workload, "load": load_before, "figures": [each.as_json() for each in found]}
         click.echo(json.dumps(text))
@@ -206,20 +208,22 @@ def _figures(
         click.echo(f"load of the machine before: {load_before:.1f}")
 
 
-def _durable(server: Server, transport: str, given: dict[str, Any]) -> list[Figure]:  # Any: as above
+def _durable(server: Server, transport: str, given: dict[str, Any]) -> list[Measurement]:  # Any: as above
     from relay.bench import durable
 
     wanted = {name: given[name] for name in ("connections", "window", "channels") if given[name] is not None}
     return durable.measure(server, transport, given["seconds"], given["payload"] or 200, **wanted)
 
 
-def _reached(workload: str, result: Result) -> list[Figure]:
+def _reached(workload: str, result: Result) -> list[Measurement]:
     """What of a workload must be reached."""
     if workload != "queue":
         return []
-    found = [Figure("put, delivered and acknowledged", result.rate, "/s", least=QUEUE_RATE_LEAST)]
+    found = [Measurement("put, delivered and acknowledged", result.rate, "/s", least=QUEUE_RATE_LEAST)]
     if result.cpu_us:
-        found.append(Figure("the same in a second of the node's", 1e6 / result.cpu_us, "/s", least=QUEUE_RATE_LEAST))
+        found.append(
+            Measurement("the same in a second of the node's", 1e6 / result.cpu_us, "/s", least=QUEUE_RATE_LEAST)
+        )
     return found
 
 

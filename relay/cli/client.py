@@ -12,7 +12,7 @@ from typing import Any, NoReturn, TypeVar
 
 import click
 
-from relay.cli.numbers import FiniteRange
+from relay.cli.param_types import FiniteRange
 
 F = TypeVar("F", bound=Callable[..., Any])  # Any: a command's own parameters
 

@@ -15,16 +15,16 @@ from typing import Any, Final
 
 from msgspec import to_builtins
 
-from relay.cli import traced
-from relay.cli.exits import FAILED, INTERRUPTED, USAGE, exit_status, show_error
+from relay.cli import trace_env
+from relay.cli.exit_codes import FAILED, INTERRUPTED, USAGE, exit_status, show_error
 from relay.cli.output import CannotWrite, abandon, local, one_line, show_bytes, show_result, utc
 from relay.client.aio import Client, ClientOptions, connect
-from relay.client.effects import Changed
 from relay.client.events import Answer, Event, Pull
 from relay.client.options import KcpSettings, SecureChannel, TlsFiles
-from relay.client.plan import FIRST_USE
+from relay.client.protocol.effects import Changed
+from relay.client.protocol.reconnect import FIRST_USE
 from relay.errors import ApplicationError, BadBody, ConfigError, DeadlineExceeded, FrameTooLarge, RelayError
-from relay.node.keys import KnownKeys, read_identity
+from relay.node.key_files import KnownKeys, read_identity
 from relay.wire.names import is_pattern
 
 OUTPUT_BYTES_MAX: Final = 8_388_608
@@ -86,7 +86,7 @@ async def _connected(command: Command, options: Options) -> int:
         connect_timeout_s=timeout_s, request_timeout_s=timeout_s, tls=TlsFiles(ca=options["ca"]),
         secure=_secure(options), kcp=KcpSettings(key=options["kcp_key"]),
         close_timeout_s=min(timeout_s, 5.0), operates=options.get("operates", False),
-        tracing=traced.tracing(os.environ), heartbeat_s=options.get("heartbeat_s", 0.0),
+        tracing=trace_env.tracing(os.environ), heartbeat_s=options.get("heartbeat_s", 0.0),
         resume=options.get("resume", True),
     )  # fmt: skip
     client = await connect(
@@ -414,7 +414,7 @@ async def _serve(client: Client, options: Options) -> int:
 async def run_shell(command: tuple[str, ...], pull: Event) -> tuple[int, Answer | RelayError]:
     """Run ``command`` for one pull (or delivery): its exit status, and the answer or what the caller gets instead."""
     environment = {
-        **traced.environment(os.environ, pull), "RELAY_PROCEDURE": pull.name, "RELAY_FROM_USER": pull.sender_user,
+        **trace_env.environment(os.environ, pull), "RELAY_PROCEDURE": pull.name, "RELAY_FROM_USER": pull.sender_user,
         "RELAY_FROM_SESSION": pull.sender_session, "RELAY_FROM_METADATA": json.dumps(pull.metadata),
     }  # fmt: skip
     words = ("/bin/sh", "-c", command[0]) if len(command) == 1 else command

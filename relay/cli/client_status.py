@@ -10,8 +10,8 @@ from http.client import RemoteDisconnected
 from typing import Final
 from urllib.parse import urlsplit
 
-from relay.cli.exits import FAILED, exit_status, show_error
-from relay.client.link import CannotConnect
+from relay.cli.exit_codes import FAILED, exit_status, show_error
+from relay.client.protocol.connection import CannotConnect
 from relay.errors import ConfigError
 
 HTTP_PORT: Final = 8080
@@ -36,7 +36,7 @@ _SHOWN: Final = (
 )
 
 
-class NoHttp(CannotConnect):
+class NotAnHttpServer(CannotConnect):
     """Somebody is there who closed the connection without a word."""
 
 
@@ -75,7 +75,7 @@ def _get(url: str, timeout_s: float) -> tuple[int, str, str]:
         with error:
             return error.code, error.read(BYTES_MAX).decode(errors="replace"), error.url or url
     except RemoteDisconnected:
-        raise NoHttp(f"{url}: no HTTP is spoken there") from None
+        raise NotAnHttpServer(f"{url}: no HTTP is spoken there") from None
     except (OSError, ValueError) as error:
         reason = getattr(error, "reason", error)
         raise CannotConnect(f"cannot reach {url}: {getattr(reason, 'strerror', None) or reason}") from None
@@ -87,7 +87,7 @@ def status_of(url: str, timeout_s: float, as_json: bool) -> int:
         page = page_of(url)
         try:
             health, health_text, place = _get(f"{page}/healthz", timeout_s)
-        except NoHttp:
+        except NotAnHttpServer:
             # The stream port of a node that does not say yet where HTTP is.
             page = page_of(url, HTTP_PORT)
             health, health_text, place = _get(f"{page}/healthz", timeout_s)

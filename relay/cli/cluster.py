@@ -10,7 +10,7 @@ from typing import Any, Final
 import click
 
 from relay.cli.client import connection
-from relay.cli.numbers import FiniteRange
+from relay.cli.param_types import FiniteRange
 from relay.config.types import SECONDS_MAX
 from relay.errors import ConfigError
 
@@ -42,8 +42,8 @@ def _seconds(context: click.Context, parameter: click.Parameter, text: str) -> i
               help="When members with this token have to leave: 12h, 30d.")  # fmt: skip
 def token(file: str, lifetime_s: int) -> None:
     """Print a token with which nodes join as members, without the cluster's secret."""
-    from relay.cluster.tokens import ID_BYTES, make_token
-    from relay.config.load import load
+    from relay.cluster.membership.join_tokens import ID_BYTES, make_token
+    from relay.config.loader.load import load
 
     section = load(file, os.environ).cluster
     if section is None or not section.secret:

@@ -8,12 +8,12 @@ from collections.abc import Iterator
 
 import msgspec
 
-from relay.admin.operations import PREFIX
-from relay.admin.table.cluster import ClusterShown, NodeSeen
-from relay.admin.table.status import STATUS, ClusterStatus
+from relay.admin.schema.catalog import PREFIX
+from relay.admin.schema.cluster import ClusterShown, NodeSeen
+from relay.admin.schema.status import STATUS, ClusterStatus
+from relay.cli.admin_run import table
 from relay.cli.client_run import Options, run_command
-from relay.cli.exits import FAILED
-from relay.cli.operate_run import table
+from relay.cli.exit_codes import FAILED
 from relay.client.aio import Client
 
 AGAIN_S = 0.5

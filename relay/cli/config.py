@@ -15,7 +15,7 @@ import msgspec
 import yaml
 
 from relay.config import Config
-from relay.config import load as config_load
+from relay.config.loader import load as config_load
 from relay.errors import ConfigError
 
 SCHEMA_DIALECT = "https://json-schema.org/draft/2020-12/schema"
@@ -65,11 +65,11 @@ def show(file: str | None, as_json: bool) -> None:
 @click.argument("file", type=click.Path())
 def import_(server: str, file: str) -> None:
     """Print the configuration that does what FILE does for another SERVER; comments name what is not carried over."""
-    from relay.config.files import read_file
     from relay.config.imports import cable, due, majula
-    from relay.config.imports.old import Old
+    from relay.config.imports.source_file import ForeignConfig
+    from relay.config.loader.parsers import read_file
 
-    old = Old(read_file(file)[0])
+    old = ForeignConfig(read_file(file)[0])
     try:
         made = {"cable": cable, "due": due, "majula": majula}[server].imported(old)
         msgspec.convert(made, Config)
@@ -97,7 +97,7 @@ def docs() -> None:
 @click.option("--stdin", "from_stdin", is_flag=True, help="Read the password from standard input, one line.")
 def password(from_stdin: bool) -> None:
     """Ask for a password and print its hash, for password_scrypt of auth.static."""
-    from relay.core.passwords import SALT_BYTES, hash_password
+    from relay.core.auth.passwords import SALT_BYTES, hash_password
     from relay.errors import ConfigError
 
     text = _asked(from_stdin)

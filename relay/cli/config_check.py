@@ -7,12 +7,12 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from relay.config import Config
-from relay.config.load import review
-from relay.config.mistakes import follows
+from relay.config.loader.error_messages import follows
+from relay.config.loader.load import review
 from relay.errors import ConfigError
-from relay.node.advice import notes
-from relay.node.check import problems
-from relay.node.obstacles import folders, ports
+from relay.node.checks.config import problems
+from relay.node.checks.preflight import folders, ports
+from relay.node.checks.warnings import notes
 from relay.node.plugins import load_plugins, look_beside
 
 

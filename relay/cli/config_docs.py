@@ -10,9 +10,9 @@ from typing import Any, Final
 import msgspec
 import msgspec.inspect as inspect
 
-from relay.config import shape as shapes
 from relay.config.auth import EVERYTHING
-from relay.config.load import RESTART
+from relay.config.loader import schema as shapes
+from relay.config.loader.load import RESTART
 from relay.config.types import SECONDS_MAX, SecretRef
 
 INTRODUCTION: Final = """\

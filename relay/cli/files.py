@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from relay.cli.client import connection
-from relay.cli.numbers import FiniteRange
+from relay.cli.param_types import FiniteRange
 
 _through = click.option("--through-node", is_flag=True, help="Use no direct path, which shows each side's address.")
 

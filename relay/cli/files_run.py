@@ -11,10 +11,10 @@ from typing import Final, Literal
 import msgspec
 
 from relay.cli.client_run import Options, run_command
-from relay.cli.exits import show_error
-from relay.cli.loops import fast_loop
+from relay.cli.event_loop import fast_loop
+from relay.cli.exit_codes import show_error
 from relay.cli.output import IN_JSON, show_result
-from relay.cli.progress import Bar, size_text
+from relay.cli.progress import ProgressBar, size_text
 from relay.client.api import Client
 from relay.client.files.receiving import Incoming, Received, Receiver
 from relay.client.files.sending import send
@@ -39,7 +39,7 @@ def run_receive(options: Options) -> int:
 
 
 async def _send(client: Client, options: Options) -> int:
-    bar, to = Bar(options["as_json"], time.monotonic), options["to"]
+    bar, to = ProgressBar(options["as_json"], time.monotonic), options["to"]
     store: Literal["never", "away", "always"] = "away" if options["store"] else "never"
     for path in options["paths"]:
         name = options["name"] or path.name
@@ -119,7 +119,7 @@ class _Desk:
     """Decides on files, and tells of those that have come."""
 
     def __init__(self, options: Options) -> None:
-        self.bar = Bar(options["as_json"], time.monotonic)
+        self.bar = ProgressBar(options["as_json"], time.monotonic)
         self.enough = asyncio.Event()
         self.fetching = asyncio.Lock()
         self._options = options

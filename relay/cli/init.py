@@ -12,7 +12,7 @@ import click
 
 from relay.config import Config, Listener
 from relay.errors import ConfigError
-from relay.node.obstacles import free_port
+from relay.node.checks.preflight import free_port
 
 SECRET_BYTES: Final = 32
 TEXT: Final = """\

@@ -21,8 +21,8 @@ def key() -> None:
 @click.option("--json", "as_json", is_flag=True, help='Print {"fingerprint": …, "public": …}.')
 def show(file: str | None, data: str | None, as_json: bool) -> None:
     """Print the fingerprint of a node's key, which clients pin; makes the key when there is none yet."""
-    from relay.config.load import load
-    from relay.node.keys import load_identity
+    from relay.config.loader.load import load
+    from relay.node.key_files import load_identity
     from relay.wire.secure import public_identity
 
     _print(public_identity(load_identity(Path(data or load(file, os.environ).data))), as_json)
@@ -33,7 +33,7 @@ def show(file: str | None, data: str | None, as_json: bool) -> None:
 @click.option("--json", "as_json", is_flag=True, help='Print {"fingerprint": …, "public": …}.')
 def make(file: str, as_json: bool) -> int:
     """Make a client's key in FILE (PEM) and print its public half, for auth.keys of the server's configuration."""
-    from relay.node.keys import write_identity
+    from relay.node.key_files import write_identity
     from relay.wire.secure import public_identity
 
     if Path(file).exists():
@@ -61,7 +61,7 @@ def api(name: str, role: str, as_json: bool) -> None:
     """
     import secrets
 
-    from relay.admin.keys import KEY_BYTES, PREFIX, hash_of
+    from relay.admin.auth import KEY_BYTES, PREFIX, hash_of
 
     made = PREFIX + secrets.token_urlsafe(KEY_BYTES)
     if as_json:

@@ -14,7 +14,7 @@ status  meaning
 ======  =============================================================================================
 
 A failure is one line on standard error. A command returns its status, or None for 0, or raises ``RelayError``, whose
-status ``relay.cli.exits`` knows.
+status ``relay.cli.exit_codes`` knows.
 """
 
 from __future__ import annotations
@@ -50,20 +50,20 @@ COMMANDS: Final = {
     "forward": ("relay.cli.tunnels:forward", "Forward a local port to another client's service."),
     "send": ("relay.cli.files:send", "Send files to a user."),
     "receive": ("relay.cli.files:receive", "Receive files into a folder."),
-    "admin": ("relay.cli.operate:admin", "All that an operator may ask and tell a node."),
-    "channel": ("relay.cli.operate:channel", "List and inspect channels, and make users members of them."),
-    "cluster": ("relay.cli.operate:cluster", "Show the nodes that work together, and who leads."),
-    "drain": ("relay.cli.operate:drain", "Send a node's clients to other nodes, and let them back."),
-    "listener": ("relay.cli.operate:listener", "Start and stop listeners while a node runs."),
-    "logger": ("relay.cli.operate:logger", "Change log levels while a node runs."),
-    "node": ("relay.cli.operate:node", "Show a node's facts, log, refusals and configuration."),
-    "procedure": ("relay.cli.operate:procedure", "List the procedures that clients provide."),
-    "session": ("relay.cli.operate:session", "List sessions, end them, or ask them for new tokens."),
-    "trace": ("relay.cli.operate:trace", "Follow messages with the microseconds of each step."),
-    "tunnel": ("relay.cli.operate:tunnel", "List tunnels, and open and close them on clients."),
-    "user": ("relay.cli.operate:user", "List users who are here, or look for one."),
-    "proxy": ("relay.cli.operate:proxy", "Change the reverse proxy's table, and see how its backends are."),
-    "webhook": ("relay.cli.operate:webhook", "List webhooks, and send again what waits for them."),
+    "admin": ("relay.cli.admin:admin", "All that an operator may ask and tell a node."),
+    "channel": ("relay.cli.admin:channel", "List and inspect channels, and make users members of them."),
+    "cluster": ("relay.cli.admin:cluster", "Show the nodes that work together, and who leads."),
+    "drain": ("relay.cli.admin:drain", "Send a node's clients to other nodes, and let them back."),
+    "listener": ("relay.cli.admin:listener", "Start and stop listeners while a node runs."),
+    "logger": ("relay.cli.admin:logger", "Change log levels while a node runs."),
+    "node": ("relay.cli.admin:node", "Show a node's facts, log, refusals and configuration."),
+    "procedure": ("relay.cli.admin:procedure", "List the procedures that clients provide."),
+    "session": ("relay.cli.admin:session", "List sessions, end them, or ask them for new tokens."),
+    "trace": ("relay.cli.admin:trace", "Follow messages with the microseconds of each step."),
+    "tunnel": ("relay.cli.admin:tunnel", "List tunnels, and open and close them on clients."),
+    "user": ("relay.cli.admin:user", "List users who are here, or look for one."),
+    "proxy": ("relay.cli.admin:proxy", "Change the reverse proxy's table, and see how its backends are."),
+    "webhook": ("relay.cli.admin:webhook", "List webhooks, and send again what waits for them."),
     "token": ("relay.cli.tokens:token", "Make tokens with a configuration's secret, and revoke tokens."),
     "status": ("relay.cli.client:status", "Show a node's health and main metrics."),
     "nat": ("relay.cli.nat:nat", "Say what this network means for direct paths to other clients."),
@@ -148,7 +148,7 @@ def run(arguments: list[str]) -> int:
         error.show()
         return error.exit_code
     except RelayError as error:
-        from relay.cli.exits import exit_status  # it imports the client
+        from relay.cli.exit_codes import exit_status  # it imports the client
 
         return _complain(str(error), exit_status(error))
     except BrokenPipeError:

@@ -11,7 +11,7 @@ from relay.cli.client import connection
 
 if TYPE_CHECKING:
     from relay.client.api import Client
-    from relay.client.direct.network import Network
+    from relay.client.direct.nat_report import NatReport
 
 PORTS: Final = {
     "easy": "Your NAT shows every peer the same port.",
@@ -48,7 +48,7 @@ async def _tell(client: Client, options: dict[str, Any]) -> int:  # Any: as abov
     return 0
 
 
-def in_words(network: Network) -> list[str]:
+def in_words(network: NatReport) -> list[str]:
     """Sentences: what was seen, and what follows."""
     if not network.servers:
         return [

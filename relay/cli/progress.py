@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from relay.client.files.carrying import Progress
+from relay.client.files.transfer import Progress
 
 DRAW_S: Final = 0.1
 RATE_S: Final = 3.0
@@ -45,7 +45,7 @@ def line_of(progress: Progress, rate: float, columns: int) -> str:
     return "".join(each for each in f"{name}  {text}" if each.isprintable())[: columns - 1]
 
 
-class Bar:
+class ProgressBar:
     """On a terminal one line that is drawn again; with ``as_json`` an object each time, on the standard output."""
 
     def __init__(self, as_json: bool, now: Callable[[], float]) -> None:

@@ -7,7 +7,7 @@ from typing import Any, Final, NoReturn
 import click
 
 from relay.cli.client import _body, _options, connection
-from relay.cli.numbers import FiniteRange
+from relay.cli.param_types import FiniteRange
 
 YEAR_S: Final = 366 * 86_400
 """No time of relay's is longer."""

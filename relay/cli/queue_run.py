@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from relay.cli.client_run import EARLIER, Options, _count, _shown, _typed, _value, run_command, run_shell
-from relay.cli.exits import FAILED
+from relay.cli.exit_codes import FAILED
 from relay.cli.output import CannotWrite, Output, show_result
 from relay.client.aio import Client
 from relay.client.events import Event

@@ -11,7 +11,7 @@ from typing import Final
 
 import click
 
-from relay.cli.exits import USAGE
+from relay.cli.exit_codes import USAGE
 
 WEB_PORT: Final = 80
 """The web listener is so much above the port for clients."""

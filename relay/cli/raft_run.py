@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from relay.cli.client_run import Command, Options, run_command
-from relay.cli.exits import FAILED, UNKNOWN, USAGE, exit_status, show_error
+from relay.cli.exit_codes import FAILED, UNKNOWN, USAGE, exit_status, show_error
 from relay.client.aio import Client
 from relay.errors import ConnectionClosed, DeadlineExceeded, RelayError, Unavailable
 

@@ -20,14 +20,14 @@ import click
 
 from relay.config.store import Store
 from relay.errors import ConfigError
-from relay.store.sqlite_backup import backup as backup_file
-from relay.store.sqlite_backup import restore as restore_file
-from relay.store.sqlite_check import LOG_BYTES_MAX, Report, examine, opened
-from relay.store.sqlite_dump import messages, publications
-from relay.store.sqlite_errors import is_busy, is_interrupted
-from relay.store.sqlite_leaving import leave
-from relay.store.sqlite_repair import compact as compact_file
-from relay.store.sqlite_repair import repair as repair_file
+from relay.store.sqlite.errors import is_busy, is_interrupted
+from relay.store.sqlite.tools.backup import backup as backup_file
+from relay.store.sqlite.tools.backup import restore as restore_file
+from relay.store.sqlite.tools.check import LOG_BYTES_MAX, CheckReport, examine, opened
+from relay.store.sqlite.tools.dump import messages, publications
+from relay.store.sqlite.tools.export import leave
+from relay.store.sqlite.tools.repair import compact as compact_file
+from relay.store.sqlite.tools.repair import repair as repair_file
 
 
 @click.group()
@@ -178,7 +178,7 @@ def import_(data: str) -> int:
     keep their epochs and offsets: clients go on where they were. A channel that the cluster has already gets the
     publications behind its own.
     """
-    from relay.node.slots import slots_directory  # it loads the cluster
+    from relay.node.cluster.slot_stores import slots_directory  # it loads the cluster
 
     channels, queues = leave(_path(data), str(slots_directory(data)))
     if channels or queues:
@@ -192,7 +192,7 @@ def _path(file: str) -> str:
     return os.path.join(file, Store().file) if os.path.isdir(file) else file
 
 
-def _holds(report: Report) -> str:
+def _holds(report: CheckReport) -> str:
     return (
         f"{report.realms} realms; {report.publications} publications in {report.channels} channels; {report.messages} "
         f"messages and {report.dead} dead ones in {report.queues} queues; {report.keys} keys; {report.users} users"

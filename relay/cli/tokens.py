@@ -9,13 +9,13 @@ from typing import Final
 
 import click
 
-from relay.cli.numbers import FiniteRange
-from relay.cli.operate import group
-from relay.config import load as config_load
+from relay.cli.admin import group
+from relay.cli.param_types import FiniteRange
 from relay.config.auth import Permit
+from relay.config.loader import load as config_load
 from relay.config.types import SECONDS_MAX
-from relay.core.auth.issuing import issuer as issuer_of
-from relay.core.auth.issuing import make_token
+from relay.core.auth.token_issuer import issuer as issuer_of
+from relay.core.auth.token_issuer import make_token
 from relay.errors import BadName, ConfigError
 from relay.wire.names import check_pattern
 

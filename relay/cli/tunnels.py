@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from relay.cli.client import connection
-from relay.cli.numbers import FiniteRange
+from relay.cli.param_types import FiniteRange
 
 _drain = click.option(
     "--drain", "drain_s", type=FiniteRange(min=0), default=30.0, show_default=True,

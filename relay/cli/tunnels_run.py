@@ -13,12 +13,12 @@ from typing import Final
 import msgspec
 
 from relay.cli.client_run import Options, run_command
-from relay.cli.loops import fast_loop
+from relay.cli.event_loop import fast_loop
 from relay.cli.output import show_result
 from relay.client.api import Client
 from relay.client.tunnels.forward import Forwards
 from relay.client.tunnels.options import Exposure, Forward, TunnelsFile, mistake, target_of
-from relay.client.tunnels.service import Visit
+from relay.client.tunnels.service import AccessRecord
 from relay.client.tunnels.tunnels import Tunnel, Tunnels
 from relay.errors import ConfigError, Gone, RelayError
 
@@ -46,7 +46,7 @@ def run_forward(user: str, name: str, options: Options) -> int:
 
 
 def _read(path: str) -> TunnelsFile:
-    from relay.config.files import read_file
+    from relay.config.loader.parsers import read_file
 
     try:
         return msgspec.convert(read_file(path)[0], TunnelsFile)
@@ -146,7 +146,7 @@ class _Lines:
         how = "directly" if path == "direct" else "through the node"
         self.say({"event": "path", "user": forward.user, "path": path}, f"to {forward.user} {how}")
 
-    def visit(self, name: str, visit: Visit) -> None:
+    def visit(self, name: str, visit: AccessRecord) -> None:
         if self._quiet:
             return
         what = visit.error or "connected"

@@ -16,12 +16,12 @@ import attrs
 import click
 
 from relay.errors import ConfigError
-from relay.store.files import OsFiles
-from relay.store.wal_format import Kind, LogDamaged, Record, decode_vote
-from relay.store.wal_groups import GroupTable
-from relay.store.wal_recovery import SYNCED_NAME, Replay, list_segments, scan
-from relay.store.wal_segment import Segment
-from relay.store.wal_writer import LogOptions
+from relay.store.filesystem import OsFileSystem
+from relay.store.wal.format import LogDamaged, Record, RecordType, decode_vote
+from relay.store.wal.groups import GroupTable
+from relay.store.wal.recovery import SYNCED_NAME, Replay, list_segments, scan
+from relay.store.wal.segment import Segment
+from relay.store.wal.writer import LogOptions
 
 ATTEMPTS = 5  # when a node begins or removes segments between our looking at one and the next
 SHOWN_BYTES = 24  # of a payload, in lines for people
@@ -79,7 +79,7 @@ def dump(directory: str, as_json: bool, group: int | None) -> int:
 
     _look(directory)
     try:
-        found = scan(OsFiles(), directory, show, repair=False)
+        found = scan(OsFileSystem(), directory, show, repair=False)
     except LogDamaged as error:
         click.echo(str(error), err=True)
         return 1
@@ -118,7 +118,7 @@ class Report:
 def _look(directory: str) -> list[int]:
     """The segments in ``directory``. Raises ConfigError when there is no log at all, LogDamaged for gaps."""
     try:
-        sequences, _ = list_segments(OsFiles(), directory)
+        sequences, _ = list_segments(OsFileSystem(), directory)
     except (FileNotFoundError, NotADirectoryError) as error:
         raise ConfigError(f"{directory}: {error.strerror}") from None
     if not sequences and not os.path.exists(os.path.join(directory, SYNCED_NAME)):
@@ -147,7 +147,7 @@ def _scan(directory: str) -> Report:
         kinds[_kind(record)] += 1
         replay.visit(segment, record)
 
-    found = scan(OsFiles(), directory, visit, repair=False)
+    found = scan(OsFileSystem(), directory, visit, repair=False)
     for segment in found.segments + found.spares:
         segment.file.close()
     replay.finish(found)
@@ -184,7 +184,7 @@ def _never_read(place: int, payload_bytes: int) -> Record:
 
 def _kind(record: Record) -> str:
     try:
-        return Kind(record.kind).name.lower()
+        return RecordType(record.kind).name.lower()
     except ValueError:
         return f"type_{record.kind}"
 
@@ -206,9 +206,9 @@ def _as_json(segment: Segment, record: Record) -> str:
 def _as_line(segment: Segment, record: Record) -> str:
     where = f"{segment.sequence}:{record.offset}"
     line = f"{where} {_kind(record)} group={record.group} index={record.index} term={record.term}"
-    if record.kind == Kind.HARD_STATE and len(record.payload) == 8:
+    if record.kind == RecordType.HARD_STATE and len(record.payload) == 8:
         return f"{line} vote={decode_vote(record.payload)}"
-    if record.kind == Kind.MARK or not record.payload:
+    if record.kind == RecordType.MARK or not record.payload:
         return line
     shown = record.payload[:SHOWN_BYTES].hex()
     return f"{line} bytes={len(record.payload)} {shown}{'…' if len(record.payload) > SHOWN_BYTES else ''}"

@@ -15,11 +15,11 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Unpack, cast
 
 from relay.client.api import Client, Settings, open_client
-from relay.client.datagrams import SCHEMES, DatagramOpening, Make, in_turn, maker
-from relay.client.line import Line
 from relay.client.options import DATAGRAM_BUFFER_BYTES, ClientOptions, TlsFiles
-from relay.client.plan import Address
+from relay.client.protocol.reconnect import Address
 from relay.client.runtime import Runtime, Task, Waiter
+from relay.client.transports.adapter import TransportAdapter
+from relay.client.transports.datagram import SCHEMES, DatagramOpening, Make, in_turn, maker
 from relay.errors import ConfigError, Unavailable
 
 __all__ = ["Client", "ClientOptions", "connect"]
@@ -72,7 +72,7 @@ def _reason(error: Exception) -> str:
 class _LineProtocol(asyncio.Protocol):
     """One connection: bytes to the line, and whether the transport takes more."""
 
-    def __init__(self, line: Line) -> None:
+    def __init__(self, line: TransportAdapter) -> None:
         self._line = line
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -187,7 +187,7 @@ class AsyncioRuntime:
         """To the logger ``relay.client``."""
         log.error("%s: %s", what, error, exc_info=error)
 
-    def open(self, address: Address, line: Line) -> Task:
+    def open(self, address: Address, line: TransportAdapter) -> Task:
         """Connect in a task."""
         if address.scheme not in SCHEMES:
             return self.spawn(self._open(address, line))
@@ -195,7 +195,7 @@ class AsyncioRuntime:
         opening.task = self.spawn(self._open_datagrams(address, line, opening))
         return opening
 
-    async def _open(self, address: Address, line: Line) -> None:
+    async def _open(self, address: Address, line: TransportAdapter) -> None:
         try:
             if address.scheme == "unix":
                 await self._loop.create_unix_connection(lambda: _LineProtocol(line), address.path)
@@ -208,7 +208,7 @@ class AsyncioRuntime:
         except OSError as error:  # also ssl.SSLError and name resolution
             line.lost(_reason(error))
 
-    async def _open_datagrams(self, address: Address, line: Line, opening: DatagramOpening) -> None:
+    async def _open_datagrams(self, address: Address, line: TransportAdapter, opening: DatagramOpening) -> None:
         try:
             place = address.at
             if not place:

@@ -13,20 +13,20 @@ from typing import Any, Literal, Self, TypedDict, Unpack, overload
 
 import msgspec
 
-from relay.client import effects
 from relay.client.api_direct import DirectCalls
 from relay.client.callbacks import Callbacks
-from relay.client.calls import Route
-from relay.client.core import Core
 from relay.client.driver import Driver, TokenSource
 from relay.client.events import Event, Pushed, Targets, compose
-from relay.client.inbox import Callback, Handler, Pushes, Registration, Replies
 from relay.client.options import ClientOptions, Identity
-from relay.client.plan import Address, parse, preferred
+from relay.client.protocol import effects
+from relay.client.protocol.core import ClientCore
+from relay.client.protocol.incoming_calls import LocalRoute
+from relay.client.protocol.reconnect import Address, parse, preferred
 from relay.client.queues import QueueCalls
 from relay.client.rooms import Rooms
 from relay.client.runtime import Runtime
-from relay.client.times import set_due
+from relay.client.subscriptions import Callback, Handler, Pushes, Registration, Replies
+from relay.client.timestamps import set_due
 from relay.errors import ConfigError, RelayError
 from relay.wire import handshake, kinds
 from relay.wire.message import Message
@@ -179,7 +179,7 @@ class Client(DirectCalls, QueueCalls):
         """Answer pulls addressed to this user or session whose name belongs to ``pattern``; the server is not told.
         Returns a function that stops it."""
         check_pattern(pattern)
-        route = Route(pattern, Registration(self._driver, pattern, self._core.options.traced(handler), None))
+        route = LocalRoute(pattern, Registration(self._driver, pattern, self._core.options.traced(handler), None))
         self._core.calls.pulls.add(pattern, route)
 
         def stop() -> None:
@@ -307,7 +307,7 @@ async def open_client(
     options = options or ClientOptions()
     if keep_trying:
         options = msgspec.structs.replace(options, connect_rounds_max=0)
-    core = Core([preferred(addresses)] if prefer else addresses, identity, options, draw)
+    core = ClientCore([preferred(addresses)] if prefer else addresses, identity, options, draw)
     driver = Driver(core, runtime, Callbacks(runtime, on_state, on_gap, on_notice, on_unclaimed, on_recovered), source)
     client = Client(driver)
     driver.run(core.link.start)

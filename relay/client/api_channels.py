@@ -9,8 +9,8 @@ from typing import Any, Unpack
 
 from relay.client.driver import Driver
 from relay.client.events import Event, Extras, History, Published, compose
-from relay.client.inbox import Callback, Subscription
-from relay.client.times import duration_ms, ms_of
+from relay.client.subscriptions import Callback, Subscription
+from relay.client.timestamps import duration_ms, ms_of
 from relay.errors import Conflict, RelayError
 from relay.wire import handshake, kinds
 from relay.wire.message import Message

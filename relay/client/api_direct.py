@@ -12,9 +12,9 @@ from relay.wire import handshake, kinds
 
 if TYPE_CHECKING:
     from relay.client.direct.conversation import Direct
-    from relay.client.direct.conversations import Conversations
-    from relay.client.direct.network import Network
-    from relay.wire.rings import Ring
+    from relay.client.direct.manager import ConversationManager
+    from relay.client.direct.nat_report import NatReport
+    from relay.wire.signaling import CallInvite
 
 RING_S: Final = 120.0
 """Longer than a node lets it ring, unless it is told otherwise."""
@@ -35,25 +35,25 @@ class DirectCalls(ChannelCalls):
         return await self._conversations.call(target, timeout_s)
 
     def on_direct(
-        self, handler: Callable[[Direct], Any], *, accept: Callable[[Ring], Any] | None = None
+        self, handler: Callable[[Direct], Any], *, accept: Callable[[CallInvite], Any] | None = None
     ) -> Callable[[], None]:  # Any: they may be coroutines
         """Take conversations: ``handler(direct)`` for each for which ``accept(ring)`` does not give False. Returns a
         function that stops it."""
         return self._conversations.take(handler, accept)
 
-    async def network(self) -> Network:
+    async def network(self) -> NatReport:
         """What this client's network is like, as the node's STUN servers see it."""
-        from relay.client.direct.guide import node_host
-        from relay.client.direct.network import Servers, examine
+        from relay.client.direct.nat_report import StunServers, examine
+        from relay.client.direct.signaling import node_host
 
-        servers = handshake.read((await self._pull_node("$direct.servers", {})).message, Servers)
+        servers = handshake.read((await self._pull_node("$direct.servers", {})).message, StunServers)
         return await examine(self._driver.runtime, node_host(self._driver), servers)
 
     @cached_property
-    def _conversations(self) -> Conversations:
-        from relay.client.direct.conversations import Conversations  # imports cryptography: only for who needs it
+    def _conversations(self) -> ConversationManager:
+        from relay.client.direct.manager import ConversationManager  # imports cryptography: only for who needs it
 
-        return Conversations(self._driver, self._pull_node)
+        return ConversationManager(self._driver, self._pull_node)
 
     async def _pull_node(self, name: str, value: object, timeout_s: float | None = None) -> Event:
         return Event(await self._ask(compose(kinds.PULL, name, value, {}), timeout_s))

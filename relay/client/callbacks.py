@@ -7,9 +7,9 @@ from asyncio import CancelledError
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from relay.client.effects import Changed
 from relay.client.events import Event
-from relay.client.reports import Reports
+from relay.client.log_throttle import ErrorLogThrottle
+from relay.client.protocol.effects import Changed
 from relay.client.runtime import Runtime, Task
 from relay.errors import RelayError
 
@@ -37,7 +37,7 @@ class Callbacks:
         self.on_recovered = on_recovered
         self._on_notice = on_notice
         self._runtime = runtime
-        self._reports = Reports(runtime.now)
+        self._reports = ErrorLogThrottle(runtime.now)
 
     def call(self, callback: Callable[..., Any] | None, *args: object) -> None:
         """Call ``callback``, if there is one. What it raises is reported; a coroutine goes on in the background."""

@@ -10,12 +10,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, Self
 from weakref import ref
 
-from relay.client.consumers import Entry
 from relay.client.events import Event
-from relay.client.handling import Handling, Worker
-from relay.client.holdings import AT_WORK, IN_HAND, LOOSE, WAITING, Holdings
-from relay.client.inbox import Confirmed
-from relay.client.taking import Taking
+from relay.client.message_iterator import MessageIterator
+from relay.client.protocol.consumers import ConsumerState
+from relay.client.queue_leases import AT_WORK, IN_HAND, LOOSE, WAITING, LeaseTracker
+from relay.client.queue_worker import QueueWorker, Worker
+from relay.client.subscriptions import Confirmable
 from relay.errors import ConfigError, RelayError
 from relay.wire import handshake, kinds
 from relay.wire.message import Message
@@ -36,7 +36,7 @@ class Delivery(Event):
         super().__init__(message)
         self._consumption = consumption
         self.settled = False
-        # For relay.client.holdings: the session that it is held in, when it came, the end of its lease.
+        # For relay.client.queue_leases: the session that it is held in, when it came, the end of its lease.
         self.generation = consumption.entry.generation
         self.stage = WAITING
         self.since = self.until = 0.0
@@ -124,7 +124,7 @@ class Delivery(Event):
             await self.nack(reason=f"{type(error).__name__}: {error}", wait=False)
 
 
-class Consumption(Taking[Delivery], Confirmed):
+class Consumption(MessageIterator[Delivery], Confirmable):
     """Takes messages from one queue. Await it for the server's confirmation; iterate over it if there is no handler.
     At most ``credits`` messages are unsettled, so a slow consumer gets no more."""
 
@@ -132,12 +132,12 @@ class Consumption(Taking[Delivery], Confirmed):
         self, driver: Driver, queue: str, handler: Worker | None, explicit: bool,
         on_end: Callable[[RelayError | None], Any] | None,
     ) -> None:  # fmt: skip
-        Taking.__init__(self, driver)
-        Confirmed.__init__(self, driver)
+        MessageIterator.__init__(self, driver)
+        Confirmable.__init__(self, driver)
         self.queue = queue
-        self.entry: Entry = Entry(queue, self, {})
-        self.holdings = Holdings(driver, self)
-        self._handling = None if handler is None else Handling(driver, self, handler, explicit)
+        self.entry: ConsumerState = ConsumerState(queue, self, {})
+        self.holdings = LeaseTracker(driver, self)
+        self._handling = None if handler is None else QueueWorker(driver, self, handler, explicit)
         self._on_end = on_end
         self._loop: ref[_Loop] | None = None
 

@@ -14,15 +14,15 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
-from relay.client import effects
-from relay.client.answering import Answering
+from relay.client.call_runner import CallRunner
 from relay.client.callbacks import Callbacks
-from relay.client.core import Core
 from relay.client.events import Event
-from relay.client.framing import framing_for
-from relay.client.line import Line
-from relay.client.runtime import Moment, Runtime, Task, Waiter
-from relay.client.unhandled import Unhandled
+from relay.client.protocol import effects
+from relay.client.protocol.core import ClientCore
+from relay.client.runtime import OneShotEvent, Runtime, Task, Waiter
+from relay.client.transports.adapter import TransportAdapter
+from relay.client.transports.websocket import framing_for
+from relay.client.unhandled_events import UnhandledEvents
 from relay.errors import InternalError, RelayError, Unauthenticated
 from relay.wire.handshake import Position
 
@@ -33,23 +33,25 @@ TokenSource = Callable[[], "str | Awaitable[str]"]
 class Driver:
     """One client's core on its event loop. ``ready``: there is a session, or there will be none."""
 
-    def __init__(self, core: Core, runtime: Runtime, callbacks: Callbacks, token_source: TokenSource | None) -> None:
+    def __init__(
+        self, core: ClientCore, runtime: Runtime, callbacks: Callbacks, token_source: TokenSource | None
+    ) -> None:
         self.core = core
         self.runtime = runtime
         self.callbacks = callbacks
-        self.ready = Moment(runtime)
+        self.ready = OneShotEvent(runtime)
         self.state: effects.Changed | None = None
         self.closed: effects.Closed | None = None
         self._token_source = token_source
-        self._line: Line | None = None  # the one in use
-        self._lines: dict[int, Line] = {}  # by attempt; also those that are opening or closing
+        self._line: TransportAdapter | None = None  # the one in use
+        self._lines: dict[int, TransportAdapter] = {}  # by attempt; also those that are opening or closing
         self._queue: deque[effects.Effect] = deque()
         self._performing = False
         self._timer: Task | None = None
         self._timer_at = float("inf")
-        self._gone = Moment(runtime)
-        self.unhandled = Unhandled()
-        answering = Answering(self)
+        self._gone = OneShotEvent(runtime)
+        self.unhandled = UnhandledEvents()
+        answering = CallRunner(self)
         self._perform: dict[type, Callable[[Any], None]] = {  # Any: each takes its own type of effect
             effects.Connect: self._connect,
             effects.Chosen: self._chosen,
@@ -65,9 +67,7 @@ class Driver:
             effects.Revoke: answering.revoke,
             effects.Ended: lambda effect: effect.listener.end(effect.error),
             effects.Changed: self._changed,
-            effects.Recovered: lambda effect: callbacks.call(
-                callbacks.on_recovered, effect.channel, effect.recovered
-            ),
+            effects.Recovered: lambda effect: callbacks.call(callbacks.on_recovered, effect.channel, effect.recovered),
             effects.Gap: lambda effect: callbacks.call(callbacks.on_gap, effect.frames),
             effects.Notice: lambda effect: callbacks.notice(effect.name, effect.error),
             effects.Closed: self._closed,
@@ -134,7 +134,7 @@ class Driver:
 
     def _connect(self, effect: effects.Connect) -> None:
         framing = framing_for(effect.address, self.core.options, self.runtime.random_bytes)
-        line = self._lines[effect.attempt] = Line(self, effect.attempt, framing)
+        line = self._lines[effect.attempt] = TransportAdapter(self, effect.attempt, framing)
         line.opening = self.runtime.open(effect.address, line)
 
     def _chosen(self, effect: effects.Chosen) -> None:
@@ -152,7 +152,7 @@ class Driver:
         if line is not None and not line.dropped:
             self.drop(line, effect.abort)
 
-    def drop(self, line: Line, abort: bool = True) -> None:
+    def drop(self, line: TransportAdapter, abort: bool = True) -> None:
         """``line`` is of no use any more."""
         if self._line is line:
             self._line = None
@@ -161,7 +161,7 @@ class Driver:
         if not opened:
             self.gone(line)
 
-    def gone(self, line: Line) -> None:
+    def gone(self, line: TransportAdapter) -> None:
         """``line`` is closed, or was never open."""
         if self._line is line:
             self._line = None

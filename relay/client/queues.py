@@ -17,16 +17,16 @@ import msgspec
 
 from relay.client.consumption import REASON_CHARS_MAX, Consumption, Delivery
 from relay.client.events import Extras, compose
-from relay.client.handling import Worker
-from relay.client.times import set_due
+from relay.client.queue_worker import Worker
+from relay.client.timestamps import set_due
 from relay.errors import BadBody, RelayError
 from relay.wire import handshake, kinds
 from relay.wire.message import Fields, Message
 from relay.wire.names import check_name
 
 if TYPE_CHECKING:
-    from relay.client.core import Core
     from relay.client.driver import Driver
+    from relay.client.protocol.core import ClientCore
 
 INBOX: Final = "$inbox"
 """The queue of the session's own user."""
@@ -47,7 +47,7 @@ class QueueCalls:
     """What a client can do with queues."""
 
     _driver: Driver
-    _core: Core
+    _core: ClientCore
 
     async def enqueue(
         self,

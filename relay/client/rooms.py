@@ -14,13 +14,13 @@ import msgspec
 from relay import errors
 from relay.client.api_direct import Pulling
 from relay.client.events import Event
-from relay.client.inbox import Pushes
-from relay.client.pictures import Pictures
-from relay.client.runtime import Moment, Task
+from relay.client.room_snapshots import SnapshotBuffer
+from relay.client.runtime import OneShotEvent, Task
+from relay.client.subscriptions import Pushes
 from relay.wire import kinds, rooms
 from relay.wire.bodies import encode_body
 from relay.wire.message import Message
-from relay.wire.rooms import Input, Listed, Picture, Properties, Seat, State, Told, Wish
+from relay.wire.rooms import Input, JoinCriteria, Properties, RoomEvent, RoomListing, Seat, State, StateUpdate
 
 if TYPE_CHECKING:
     from relay.client.driver import Driver
@@ -36,11 +36,11 @@ EARLY_MAX: Final = 1000
 FIRST_S: Final = 30.0
 """For the first picture."""
 
-_picture: Final = msgspec.json.Decoder(Picture).decode
-_told: Final = msgspec.json.Decoder(Told).decode
+_picture: Final = msgspec.json.Decoder(StateUpdate).decode
+_told: Final = msgspec.json.Decoder(RoomEvent).decode
 
 
-class Joining(TypedDict, total=False):
+class JoinOptions(TypedDict, total=False):
     """``info``: for the room's ``admit``. ``on_state(state)``, ``on_event(name, value)``, ``on_left(reason)``."""
 
     info: Any  # Any: JSON
@@ -55,37 +55,43 @@ class Rooms:
     def __init__(self, driver: Driver, pull: Pulling) -> None:
         self.driver = driver
         self.pull = pull
-        self.joined: dict[str, Joined] = {}
-        self._early: deque[Picture | tuple[str, Told]] = deque(maxlen=EARLY_MAX)
-        self._pieces = rooms.Pieces()
+        self.joined: dict[str, JoinedRoom] = {}
+        self._early: deque[StateUpdate | tuple[str, RoomEvent]] = deque(maxlen=EARLY_MAX)
+        self._pieces = rooms.Reassembler()
         self._asking = 0
         self._abandoned = ""
         Pushes(driver, f"{rooms.PREFIX}.*", self._pushed)
 
-    async def join_or_create(self, room: str, properties: Properties | None = None, **more: Unpack[Joining]) -> Joined:
+    async def join_or_create(
+        self, room: str, properties: Properties | None = None, **more: Unpack[JoinOptions]
+    ) -> JoinedRoom:
         """The fullest room of the pattern ``room`` with these properties and a free seat, or that of this name; else a
         new one."""
-        return await self._join(Wish(room, create=True, properties=properties or {}), more)
+        return await self._join(JoinCriteria(room, create=True, properties=properties or {}), more)
 
     async def join(
         self, room: str, properties: Properties | None = None, *, code: str = "", spectator: bool = False,
-        key: str = "", **more: Unpack[Joining],
-    ) -> Joined:  # fmt: skip
+        key: str = "", **more: Unpack[JoinOptions],
+    ) -> JoinedRoom:  # fmt: skip
         """One that exists. ``code``: of a private one; ``key``: of a seat that is held."""
-        return await self._join(Wish(room, properties=properties or {}, code=code, spectator=spectator, key=key), more)
+        return await self._join(
+            JoinCriteria(room, properties=properties or {}, code=code, spectator=spectator, key=key), more
+        )
 
     async def create(
-        self, room: str, properties: Properties | None = None, *, private: bool = False, **more: Unpack[Joining]
-    ) -> Joined:
+        self, room: str, properties: Properties | None = None, *, private: bool = False, **more: Unpack[JoinOptions]
+    ) -> JoinedRoom:
         """A new one. Others come into a private one by its ``name`` and ``code`` only."""
-        return await self._join(Wish(room, join=False, create=True, properties=properties or {}, private=private), more)
+        return await self._join(
+            JoinCriteria(room, join=False, create=True, properties=properties or {}, private=private), more
+        )
 
-    async def list(self, pattern: str, properties: Properties | None = None) -> list[Listed]:
+    async def list(self, pattern: str, properties: Properties | None = None) -> list[RoomListing]:
         """Those that are not private, the fullest first."""
         reply = await self.pull(rooms.LIST, {"room": pattern, "properties": properties})
-        return msgspec.json.decode(reply.body, type=list[Listed])
+        return msgspec.json.decode(reply.body, type=list[RoomListing])
 
-    async def seat(self, wish: Wish, seated: Callable[[Seat], Joined]) -> Joined:
+    async def seat(self, wish: JoinCriteria, seated: Callable[[Seat], JoinedRoom]) -> JoinedRoom:
         """Ask for a seat; what ``seated`` makes of it gets what came before the answer."""
         self._asking += 1
         try:
@@ -98,9 +104,9 @@ class Rooms:
             self._hand_on(each)
         return joined
 
-    async def _join(self, wish: Wish, more: Joining) -> Joined:
+    async def _join(self, wish: JoinCriteria, more: JoinOptions) -> JoinedRoom:
         wish = msgspec.structs.replace(wish, info=more.get("info"))
-        joined = await self.seat(wish, lambda seat: Joined(self, seat, more))
+        joined = await self.seat(wish, lambda seat: JoinedRoom(self, seat, more))
         try:
             await joined.first.wait()
         except BaseException:
@@ -114,37 +120,37 @@ class Rooms:
             name, body = whole
             self._hand_on(_picture(body) if name == rooms.STATE else (name, _told(body)))
 
-    def _hand_on(self, said: Picture | tuple[str, Told]) -> None:
-        about = said if isinstance(said, Picture) else said[1]
+    def _hand_on(self, said: StateUpdate | tuple[str, RoomEvent]) -> None:
+        about = said if isinstance(said, StateUpdate) else said[1]
         joined = self.joined.get(about.room)
         if joined is not None and about.member in ("", joined.member):
             joined.take(said)
         elif self._asking:
             self._early.append(said)
-        elif isinstance(said, Picture) and about.member != self._abandoned:
+        elif isinstance(said, StateUpdate) and about.member != self._abandoned:
             # Of a join that was given up: the seat is not to stay taken.
             self._abandoned = about.member
             leaving = self.pull(rooms.LEAVE, {"room": about.room, "member": about.member})
             self.driver.callbacks.spawn(leaving, f"leaving {about.room}")
 
 
-class Joined:
+class JoinedRoom:
     """A seat in a room. ``member``: one's id there. ``reason``: why it has ended; '' while it lasts.
 
     ``async for state in room`` gives the newest state whenever there is a newer one, until the seat ends.
     """
 
-    def __init__(self, owner: Rooms, seat: Seat, more: Joining) -> None:
+    def __init__(self, owner: Rooms, seat: Seat, more: JoinOptions) -> None:
         self.name, self.member, self.key, self.code = seat.room, seat.member, seat.key, seat.code
         self.spectator, self.rate, self.properties = seat.spectator, seat.rate, seat.properties
         self.reason = ""
         self._owner = owner
         self._more = more
         self._driver = driver = owner.driver
-        self.first = Moment(driver.runtime)
-        self._next = Moment(driver.runtime)
-        self._pictures = Pictures()
-        self._events: deque[Told] = deque(maxlen=EARLY_MAX)
+        self.first = OneShotEvent(driver.runtime)
+        self._next = OneShotEvent(driver.runtime)
+        self._pictures = SnapshotBuffer()
+        self._events: deque[RoomEvent] = deque(maxlen=EARLY_MAX)
         self._seq = 0
         self._value = msgspec.Raw(b"null")
         self._said_at = float("-inf")
@@ -210,17 +216,17 @@ class Joined:
 
     # --- for Rooms --------------------------------------------------------------------------------------------------
 
-    def take(self, said: Picture | tuple[str, Told]) -> None:
+    def take(self, said: StateUpdate | tuple[str, RoomEvent]) -> None:
         """What the room has sent. Events wait for the first state."""
         call, now = self._driver.callbacks.call, self._driver.runtime.now()
-        if isinstance(said, Picture):
+        if isinstance(said, StateUpdate):
             if not self._pictures.add(said, now):
                 return
             if now - self._said_at >= CONFIRM_S:
                 self._say()
             call(self._more.get("on_state"), self.state)
             self.first.happen()
-            waiting, self._next = self._next, Moment(self._driver.runtime)
+            waiting, self._next = self._next, OneShotEvent(self._driver.runtime)
             waiting.happen()
         elif said[0] == rooms.LEFT:
             self.end(said[1].name)
@@ -278,9 +284,14 @@ class Joined:
 
     async def _take_up(self, session: str) -> None:
         try:
-            await self._owner.seat(Wish(self.name, key=self.key), lambda seat: self)
+            await self._owner.seat(JoinCriteria(self.name, key=self.key), lambda seat: self)
         except errors.RelayError as error:
             if not error.temporary and not isinstance(error, errors.Conflict):  # that: an earlier try has come through
                 self.end("expired")
             session = "" if error.temporary else session
         self._session = session
+
+
+# Former names, kept for compatibility.
+Joined = JoinedRoom
+Joining = JoinOptions

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Generator
 from typing import TYPE_CHECKING, Any, Protocol
 
-from relay.client.plan import Address
+from relay.client.protocol.reconnect import Address
 
 if TYPE_CHECKING:
-    from relay.client.line import Line
+    from relay.client.transports.adapter import TransportAdapter
 
 
 class Waiter(Protocol):
@@ -59,7 +59,7 @@ class Runtime(Protocol):
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> Task:  # Any: the event loop's
         """Run in the background; it raises nothing but its cancellation."""
 
-    def open(self, address: Address, line: Line) -> Task:
+    def open(self, address: Address, line: TransportAdapter) -> Task:
         """Connect; the outcome goes to ``line``. Cancelling it ends the attempt, ``line`` hears nothing more."""
 
     def watch(self, descriptor: int, readable: Callable[[], None]) -> Task:
@@ -75,7 +75,7 @@ class Runtime(Protocol):
         """Something failed that nobody waits for: log it."""
 
 
-class Moment:
+class OneShotEvent:
     """Something that happens once and that several may wait for."""
 
     def __init__(self, runtime: Runtime) -> None:
@@ -107,3 +107,7 @@ class Moment:
                     self._waiters.remove(waiter)
         if self._error is not None:
             raise self._error
+
+
+# Former names, kept for compatibility.
+Moment = OneShotEvent

@@ -4,7 +4,7 @@
     await client.publish("room.1", {"text": "hello"})
 
 Coroutines that use it run under ``Deferred.fromCoroutine`` (or ``twisted.internet.task.react``). The reactor gets a
-steady clock (``relay.clock``): with Twisted's own no time-out would end after the machine's is set back.
+steady clock (``relay.util.monotonic_clock``): with Twisted's own no time-out would end after the machine's is set back.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.client.api import Client, Settings, open_client
-from relay.client.datagrams import SCHEMES, DatagramOpening, Make, in_turn, maker
-from relay.client.line import Line
 from relay.client.options import DATAGRAM_BUFFER_BYTES, ClientOptions, TlsFiles
-from relay.client.plan import Address
+from relay.client.protocol.reconnect import Address
 from relay.client.runtime import Runtime, Task, Waiter
-from relay.clock import make_steady
+from relay.client.transports.adapter import TransportAdapter
+from relay.client.transports.datagram import SCHEMES, DatagramOpening, Make, in_turn, maker
 from relay.errors import ConfigError, Unavailable
+from relay.util.monotonic_clock import make_steady
 
 __all__ = ["Client", "ClientOptions", "connect"]
 
@@ -74,7 +74,7 @@ class _DeferredWaiter:
 class _LineProtocol(Protocol):
     """One connection: bytes to the line, and whether the transport takes more."""
 
-    def __init__(self, line: Line) -> None:
+    def __init__(self, line: TransportAdapter) -> None:
         self._line = line
 
     # --- IProtocol ------------------------------------------------------------------------------------------------
@@ -239,7 +239,7 @@ class TwistedRuntime:
         """To the log."""
         log.failure("{what}", Failure(error), what=what)
 
-    def open(self, address: Address, line: Line) -> Task:
+    def open(self, address: Address, line: TransportAdapter) -> Task:
         """Connect by an endpoint."""
         if address.scheme in SCHEMES:
             opening = DatagramOpening()
@@ -255,7 +255,7 @@ class TwistedRuntime:
         deferred.addErrback(lambda failure: line.lost(failure.getErrorMessage()))
         return deferred
 
-    async def _open_datagrams(self, address: Address, line: Line, opening: DatagramOpening) -> None:
+    async def _open_datagrams(self, address: Address, line: TransportAdapter, opening: DatagramOpening) -> None:
         try:
             place = address.at
             if not place:
@@ -273,7 +273,7 @@ class TwistedRuntime:
         except (ConfigError, DNSLookupError, CannotListenError) as error:
             line.lost(str(error))
 
-    async def _refuse(self, line: Line, reason: str) -> None:
+    async def _refuse(self, line: TransportAdapter, reason: str) -> None:
         line.lost(reason)
 
     def _endpoint(self, address: Address) -> Any:  # Any: an IStreamClientEndpoint

@@ -43,7 +43,7 @@ KNOWN_MAX: Final = 256
 
 
 @attrs.define
-class Identity:
+class NodeIdentity:
     """See the module. ``meet`` and ``found`` write the file before they return."""
 
     path: Path
@@ -109,7 +109,7 @@ class Identity:
         _sync_directory(self.path.parent)
 
 
-def load_identity(directory: Path, cluster: str, node: int, random_bytes: Callable[[int], bytes]) -> Identity:
+def load_identity(directory: Path, cluster: str, node: int, random_bytes: Callable[[int], bytes]) -> NodeIdentity:
     """The identity of ``directory``, made when it is new. Raises ConfigError when the file says that it is
     another's."""
     path = directory / FILE
@@ -117,7 +117,7 @@ def load_identity(directory: Path, cluster: str, node: int, random_bytes: Callab
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         if not path.exists():
             _sync_names(directory)
-            made = Identity(path, cluster, node, random_bytes(INCARNATION_BYTES))
+            made = NodeIdentity(path, cluster, node, random_bytes(INCARNATION_BYTES))
             made.save()
             return made
         content = json.loads(path.read_text("utf-8"))
@@ -153,11 +153,11 @@ def _sync_directory(path: Path) -> None:
         os.close(directory)
 
 
-def _parsed(path: Path, content: Any) -> Identity:  # Any: JSON
+def _parsed(path: Path, content: Any) -> NodeIdentity:  # Any: JSON
     try:
         if content["version"] != VERSION:
             raise ConfigError(f"{path}: version {content['version']}, this relay reads {VERSION}")
-        return Identity(
+        return NodeIdentity(
             path,
             str(content["cluster"]),
             int(content["node"]),

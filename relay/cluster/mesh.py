@@ -1,7 +1,7 @@
 """Nodes that find each other and exchange messages: links as between the nodes of a cluster, without groups.
 
 A node draws its number at each start, so nobody has to give it one, and nobody waits for one that does not come back.
-``relay.cluster.finder`` says whom it dials.
+``relay.cluster.membership.peer_finder`` says whom it dials.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from twisted.internet.task import LoopingCall
 
-from relay.cluster.finder import Finder, FinderOptions, OpenLinks
 from relay.cluster.links.frames import LANES
 from relay.cluster.links.handshake import (
     ANYBODY,
@@ -24,6 +23,7 @@ from relay.cluster.links.handshake import (
     Hello,
 )
 from relay.cluster.links.transport import WAITING_MAX, LinkOptions
+from relay.cluster.membership.peer_finder import DialBackTransport, PeerFinder, PeerFinderOptions
 from relay.interfaces import IRegistry
 
 LOOK_S: Final = 1.0
@@ -31,7 +31,7 @@ LOOK_S: Final = 1.0
 
 class Mesh:
     """One node. ``node``: a number that no other has. Frames of messages go through ``links``. ``direct_max``:
-    as in ``FinderOptions``; 0: this node links to all."""
+    as in ``PeerFinderOptions``; 0: this node links to all."""
 
     def __init__(
         self,
@@ -49,7 +49,7 @@ class Mesh:
         direct_max: int = 0,
     ) -> None:
         self.node = node
-        self.links = OpenLinks(
+        self.links = DialBackTransport(
             node, reactor, secret, self._hello, self._check, lambda hello: None, lambda node, error: None, random,
             random_bytes, options, MESSAGES,
         )  # fmt: skip
@@ -57,8 +57,8 @@ class Mesh:
         self._registries = registries
         self._random_bytes = random_bytes
         self._nodes_max = nodes_max
-        limits = FinderOptions(nodes_max=nodes_max, direct_max=direct_max or nodes_max + 1, forget_s=forget_s)
-        self.finder = Finder(node, self.links, random, limits)
+        limits = PeerFinderOptions(nodes_max=nodes_max, direct_max=direct_max or nodes_max + 1, forget_s=forget_s)
+        self.finder = PeerFinder(node, self.links, random, limits)
         self._port = 0
         self._looks = LoopingCall(self.finder.look)
         self._looks.clock = reactor

@@ -30,13 +30,7 @@ from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from relay.cluster.comers import Comers
-from relay.cluster.finder import OpenLinks
-from relay.cluster.groups.group_options import GroupOptions, options_for
-from relay.cluster.groups.group_start import mark_log, prepare
-from relay.cluster.groups.groups import Groups
-from relay.cluster.groups.ports import Stores
-from relay.cluster.identity import Identity
+from relay.cluster.identity import NodeIdentity
 from relay.cluster.links.frames import LANES
 from relay.cluster.links.handshake import (
     ANYBODY,
@@ -51,13 +45,19 @@ from relay.cluster.links.handshake import (
     LinkRefused,
 )
 from relay.cluster.links.transport import AcceptFactory, LinkOptions
-from relay.cluster.membership import Membership
-from relay.cluster.messages.neighbour import MessageOptions
-from relay.cluster.tokens import read_token, ticket_of
+from relay.cluster.membership.dynamic_members import DynamicMembers
+from relay.cluster.membership.join_tokens import read_token, ticket_of
+from relay.cluster.membership.peer_finder import DialBackTransport
+from relay.cluster.membership.removed_nodes import RemovedNodes
+from relay.cluster.multiraft.interfaces import RaftStores
+from relay.cluster.multiraft.manager import MultiRaft
+from relay.cluster.multiraft.options import GroupOptions, options_for
+from relay.cluster.multiraft.startup import mark_log, prepare
+from relay.cluster.routing.peer import MessageOptions
 from relay.config.cluster import MEMBERS, Cluster
-from relay.core.turn_end import at_turn_end
 from relay.errors import RelayError
 from relay.interfaces import IRegistry, IStateMachine
+from relay.util.iteration_end import at_turn_end
 
 log = Logger()
 
@@ -66,10 +66,10 @@ MEMBERS_LOOK_S: Final = 1.0
 
 
 @attrs.frozen
-class Kept:
+class ClusterStorage:
     """What a node keeps, opened, and how it runs: made where ``relay.store`` may be imported."""
 
-    stores: Stores
+    stores: RaftStores
     run_once: Callable[[], bool]  # one write of the log in this thread; False: nothing was queued
     start: Callable[[], object]  # the log's threads
     stop: Callable[[Callable[[], object]], object]  # write what is queued, end threads and files, then call
@@ -100,21 +100,21 @@ class ClusterService(Service):
     def __init__(
         self,
         config: Cluster,
-        identity: Identity,
-        kept: Kept,
+        identity: NodeIdentity,
+        kept: ClusterStorage,
         machines: Mapping[int, IStateMachine],
         reactor: Any,  # Any: IReactorTime and what endpoints need
         *,
         random_bytes: Callable[[int], bytes],
         on_fatal: Callable[[BaseException], object],
         on_refused: Callable[[str], object],
-        on_started: Callable[[Groups], object] | None = None,
+        on_started: Callable[[MultiRaft], object] | None = None,
         messages: MessageOptions,
         registries: Sequence[IRegistry] = (),
     ) -> None:
         self.config = config
         self.identity = identity
-        self.groups: Groups | None = None
+        self.groups: MultiRaft | None = None
         self.founders = tuple(sorted(peer.node for peer in config.peers if peer.voter))
         self.kept = kept
         self._machines = machines
@@ -134,10 +134,12 @@ class ClusterService(Service):
         links = LinkOptions(frame_bytes_max=messages.link_frame_bytes_max, lane_bytes_max=(messages.room,) * LANES)
         self.message_links = self._links(MESSAGES, links)
         self.transport.also(self.message_links)
-        self.comers = Comers(config, self.transport, self.message_links, self._random.random, time.time, self.refuse)
+        self.comers = DynamicMembers(
+            config, self.transport, self.message_links, self._random.random, time.time, self.refuse
+        )
 
-    def _links(self, purpose: int, options: LinkOptions) -> OpenLinks:
-        return OpenLinks(
+    def _links(self, purpose: int, options: LinkOptions) -> DialBackTransport:
+        return DialBackTransport(
             self.identity.node,
             self._reactor,
             self._secret,
@@ -238,7 +240,7 @@ class ClusterService(Service):
         founders = identity.founders if identity.node in identity.founders else ()
         for number in self._machines:
             self._write(prepare(stores, number, founders))
-        groups = Groups(
+        groups = MultiRaft(
             identity.node,
             stores=stores,
             transport=self.transport,
@@ -251,7 +253,7 @@ class ClusterService(Service):
         for number, machine in self._machines.items():
             groups.add(number, machine, voters=self.founders)
         self.groups = groups
-        self._looks = LoopingCall(Membership(identity.node, groups.replicas, self.transport, identity.founders).look)
+        self._looks = LoopingCall(RemovedNodes(identity.node, groups.replicas, self.transport, identity.founders).look)
         self._looks.clock = self._reactor
         looking = self._looks.start(MEMBERS_LOOK_S)  # now, too: before anything is applied
         looking.addErrback(lambda failure: log.failure("looking for nodes that were removed", failure))

@@ -10,8 +10,8 @@ types                                   the types of the values
 load                                    ``load``: a file and the environment become a ``Config``
 files, env, shape, mistakes             its parts: YAML, TOML and JSON; variables; what is expected; messages
 
-Checks across settings are in ``relay.node.check``. The page ``docs/configuration.md`` and the JSON Schema are made from
-the structs.
+Checks across settings are in ``relay.node.checks.config``. The page ``docs/configuration.md`` and the JSON Schema are
+made from the structs.
 """
 
 from relay.config.api import Api

@@ -40,20 +40,11 @@ from relay.config.timing import Timing
 from relay.config.tls import Tls
 from relay.config.tracing import Tracing
 from relay.config.tunnels import Tunnels
-from relay.config.types import (
-    NAME_BYTES_MAX,
-    Count,
-    Name,
-    Positive,
-    PositiveSeconds,
-    Seconds,
-    Section,
-    Text,
-)
+from relay.config.types import NAME_BYTES_MAX, Count, Name, Positive, PositiveSeconds, Seconds, Section, Text
 from relay.config.udp import Udp
 from relay.config.wamp import Wamp
 from relay.config.webhooks import Webhook
-from relay.dialects.table import GRPC, protocols
+from relay.dialects.registry import GRPC, protocols
 
 SlowPolicy = Literal["disconnect", "drop_oldest", "latest"]
 Level = Literal["debug", "info", "warn", "error", "critical"]

@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from relay.config.types import Count, Name, Positive, PositiveSeconds, Seconds, Section, Text
 from relay.wire.tunnels.frames import WINDOW_BYTES
-from relay.wire.tunnels.terms import NAME_PATTERN
+from relay.wire.tunnels.messages import NAME_PATTERN
 
 Ports = Annotated[int, Meta(ge=1, le=65_535)] | Annotated[str, Meta(pattern=r"^[0-9]{1,5}(-[0-9]{1,5})?\Z")]
 

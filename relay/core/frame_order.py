@@ -25,7 +25,7 @@ from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
-    from relay.core.session import Session
+    from relay.core.sessions.session import Session
 
     Routed = Callable[[Session, Message], None]
 
@@ -42,7 +42,7 @@ NOTHING: Final = Message(0)
 """Stands where something waits that is no frame."""
 
 
-class Line:
+class SessionBacklog:
     """One session's: ``under_way`` to the store ``where`` ('': to both), and the frames behind them with what is to be
     done with each."""
 
@@ -55,7 +55,7 @@ class Line:
         self.where = ""
 
 
-class Behind:
+class FrameSequencer:
     """One per node. ``goes_to(session, message)``: the store that the frame goes to, '' when it goes to none.
     ``held``: the sessions whose frames wait behind a hook; they take up again with ``drain``."""
 
@@ -63,7 +63,7 @@ class Behind:
         self._hub = hub
         self._goes_to = goes_to
         self._held = held
-        self.lines: dict[Session, Line] = {}
+        self.lines: dict[Session, SessionBacklog] = {}
 
     def begin(self, session: Session, where: str, count: int = 1) -> None:
         """So much of ``session`` is under way to the store ``where``; ``end`` follows, also when it failed."""
@@ -71,7 +71,7 @@ class Behind:
             return
         line = self.lines.get(session)
         if line is None:
-            line = self.lines[session] = Line()
+            line = self.lines[session] = SessionBacklog()
         line.where = where if not line.under_way or where == line.where else ""
         line.under_way += count
         if line.under_way >= self._hub.config.history.under_way_max:
@@ -156,11 +156,11 @@ class Behind:
         """The session has ended: what waits is not carried out."""
         self.lines.pop(session, None)
 
-    def _goes_on(self, line: Line, session: Session, message: Message) -> bool:
+    def _goes_on(self, line: SessionBacklog, session: Session, message: Message) -> bool:
         """Whether a frame may be begun now: nothing is under way, or it follows to the same store."""
         return not line.under_way or (line.where != "" and self._goes_to(session, message) == line.where)
 
-    def _pace(self, session: Session, line: Line) -> None:
+    def _pace(self, session: Session, line: SessionBacklog) -> None:
         """Read on, or not: anew only when half of what is under way is done."""
         most = self._hub.config.history.under_way_max
         wanted = bool(line.waiting) or line.under_way >= most or (line.paused and line.under_way * 2 > most)

@@ -20,23 +20,32 @@ from twisted.internet.interfaces import IReactorTime
 
 from relay import errors
 from relay.config import ChannelRule, Config
-from relay.core.clock_watch import ClockWatch
-from relay.core.lane.compiled import spread
+from relay.core.fastpath.extension import spread
 from relay.core.metrics import Metrics
-from relay.core.outbox import DISCONNECT, DROPPABLE, EACH, LOOSE_SHIFT, POLICIES, POLICY_MASK, UNTIL_SHIFT, Flusher
-from relay.core.session import Session, kept_bytes
-from relay.core.wheel import Wheel
-from relay.core.witnesses import Witnesses
-from relay.interfaces import ICalls, IDirectory, IElsewhere, ILocalProvider, IOperators, IRooms, IShared
+from relay.core.observers import MessageObservers
+from relay.core.sessions.outbox import (
+    DISCONNECT,
+    DROPPABLE,
+    EACH,
+    LOOSE_SHIFT,
+    POLICIES,
+    POLICY_MASK,
+    UNTIL_SHIFT,
+    Flusher,
+)
+from relay.core.sessions.session import Session, kept_bytes
+from relay.interfaces import IDirectory, ILocalProvider, IRemoteAdmin, IRemoteNodes, IRooms, ISharedTables, ISignaling
+from relay.util.clock_watch import ClockWatch
+from relay.util.timer_wheel import TimerWheel
 from relay.wire import kinds, names
 from relay.wire.contracts import DISCLOSE, Frame
 from relay.wire.filters import unwrap
 from relay.wire.message import Fields, Message, latest_key, place_of
 
 if TYPE_CHECKING:
-    from relay.core.moves.moves import Moves
-    from relay.core.occurrences import Occurrence
-    from relay.core.realm import IWatch, Realm
+    from relay.core.lifecycle_events import LifecycleEvent
+    from relay.core.realm import IRealmObserver, Realm
+    from relay.core.sessions.migration.manager import MigrationManager
     from relay.hooks import Hooks
 
 NAMES_KNOWN_MAX: Final = 10_000
@@ -115,7 +124,7 @@ class Hub:
     ) -> None:  # fmt: skip
         self.config = config
         self.clock = clock
-        self.wheel = Wheel(clock)
+        self.wheel = TimerWheel(clock)
         self.flusher = flusher
         self.directory = directory
         self.hooks = hooks
@@ -131,7 +140,7 @@ class Hub:
         self.inlets: dict[str, Callable[[Session, Message], None]] = {}
         """By their whole name, which begins with $: who takes pushes to the server; raises ``RelayError``."""
         self.local_unknown: ILocalProvider | None = None
-        self.witnesses = Witnesses(self)
+        self.witnesses = MessageObservers(self)
         self.on_accepted: Accepted | None = None
         """Told of what a session sends, and carries it out …"""
         self.wanted: Callable[[Message], bool] | None = None
@@ -143,16 +152,16 @@ class Hub:
         self.on_sent: tuple[Callable[[Session, Message], None], ...] = ()
         """Told of what goes to one session alone, before it is written: answers, calls, messages of queues."""
         self.on_refused: Callable[[Session, Message, errors.RelayError], None] | None = None
-        self.on_occurrence: Callable[[Occurrence], None] | None = None
-        self.watch: IWatch | None = None
+        self.on_occurrence: Callable[[LifecycleEvent], None] | None = None
+        self.watch: IRealmObserver | None = None
         """Told of what comes and goes in the realms, while clients want to hear of it."""
         self.topics: dict[str, Callable[[Session, bool], None]] = {}
         """The node's own channels, whose names begin with $: who subscribes (True) or not; raises ``Denied``."""
-        self.elsewhere: IElsewhere | None = None
+        self.elsewhere: IRemoteNodes | None = None
         """The other nodes of a cluster; None: there are none."""
-        self.moves: Moves | None = None
+        self.moves: MigrationManager | None = None
         """Sessions that go on at another node, or come from there."""
-        self.shared: IShared | None = None
+        self.shared: ISharedTables | None = None
         """What all of them have."""
         self.features: tuple[str, ...] = ()
         """What every welcome tells of this node, beside what both sides can."""
@@ -160,9 +169,9 @@ class Hub:
         """Some transport here has carried messages apart (``IPeer.apart``)."""
         self.grouped = False
         """There may be groups: each publication goes to them, too."""
-        self.operators: IOperators | None = None
+        self.operators: IRemoteAdmin | None = None
         """Carries out what operators have asked other nodes. The administration puts it here."""
-        self.calls: ICalls | None = None
+        self.calls: ISignaling | None = None
         self.rooms: IRooms | None = None
         self._rules: dict[str, ChannelRule] = {}
 
@@ -179,10 +188,10 @@ class Hub:
     def join(
         self,
         directory: IDirectory,
-        elsewhere: IElsewhere,
-        shared: IShared | None = None,
+        elsewhere: IRemoteNodes,
+        shared: ISharedTables | None = None,
         features: tuple[str, ...] = (),
-        moves: Moves | None = None,
+        moves: MigrationManager | None = None,
     ) -> None:
         """There are other nodes; before the first session begins."""
         self.moves = moves

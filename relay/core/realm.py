@@ -15,7 +15,7 @@ from relay.wire import names
 from relay.wire.names import PatternTable
 
 if TYPE_CHECKING:
-    from relay.core.session import Session
+    from relay.core.sessions.session import Session
     from relay.wire.handshake import SubscribeOptions
     from relay.wire.message import Message
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 ALL: Final = ("",)
 
 
-class Recovering(Protocol):
+class RecoveryState(Protocol):
     """What sends a subscription the events that it missed (``relay.core.channels.recovery``)."""
 
     def offer(self, event: Message, offset: int) -> None:
@@ -33,8 +33,8 @@ class Recovering(Protocol):
         """The subscription ends, or begins anew."""
 
 
-class Selecting(Protocol):
-    """What a subscription takes of the live events (``relay.core.channels.selection``)."""
+class SubscriptionFilter(Protocol):
+    """What a subscription takes of the live events (``relay.core.channels.event_filters``)."""
 
     def takes(self, event: Message, policy: str | None) -> bool:
         """Whether it gets ``event`` now."""
@@ -59,9 +59,9 @@ class Subscription:
         self.options = options
         self.since = since
         self.prefixes: tuple[str, ...] = ALL
-        self.recovery: Recovering | None = None
+        self.recovery: RecoveryState | None = None
         self.behind = 0
-        self.selector: Selecting | None = None
+        self.selector: SubscriptionFilter | None = None
 
 
 class Channel:
@@ -82,7 +82,8 @@ class Channel:
 class Registration:
     """A session's offer to answer. ``pending``: pulls that it has not answered yet. ``current``: for ``weighted``.
     ``since_ms``: for ``first`` and ``last`` among several nodes. ``pending_max``: with so
-    many it gets no further one. ``labels``, ``keys`` (with since when, in ms): as in ``relay.core.routes``."""
+    many it gets no further one. ``labels``, ``keys`` (with since when, in ms): as in
+    ``relay.core.rpc.sticky_routes``."""
 
     __slots__ = ("current", "keys", "labels", "pending", "pending_max", "procedure", "session", "since_ms", "weight")
 
@@ -118,8 +119,8 @@ class Procedure:
         self.cursor = 0
 
 
-class IWatch(Protocol):
-    """What hears of all that comes and goes (``relay.core.wamp_watch``)."""
+class IRealmObserver(Protocol):
+    """What hears of all that comes and goes (``relay.core.wamp.meta_events``)."""
 
     def session(self, session: Session, begins: bool) -> None:
         """A session begins, or ends."""
@@ -149,7 +150,7 @@ class Realm:
         self.channels: dict[str, Channel] = {}
         self.patterns: PatternTable[Channel] = PatternTable()
         self.selective = 0
-        """Subscriptions that do not take every event (``relay.core.channels.selection``)."""
+        """Subscriptions that do not take every event (``relay.core.channels.event_filters``)."""
         self.procedures: dict[str, Procedure] = {}
         self.procedure_patterns: PatternTable[Procedure] = PatternTable()
 

@@ -22,24 +22,24 @@ from twisted.python.failure import Failure
 
 from relay import errors
 from relay.core.channels.channels import Channels
-from relay.core.channels.histories import Histories
-from relay.core.channels.history_requests import Reading
-from relay.core.channels.last_value_requests import Asking
+from relay.core.channels.histories import HistoryManager
+from relay.core.channels.history_requests import HistoryRequestHandler
+from relay.core.channels.last_value_requests import LastValueRequestHandler
 from relay.core.channels.presence import Presence
-from relay.core.channels.recovery import Turns
-from relay.core.frame_order import HISTORY, LAST_VALUES, QUEUE, Behind
+from relay.core.channels.recovery import RecoveryLimiter
+from relay.core.frame_order import HISTORY, LAST_VALUES, QUEUE, FrameSequencer
 from relay.core.hub import FORWARDED, FORWARDED_FLAGS
-from relay.core.procedures import Procedures
+from relay.core.internode.outbound import NOBODY, NOBODY_THERE, answer_with, target_of, targets
 from relay.core.queues.queues import Queues
-from relay.core.remote import NOBODY, NOBODY_THERE, answer_with, target_of, targets
-from relay.wire import kinds, remote
+from relay.core.rpc.procedures import ProcedureRouter
+from relay.wire import internode, kinds
 from relay.wire.handshake import SubscribeOptions, read
+from relay.wire.internode import Target
 from relay.wire.message import Message
-from relay.wire.remote import Target
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
-    from relay.core.session import Session
+    from relay.core.sessions.session import Session
     from relay.interfaces import IPresence
 
 log = Logger()
@@ -56,19 +56,19 @@ class Router:
         self,
         hub: Hub,
         random: Callable[[], float],
-        histories: Callable[[Behind], Histories],
+        histories: Callable[[FrameSequencer], HistoryManager],
         seen: IPresence | None = None,
     ) -> None:
         self._hub = hub
         self.held: dict[Session, deque[Message]] = {}
         """Sessions with a suspended hook, and their frames that wait behind it."""
-        self.behind = Behind(hub, self._goes_to, self.held)
+        self.behind = FrameSequencer(hub, self._goes_to, self.held)
         self.histories = histories(self.behind)
         self.presence = Presence(hub, seen)
-        turns = Turns(hub)
+        turns = RecoveryLimiter(hub)
         self.last_values = self.histories.last_values
         self.channels = Channels(hub, self.presence, self.histories, self.last_values, turns)
-        self.procedures = Procedures(hub, random)
+        self.procedures = ProcedureRouter(hub, random)
         self.queues = Queues(hub, self.channels.send, self.behind)
         self._storing = self.behind.lines
         self.with_token: Callable[[Session, Message, str], None] | None = None
@@ -82,8 +82,8 @@ class Router:
             kinds.CANCEL: self.procedures.cancel,
             kinds.SUBSCRIBE: self._subscribe,
             kinds.UNSUBSCRIBE: self.channels.unsubscribe,
-            kinds.HISTORY: Reading(hub, self.histories, turns).history,
-            kinds.LAST_VALUES: Asking(hub, turns, self.last_values).ask,
+            kinds.HISTORY: HistoryRequestHandler(hub, self.histories, turns).history,
+            kinds.LAST_VALUES: LastValueRequestHandler(hub, turns, self.last_values).ask,
             kinds.PRESENCE: self.presence.ask,
             kinds.REGISTER: self.procedures.register,
             kinds.UNREGISTER: self.procedures.unregister,
@@ -327,7 +327,7 @@ class Router:
                 raise errors.Denied(f"no permission `broadcast` for {message.name}")
             everyone = session.realm.sessions
             reached = hub.deliver(told, everyone, skip)
-            self._answer(session, message, told, Target(remote.ALL), len(everyone), reached)
+            self._answer(session, message, told, Target(internode.ALL), len(everyone), reached)
         else:
             self._push_procedure(session, message, told)
 
@@ -340,7 +340,7 @@ class Router:
         if fields.get(kinds.SESSION, "") in hub.sessions:
             return False
         target = target_of(session, message, "push")
-        if target.what == remote.SESSION:
+        if target.what == internode.SESSION:
             # Whose it is, and so whether this sender may push to it, only its node knows.
             return bool(elsewhere.tell(session.realm.name, target, told, session, answer_with(session, message, 0, 0)))
         if not elsewhere.find(session.realm.name, target):
@@ -370,7 +370,7 @@ class Router:
             own = self.procedures.offer(session.realm, wanted, message)
             node = elsewhere.choose(session.realm.name, wanted, own, message, 0)
             if node:
-                self._answer(session, message, told, Target(remote.PROCEDURE, wanted, node=node), 0, 0)
+                self._answer(session, message, told, Target(internode.PROCEDURE, wanted, node=node), 0, 0)
                 return
         local, registration = self.procedures.find(session.realm, wanted, message)
         reached = 1

@@ -18,8 +18,8 @@ from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
-    from relay.core.session import Session
-    from relay.core.wheel import Call
+    from relay.core.sessions.session import Session
+    from relay.util.timer_wheel import TimerCall
 
 NAME: Final = "$SYS"
 EVERY_S: Final = 10.0
@@ -43,7 +43,7 @@ class SystemTopics:
         self._version = version
         self._started_s = hub.clock.seconds()
         self._sessions: dict[Session, None] = {}
-        self._timer: Call | None = None
+        self._timer: TimerCall | None = None
         self._before: dict[str, int] = {}
         self._loads: dict[tuple[str, str], float] = {}
         self._most = 0

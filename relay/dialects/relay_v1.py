@@ -20,15 +20,7 @@ from typing import Final
 from relay.errors import FrameTooLarge, RemoteProtocolError
 from relay.wire.binary import FRAME_BYTES_MAX_AT_FIRST, BinaryDecoder, decode_frame, encode_frame, encode_stream
 from relay.wire.binary import encode_websocket as encode_websocket_binary
-from relay.wire.contracts import (
-    BINARY_MESSAGE,
-    BINARY_STREAM,
-    JSON_LINE,
-    JSON_MESSAGE,
-    WS_BINARY,
-    WS_JSON,
-    Encoder,
-)
+from relay.wire.contracts import BINARY_MESSAGE, BINARY_STREAM, JSON_LINE, JSON_MESSAGE, WS_BINARY, WS_JSON, Encoder
 from relay.wire.message import Message
 from relay.wire.text import LineDecoder, decode_json, encode_json, encode_line
 from relay.wire.websocket import TEXT, server_frame

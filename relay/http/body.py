@@ -8,9 +8,9 @@ from typing import Final, Protocol
 
 from twisted.internet.defer import Deferred
 
-from relay.http.framing import BadFraming, Chunked, Framing, Sized
+from relay.http.framing import BadFraming, ChunkedFraming, ContentLengthFraming, Framing
 from relay.http.head import CHUNKED
-from relay.http.message import Refused
+from relay.http.message import HttpError
 
 HELD_BYTES_MAX: Final = 65_536
 """The connection reads no further while more than this waits to be taken."""
@@ -18,7 +18,7 @@ HELD_BYTES_MAX: Final = 65_536
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
-class Sender(Protocol):
+class BodySource(Protocol):
     """The connection that a body comes from."""
 
     def write(self, data: bytes) -> object:
@@ -28,7 +28,7 @@ class Sender(Protocol):
         """Something was taken: read on, if that had stopped."""
 
 
-class Body:
+class RequestBody:
     """``whole``: all of it has come; ``held``: bytes that wait to be taken; ``failure``: why the rest does not come;
     ``expected``: the client sends nothing until it is told to continue."""
 
@@ -37,15 +37,15 @@ class Body:
         "whole",
     )  # fmt: skip
 
-    def __init__(self, length: int, bytes_max: int, expected: bool, connection: Sender) -> None:
-        self._framing: Framing = Chunked() if length == CHUNKED else Sized(length)
+    def __init__(self, length: int, bytes_max: int, expected: bool, connection: BodySource) -> None:
+        self._framing: Framing = ChunkedFraming() if length == CHUNKED else ContentLengthFraming(length)
         self._bytes_max = bytes_max
         self._connection = connection
         self.expected = expected
         self._pieces: list[bytes] = []
         self._total = 0
         self._waiting: Deferred[None] | None = None
-        self.failure: Refused | None = None
+        self.failure: HttpError | None = None
         self.held = 0
         self.whole = False
         if length > bytes_max:
@@ -58,7 +58,7 @@ class Body:
         try:
             piece, rest = self._framing.take(data)
         except BadFraming as error:
-            self.failure = Refused(HTTPStatus.BAD_REQUEST, f"the body cannot be read: {error}")
+            self.failure = HttpError(HTTPStatus.BAD_REQUEST, f"the body cannot be read: {error}")
             return b""
         if piece:
             self._pieces.append(piece)
@@ -81,7 +81,7 @@ class Body:
         self.held = 0
         return data
 
-    def fail(self, failure: Refused) -> None:
+    def fail(self, failure: HttpError) -> None:
         """No more will come."""
         self.failure = failure
         self.wake()
@@ -102,14 +102,14 @@ class Body:
         return self._pieces.pop()
 
     async def read(self) -> bytes:
-        """All of it. Raises ``Refused``."""
+        """All of it. Raises ``HttpError``."""
         found = self.at_once()
         if found is not None:
             return found
         return b"".join([piece async for piece in self.pieces()])
 
     async def pieces(self) -> AsyncGenerator[bytes, None]:
-        """What came, as it comes. Raises ``Refused``."""
+        """What came, as it comes. Raises ``HttpError``."""
         while True:
             if self.failure is not None:
                 raise self.failure
@@ -134,6 +134,6 @@ class Body:
     def _too_large(self) -> None:
         self._pieces.clear()
         self.held = 0
-        self.failure = Refused(
+        self.failure = HttpError(
             HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"the body is larger than {self._bytes_max} bytes, the limit here"
         )

@@ -24,13 +24,13 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.core.wheel import Timed, Wheel
-from relay.http.body import HELD_BYTES_MAX, Body
-from relay.http.exchange import Exchange
-from relay.http.head import Head, read
-from relay.http.message import Client, Known, Refused, Tunnel
-from relay.http.sending import Outlet, head_of
-from relay.http.site import Finder, plain
+from relay.http.body import HELD_BYTES_MAX, RequestBody
+from relay.http.exchange import HttpExchange
+from relay.http.head import ParsedHead, read
+from relay.http.message import HeadCache, HttpError, HttpPeer, Tunnel
+from relay.http.response_writer import ResponseWriter, head_of
+from relay.http.site import RouteFinder, plain
+from relay.util.timer_wheel import TimerEntry, TimerWheel
 
 log = Logger(namespace="relay.protocols.http")
 
@@ -43,20 +43,20 @@ LINGER_BYTES_MAX: Final = 1_048_576
 """What is read and forgotten of a client that was refused; one that goes on sending is cut off."""
 
 
-class Options(msgspec.Struct, frozen=True):
+class HttpOptions(msgspec.Struct, frozen=True):
     """For all connections of a listener. ``idle_s``: for a client that sends no request, or takes nothing."""
 
     head_bytes_max: int = 16_384
     idle_s: float = 30.0
 
 
-class Serving(Protocol):
-    """What serves one request, as ``Exchange`` does."""
+class RequestProcessor(Protocol):
+    """What serves one request, as ``HttpExchange`` does."""
 
-    body: Body | None
+    body: RequestBody | None
 
     def start(self) -> None:
-        """Begin; ``Connection.finished`` or ``hand_over`` is the end."""
+        """Begin; ``HttpConnection.finished`` or ``hand_over`` is the end."""
 
     def lost(self) -> None:
         """The client is gone."""
@@ -85,16 +85,16 @@ class HttpFactory:
 
     def __init__(
         self,
-        site: Finder,
+        site: RouteFinder,
         clock: IReactorTime,
-        wheel: Wheel,
-        options: Options | None = None,
+        wheel: TimerWheel,
+        options: HttpOptions | None = None,
         refused: Callable[[], None] | None = None,
     ) -> None:
         self.site = site
         self.clock = clock
         self.wheel = wheel
-        self.options = options or Options()
+        self.options = options or HttpOptions()
         self.refused = refused or _nothing
         self.closing = False
         """Every answer from now on is the last of its connection."""
@@ -103,19 +103,19 @@ class HttpFactory:
         """Call ``function`` in another turn of the reactor."""
         self.clock.callLater(0, function)
 
-    def connection(self, client: Client, lost: Callable[[], None]) -> Connection:
+    def connection(self, client: HttpPeer, lost: Callable[[], None]) -> HttpConnection:
         """The protocol of one connection; ``lost()`` is called at its end."""
-        return Connection(self, client, lost)
+        return HttpConnection(self, client, lost)
 
-    def exchange(self, connection: Connection, head: Head) -> Serving:
+    def exchange(self, connection: HttpConnection, head: ParsedHead) -> RequestProcessor:
         """What serves the request ``head``."""
-        return Exchange(connection, head)
+        return HttpExchange(connection, head)
 
     # --- IProtocolFactory -------------------------------------------------------------------------------------------
 
     def buildProtocol(self, addr: IAddress | None) -> IProtocol:
         """The protocol of a connection from ``addr``."""
-        return self.connection(Client(addr, getattr(addr, "host", "")), _nothing)
+        return self.connection(HttpPeer(addr, getattr(addr, "host", "")), _nothing)
 
     def doStart(self) -> None:
         """A port listens."""
@@ -125,7 +125,7 @@ class HttpFactory:
 
 
 @implementer(IProtocol)
-class Connection(Timed):
+class HttpConnection(TimerEntry):
     """See the module. Its one deadline is set by ``watch``, for whatever is waited for; ``exchange`` is under way."""
 
     __slots__ = (
@@ -133,20 +133,20 @@ class Connection(Timed):
         "factory", "known", "outlet", "reading", "write",
     )  # fmt: skip
 
-    def __init__(self, factory: HttpFactory, client: Client, lost: Callable[[], None]) -> None:
+    def __init__(self, factory: HttpFactory, client: HttpPeer, lost: Callable[[], None]) -> None:
         super().__init__()
         self.factory = factory
         self.client = client
-        self.exchange: Serving | None = None
-        self.known: Known | None = None
+        self.exchange: RequestProcessor | None = None
+        self.known: HeadCache | None = None
         """Of the last request."""
         self.reading = True
         self.write: Callable[[bytes], object] = _nowhere
-        self.outlet = Outlet(factory.later, self._turned)
+        self.outlet = ResponseWriter(factory.later, self._turned)
         self._lost = lost
         self._transport: Any = None  # Any: whatever transport carries it
         self._data = b""
-        self._skipped: Body | None = None
+        self._skipped: RequestBody | None = None
         self._running = False
         self._ending = False
         self._forgotten = 0
@@ -247,13 +247,13 @@ class Connection(Timed):
                 self._data = data
                 if len(data) > limit:
                     status = HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE
-                    raise Refused(status, f"the request head is larger than {limit} bytes (http.request_bytes_max)")
+                    raise HttpError(status, f"the request head is larger than {limit} bytes (http.request_bytes_max)")
                 if b"\n\n" in data or b"\n\r\n" in data:
-                    raise Refused(HTTPStatus.BAD_REQUEST, "the lines of a request end with CR LF")
+                    raise HttpError(HTTPStatus.BAD_REQUEST, "the lines of a request end with CR LF")
                 return False
             end += len(HEAD_END)
             head = read(data[:end])
-        except Refused as refused:
+        except HttpError as refused:
             self._refuse(refused)
             return False
         exchange = self.exchange = self.factory.exchange(self, head)
@@ -264,7 +264,7 @@ class Connection(Timed):
         exchange.start()
         return True
 
-    def _skip(self, body: Body, data: bytes) -> bytes:
+    def _skip(self, body: RequestBody, data: bytes) -> bytes:
         """Read over the rest of a body that was answered without it."""
         data = body.skip(data)
         if body.failure is not None:
@@ -273,7 +273,7 @@ class Connection(Timed):
             self._skipped = None
         return data
 
-    def _refuse(self, refused: Refused) -> None:
+    def _refuse(self, refused: HttpError) -> None:
         """Answer what is no request, and hear nothing more."""
         self.factory.refused()
         response = plain(refused)

@@ -14,28 +14,28 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from relay.core.coroutines import run
-from relay.http.body import Body
-from relay.http.message import TAKEN_OVER, Known, Refused, Request, Response
-from relay.http.sending import PIECE_BYTES_MAX, abandon, chunk, head_of, in_pieces, without_body
+from relay.http.body import RequestBody
+from relay.http.message import TAKEN_OVER, HeadCache, HttpError, Request, Response
+from relay.http.response_writer import PIECE_BYTES_MAX, abandon, chunk, head_of, in_pieces, without_body
+from relay.util.coroutines import run
 
 if TYPE_CHECKING:
-    from relay.http.connection import Connection
-    from relay.http.head import Head
+    from relay.http.connection import HttpConnection
+    from relay.http.head import ParsedHead
 
 log = Logger(namespace="relay.protocols.http")
 
-FAILED: Final = Refused(HTTPStatus.INTERNAL_SERVER_ERROR, "the node failed to answer; its log has the error")
-LATE: Final = Refused(HTTPStatus.SERVICE_UNAVAILABLE, "the answer took too long")
-SLOW: Final = Refused(HTTPStatus.REQUEST_TIMEOUT, "the body took too long")
+FAILED: Final = HttpError(HTTPStatus.INTERNAL_SERVER_ERROR, "the node failed to answer; its log has the error")
+LATE: Final = HttpError(HTTPStatus.SERVICE_UNAVAILABLE, "the answer took too long")
+SLOW: Final = HttpError(HTTPStatus.REQUEST_TIMEOUT, "the body took too long")
 
 
-class Exchange:
+class HttpExchange:
     """``body`` is None without one; ``answering``: the head of the answer is written."""
 
     __slots__ = ("_beat", "_connection", "_head", "_late", "_request", "_route", "_work", "answering", "body")
 
-    def __init__(self, connection: Connection, head: Head) -> None:
+    def __init__(self, connection: HttpConnection, head: ParsedHead) -> None:
         self._connection = connection
         self._head = head
         self._work: Deferred[Any] | None = None  # Any: of the response, then of nothing
@@ -44,12 +44,12 @@ class Exchange:
         self.answering = False
         known, options = connection.known, connection.factory.options
         if known is None or known.headers is not head.headers or known.options is not options:
-            known = connection.known = Known(head.headers, options)
+            known = connection.known = HeadCache(head.headers, options)
         request = self._request = Request(head, connection.client, known)
         route = self._route = connection.factory.site.find(request)
         self.body = None
         if head.length:
-            self.body = request.body = Body(head.length, route.limits.body_bytes_max, head.expects, connection)
+            self.body = request.body = RequestBody(head.length, route.limits.body_bytes_max, head.expects, connection)
 
     def start(self) -> None:
         """Run the function."""
@@ -123,12 +123,12 @@ class Exchange:
         error = failure.value
         if self._late:
             error = LATE
-        elif not isinstance(error, Refused):
+        elif not isinstance(error, HttpError):
             log.failure("the answer to {method} {path!r}", failure, method=self._head.method, path=self._head.path)
             error = FAILED
         self._refuse(error)
 
-    def _refuse(self, refused: Refused) -> None:
+    def _refuse(self, refused: HttpError) -> None:
         self._answer(self._route.refusal(refused))
 
     def _answer(self, response: Response) -> None:

@@ -31,7 +31,7 @@ class Framing(Protocol):
         """What ``data`` has of the body, and what comes after the body. Raises ``BadFraming``."""
 
 
-class Sized:
+class ContentLengthFraming:
     """A body of ``left`` bytes."""
 
     __slots__ = ("done", "left")
@@ -52,7 +52,7 @@ class Sized:
         return (data, b"") if size == left else (data[:left], data[left:])
 
 
-class Chunked:
+class ChunkedFraming:
     """A body in chunks. Extensions and trailers are read over: a trailer must not pass for a header."""
 
     __slots__ = ("_kept", "_left", "_other", "_state", "done")

@@ -23,7 +23,7 @@ from typing import Final
 import msgspec
 from httptools import HttpParserError, HttpParserInvalidMethodError, HttpParserUpgrade, HttpRequestParser
 
-from relay.http.message import Headers, Refused
+from relay.http.message import Headers, HttpError
 
 CHUNKED: Final = -1
 """The ``length`` of a body in chunks."""
@@ -36,7 +36,7 @@ REMEMBERED_BYTES_MAX: Final = 1024
 _SPECIAL: Final = frozenset((b"host", b"content-length", b"transfer-encoding", b"connection", b"expect"))
 
 
-class Head(msgspec.Struct):
+class ParsedHead(msgspec.Struct):
     """A request head, which several requests may share. ``keep``: the connection may be used again; ``expects``: the
     client waits for "100 Continue"."""
 
@@ -71,12 +71,12 @@ class _Collector:
         self.complete += 1
 
 
-def read(data: bytes) -> Head:
-    """The head ``data``, from the method to the first empty line. Raises ``Refused``."""
+def read(data: bytes) -> ParsedHead:
+    """The head ``data``, from the method to the first empty line. Raises ``HttpError``."""
     return _remembered(data) if len(data) <= REMEMBERED_BYTES_MAX else _read(data)
 
 
-def _read(data: bytes) -> Head:
+def _read(data: bytes) -> ParsedHead:
     found = _Collector()
     parser = HttpRequestParser(found)
     try:
@@ -84,12 +84,12 @@ def _read(data: bytes) -> Head:
     except HttpParserUpgrade:
         pass  # the head is complete; what it upgrades to is ours to decide
     except HttpParserInvalidMethodError:
-        raise Refused(HTTPStatus.NOT_IMPLEMENTED, "unknown request method") from None
+        raise HttpError(HTTPStatus.NOT_IMPLEMENTED, "unknown request method") from None
     except HttpParserError as error:
         raise _bad(f"the request head cannot be read: {error}") from None
     version = parser.get_http_version()
     if version not in ("1.1", "1.0"):
-        raise Refused(HTTPStatus.HTTP_VERSION_NOT_SUPPORTED, "this server speaks HTTP/1.1 and HTTP/1.0 only")
+        raise HttpError(HTTPStatus.HTTP_VERSION_NOT_SUPPORTED, "this server speaks HTTP/1.1 and HTTP/1.0 only")
     if found.complete != 1:
         raise _bad("the request head cannot be read")
     old = version == "1.0"
@@ -109,12 +109,12 @@ def _read(data: bytes) -> Head:
         elif name == b"transfer-encoding":
             codings += 1
             if value.lower() != b"chunked" or codings > 1:
-                raise Refused(HTTPStatus.NOT_IMPLEMENTED, "this server supports no Transfer-Encoding but chunked")
+                raise HttpError(HTTPStatus.NOT_IMPLEMENTED, "this server supports no Transfer-Encoding but chunked")
         elif name == b"connection":
             options = [each.strip(b" \t") for each in value.lower().split(b",")]
             keep = b"close" not in options and (keep or b"keep-alive" in options)
         elif value.lower() != b"100-continue":
-            raise Refused(HTTPStatus.EXPECTATION_FAILED, "this server supports no Expect but 100-continue")
+            raise HttpError(HTTPStatus.EXPECTATION_FAILED, "this server supports no Expect but 100-continue")
         else:
             expects = not old
     if hosts != 1 and not (old and hosts == 0):
@@ -131,7 +131,7 @@ def _read(data: bytes) -> Head:
         raise _bad("the request's target has a fragment (#)")
     text = target.decode("latin-1")
     path, _, query = text.partition("?")
-    return Head(method, text, path, query, found.headers, length, old, keep, expects and length != 0)
+    return ParsedHead(method, text, path, query, found.headers, length, old, keep, expects and length != 0)
 
 
 _remembered: Final = lru_cache(maxsize=256)(_read)
@@ -157,5 +157,5 @@ def _other_form(method: str, target: bytes, headers: Headers) -> bytes:
     return match[2] if match[2].startswith(b"/") else b"/" + match[2]
 
 
-def _bad(sentence: str) -> Refused:
-    return Refused(HTTPStatus.BAD_REQUEST, sentence)
+def _bad(sentence: str) -> HttpError:
+    return HttpError(HTTPStatus.BAD_REQUEST, sentence)

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 from twisted.internet.interfaces import IAddress
 
-from relay.core import locality
+from relay.http import client_address
 
 if TYPE_CHECKING:
-    from relay.http.body import Body
-    from relay.http.head import Head
+    from relay.http.body import RequestBody
+    from relay.http.head import ParsedHead
     from relay.http.site import Route
 
 T = TypeVar("T")
@@ -29,7 +29,7 @@ TAKEN_OVER: Final = 0
 """The status of a response with a ``tunnel`` that writes the answer itself."""
 
 
-class Limits(msgspec.Struct, frozen=True):
+class RouteLimits(msgspec.Struct, frozen=True):
     """Limits of one path. ``body_s`` is for the whole body; None: as long as bytes keep coming. ``answer_s`` is from
     the end of the request to the head of the answer; None: as long as it takes."""
 
@@ -38,7 +38,7 @@ class Limits(msgspec.Struct, frozen=True):
     answer_s: float | None = 30.0
 
 
-class Client(msgspec.Struct, frozen=True):
+class HttpPeer(msgspec.Struct, frozen=True):
     """Who is on the other side of a connection. ``host`` is '' for a Unix socket; ``certificate`` is the common name of
     a client certificate that was checked."""
 
@@ -48,12 +48,12 @@ class Client(msgspec.Struct, frozen=True):
     listener: str = ""
     certificate: str = ""
 
-    def caller(self, headers: Headers) -> locality.Client:
+    def caller(self, headers: Headers) -> client_address.ClientAddress:
         """Who sends a request with ``headers`` over this connection."""
-        return locality.Client(self.host, locality.on_this_machine(self.host, headers))
+        return client_address.ClientAddress(self.host, client_address.on_this_machine(self.host, headers))
 
 
-class Refused(Exception):
+class HttpError(Exception):
     """A request is answered with an error: an HTTP status and a sentence for the person who sent it."""
 
     def __init__(self, status: int, sentence: str, headers: Headers | None = None) -> None:
@@ -83,7 +83,7 @@ class Response(msgspec.Struct):
     tunnel: Tunnel | None = None
 
 
-class Known:
+class HeadCache:
     """What is found out once for all requests of a connection that have the same head, with these ``headers``, as long
     as ``options`` are the listener's. ``who``: for what finds out who asks, with the state by which it did."""
 
@@ -92,7 +92,7 @@ class Known:
     def __init__(self, headers: Headers, options: object) -> None:
         self.headers = headers
         self.options = options
-        self.caller: locality.Client | None = None
+        self.caller: client_address.ClientAddress | None = None
         self.media_type: bytes | None = None
         self.route: Route | None = None
         self.rest = ""
@@ -108,8 +108,8 @@ class Request:
 
     __slots__ = ("body", "client", "headers", "known", "method", "path", "query", "rest", "target")
 
-    def __init__(self, head: Head, client: Client, known: Known) -> None:
-        self.body: Body | None = None
+    def __init__(self, head: ParsedHead, client: HttpPeer, known: HeadCache) -> None:
+        self.body: RequestBody | None = None
         self.method = head.method
         self.target = head.target
         self.path = head.path
@@ -120,7 +120,7 @@ class Request:
         self.known = known
 
     @property
-    def caller(self) -> locality.Client:
+    def caller(self) -> client_address.ClientAddress:
         """Who asks: an address, also behind proxies that are trusted, and whether that is on this machine."""
         known = self.known
         if known.caller is None:
@@ -154,19 +154,19 @@ class Request:
         return b"" if self.body is None else self.body.at_once()
 
     async def read(self) -> bytes:
-        """The whole body. Raises ``Refused`` when it is too large, cannot be read or takes too long."""
+        """The whole body. Raises ``HttpError`` when it is too large, cannot be read or takes too long."""
         body = self.body
         return b"" if body is None else await body.read()
 
     async def value(self, kind: type[T]) -> T:
-        """The body, as JSON. Raises ``Refused`` with the place of the mistake."""
+        """The body, as JSON. Raises ``HttpError`` with the place of the mistake."""
         data = await self.read()
         try:
             return msgspec.json.decode(data, type=kind)
         except msgspec.ValidationError as error:
-            raise Refused(HTTPStatus.UNPROCESSABLE_ENTITY, str(error)) from None
+            raise HttpError(HTTPStatus.UNPROCESSABLE_ENTITY, str(error)) from None
         except msgspec.DecodeError as error:
-            raise Refused(HTTPStatus.BAD_REQUEST, f"the body is not JSON: {error}") from None
+            raise HttpError(HTTPStatus.BAD_REQUEST, f"the body is not JSON: {error}") from None
 
 
 async def _nothing() -> AsyncGenerator[bytes, None]:

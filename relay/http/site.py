@@ -14,25 +14,25 @@ from urllib.parse import unquote_to_bytes
 
 import msgspec
 
-from relay.http.message import TEXT, Handler, Limits, Refused, Request, Response
+from relay.http.message import TEXT, Handler, HttpError, Request, Response, RouteLimits
 
 
-def plain(refused: Refused) -> Response:
+def plain(refused: HttpError) -> Response:
     """An error as a line of text."""
     return Response(refused.sentence.encode() + b"\n", refused.status, [TEXT, *refused.headers])
 
 
 class Route(msgspec.Struct, frozen=True):
-    """One function and where it answers; ``method`` '' for all. ``refusal`` makes the answer of a ``Refused``."""
+    """One function and where it answers; ``method`` '' for all. ``refusal`` makes the answer of a ``HttpError``."""
 
     method: str
     path: str
     handler: Handler
-    limits: Limits = Limits()
-    refusal: Callable[[Refused], Response] = plain
+    limits: RouteLimits = RouteLimits()
+    refusal: Callable[[HttpError], Response] = plain
 
 
-class Finder(Protocol):
+class RouteFinder(Protocol):
     """What a connection asks for routes: a ``Site``, or something in front of it."""
 
     def find(self, request: Request) -> Route:
@@ -93,7 +93,7 @@ class Site:
 def refusing(status: int, sentence: str) -> Route:
     """A route that refuses every request."""
     async def refuse(request: Request) -> Response:
-        raise Refused(status, sentence)
+        raise HttpError(status, sentence)
 
     return Route("", "", refuse)
 
@@ -112,7 +112,7 @@ def _other_method(methods: Methods) -> Route:
     async def answer(request: Request) -> Response:
         if request.method == "OPTIONS":
             return Response(status=HTTPStatus.NO_CONTENT, headers=allow)
-        raise Refused(HTTPStatus.METHOD_NOT_ALLOWED, f"this path accepts {allow[0][1].decode()} only", allow)
+        raise HttpError(HTTPStatus.METHOD_NOT_ALLOWED, f"this path accepts {allow[0][1].decode()} only", allow)
 
     refusal = next((each.refusal for each in methods.values()), plain)
     return Route("", "", answer, refusal=refusal)

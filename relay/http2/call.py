@@ -17,13 +17,13 @@ from h2.errors import ErrorCodes
 from twisted.internet.error import ConnectionDone, ConnectionLost
 from twisted.python.failure import Failure
 
-from relay.core.wheel import Timed
 from relay.http2 import status
 from relay.http2.status import Trailers, trailers
+from relay.util.timer_wheel import TimerEntry
 
 if TYPE_CHECKING:
     from relay.http.message import Request
-    from relay.http2.connection import Connection
+    from relay.http2.connection import Http2Connection
 
 HEAD: Final = [(b":status", b"200"), (b"content-type", b"application/grpc")]
 BUFFER_BYTES: Final = 65_536
@@ -37,11 +37,13 @@ def timeout_s(text: bytes) -> float:
     """The header ``grpc-timeout`` in seconds. Raises ``status.Ended``."""
     match = _TIMEOUT.fullmatch(text)
     if match is None:
-        raise status.Ended(status.INVALID_ARGUMENT, "grpc-timeout is up to eight digits and one of H, M, S, m, u, n")
+        raise status.GrpcError(
+            status.INVALID_ARGUMENT, "grpc-timeout is up to eight digits and one of H, M, S, m, u, n"
+        )
     return int(match[1]) * _UNITS[match[2]]
 
 
-class Call(Timed):
+class GrpcCall(TimerEntry):
     """See the module. Its deadline is the client's, or that of a receiver that waits for the request."""
 
     __slots__ = (
@@ -49,7 +51,7 @@ class Call(Timed):
         "lasting", "moved", "number", "over", "receiver", "request", "timeout_s", "unread", "waiting",
     )  # fmt: skip
 
-    def __init__(self, connection: Connection, number: int, request: Request) -> None:
+    def __init__(self, connection: Http2Connection, number: int, request: Request) -> None:
         super().__init__()
         self._connection = connection
         self.number = number

@@ -25,13 +25,13 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.core.wheel import Timed, Wheel
-from relay.http.head import Head
-from relay.http.message import Client, Headers, Known, Request
+from relay.http.head import ParsedHead
+from relay.http.message import HeadCache, Headers, HttpPeer, Request
 from relay.http2 import status
-from relay.http2.call import Call, timeout_s
-from relay.http2.flow import Flow
-from relay.http2.machine import WINDOW_BYTES, Lengths, Options, machine
+from relay.http2.call import GrpcCall, timeout_s
+from relay.http2.flow_control import SendScheduler
+from relay.http2.h2_tuning import WINDOW_BYTES, FrameSizeGuard, Http2Options, machine
+from relay.util.timer_wheel import TimerEntry, TimerWheel
 
 log = Logger(namespace="relay.protocols.http2")
 
@@ -45,12 +45,12 @@ BODIES_BYTES_MAX: Final = 8_388_608
 """Of the requests on a connection that are under way, beyond the first window of each. They are kept until they are
 whole, before anybody knows who asks: without this a client could have each of its calls keep the largest of them."""
 
-Answering = Callable[[Call], Any]
+Answering = Callable[[GrpcCall], Any]
 """The receiver of a call (an ``IProtocol``). Raises ``status.Ended``. Any: zope interfaces are not mypy's."""
 
 
 @implementer(IProtocol)
-class Connection(Timed):
+class Http2Connection(TimerEntry):
     """See the module. ``answering`` gives what answers a call, ``lost()`` is called at the end."""
 
     __slots__ = (
@@ -59,7 +59,7 @@ class Connection(Timed):
     )  # fmt: skip
 
     def __init__(
-        self, answering: Answering, client: Client, options: Options, wheel: Wheel, lost: Callable[[], None]
+        self, answering: Answering, client: HttpPeer, options: Http2Options, wheel: TimerWheel, lost: Callable[[], None]
     ) -> None:
         super().__init__()
         self._answering = answering
@@ -68,27 +68,27 @@ class Connection(Timed):
         self._lost = lost
         self.wheel = wheel
         self._transport: Any = None  # Any: whatever transport carries it
-        self._calls: dict[int, Call] = {}
+        self._calls: dict[int, GrpcCall] = {}
         self._unread = 0
-        self._bodies: dict[Call, int] = {}
+        self._bodies: dict[GrpcCall, int] = {}
         """What was let in of each request beyond its first window, the oldest first."""
         self._freed = False
         self._busy = self._closing = self._leaving = False
         self._idle_looks = 0
-        self._known: Known | None = None
-        self._lengths = Lengths()
+        self._known: HeadCache | None = None
+        self._lengths = FrameSizeGuard()
         self._h2 = machine(options)
-        self._flow = Flow(self._h2, self._over, self._flush)
+        self._flow = SendScheduler(self._h2, self._over, self._flush)
 
     # --- for calls ------------------------------------------------------------------------------------------------
 
-    def pump(self, call: Call) -> None:
+    def pump(self, call: GrpcCall) -> None:
         """Send what the client takes of ``call``, and its end when that was all."""
         if not self._closing:
             self._flow.send(call)
             self._flush()
 
-    def read(self, call: Call) -> None:
+    def read(self, call: GrpcCall) -> None:
         """What came for ``call`` was taken: the client may send as much again, when there is room for that."""
         taken = call.unread
         if taken <= WINDOW_BYTES // 2 or call.ended or call.over or self._closing:
@@ -98,7 +98,7 @@ class Connection(Timed):
             self._h2.increment_flow_control_window(taken, call.number)
             self._flush()
 
-    def reset(self, call: Call, code: int) -> None:
+    def reset(self, call: GrpcCall, code: int) -> None:
         """End ``call`` at once."""
         if not self._closing:
             self._h2.reset_stream(call.number, code)
@@ -121,14 +121,14 @@ class Connection(Timed):
 
     # --- inside ---------------------------------------------------------------------------------------------------
 
-    def _over(self, call: Call) -> None:
+    def _over(self, call: GrpcCall) -> None:
         """Everything is said; a client that is still sending need not go on."""
         if not call.ended:
             self._h2.reset_stream(call.number, ErrorCodes.NO_ERROR)
         self._forget(call)
         call.lost(clean=True)
 
-    def _forget(self, call: Call) -> None:
+    def _forget(self, call: GrpcCall) -> None:
         self._calls.pop(call.number, None)
         self._flow.waiting.pop(call, None)
         self._freed |= self._bodies.pop(call, None) is not None
@@ -187,7 +187,7 @@ class Connection(Timed):
             return
         request = _request(event.headers, self._client, self._known)
         self._known = request.known
-        call = Call(self, event.stream_id, request)
+        call = GrpcCall(self, event.stream_id, request)
         self._calls[call.number] = call
         if not (request.get(b"content-type") or b"").startswith(GRPC) or request.method != "POST":
             _say_where(self._h2, call.number)
@@ -198,7 +198,7 @@ class Connection(Timed):
             if timeout is not None:
                 call.timeout_s = timeout_s(timeout)
             receiver = self._answering(call)
-        except status.Ended as error:
+        except status.GrpcError as error:
             call.finish(error.code, error.sentence, error.trailers)
             return
         call.receiver = receiver
@@ -335,7 +335,7 @@ def _say_where(engine: H2Connection, number: int) -> None:
     engine.send_data(number, sentence, end_stream=True)
 
 
-def _request(headers: Headers, client: Client, known: Known | None) -> Request:
+def _request(headers: Headers, client: HttpPeer, known: HeadCache | None) -> Request:
     """As HTTP/1.1 has it: ``:authority`` is the host. ``known``: of the request before."""
     method = path = authority = b""
     found: Headers = []
@@ -354,15 +354,15 @@ def _request(headers: Headers, client: Client, known: Known | None) -> Request:
     # What is left of the client's deadline is another text each time, and tells nothing of who it is.
     lasting = [each for each in found if each[0] != TIMEOUT]
     if known is None or known.headers != lasting:
-        known = Known(lasting, None)
-    return Request(Head(method.decode("latin-1"), text, text, "", found, 0, False, True, False), client, known)
+        known = HeadCache(lasting, None)
+    return Request(ParsedHead(method.decode("latin-1"), text, text, "", found, 0, False, True, False), client, known)
 
 
 def _nothing() -> None:
     """Nobody counts."""
 
 
-def _has_room(bodies: dict[Call, int], call: Call, size: int) -> bool:
+def _has_room(bodies: dict[GrpcCall, int], call: GrpcCall, size: int) -> bool:
     """Whether ``size`` more bytes of a request may come. The oldest one goes on in any case, so the others will."""
     before = bodies.setdefault(call, 0)
     if next(iter(bodies)) is not call and sum(bodies.values()) + size > BODIES_BYTES_MAX:

@@ -1,9 +1,9 @@
 """What answers the calls of one method, as the method's kind has it; a function knows messages, and nothing of streams.
 
 ============  ========================================================================================================
-``Unary``     one message, one answer: ``await function(request, message)``
-``Many``      one message, many answers: an async generator, asked for more only while the client takes them
-``Each``      an answer for each message, ``function(request, message)`` at once; all come within ``BODY_S``
+``UnaryMethod``     one message, one answer: ``await function(request, message)``
+``ServerStreamingMethod``  one message, many answers: an async generator that the client's reading paces
+``BidiStreamingMethod``    ``function(request, message)`` answers each message at once; all come within ``BODY_S``
 ============  ========================================================================================================
 
 Functions raise ``status.Ended`` for what is wrong.
@@ -21,11 +21,11 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.core.coroutines import run
 from relay.errors import FrameTooLarge, RemoteProtocolError
-from relay.http.message import Refused, Request
+from relay.http.message import HttpError, Request
 from relay.http2 import status
-from relay.http2.call import Call
+from relay.http2.call import GrpcCall
+from relay.util.coroutines import run
 from relay.wire.grpc_lengths import framed, taken
 
 log = Logger(namespace="relay.protocols.http2")
@@ -39,12 +39,12 @@ Answers = Callable[[Request, bytes], AsyncGenerator[bytes, None]]
 
 
 @implementer(IProtocol)
-class Receiver:
+class MessageReceiver:
     """Collects messages of at most ``bytes_max`` bytes, and hands them to ``message``."""
 
     __slots__ = ("_bytes_max", "_held", "call")
 
-    def __init__(self, call: Call, bytes_max: int) -> None:
+    def __init__(self, call: GrpcCall, bytes_max: int) -> None:
         self.call = call
         self._bytes_max = bytes_max
         self._held = bytearray()
@@ -58,9 +58,9 @@ class Receiver:
         error = failure.value
         if self.call.over or self.call.ending is not None:
             return  # so it was cancelled
-        if isinstance(error, Refused):
+        if isinstance(error, HttpError):
             self.call.finish(status.OF_HTTP.get(error.status, status.UNKNOWN), error.sentence)
-        elif isinstance(error, status.Ended):
+        elif isinstance(error, status.GrpcError):
             self.call.finish(error.code, error.sentence, error.trailers)
         else:
             log.failure("the answer to {path!r}", failure, path=self.call.request.path)
@@ -95,12 +95,12 @@ class Receiver:
         """Nobody waits for an answer."""
 
 
-class Unary(Receiver):
+class UnaryMethod(MessageReceiver):
     """See the module."""
 
     __slots__ = ("_function", "_message", "_work")
 
-    def __init__(self, function: Answer, call: Call, bytes_max: int) -> None:
+    def __init__(self, function: Answer, call: GrpcCall, bytes_max: int) -> None:
         super().__init__(call, bytes_max)
         self._function = function
         self._message: bytes | None = None
@@ -147,12 +147,12 @@ class Unary(Receiver):
             work.cancel()
 
 
-class Many(Unary):
+class ServerStreamingMethod(UnaryMethod):
     """See the module. As a producer it is told when the client takes more."""
 
     __slots__ = ("_answers", "_blocked", "_drained")
 
-    def __init__(self, function: Answers, call: Call, bytes_max: int) -> None:
+    def __init__(self, function: Answers, call: GrpcCall, bytes_max: int) -> None:
         super().__init__(_nothing, call, bytes_max)
         self._answers = function
         self._blocked = False
@@ -187,12 +187,12 @@ class Many(Unary):
             drained.callback(None)
 
 
-class Each(Receiver):
+class BidiStreamingMethod(MessageReceiver):
     """See the module."""
 
     __slots__ = ("_function",)
 
-    def __init__(self, function: Callable[[Request, bytes], bytes], call: Call, bytes_max: int) -> None:
+    def __init__(self, function: Callable[[Request, bytes], bytes], call: GrpcCall, bytes_max: int) -> None:
         super().__init__(call, bytes_max)
         self._function = function
 

@@ -42,7 +42,7 @@ OF_HTTP: Final[dict[int, int]] = {
 done."""
 
 
-class Ended(Exception):
+class GrpcError(Exception):
     """A call ends with an error."""
 
     def __init__(self, code: int, sentence: str, trailers: Trailers | None = None) -> None:

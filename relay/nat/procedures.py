@@ -9,14 +9,14 @@ from msgspec import Meta
 
 from relay import app
 from relay.errors import Denied
-from relay.nat.ice.methods import Experience, Method
-from relay.nat.ice.survey import Kind
-from relay.nat.signaling import PREFIX, Calls
-from relay.wire.rings import Credentials, Ring, Ways
+from relay.nat.ice.nat_detection import Kind
+from relay.nat.ice.strategies import Method, StrategyStats
+from relay.nat.signaling import PREFIX, SignalingService
+from relay.wire.signaling import CallInvite, Credentials, Ways
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
-    from relay.core.session import Session
+    from relay.core.sessions.session import Session
 
 RESULTS_MAX: Final = 4
 
@@ -24,10 +24,10 @@ Name = Annotated[str, Meta(max_length=255)]
 
 
 @app.route(PREFIX)
-class Procedures:
+class DirectProcedures:
     """Everybody may ask: who may call whom depends on the other side, and the rest is for the two of a call."""
 
-    def __init__(self, calls: Calls, experience: Experience) -> None:
+    def __init__(self, calls: SignalingService, experience: StrategyStats) -> None:
         self._calls = calls
         self._experience = experience
 
@@ -35,9 +35,9 @@ class Procedures:
     async def call(
         self, ctx: app.Context, user: Name = "", session: Name = "", device: Name = "", ways: Ways = (),
         info: Any = None,  # Any: as in Ring
-    ) -> Ring:  # fmt: skip
+    ) -> CallInvite:  # fmt: skip
         """Ask a user's clients, or one session, for a direct path; the answer names who accepted."""
-        return await self._calls.call(ctx.session, user, session, device, Ring("", "", info=info, ways=ways))
+        return await self._calls.call(ctx.session, user, session, device, CallInvite("", "", info=info, ways=ways))
 
     @app.pull
     async def signal(self, ctx: app.Context, text: bytes) -> None:

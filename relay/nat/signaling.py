@@ -10,9 +10,9 @@
     $direct.send "CALL …" ─────▶ push $direct.frames "CALL …" ────▶ frames while there is no direct path; likewise back
     $direct.end {call}, or its session ends ─▶ push $direct.end ──▶ the call is over
 
-Each side is a ``Leg`` on the node of its session. Between nodes, and workers, each of these steps is a pull with the
-target ``direct``. Both sides need the permission ``direct`` for each other: each learns the other's address. The node
-never looks behind the call's id. Source: ``docs/nat.md``.
+Each side is a ``CallLeg`` on the node of its session. Between nodes, and workers, each of these steps is a pull with
+the target ``direct``. Both sides need the permission ``direct`` for each other: each learns the other's address. The
+node never looks behind the call's id. Source: ``docs/nat.md``.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ from zope.interface import implementer
 from relay import errors
 from relay.config.direct import Direct
 from relay.core.hub import error_message
-from relay.core.pending import error_of
 from relay.core.permissions import Rule
-from relay.interfaces import ICalls
-from relay.wire import handshake, kinds, remote
+from relay.core.rpc.pending_calls import error_of
+from relay.interfaces import ISignaling
+from relay.wire import handshake, internode, kinds
+from relay.wire.internode import Target
 from relay.wire.message import Message
-from relay.wire.remote import Target
-from relay.wire.rings import Accepted, Ring
+from relay.wire.signaling import CallAccepted, CallInvite
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
-    from relay.core.session import Session
+    from relay.core.sessions.session import Session
     from relay.interfaces import INode
 
 PREFIX: Final = "$direct"
@@ -51,10 +51,10 @@ IDS_BYTES_MAX: Final = 64
 """A call's id ends within this."""
 
 
-class Wanted(msgspec.Struct, frozen=True):
+class CallTarget(msgspec.Struct, frozen=True):
     """Whom a caller wants. ``may``: the patterns of its permission ``direct``; ``ring``: what is said of it."""
 
-    ring: Ring
+    ring: CallInvite
     user: str
     session: str
     device: str
@@ -62,7 +62,7 @@ class Wanted(msgspec.Struct, frozen=True):
 
 
 @attrs.define(eq=False)
-class Leg:
+class CallLeg:
     """One session's side of a call. ``other``: the id of the other side's session; '' while it rings."""
 
     call: str
@@ -73,8 +73,8 @@ class Leg:
     """How many attempts it has reported."""
 
 
-@implementer(ICalls)
-class Calls:
+@implementer(ISignaling)
+class SignalingService:
     """The calls of a node. As a plugin it hears of sessions that end. ``servers``: where this node answers STUN itself,
     and whether it has TURN."""
 
@@ -93,15 +93,15 @@ class Calls:
         self._node = node
         self._servers = servers
         self._random_id = random_id
-        self._calls: dict[str, dict[str, Leg]] = {}
-        self._of: dict[Session, dict[str, Leg]] = {}
+        self._calls: dict[str, dict[str, CallLeg]] = {}
+        self._of: dict[Session, dict[str, CallLeg]] = {}
         hub.doors[PREFIX] = lambda session, name: None
         hub.calls = self
 
     def __len__(self) -> int:
         return len(self._calls)
 
-    async def call(self, caller: Session, user: str, session: str, device: str, said: Ring) -> Ring:
+    async def call(self, caller: Session, user: str, session: str, device: str, said: CallInvite) -> CallInvite:
         """Ask a user's clients, or one session, and wait until one accepts. ``said`` has the caller's ``info`` and
         ``ways``. Raises ``RelayError``."""
         if bool(user) == bool(session):
@@ -115,10 +115,10 @@ class Calls:
         leg.calling = True
         ring = _described(caller, leg.call, said.ways)
         ring.info = said.info
-        wanted = Wanted(ring, user, session, device, caller.identity.permissions.permit.direct)
-        nodes = self._nodes(realm, Target(remote.SESSION, session) if session else Target(remote.USER, user))
+        wanted = CallTarget(ring, user, session, device, caller.identity.permissions.permit.direct)
+        nodes = self._nodes(realm, Target(internode.SESSION, session) if session else Target(internode.USER, user))
         ask = Message(kinds.PULL, RING, msgspec.json.encode(wanted), kinds.JSON)
-        asked = [self._far(node, realm, "", ask).addCallback(handshake.read, Ring) for node in nodes]
+        asked = [self._far(node, realm, "", ask).addCallback(handshake.read, CallInvite) for node in nodes]
         try:
             accepted = await _first([Deferred.fromCoroutine(self._ring(realm, wanted)), *asked])
             leg.other = accepted.session
@@ -143,15 +143,15 @@ class Calls:
             return failure
 
         if leg.other not in self._calls[leg.call]:
-            for node in self._nodes(sender.realm.name, Target(remote.SESSION, leg.other)):
+            for node in self._nodes(sender.realm.name, Target(internode.SESSION, leg.other)):
                 return self._far(node, sender.realm.name, leg.other, message).addErrback(gone)
         return execute(self._hand, leg.other, message).addErrback(gone)
 
-    def describe(self, session: Session) -> Ring:
+    def describe(self, session: Session) -> CallInvite:
         """What the other side of a call would be told of ``session``."""
         return self._for_here(_described(session, "", ()))
 
-    def leg(self, session: Session, call: str) -> Leg:
+    def leg(self, session: Session, call: str) -> CallLeg:
         """That session's side of a call that stands. Raises ``NoReceiver``."""
         leg = self._of.get(session, {}).get(call)
         if leg is None or not leg.other:
@@ -167,7 +167,7 @@ class Calls:
         if leg.other:
             realm, end = session.realm.name, _end(call, session)
             self._ended(end, "")
-            for node in self._nodes(realm, Target(remote.SESSION, leg.other)):
+            for node in self._nodes(realm, Target(internode.SESSION, leg.other)):
                 self._far(node, realm, "", end).addErrback(_known)
 
     def session_ended(self, session: Session, text: str) -> None:
@@ -178,9 +178,9 @@ class Calls:
     def pull(
         self, realm: str, session: str, message: Message, reply: Callable[[Message], object]
     ) -> Callable[[], None]:
-        """See ``ICalls``."""
+        """See ``ISignaling``."""
         if message.name == RING:
-            ringing = Deferred.fromCoroutine(self._ring(realm, handshake.read(message, Wanted)))
+            ringing = Deferred.fromCoroutine(self._ring(realm, handshake.read(message, CallTarget)))
             ringing.addCallbacks(
                 lambda ring: reply(handshake.write(kinds.REPLY, ring)),
                 lambda failure: reply(error_message(_why([failure.value]), 0)),
@@ -195,14 +195,14 @@ class Calls:
 
     # --- this node's sessions -------------------------------------------------------------------------------------
 
-    async def _ring(self, realm: str, wanted: Wanted) -> Ring:
+    async def _ring(self, realm: str, wanted: CallTarget) -> CallInvite:
         """Ask those who are wanted; what the caller is to know of the first that accepts."""
         call = wanted.ring.call
         message = handshake.write(kinds.PULL, self._for_here(wanted.ring), name=RING)
 
-        async def ask(leg: Leg) -> Ring:
+        async def ask(leg: CallLeg) -> CallInvite:
             reply = await self._node.pull_session(leg.session, message, self.config.ring_s)
-            ways = handshake.read(reply, Accepted).ways if reply.body.startswith(b"{") else ()
+            ways = handshake.read(reply, CallAccepted).ways if reply.body.startswith(b"{") else ()
             leg.other = wanted.ring.session  # it may send at once: before its next frame is looked at
             return _described(leg.session, call, ways)
 
@@ -230,25 +230,25 @@ class Calls:
                 self._forget(leg)
                 self._tell_end(leg)
 
-    def _tell_end(self, leg: Leg) -> None:
+    def _tell_end(self, leg: CallLeg) -> None:
         if not leg.session.ended:
             self._node.push_session(leg.session, _end(leg.call))
 
-    def _for_here(self, ring: Ring) -> Ring:
+    def _for_here(self, ring: CallInvite) -> CallInvite:
         """With the servers of this node, which the client knows."""
         stun, turn = self._servers()
         address = ring.address if self.config.guess_ports else ""
         return msgspec.structs.replace(ring, stun=(*self.config.ice_servers, *stun), turn=turn, address=address)
 
-    def _join(self, call: str, session: Session) -> Leg:
+    def _join(self, call: str, session: Session) -> CallLeg:
         if call not in self._calls and len(self._calls) >= self.config.calls_max:
             text = f"the node's limit of {self.config.calls_max} calls is reached (direct.calls_max)"
             raise errors.LimitExceeded(text, temporary=True)
-        leg = self._calls.setdefault(call, {})[session.id] = Leg(call, session)
+        leg = self._calls.setdefault(call, {})[session.id] = CallLeg(call, session)
         self._of.setdefault(session, {})[call] = leg
         return leg
 
-    def _forget(self, leg: Leg) -> None:
+    def _forget(self, leg: CallLeg) -> None:
         legs, own = self._calls.get(leg.call, {}), self._of.get(leg.session, {})
         if legs.pop(leg.session.id, None) and not legs:
             del self._calls[leg.call]
@@ -260,9 +260,9 @@ class Calls:
     def _nodes(self, realm: str, target: Target) -> list[int]:
         """The other nodes on which ``target`` is, each as its bit."""
         elsewhere = self._hub.elsewhere
-        if elsewhere is None or not elsewhere.knows(remote.CALLS):
+        if elsewhere is None or not elsewhere.knows(internode.CALLS):
             return []
-        if target.what == remote.SESSION and target.name in self._hub.sessions:
+        if target.what == internode.SESSION and target.name in self._hub.sessions:
             return []
         nodes = elsewhere.find(realm, target)
         return [1 << at for at in range(nodes.bit_length()) if nodes >> at & 1]
@@ -272,7 +272,7 @@ class Calls:
         elsewhere = self._hub.elsewhere
         assert elsewhere is not None
         answered: Deferred[Message] = Deferred(lambda _: stop())
-        if not elsewhere.find(realm, Target(remote.DIRECT, node=node)):
+        if not elsewhere.find(realm, Target(internode.DIRECT, node=node)):
             answered.errback(errors.Unavailable(_LOST))
             return answered
 
@@ -285,19 +285,21 @@ class Calls:
                 answered.errback(errors.Unavailable(_LOST) if reply is None else error_of(reply))
 
         asked = msgspec.structs.replace(message, kind=kinds.PULL)
-        stop = elsewhere.pull(node, realm, Target(remote.DIRECT, text=session), asked, None, heard)
+        stop = elsewhere.pull(node, realm, Target(internode.DIRECT, text=session), asked, None, heard)
         return answered
 
 
 _LOST: Final = "the connection to the other side's node was lost"
 
 
-def _described(session: Session, call: str, ways: tuple[str, ...]) -> Ring:
+def _described(session: Session, call: str, ways: tuple[str, ...]) -> CallInvite:
     address = "" if session.peer is None else session.peer.address
-    return Ring(call, session.id, session.user, session.device, ways=ways, address=address.removeprefix("::ffff:"))
+    return CallInvite(
+        call, session.id, session.user, session.device, ways=ways, address=address.removeprefix("::ffff:")
+    )
 
 
-def _willing(hub: Hub, realm: str, wanted: Wanted) -> list[Session]:
+def _willing(hub: Hub, realm: str, wanted: CallTarget) -> list[Session]:
     """Who is to be asked here, the newest first. Raises ``Denied`` or ``NoReceiver``."""
     place, caller = hub.realms.get(realm), wanted.ring
     here = [hub.sessions.get(wanted.session)] if place is None or wanted.session else place.users.get(wanted.user, ())
@@ -318,9 +320,9 @@ def _willing(hub: Hub, realm: str, wanted: Wanted) -> list[Session]:
     return willing[:RUNG_MAX]
 
 
-async def _first(asked: list[Deferred[Ring]]) -> Ring:
+async def _first(asked: list[Deferred[CallInvite]]) -> CallInvite:
     """The first that accepts; the others are taken back. Raises one error for all."""
-    accepted: Deferred[Ring] = Deferred()
+    accepted: Deferred[CallInvite] = Deferred()
     refusals: list[BaseException | None] = []
 
     def refused(failure: Failure) -> None:

@@ -6,76 +6,76 @@ from collections.abc import Iterable
 
 from twisted.logger import LogEvent, PredicateResult, globalLogPublisher
 
-from relay.admin.api import Api
-from relay.admin.asking import Asking
-from relay.admin.channels import ChannelOperations
-from relay.admin.cluster import ClusterOperations, Member
-from relay.admin.configuration import ConfigOperations
-from relay.admin.drain import DrainOperations
-from relay.admin.errands import Errands
-from relay.admin.everywhere import Everywhere
-from relay.admin.keys import Keys
-from relay.admin.log_lines import LogLines
-from relay.admin.loggers import LoggerOperations
-from relay.admin.messages import MessageOperations
-from relay.admin.metrics import Exposition
-from relay.admin.node import NodeOperations
-from relay.admin.operations import PREFIX
-from relay.admin.procedures import add_procedures
-from relay.admin.providers import ProcedureOperations
-from relay.admin.queues import QueueOperations
-from relay.admin.refusals import Refusals
-from relay.admin.sessions import SessionOperations
-from relay.admin.tokens import TokenOperations
-from relay.admin.traces import Traces
-from relay.admin.users import UserOperations
-from relay.admin.webhooks import WebhookOperations
+from relay.admin.auth import ApiKeyAuthenticator
+from relay.admin.fanout.coordinator import FanoutCoordinator
+from relay.admin.fanout.remote_requests import RemoteRequestHandler
+from relay.admin.handlers.channels import ChannelOperations
+from relay.admin.handlers.cluster import ClusterBackend, ClusterOperations
+from relay.admin.handlers.config import ConfigOperations
+from relay.admin.handlers.drain import DrainOperations
+from relay.admin.handlers.loggers import LoggerOperations
+from relay.admin.handlers.messages import MessageOperations
+from relay.admin.handlers.node import NodeOperations
+from relay.admin.handlers.procedures import ProcedureOperations
+from relay.admin.handlers.queues import QueueOperations
+from relay.admin.handlers.router_requests import RouterRequester
+from relay.admin.handlers.sessions import SessionOperations
+from relay.admin.handlers.tokens import TokenOperations
+from relay.admin.handlers.traces import TraceOperations
+from relay.admin.handlers.users import UserOperations
+from relay.admin.handlers.webhooks import WebhookOperations
+from relay.admin.metrics import MetricsEndpoint
+from relay.admin.monitoring.log_buffer import LogBuffer
+from relay.admin.monitoring.rejection_log import RejectionLog
+from relay.admin.rest.api import RestApi
+from relay.admin.rpc import add_procedures
+from relay.admin.schema.catalog import PREFIX
 from relay.config import Config
-from relay.core.auth.authentication import asks_anonymous, elsewhere
-from relay.core.own_procedures import Door
-from relay.node.authentication import Authenticators
-from relay.node.capability import Capabilities, Capability
-from relay.node.centrifugo import Centrifugo
-from relay.node.clients import Clients
-from relay.node.core import Core
-from relay.node.settings import settings
-from relay.node.stores import Storage
-from relay.node.webhooks import WebhookCalls
+from relay.core.auth.chain import asks_anonymous, elsewhere
+from relay.core.rpc.system_access import SystemProcedureGuard
+from relay.node.admission import AdmissionService
+from relay.node.auth import AuthService
+from relay.node.bridges.webhooks import WebhookService
+from relay.node.compat.centrifuge.api import CentrifugoApi
+from relay.node.config_view import settings
+from relay.node.core import CoreService
+from relay.node.service import NodeService, NodeServices
+from relay.node.storage import StorageService
 
 
-class Administration(Capability):
+class AdminService(NodeService):
     """``api`` and ``metrics`` are served by listeners; the operations are procedures ``$admin.…``, too."""
 
-    def __init__(self, node: Capabilities) -> None:
-        config, core, gate = node.config, node[Core], node[Clients].gate
-        desk, hub, asking = core.desk, core.hub, Asking(core.hub)
+    def __init__(self, node: NodeServices) -> None:
+        config, core, gate = node.config, node[CoreService], node[AdmissionService].gate
+        desk, hub, asking = core.desk, core.hub, RouterRequester(core.hub)
         self._core = core
         member = _member(node)
         workers = node.place is not None
         first = 0 if node.place is None else node.place.node or 1
-        self._everywhere = Everywhere(
+        self._everywhere = FanoutCoordinator(
             hub, config.api, lambda: () if member is None else member.members(), first,
             lambda: 0 if member is None else member.leader(), config.cluster is not None,
         )  # fmt: skip
         desk.join(self._everywhere)
-        hub.operators = Errands(desk, workers)
+        hub.operators = RemoteRequestHandler(desk, workers)
         MessageOperations(desk, hub, core.router, asking)
         ChannelOperations(desk, hub, core.router, core.sessions.memberships, asking)
         QueueOperations(desk, hub, core.router.queues, asking)
-        authenticators = node[Authenticators]
+        authenticators = node[AuthService]
         SessionOperations(desk, hub, core.sessions, authenticators.revocations)
         UserOperations(desk, hub, core.router, core.sessions.memberships)
         ProcedureOperations(desk, hub)
-        WebhookOperations(desk, node[WebhookCalls])
+        WebhookOperations(desk, node[WebhookService])
         ClusterOperations(desk, member)
         TokenOperations(desk, lambda: node.config.auth.jwt, authenticators.of_token, hub.wall)
-        self._traces = Traces(desk, hub, config.api, self._everywhere)
+        self._traces = TraceOperations(desk, hub, config.api, self._everywhere)
         ConfigOperations(desk, lambda: settings(node.config), node.file)
-        self._lines = LogLines(config.api.log_lines_max, self._admits)
+        self._lines = LogBuffer(config.api.log_lines_max, self._admits)
         self._levels = node.levels
         LoggerOperations(desk, node.levels, node.reactor, hub.wall)
         DrainOperations(desk, gate)
-        refusals = self.refusals = Refusals(hub.wall, config.api.refusals_max)
+        refusals = self.refusals = RejectionLog(hub.wall, config.api.refusals_max)
         hub.on_refused, gate.on_closed, gate.on_turned_away = refusals.request, refusals.connection, refusals.arrival
         listeners = core.entrances
         operations = NodeOperations(
@@ -87,15 +87,15 @@ class Administration(Capability):
         add_procedures(core.application, desk)
         hub.provide(core.application.providers())
         self._open_door(config)
-        keys = Keys(config.api, hub.wheel, node.tried_out, refusals.key, authenticators.of_token)
-        self.api = Api(desk, keys, config.api.request_bytes_max)
-        self.centrifugo = Centrifugo(desk, keys, config.api.request_bytes_max, hub.wall)
+        keys = ApiKeyAuthenticator(config.api, hub.wheel, node.tried_out, refusals.key, authenticators.of_token)
+        self.api = RestApi(desk, keys, config.api.request_bytes_max)
+        self.centrifugo = CentrifugoApi(desk, keys, config.api.request_bytes_max, hub.wall)
         of_workers = None
         if node.place is not None:
             from relay.node.workers import metrics
 
-            of_workers = metrics.Everywhere(node, lambda: self.metrics.families()).all
-        self.metrics = Exposition(gate, self._doors, node[Storage].stores.figures, of_workers)
+            of_workers = metrics.MetricsAggregator(node, lambda: self.metrics.families()).all
+        self.metrics = MetricsEndpoint(gate, self._doors, node[StorageService].stores.figures, of_workers)
         for collector in node.collectors():
             self.metrics.add(collector)
 
@@ -125,7 +125,7 @@ class Administration(Capability):
         self._figures.take()
 
     def _open_door(self, config: Config) -> None:
-        self._core.hub.doors[PREFIX] = Door(PREFIX, asks_anonymous(config.auth, not elsewhere(config)))
+        self._core.hub.doors[PREFIX] = SystemProcedureGuard(PREFIX, asks_anonymous(config.auth, not elsewhere(config)))
 
     def _admits(self, event: LogEvent) -> bool:
         return self._levels(event) is not PredicateResult.no
@@ -135,30 +135,30 @@ class Administration(Capability):
             yield name, {"unknown": entrance.unknown, "timeout": entrance.expired, "refused": entrance.refused}
 
 
-def _member(node: Capabilities) -> Member | None:
+def _member(node: NodeServices) -> ClusterBackend | None:
     """This node's part in a cluster, if it has one; what belongs to one is loaded only where it does."""
     if node.config.cluster is not None and not node.keeps_data:
-        from relay.node.workers.keeping import Keeping
+        from relay.node.workers.shared_state import SharedStateService
 
-        return node[Keeping].member
+        return node[SharedStateService].member
     if node.config.cluster is not None:
-        from relay.node.cluster_member import ClusterMember
+        from relay.node.cluster.service import ClusterNodeService
 
-        return node[ClusterMember]
+        return node[ClusterNodeService]
     if node.config.bus is not None:
-        from relay.node.bus import BusMember
+        from relay.node.bridges.bus import BusService
 
-        return node[BusMember]
+        return node[BusService]
     if node.config.redis is not None:
-        from relay.node.redis import RedisParts
+        from relay.node.bridges.redis import RedisService
 
-        return node[RedisParts]
+        return node[RedisService]
     if node.config.mesh is not None:
-        from relay.node.mesh import MeshMember
+        from relay.node.cluster.mesh import MeshService
 
-        return node[MeshMember].member
+        return node[MeshService].member
     if node.place is not None:
-        from relay.node.workers.links import Links
+        from relay.node.workers.links import WorkerLinkService
 
-        return node[Links].member
+        return node[WorkerLinkService].member
     return None

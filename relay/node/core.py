@@ -15,31 +15,31 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from relay.admin.desk import Desk
-from relay.admin.release import release
+from relay.admin.dispatcher import AdminDispatcher
 from relay.app import Application
 from relay.config import Config
 from relay.config.types import WHOLE_MAX
-from relay.core import wamp_meta
-from relay.core.channels.histories import Histories
-from relay.core.frame_order import Behind
+from relay.core.channels.histories import HistoryManager
+from relay.core.frame_order import FrameSequencer
 from relay.core.hub import Hub
-from relay.core.node_access import NodeAccess
-from relay.core.outbox import Flusher
+from relay.core.node_api import NodeApi
 from relay.core.realm import LocalDirectory
 from relay.core.router import Router
-from relay.core.sessions import Sessions
+from relay.core.sessions.manager import SessionManager
+from relay.core.sessions.outbox import Flusher
 from relay.core.system_topics import NAME as SYSTEM
 from relay.core.system_topics import SystemTopics
-from relay.core.turn_end import at_turn_end
+from relay.core.wamp import meta_api
 from relay.errors import ConfigError
 from relay.hooks import Hooks
 from relay.interfaces import IHistory, IPresence, IQueueStore
-from relay.node.capability import TICK_S, Capabilities, Capability
-from relay.node.heap import Heap, trimmer
 from relay.node.plugins import load_plugins
-from relay.node.stores import Storage
-from relay.protocols.entrance import Entrance
+from relay.node.process.malloc_trim import HeapTrimmer, trimmer
+from relay.node.service import TICK_S, NodeService, NodeServices
+from relay.node.storage import StorageService
+from relay.protocols.listener_context import ListenerContext
+from relay.util.iteration_end import at_turn_end
+from relay.util.version import release
 
 if TYPE_CHECKING:
     from twisted.web.iweb import IAgent
@@ -49,16 +49,16 @@ NODE_ID_FILE: Final = "node.id"
 INCARNATION_BYTES: Final = 3
 
 
-class Core(Capability):
+class CoreService(NodeService):
     """``prefix`` begins the ids of the node's sessions; ``entrances``: the open listeners, by label."""
 
-    def __init__(self, node: Capabilities) -> None:
-        config, reactor, storage = node.config, node.reactor, node[Storage]
+    def __init__(self, node: NodeServices) -> None:
+        config, reactor, storage = node.config, node.reactor, node[StorageService]
         self._reactor = reactor
         self._storage = storage
         self._agent: IAgent | None = None
         self._due: float | None = None
-        self._heap = Heap(trimmer())
+        self._heap = HeapTrimmer(trimmer())
         self._keeps_data = node.keeps_data
         self._shared_bytes_max = 0 if node.place is None else WHOLE_MAX
         self.node_id = node_id(Path(config.data))
@@ -78,25 +78,25 @@ class Core(Capability):
             lasting, start, apart = "", "", True  # the same on all nodes
         shared, seen = _shared(node)
 
-        def histories(behind: Behind) -> Histories:
-            return Histories(hub, behind, _memory(node), _durable(node), lasting, start, lambda: shared, apart)
+        def histories(behind: FrameSequencer) -> HistoryManager:
+            return HistoryManager(hub, behind, _memory(node), _durable(node), lasting, start, lambda: shared, apart)
 
         self._queues = _queues(node)
         self.router = Router(hub, random.random, histories, seen)
-        self.sessions = Sessions(hub, self.router, self.node_id, prefix, os.urandom)
-        self.desk = Desk(reactor)
-        self.access = NodeAccess(hub, self.router, self.sessions, self.desk.ask)
+        self.sessions = SessionManager(hub, self.router, self.node_id, prefix, os.urandom)
+        self.desk = AdminDispatcher(reactor)
+        self.access = NodeApi(hub, self.router, self.sessions, self.desk.ask)
         self.application = Application(self.access, config.handlers, reactor, hub.metrics)
         self.application.use(self.plugins)
         hub.provide(self.application.providers(), self.application.unknown())
-        wamp_meta.add_procedures(hub, self.router)
+        meta_api.add_procedures(hub, self.router)
         figures = {
             "retained messages/count": lambda: self.router.last_values.count,
             "shared_subscriptions/count": lambda: len(self.router.channels.groups),
             "heap/current": _memory_bytes, "heap/maximum": _memory_bytes_most,
         }  # fmt: skip
         hub.topics[SYSTEM] = SystemTopics(hub, release, figures).subscribe
-        self.entrances: dict[str, Entrance] = {}
+        self.entrances: dict[str, ListenerContext] = {}
 
     def provide(self, instance: object) -> None:
         """Let clients call the methods of a part of relay; there has to be a door to them in ``Hub.doors``."""
@@ -107,9 +107,9 @@ class Core(Capability):
         """For requests to the URLs of the configuration."""
         if self._agent is None:
             # A sixth of the time to start, for nodes that ask no URL.
-            from relay.node.agent import KeepingAgent
+            from relay.util.http_agent import PersistentAgent
 
-            self._agent = KeepingAgent(self._reactor)
+            self._agent = PersistentAgent(self._reactor)
         return self._agent
 
     def startService(self) -> None:
@@ -154,44 +154,44 @@ class Core(Capability):
             self.hooks.tick(now_s)
 
 
-def _is_member(node: Capabilities) -> bool:
+def _is_member(node: NodeServices) -> bool:
     """Whether this process has the groups of slots of a cluster."""
     return node.config.cluster is not None and not node.config.cluster.alone and node.keeps_data
 
 
-def _memory(node: Capabilities) -> Callable[[], IHistory]:
+def _memory(node: NodeServices) -> Callable[[], IHistory]:
     """What gives the history in memory: this process's, that of all workers, or the cluster's."""
     if _is_member(node):
-        from relay.node.cluster_member import ClusterMember
+        from relay.node.cluster.service import ClusterNodeService
 
-        return lambda: node[ClusterMember].memory()
+        return lambda: node[ClusterNodeService].memory()
     if node.place is None:
-        return lambda: node[Storage].stores.history_memory
-    from relay.node.workers.keeping import Keeping
+        return lambda: node[StorageService].stores.history_memory
+    from relay.node.workers.shared_state import SharedStateService
 
-    return lambda: node[Keeping].history("memory")
+    return lambda: node[SharedStateService].history("memory")
 
 
-def _durable(node: Capabilities) -> Callable[[], IHistory]:
+def _durable(node: NodeServices) -> Callable[[], IHistory]:
     """What gives the durable history: this node's own, or its cluster's, which is a capability behind this one."""
     if node.place is not None and not _is_member(node):
-        from relay.node.workers.keeping import Keeping
+        from relay.node.workers.shared_state import SharedStateService
 
-        return lambda: node[Keeping].history("durable")
+        return lambda: node[SharedStateService].history("durable")
     if not _is_member(node):
-        return lambda: node[Storage].stores.history_durable
-    from relay.node.cluster_member import ClusterMember
+        return lambda: node[StorageService].stores.history_durable
+    from relay.node.cluster.service import ClusterNodeService
 
-    return lambda: node[ClusterMember].history()
+    return lambda: node[ClusterNodeService].history()
 
 
-def _queues(node: Capabilities) -> Callable[[], IQueueStore]:
+def _queues(node: NodeServices) -> Callable[[], IQueueStore]:
     """The same of queues."""
     if not _is_member(node):
-        return lambda: node[Storage].queues
-    from relay.node.cluster_member import ClusterMember
+        return lambda: node[StorageService].queues
+    from relay.node.cluster.service import ClusterNodeService
 
-    return lambda: node[ClusterMember].queues()
+    return lambda: node[ClusterNodeService].queues()
 
 
 def _memory_bytes() -> int:
@@ -208,13 +208,13 @@ def _memory_bytes_most() -> int:
     return max(resident_bytes_most(), _memory_bytes())  # the kernel counts the first one seldomer
 
 
-def _shared(node: Capabilities) -> tuple[IHistory | None, IPresence | None]:
+def _shared(node: NodeServices) -> tuple[IHistory | None, IPresence | None]:
     """The histories that nodes share in a Redis, and where it is kept when users were last here."""
     if node.config.redis is None:
-        return None, node[Storage].presence
-    from relay.node.redis_stores import RedisStores
+        return None, node[StorageService].presence
+    from relay.node.bridges.redis_stores import RedisStorageService
 
-    stores = node[RedisStores]
+    stores = node[RedisStorageService]
     return stores.history, stores.presence
 
 

@@ -13,11 +13,11 @@ from twisted.plugin import getPlugins
 
 from relay.config.addresses import PORT_MAX
 from relay.config.endpoints import endpoint_for
-from relay.config.mistakes import nearest
-from relay.core.limits import is_loopback
+from relay.config.loader.error_messages import nearest
 from relay.errors import ConfigError
-from relay.protocols.datagrams import datagram_address
-from relay.protocols.listen import endpoint_words
+from relay.protocols.datagram.sockets import datagram_address
+from relay.protocols.listener import endpoint_words
+from relay.util.limits import is_loopback
 
 ENDPOINT_OPTIONS: Final = {
     "tcp": ("port", "interface", "backlog"),

@@ -9,17 +9,17 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from relay.node.capability import Capabilities, Capability
-from relay.node.core import Core
+from relay.node.core import CoreService
+from relay.node.service import NodeService, NodeServices
 
 log = Logger(namespace="relay.parts")
 
 
-class Handlers(Capability):
+class HandlerService(NodeService):
     """The core calls handlers and hooks; this is their life."""
 
-    def __init__(self, node: Capabilities) -> None:
-        self._core = node[Core]
+    def __init__(self, node: NodeServices) -> None:
+        self._core = node[CoreService]
         self._reactor = node.reactor
 
     def startService(self) -> None:

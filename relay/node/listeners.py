@@ -12,52 +12,52 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from relay.admin import problems
-from relay.admin.listeners import ListenerOperations
+from relay.admin.handlers.listeners import ListenerOperations
+from relay.admin.rest import problems
 from relay.admin.site import local_only, site
 from relay.config import Config, Listener
-from relay.dialects.table import CABLE, GRPC, OWN_UPGRADES, PROXY
+from relay.dialects.registry import CABLE, GRPC, OWN_UPGRADES, PROXY
 from relay.errors import ConfigError
-from relay.http import folder
+from relay.http import static_directory
 from relay.http.site import Route
-from relay.node import emulation
-from relay.node.admin import Administration
-from relay.node.capability import Capabilities, Capability
-from relay.node.clients import Clients
-from relay.node.core import Core
-from relay.node.descriptors import Watch
-from relay.node.direct import DirectPaths
+from relay.node.admin import AdminService
+from relay.node.admission import AdmissionService
+from relay.node.compat.centrifuge import http_transports
+from relay.node.core import CoreService
 from relay.node.endpoints import endpoint
-from relay.node.files import StoredFiles
-from relay.node.grpc import Answering
-from relay.node.keys import load_identity
-from relay.node.proxy import ReverseProxy
-from relay.node.run_time import RunTime
-from relay.node.tunnels.capability import Tunneling
-from relay.protocols.entrance import Web
-from relay.protocols.events import Events
-from relay.protocols.listen import ListenerService
+from relay.node.grpc import LazyGrpcService
+from relay.node.key_files import load_identity
+from relay.node.listener_control import ListenerControl
+from relay.node.nat.direct import DirectPathService
+from relay.node.nat.files import FileService
+from relay.node.nat.proxy.service import ProxyService
+from relay.node.nat.tunnels.service import TunnelService
+from relay.node.process.fd_limit import FdExhaustionMonitor
+from relay.node.service import NodeService, NodeServices
+from relay.protocols.http.events import EventsEndpoint
+from relay.protocols.listener import ListenerService
+from relay.protocols.listener_context import HttpLocation
 
 if TYPE_CHECKING:
-    from relay.node.majula_web.routes import MajulaWeb
+    from relay.node.compat.majula.http.routes import MajulaWeb
 
 log = Logger(namespace="relay.tap")
 
 
-class Listeners(Capability, MultiService):
+class ListenersService(NodeService, MultiService):
     """A service over those of the listeners."""
 
-    def __init__(self, node: Capabilities) -> None:
+    def __init__(self, node: NodeServices) -> None:
         MultiService.__init__(self)
         self._node = node
-        self._core = node[Core]
-        self._descriptors = Watch(node.reactor)
+        self._core = node[CoreService]
+        self._descriptors = FdExhaustionMonitor(node.reactor)
         self.listening: dict[str, ListenerService] = {}
-        self._answers = Answering(node)
+        self._answers = LazyGrpcService(node)
         self._majula: MajulaWeb | None = None
         self.failed: dict[str, str] = {}
         """Why those of the configuration that are not among them do not listen."""
-        self.run_time = RunTime(node, self)
+        self.run_time = ListenerControl(node, self)
         ListenerOperations(self._core.desk, self.run_time)
         for listener in node.config.listeners:
             self.add(node.config, listener)
@@ -128,44 +128,44 @@ class Listeners(Capability, MultiService):
         self._core.entrances[listener.label] = service.entrance
 
     def _make(self, config: Config, listener: Listener) -> ListenerService:
-        core, gate, administration = self._core, self._node[Clients].gate, self._node[Administration]
+        core, gate, administration = self._core, self._node[AdmissionService].gate, self._node[AdminService]
         root = None
         if "http" in listener.protocols:
             serve = administration.metrics.serve
             metrics = {"off": None, "local": local_only(serve), "public": serve}[listener.http.metrics]
             api = list(administration.api.routes()) if listener.http.api else []
             if listener.http.events:
-                api += Events(administration.api.keys.listener, problems.of_error, problems.answer).routes()
+                api += EventsEndpoint(administration.api.keys.listener, problems.of_error, problems.answer).routes()
             if "centrifuge" in listener.protocols:
-                api += emulation.routes(core.hub)
+                api += http_transports.routes(core.hub)
                 if listener.http.api:
                     api += administration.centrifugo.routes()
             if CABLE in listener.protocols and listener.http.api:
-                from relay.node import cable
+                from relay.node.compat.cable import api as cable
 
                 limit = config.api.request_bytes_max
                 api += cable.routes(core.desk, administration.api.keys, limit, lambda: self._ready()[0] == 200)
             api += self._of_majula(config, listener)
-            api += self._node[StoredFiles].routes()
+            api += self._node[FileService].routes()
             if listener.http.files:
-                api += folder.routes(listener.http.files)
+                api += static_directory.routes(listener.http.files)
             path = listener.websocket.path
             root = site(listener.http.page, metrics, self._healthy, self._ready, api, path)
-        direct = self._node[DirectPaths]
+        direct = self._node[DirectPathService]
         service = ListenerService(
             listener, self._node.reactor, gate, core.flusher, core.hub.wheel,
             config.limits, config.timing, config.slow, root, gate.addresses, self._given, self._answers,
             doors=direct.doors, turn=lambda: direct.turn,
         )  # fmt: skip
         if PROXY in listener.protocols:
-            service.entrance.pages = self._node[ReverseProxy].make(config).door(service.entrance, service.contexts)
+            service.entrance.pages = self._node[ProxyService].make(config).door(service.entrance, service.contexts)
         if self._node.place is not None:
-            from relay.node.workers.datagrams import equip
+            from relay.node.workers.datagram_handoff import equip
 
             equip(service.entrance, self._node)
         if not {"relay", "websocket"}.isdisjoint(listener.protocols) and listener.transport == "stream":
-            service.entrance.carriers = self._node[Tunneling].greeting
-        service.entrance.common = self._node[Clients].common
+            service.entrance.carriers = self._node[TunnelService].greeting
+        service.entrance.common = self._node[AdmissionService].common
         service.entrance.on_refused = administration.refusals.page(listener.label)
         if listener.secure is not None:
             service.entrance.identity = load_identity(Path(config.data))
@@ -174,7 +174,7 @@ class Listeners(Capability, MultiService):
     def _of_majula(self, config: Config, listener: Listener) -> list[Route]:
         if OWN_UPGRADES.isdisjoint(listener.protocols):
             return []
-        from relay.node.majula_web.routes import MajulaWeb
+        from relay.node.compat.majula.http.routes import MajulaWeb
 
         self._majula = self._majula or MajulaWeb(self._node)
         return self._majula.routes(listener, config.api.request_bytes_max)
@@ -187,7 +187,7 @@ class Listeners(Capability, MultiService):
         return 200, {"status": "ok", "node": self._core.node_id}
 
     def _ready(self) -> tuple[int, object]:
-        if self._node.draining or self._node[Clients].gate.draining.on:
+        if self._node.draining or self._node[AdmissionService].gate.draining.on:
             return 503, {"status": "draining", "node": self._core.node_id}
         place, elsewhere = self._node.place, self._core.hub.elsewhere
         if (place is not None and not place.complete) or (elsewhere is not None and not elsewhere.meeting.over):
@@ -196,11 +196,11 @@ class Listeners(Capability, MultiService):
         return 200, {"status": "ready", "node": self._core.node_id, "sessions": sessions}
 
 
-def _web(config: Config, listener: Listener) -> Web | None:
+def _web(config: Config, listener: Listener) -> HttpLocation | None:
     """Where somebody is sent who asks ``listener`` for HTTP: to itself, else to the first that has it."""
     for each in (listener, *config.listeners):
         found = endpoint(each.address)
         port = found.options.get("port", "0")
         if "http" in each.protocols and each.transport == "stream" and port != "0":
-            return Web("https" if each.tls is not None else "http", int(port), found.local)
+            return HttpLocation("https" if each.tls is not None else "http", int(port), found.local)
     return None

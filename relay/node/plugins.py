@@ -21,10 +21,10 @@ from twisted.plugin import getPlugins, pluginPackagePaths
 
 from relay import plugins as drop_ins
 from relay.config import Handlers
-from relay.core.coroutines import MISTAKES
 from relay.errors import ConfigError
 from relay.hooks import HOOKS
 from relay.interfaces import IRelayPlugin
+from relay.util.coroutines import MISTAKES
 
 NAME_CHARACTERS_MAX: Final = 64
 TICK_S_MIN: Final = 0.001

@@ -10,27 +10,27 @@ from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamil
 from prometheus_client.registry import Collector
 from twisted.internet.defer import Deferred
 
-from relay.core.rooms.host import Host
-from relay.core.rooms.kinds import Kinds
-from relay.core.rooms.rooms import Rooms
-from relay.node.capability import Capabilities, Capability
-from relay.node.clients import Clients
-from relay.node.core import Core
+from relay.core.rooms.host import RoomHost
+from relay.core.rooms.manager import RoomManager
+from relay.core.rooms.room_types import RoomTypes
+from relay.node.admission import AdmissionService
+from relay.node.core import CoreService
 from relay.node.plugins import attribute_of
+from relay.node.service import NodeService, NodeServices
 
 
-class GameRooms(Capability):
+class RoomService(NodeService):
     """They leave a node that stops before its clients do."""
 
-    def __init__(self, node: Capabilities) -> None:
-        core, gate = node[Core], node[Clients].gate
-        classes = Kinds(attribute_of(each, "rooms.classes") for each in node.config.rooms.classes)
+    def __init__(self, node: NodeServices) -> None:
+        core, gate = node[CoreService], node[AdmissionService].gate
+        classes = RoomTypes(attribute_of(each, "rooms.classes") for each in node.config.rooms.classes)
         self._alone = node.config.cluster is None and node.config.mesh is None and node.config.redis is None
-        self._rooms = Rooms(
+        self._rooms = RoomManager(
             core.hub, core.access, core.router.channels, classes,
             lambda: node.draining or (gate.draining.on and not self._alone), os.urandom,
         )  # fmt: skip
-        self.collectors = (RoomCounts(self._rooms.host, classes),)
+        self.collectors = (RoomCollector(self._rooms.host, classes),)
         core.provide(self._rooms.procedures)
 
     def startService(self) -> None:
@@ -53,10 +53,10 @@ class GameRooms(Capability):
         self._rooms.host.end()
 
 
-class RoomCounts(Collector):
+class RoomCollector(Collector):
     """On ``/metrics``."""
 
-    def __init__(self, host: Host, classes: Kinds) -> None:
+    def __init__(self, host: RoomHost, classes: RoomTypes) -> None:
         self._host = host
         self._classes = classes
 

@@ -16,10 +16,10 @@ from twisted.internet.interfaces import IListeningPort, IProtocol, IProtocolFact
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.protocols.datagram_port import DatagramPort
-from relay.protocols.datagrams import Address, Batch, DatagramSocket, address_of, bound_socket
-from relay.protocols.greeting import GreetingFactory
-from relay.wire import cable
+from relay.dialects.cable import packets
+from relay.protocols.datagram.port import DatagramPort
+from relay.protocols.datagram.sockets import Address, Batch, DatagramSocket, address_of, bound_socket
+from relay.protocols.detection import ProtocolDetectorFactory
 
 DATAGRAM_BYTES_MAX: Final = 65_507
 
@@ -40,7 +40,7 @@ class PacketTransport:
     def write(self, data: bytes) -> None:
         """Send the packets that ``data`` completes; one that fits into no datagram is lost."""
         data, at, whole = self._unsent + data, 0, []
-        while at < len(data) and 0 < (size := cable.size_of(data, at)) <= len(data) - at:
+        while at < len(data) and 0 < (size := packets.size_of(data, at)) <= len(data) - at:
             if size <= DATAGRAM_BYTES_MAX:
                 whole.append(data[at : at + size])
             at += size
@@ -78,7 +78,7 @@ class PacketTransport:
 class CablePort(DatagramPort):
     """``ignored``: datagrams that were no packet, or nobody's."""
 
-    def __init__(self, factory: GreetingFactory, reactor: Any) -> None:  # Any: as DatagramPort
+    def __init__(self, factory: ProtocolDetectorFactory, reactor: Any) -> None:  # Any: as DatagramPort
         super().__init__(factory, reactor)
         self.ignored = 0
         self._clients: dict[Address, PacketTransport] = {}
@@ -87,8 +87,8 @@ class CablePort(DatagramPort):
         """All datagrams of one wake-up."""
         for datagram, place in batch:
             client = None
-            if datagram and cable.size_of(datagram, 0) == len(datagram):
-                client = self._begin(place) if datagram[0] >> 4 == cable.CONNECT else self._clients.get(place)
+            if datagram and packets.size_of(datagram, 0) == len(datagram):
+                client = self._begin(place) if datagram[0] >> 4 == packets.CONNECT else self._clients.get(place)
             if client is None or client.paused:
                 self.ignored += 1
             else:
@@ -136,7 +136,7 @@ class CableEndpoint:
 
     def listen(self, factory: IProtocolFactory) -> Deferred[IListeningPort]:
         """A port that is listened on. Raises ``ConfigError`` or ``OSError``."""
-        assert isinstance(factory, GreetingFactory)
+        assert isinstance(factory, ProtocolDetectorFactory)
         port = CablePort(factory, self._reactor)
         made = self._given or bound_socket(self._address, self._reuse_port)
         port.open(DatagramSocket(made, self._reactor, port.receive))

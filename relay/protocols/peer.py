@@ -19,17 +19,17 @@ from twisted.internet.error import ConnectionDone
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.core.outbox import CONTROL, JOIN_BYTES_MAX, Outbox, Outlet, StraightOutbox
-from relay.dialects.machine import Machine
+from relay.core.sessions.outbox import CONTROL, JOIN_BYTES_MAX, BufferedPeer, Outbox, WriteThroughOutbox
+from relay.dialects.base import DialectProtocol
 from relay.errors import Unsupported
 from relay.interfaces import IPeer
-from relay.protocols.backlog import hold_little
-from relay.protocols.lines import StreamLine
+from relay.protocols.dialect_output import StreamOutput
+from relay.protocols.send_buffer import hold_little
 from relay.wire import kinds
 
 if TYPE_CHECKING:
-    from relay.core.wheel import Call
-    from relay.protocols.entrance import Arrival, StreamTransport
+    from relay.protocols.listener_context import PendingConnection, StreamTransport
+    from relay.util.timer_wheel import TimerCall
     from relay.wire.contracts import Dialect, Frame
     from relay.wire.message import Message
 
@@ -43,7 +43,7 @@ NOT_PAUSED: Final[frozenset[str]] = frozenset()
 
 
 @implementer(IPeer)
-class Peer(Outlet):
+class Peer(BufferedPeer):
     """See the module. ``transport`` and ``dialect`` are labels; ``ended``: why it was closed, '' before.
 
     ``write``: where the outbox writes to, when that is not ``io`` itself.
@@ -59,7 +59,7 @@ class Peer(Outlet):
 
     def __init__(
         self,
-        arrival: Arrival,
+        arrival: PendingConnection,
         io: StreamTransport,
         transport: str,
         dialect: Dialect,
@@ -69,7 +69,7 @@ class Peer(Outlet):
         self.transport = transport
         self.dialect = dialect.name
         self.encode: Callable[[Message], Frame] = dialect.encode
-        self.machine = dialect if isinstance(dialect, Machine) else None
+        self.machine = dialect if isinstance(dialect, DialectProtocol) else None
         # What all get of a machine is framed by the transport, too, so it is shared with those of the same one.
         self.encoding = dialect.encoding + (0 if self.machine is None else self.carrier)
         self.address = arrival.host
@@ -87,11 +87,11 @@ class Peer(Outlet):
         slow = entrance.listener.slow or entrance.slow
         # Relay's reactor says that it joins writes; what is compressed or encrypted on its way is joined before.
         straight = write is None and transport not in SECURE and getattr(io, "joins_writes", False)
-        box = StraightOutbox if straight else Outbox
+        box = WriteThroughOutbox if straight else Outbox
         self.outbox = box(entrance.flusher, write or io.write, slow, self._overflow)
         # A method that only called the outbox's would cost a sixth of each delivery.
         self.send: Callable[..., None] = self.outbox.send
-        self._line: StreamLine | None = None
+        self._line: StreamOutput | None = None
         if self.machine is not None:
             self._line = self.machine.line = self.line(self.machine, write is not None)
             self.send = self._line.send
@@ -100,14 +100,14 @@ class Peer(Outlet):
         self._entrance = entrance
         self._io: StreamTransport | None = io
         self._pauses = NOT_PAUSED
-        self._deadline: Call | None = None
+        self._deadline: TimerCall | None = None
         self._forgotten_bytes = 0
         if slow.policy != "disconnect":
             self.freshen()
 
-    def line(self, machine: Machine, whole: bool) -> StreamLine:
+    def line(self, machine: DialectProtocol, whole: bool) -> StreamOutput:
         """What a machine writes to here."""
-        return StreamLine(machine, self.outbox)
+        return StreamOutput(machine, self.outbox)
 
     def queued_bytes(self) -> int:
         """What waits to be handed to the transport."""

@@ -22,24 +22,26 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.errors import RemoteProtocolError
-from relay.protocols.entrance import Arrival, Step, pass_on
+from relay.protocols.listener_context import PendingConnection, SetupProtocol, pass_on
 from relay.wire.secure import MESSAGE_BYTES_MAX, PREFACE, ChannelKeys, ServerHandshake
 from relay.wire.secure_records import REKEY_S, StreamOpener, StreamSealer
 
 if TYPE_CHECKING:
-    from relay.core.wheel import Call
+    from relay.util.timer_wheel import TimerCall
 
 log = Logger()
 
 _LENGTH_BYTES: Final = 2
 
 
-class SecureGreeting(Step):
+class SecureHandshakeProtocol(SetupProtocol):
     """The server's side of the handshake. ``then``: makes the step that goes on inside of the channel."""
 
     __slots__ = ("_answered", "_handshake", "_then")
 
-    def __init__(self, arrival: Arrival, private: bytes, then: Callable[[Arrival], IProtocol]) -> None:
+    def __init__(
+        self, arrival: PendingConnection, private: bytes, then: Callable[[PendingConnection], IProtocol]
+    ) -> None:
         super().__init__(arrival)
         self._handshake: ServerHandshake | None = ServerHandshake(private, os.urandom(32))
         self._then = then
@@ -87,13 +89,13 @@ class SecureTransport:
 
     __slots__ = ("_below", "_opener", "_rekeying", "_sealer", "_wheel", "protocol")
 
-    def __init__(self, arrival: Arrival, keys: ChannelKeys, protocol: IProtocol) -> None:
+    def __init__(self, arrival: PendingConnection, keys: ChannelKeys, protocol: IProtocol) -> None:
         self.protocol = protocol
         self._below: Any = None  # Any: whatever stream transport carries it
         self._sealer: StreamSealer | None = StreamSealer(keys.suite, keys.sending)
         self._opener = StreamOpener(keys.suite, keys.receiving)
         self._wheel = arrival.entrance.wheel
-        self._rekeying: Call | None = None
+        self._rekeying: TimerCall | None = None
 
     @property
     def below(self) -> Any:  # Any: as ``_below``

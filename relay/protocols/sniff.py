@@ -16,8 +16,8 @@ name                  first bytes                            source
 ``grpc``              ``PRI * HTTP/2.0``                     RFC 9113 section 3.4
 ====================  =====================================  ===================================================
 
-Those of relay's and of all other dialects are in ``relay.dialects.table``; here are those that carry them. No prefix of
-one protocol is a prefix of another on the same listener, so the first that fits is the only one; but a protocol
+Those of relay's and of all other dialects are in ``relay.dialects.registry``; here are those that carry them. No prefix
+of one protocol is a prefix of another on the same listener, so the first that fits is the only one; but a protocol
 with any first bytes is asked last, and is what the others are not.
 """
 
@@ -26,7 +26,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
-from relay.dialects.table import GRPC, GRPC_FIRST, HTTP_METHODS, PROXY, PROXY_FIRST, ROWS
+from relay.dialects.registry import GRPC, GRPC_FIRST, HTTP_METHODS, PROXY, PROXY_FIRST, ROWS
 from relay.wire import secure
 from relay.wire.tunnels import frames
 

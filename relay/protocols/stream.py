@@ -1,7 +1,7 @@
 """One connection that speaks a dialect: bytes to the dialect, its messages to the core, nothing else.
 
     transport ──dataReceived──▶ Stream ──▶ dialect.receive ──▶ connection.receive, for each message
-                                   └─▶ the lane (``relay.core.lane``), for whole frames of the binary form
+                                   └─▶ the lane (``relay.core.fastpath``), for whole frames of the binary form
 
 It is not derived from Twisted's ``Protocol``, whose instances have a dictionary each; ``IProtocol`` is three methods.
 An exception that is no ``RelayError`` is our own mistake: it is logged and costs this connection, no other.
@@ -17,19 +17,19 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.core.gate import Gate
-from relay.core.lane import compiled
-from relay.core.outbox import CONTROL
+from relay.core.fastpath import extension
+from relay.core.sessions.admission import ConnectionAdmission
+from relay.core.sessions.outbox import CONTROL
 from relay.dialects.relay_v1 import BinaryStream, JsonLines
 from relay.errors import FrameTooLarge, RelayError
-from relay.protocols.turned_away import HELP, is_typed
+from relay.protocols.rejection import HELP, is_typed
 from relay.wire import kinds
 from relay.wire.contracts import JSON_LINE, BoundedDialect
 
 if TYPE_CHECKING:
-    from relay.core.lane.routes import Lane
+    from relay.core.fastpath.route_cache import FastPath
     from relay.interfaces import IConnection
-    from relay.protocols.entrance import Entrance
+    from relay.protocols.listener_context import ListenerContext
     from relay.protocols.peer import Peer
     from relay.wire.message import Message
 
@@ -37,7 +37,7 @@ log = Logger()
 
 
 @implementer(IProtocol)
-class Stream:
+class StreamProtocol:
     """``receive`` is where messages go: after the first of them, the core's ``IConnection.receive`` itself.
     From then on whole frames go to ``lane``, where there is one for them."""
 
@@ -46,14 +46,14 @@ class Stream:
     laned: type = BinaryStream
     """The dialect whose frames the lane reads as ``dataReceived`` gets them."""
 
-    def __init__(self, entrance: Entrance, peer: Peer, dialect: BoundedDialect) -> None:
+    def __init__(self, entrance: ListenerContext, peer: Peer, dialect: BoundedDialect) -> None:
         self.entrance = entrance
         self.peer = peer
         self.dialect = dialect
         self.transport: Any = None  # Any: whatever transport carries it
         self.connection: IConnection | None = None
         self.receive = self._receive_first
-        self.lane: Lane | None = None
+        self.lane: FastPath | None = None
 
     def fail(self, error: RelayError) -> None:
         """The peer broke the rules: the core says goodbye; whatever it does, the peer is closed."""
@@ -119,7 +119,7 @@ class Stream:
                 decoder: Any = self.dialect  # Any: it is ``laned``
                 if decoder.held:
                     data = decoder.joined(data)
-                at = compiled.run(self.lane, self.connection, data, decoder.frame_bytes_max, False)
+                at = extension.run(self.lane, self.connection, data, decoder.frame_bytes_max, False)
                 if at == len(data) or peer.ended:
                     return
                 data = data[at:]
@@ -159,21 +159,21 @@ class Stream:
         self.dialect.frame_bytes_max = self.entrance.limits.frame_bytes_max
         self.receive = self.connection.receive
         gate = self.entrance.gate
-        if isinstance(gate, Gate) and type(self.dialect) is self.laned:
+        if isinstance(gate, ConnectionAdmission) and type(self.dialect) is self.laned:
             self.lane = gate.lane
         self.receive(message)
 
 
-class MachineStream(Stream):
-    """As ``Stream`` for the machine of another protocol. It may keep to itself what comes, an acknowledgement say: that
-    is a sign of life, too."""
+class DialectStreamProtocol(StreamProtocol):
+    """As ``StreamProtocol`` for the machine of another protocol. It may keep to itself what comes, an acknowledgement
+    say: that is a sign of life, too."""
 
     __slots__ = ()
 
     def dataReceived(self, data: bytes) -> None:
         if self.connection is not None:
             self.connection.heard = True
-        Stream.dataReceived(self, data)
+        StreamProtocol.dataReceived(self, data)
 
 
 def _nowhere(message: Message) -> None:

@@ -31,7 +31,7 @@ from zope.interface import implementer
 
 from relay import config
 from relay.errors import ConfigError
-from relay.protocols.tls_names import Named
+from relay.protocols.tls_sni import SniCertificates
 
 log = Logger()
 
@@ -148,7 +148,7 @@ class TlsContexts:
         self.reloads = 0
         self.failures = 0
         self._stamp = _stamp(options)
-        self.named = Named(load, _stamp)
+        self.named = SniCertificates(load, _stamp)
         self.current = self._made(options)
         """What ``load`` made of the files: the context of new connections."""
         self._watch = LoopingCall(self.check)

@@ -7,9 +7,9 @@
 Autobahn's protocol object takes some 8 KB, 130 us to open a connection and 15-30 us a message; it is for what is
 seldom: extensions, requests in another form, and all that are refused. ``WebSocket`` is what a connection keeps: the
 switch drops every reference to the Opening, and bytes that came together with the handshake go to the new object.
-The subprotocol chooses the dialect, or the path where a dialect has one of its own (``relay.dialects.table.Offers``);
-a client that offers none of ours is refused, because the forms cannot be told apart later. A refused handshake is an
-HTTP response with a status, a length and a sentence.
+The subprotocol chooses the dialect, or the path where a dialect has one of its own
+(``relay.dialects.registry.SubprotocolSelector``); a client that offers none of ours is refused, because the forms
+cannot be told apart later. A refused handshake is an HTTP response with a status, a length and a sentence.
 
 Close codes: 1000 for ``normal``, else 4000 + close reason; a client's own close is answered with its own code.
 """
@@ -26,18 +26,18 @@ from autobahn.websocket.types import ConnectionDeny
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from relay.core import origin
-from relay.core.lane import compiled
-from relay.core.locality import Headers
-from relay.core.outbox import CONTROL
+from relay.core.fastpath import extension
+from relay.core.sessions.outbox import CONTROL
+from relay.dialects.registry import DialectSpec, SubprotocolSelector, on_websocket
 from relay.dialects.relay_v1 import WebSocketBinary
-from relay.dialects.table import Offers, Row, on_websocket
 from relay.errors import FrameTooLarge, RemoteProtocolError
-from relay.protocols.entrance import Arrival, Entrance, pass_on
-from relay.protocols.http import error_response
-from relay.protocols.lines import StreamLine, WebSocketLine
+from relay.http import origin
+from relay.http.client_address import Headers
+from relay.protocols.dialect_output import StreamOutput, WebSocketOutput
+from relay.protocols.http.server import error_response
+from relay.protocols.listener_context import ListenerContext, PendingConnection, pass_on
 from relay.protocols.peer import Peer
-from relay.protocols.stream import Stream
+from relay.protocols.stream import StreamProtocol
 from relay.wire import kinds, upgrade, websocket
 from relay.wire.handshake import Goodbye, write
 from relay.wire.websocket import Event, WebSocketMachine, server_frame
@@ -45,7 +45,7 @@ from relay.wire.websocket import Event, WebSocketMachine, server_frame
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from relay.dialects.machine import Machine
+    from relay.dialects.base import DialectProtocol
     from relay.wire.contracts import BoundedDialect
 
 log = Logger()
@@ -67,9 +67,9 @@ class WebSocketPeer(Peer):
 
     carrier = 0x10000
 
-    def line(self, machine: Machine, whole: bool) -> StreamLine:
+    def line(self, machine: DialectProtocol, whole: bool) -> StreamOutput:
         """Each thing that a machine writes is a message."""
-        return WebSocketLine(machine, self.outbox, websocket.TEXT if machine.text else websocket.BINARY, whole)
+        return WebSocketOutput(machine, self.outbox, websocket.TEXT if machine.text else websocket.BINARY, whole)
 
     def last_frame(self, reason: int, text: str) -> bytes:
         """The close frame with the code of ``reason``."""
@@ -86,7 +86,7 @@ class WebSocketPeer(Peer):
         self.end(f"the client closed: {code} {text}".rstrip(), frame, orderly=True)
 
 
-class WebSocket(Stream):
+class WebSocket(StreamProtocol):
     """A connection after its handshake. ``opcode``: what its messages are, TEXT or BINARY."""
 
     __slots__ = ("machine", "opcode")
@@ -95,7 +95,12 @@ class WebSocket(Stream):
     laned = WebSocketBinary
 
     def __init__(
-        self, entrance: Entrance, peer: WebSocketPeer, dialect: BoundedDialect, opcode: int, machine: WebSocketMachine
+        self,
+        entrance: ListenerContext,
+        peer: WebSocketPeer,
+        dialect: BoundedDialect,
+        opcode: int,
+        machine: WebSocketMachine,
     ) -> None:
         super().__init__(entrance, peer, dialect)
         self.opcode = opcode
@@ -117,7 +122,7 @@ class WebSocket(Stream):
                     return
                 if machine.failed is None:
                     most = min(self.dialect.frame_bytes_max, machine.message_bytes_max)
-                    at = compiled.run(self.lane, self.connection, data, most, True)
+                    at = extension.run(self.lane, self.connection, data, most, True)
                     if at == len(data) or peer.ended:
                         return
                     data = data[at:]
@@ -157,7 +162,7 @@ class WebSocket(Stream):
                 return
 
 
-class MachineWebSocket(WebSocket):
+class DialectWebSocket(WebSocket):
     """As ``WebSocket`` for the machine of another protocol; see ``MachineStream``."""
 
     __slots__ = ()
@@ -168,7 +173,7 @@ class MachineWebSocket(WebSocket):
         super().take(events)
 
 
-def denied(arrival: Arrival, path: str, page: str, host: str) -> tuple[int, str] | None:
+def denied(arrival: PendingConnection, path: str, page: str, host: str) -> tuple[int, str] | None:
     """HTTP status and sentence for a request that may not open a WebSocket, by its path, Origin and Host; else None."""
     options = arrival.entrance.listener.websocket
     websockets = arrival.entrance.websockets
@@ -179,7 +184,7 @@ def denied(arrival: Arrival, path: str, page: str, host: str) -> tuple[int, str]
     return None
 
 
-def located(arrival: Arrival, headers: Headers) -> tuple[int, str] | None:
+def located(arrival: PendingConnection, headers: Headers) -> tuple[int, str] | None:
     """Find out where the client is; HTTP status and sentence when the one behind a proxy may not come in, else None.
 
     A page of some site that has reached this machine by a name of its own (DNS rebinding) may say hello: it gets no
@@ -193,7 +198,7 @@ def located(arrival: Arrival, headers: Headers) -> tuple[int, str] | None:
 
 
 def connection_of(
-    arrival: Arrival, transport: Any, row: Row, write: Callable[[bytes], object] | None = None
+    arrival: PendingConnection, transport: Any, row: DialectSpec, write: Callable[[bytes], object] | None = None
 ) -> WebSocket:  # Any: whatever transport carries it
     """What serves a connection from now on; ``write``: where its frames go, when that is not the transport."""
     entrance = arrival.entrance
@@ -201,23 +206,23 @@ def connection_of(
     dialect = row.messages(entrance)
     peer = WebSocketPeer(arrival, transport, "wss" if arrival.secure else "ws", dialect, write)
     machine = WebSocketMachine(True, entrance.listener.websocket.message_bytes_max)
-    kind = WebSocket if peer.machine is None else MachineWebSocket
+    kind = WebSocket if peer.machine is None else DialectWebSocket
     return kind(entrance, peer, dialect, websocket.TEXT if row.text else websocket.BINARY, machine)
 
 
-class Opening(WebSocketServerProtocol):  # type: ignore[misc]  # autobahn has no types
+class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autobahn has no types
     """Autobahn's side of one connection: the handshake, and everything where an extension was negotiated."""
 
     data: bytes
     transport: Any
     log = txaio.make_logger(level="none")  # a refused handshake is counted, not logged
 
-    def __init__(self, arrival: Arrival) -> None:
+    def __init__(self, arrival: PendingConnection) -> None:
         super().__init__()
         self.arrival = arrival
         self.entrance = arrival.entrance
         self.carried: WebSocket | None = None
-        self.row: Row | None = None
+        self.row: DialectSpec | None = None
 
     def onConnect(self, request: Any) -> str | None:  # Any: autobahn has no types
         """Look at path, origin and subprotocols. Raises ``ConnectionDeny`` with an HTTP status."""
@@ -361,12 +366,12 @@ class Opening(WebSocketServerProtocol):  # type: ignore[misc]  # autobahn has no
             self.entrance.leave(self.arrival.host)
 
 
-class OpeningFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn has no types
+class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn has no types
     """The WebSocket of one listener: Autobahn's settings, taken from the configuration."""
 
     noisy = False
 
-    def __init__(self, entrance: Entrance) -> None:
+    def __init__(self, entrance: ListenerContext) -> None:
         super().__init__(server=None, reactor=entrance.clock)
         self.entrance = entrance
         self._compression = self._star_origin = False
@@ -376,7 +381,7 @@ class OpeningFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn 
         """Take the listener's configuration, for connections to come."""
         listener = self.entrance.listener
         options = listener.websocket
-        self.offers = Offers(listener.protocols, options.path)
+        self.offers = SubprotocolSelector(listener.protocols, options.path)
         self.protocols = self.offers.subprotocols
         self._compression = options.compression
         self._star_origin = any(row.star_origin for row in on_websocket(listener.protocols))
@@ -397,9 +402,11 @@ class OpeningFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn 
         # 0.3 of the 0.5 ms of a handshake; as attributes of a class of their own they are there already.
         settings = {name: getattr(self, name) for name in WebSocketServerProtocol.CONFIG_ATTRS}
         plain = {name: staticmethod(value) if callable(value) else value for name, value in settings.items()}
-        self._protocol = type("Opening", (Opening,), {**plain, "CONFIG_ATTRS": ()})
+        self._protocol = type("Opening", (AutobahnProtocol,), {**plain, "CONFIG_ATTRS": ()})
 
-    def serve(self, arrival: Arrival, transport: Any, data: bytes, end: int) -> bytes:  # Any: whatever carries it
+    def serve(
+        self, arrival: PendingConnection, transport: Any, data: bytes, end: int
+    ) -> bytes:  # Any: whatever carries it
         """Open the WebSocket of the request head ``data[:end]``, or refuse it; what follows in ``data`` is for it.
 
         Returns a response when the caller has to refuse it, else b''.
@@ -424,9 +431,9 @@ class OpeningFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn 
         pass_on(transport, self.opening(arrival), data)
         return b""
 
-    def opening(self, arrival: Arrival) -> Opening:
+    def opening(self, arrival: PendingConnection) -> AutobahnProtocol:
         """The protocol that begins with the request head of ``arrival``."""
-        protocol: Opening = self._protocol(arrival)
+        protocol: AutobahnProtocol = self._protocol(arrival)
         protocol.factory = self
         return protocol
 

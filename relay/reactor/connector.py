@@ -26,7 +26,7 @@ from twisted.internet.protocol import Protocol
 from twisted.python import lockfile
 from twisted.python.failure import Failure
 
-from relay.reactor.stream import Opening, Stream, hand_over
+from relay.reactor.stream import PendingTransport, Stream, hand_over
 from relay.reactor.tcp import TcpClient
 from relay.reactor.unix import UnixClient
 
@@ -164,7 +164,7 @@ class TcpAttempt(Attempt):
 
     def make_stream(self, sock: socket.socket, address: Any) -> TcpClient:  # Any: a tuple of two or four
         """Return a stream for the socket, which is connected to ``address``."""
-        stream = TcpClient(self.reactor.turn, Opening(sock), self.connector)
+        stream = TcpClient(self.reactor.turn, PendingTransport(sock), self.connector)
         stream.addr = (self._host, self._port, *address[2:])
         stream.realAddress = address
         return stream
@@ -192,7 +192,7 @@ class UnixAttempt(Attempt):
 
     def make_stream(self, sock: socket.socket, address: bytes) -> UnixClient:
         """Return a stream for the socket."""
-        return UnixClient(self.reactor.turn, Opening(sock), self.connector)
+        return UnixClient(self.reactor.turn, PendingTransport(sock), self.connector)
 
 
 class TcpConnector(tcp.Connector):

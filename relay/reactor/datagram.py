@@ -16,7 +16,7 @@ from typing import Any
 from twisted.internet import udp
 from twisted.python import log
 
-from relay.reactor.turn import Turn
+from relay.reactor.iteration import LoopIteration
 
 
 class NativeDatagrams:
@@ -87,7 +87,7 @@ class NativeDatagrams:
             if self.connected and not self._closing:
                 self._caught += ((data, address),)
             return
-        turn: Turn = self.reactor.turn
+        turn: LoopIteration = self.reactor.turn
         turn.speaker = self  # type: ignore[assignment]  # Twisted's port, which follows in the MRO, has logPrefix
         try:
             self.protocol.datagramReceived(data[: self.maxPacketSize], address[:2])
@@ -104,7 +104,7 @@ class NativeDatagrams:
 class Receiver(asyncio.DatagramProtocol):
     """Faces uvloop for a datagram port, from one ``startReading`` to the next ``stopReading``."""
 
-    def __init__(self, turn: Turn, port: NativeDatagrams) -> None:
+    def __init__(self, turn: LoopIteration, port: NativeDatagrams) -> None:
         self._turn = turn
         self._port = port
         self._stopped = False

@@ -11,7 +11,7 @@ from twisted.internet.address import IPv4Address, IPv6Address
 from twisted.internet.interfaces import ILoggingContext, ISystemHandle
 from zope.interface import implementer
 
-from relay.reactor.turn import Turn
+from relay.reactor.iteration import LoopIteration
 
 if TYPE_CHECKING:
     from relay.reactor.uv import UvReactor
@@ -57,13 +57,13 @@ def log_prefix_of(logger: object) -> str:
 
 
 @implementer(ISystemHandle, ILoggingContext)
-class Described:
+class SocketInfoMixin:
     """Mixed into a stream: what programs ask a transport about itself."""
 
     __slots__ = ()
 
     uv: asyncio.Transport
-    turn: Turn
+    turn: LoopIteration
     protocol: Any
     sessionno: int
     disconnected: bool

@@ -27,9 +27,9 @@ from twisted.internet.protocol import Protocol
 from twisted.logger import Logger
 from twisted.python import log
 
-from relay.reactor.stream import UNOPENED, Opening, Stream, hand_over
+from relay.reactor.iteration import LoopIteration
+from relay.reactor.stream import UNOPENED, PendingTransport, Stream, hand_over
 from relay.reactor.tcp import TcpServer
-from relay.reactor.turn import Turn
 from relay.reactor.unix import UnixServer
 
 _CHECK_INTERVAL_S = 1.0
@@ -70,7 +70,7 @@ class NativePort:
         """Accept connections from the next turn on."""
         if self._server is not None or not self.connected:
             return
-        turn: Turn = self.reactor.turn
+        turn: LoopIteration = self.reactor.turn
         self.reactor.opened(self)
         sock = self.socket.dup()
         backlog = self.backlog if self.backlog is not None else backlog_of(sock)
@@ -100,7 +100,7 @@ class NativePort:
         # uvloop has accepted a connection and asks for its protocol.
         now = time.monotonic()
         took, self._accepted_at = now - self._accepted_at, now
-        turn: Turn = self.reactor.turn
+        turn: LoopIteration = self.reactor.turn
         if took > _LONG_TURN_S:
             turn.loop.call_soon(self._accept_more, min(int(took * _ACCEPTS_PER_S), _ACCEPTS_PER_TURN_MAX))
         return self._stream_type(turn, UNOPENED, self)
@@ -114,7 +114,7 @@ class NativePort:
             except OSError:
                 return  # there is none, or it has gone; other errors libuv meets at its next accept
             sock.setblocking(False)
-            stream = self._stream_type(self.reactor.turn, Opening(sock), self)
+            stream = self._stream_type(self.reactor.turn, PendingTransport(sock), self)
             protocol = self.accepted(stream)
             if protocol is None:
                 sock.close()

@@ -14,7 +14,7 @@ VERSION: Final = 1
 
 
 def _compiled() -> Any:  # Any: a module whose functions are typed where they are taken
-    # As ``relay.wire.plain.compiled``: the reactor imports nothing else of relay.
+    # As ``relay.wire.speedups.compiled``: the reactor imports nothing else of relay.
     try:
         module = importlib.import_module("relay.reactor._sending")
     except ImportError:

@@ -15,11 +15,11 @@ from twisted.protocols.tls import TLSMemoryBIOFactory
 
 from relay.reactor.connector import Bind, TcpConnector, UnixConnector
 from relay.reactor.datagram import MulticastPort, UdpPort
+from relay.reactor.iteration import IterationClock, LoopIteration
 from relay.reactor.port import TcpPort, UnixPort
-from relay.reactor.stream import Opening, Stream, hand_over
+from relay.reactor.stream import PendingTransport, Stream, hand_over
 from relay.reactor.tcp import TcpServer
 from relay.reactor.tls import ContextFactory
-from relay.reactor.turn import Turn, TurnClock
 from relay.reactor.unix import UnixServer
 
 _STREAM_FAMILIES = (socket.AF_INET, socket.AF_INET6, socket.AF_UNIX)
@@ -32,7 +32,7 @@ class NativeSockets:
     The arguments are those of Twisted's interfaces.  A ``backlog`` is passed to the system as it is given.
     """
 
-    turn: Turn
+    turn: LoopIteration
 
     def listenTCP(
         self, port: Any, factory: IProtocolFactory, backlog: int = 50, interface: str = ""
@@ -59,7 +59,7 @@ class NativeSockets:
         interface: str = "",
     ) -> TcpPort:
         """Listen on a TCP port for TLS connections.  Raises ``CannotListenError``."""
-        over_tls = TLSMemoryBIOFactory(contextFactory, False, factory, clock=TurnClock(self.turn))
+        over_tls = TLSMemoryBIOFactory(contextFactory, False, factory, clock=IterationClock(self.turn))
         listening = self.listenTCP(port, over_tls, backlog, interface)
         listening._type = "TLS"
         return listening
@@ -74,7 +74,7 @@ class NativeSockets:
         bindAddress: Bind = None,
     ) -> IConnector:
         """Connect to a TCP port and start TLS, within ``timeout`` seconds for the connection."""
-        over_tls: Any = TLSMemoryBIOFactory(contextFactory, True, factory, clock=TurnClock(self.turn))
+        over_tls: Any = TLSMemoryBIOFactory(contextFactory, True, factory, clock=IterationClock(self.turn))
         return self.connectTCP(host, port, over_tls, timeout, bindAddress)
 
     def listenUNIX(
@@ -150,10 +150,10 @@ class NativeSockets:
         sock.setblocking(False)
         stream: Any  # one of two classes, whose addresses differ
         if addressFamily == socket.AF_UNIX:
-            stream = UnixServer(self.turn, Opening(sock), None)
+            stream = UnixServer(self.turn, PendingTransport(sock), None)
             address = stream.getHost()  # the peer has no name
         else:
-            stream = TcpServer(self.turn, Opening(sock), None)
+            stream = TcpServer(self.turn, PendingTransport(sock), None)
             address = stream.getPeer()
             stream.sessionno = address.port
         protocol: Any = factory.buildProtocol(address)

@@ -36,9 +36,9 @@ from twisted.python import log
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.reactor.handle import Described, borrowed
-from relay.reactor.outgoing import Outgoing
-from relay.reactor.turn import Turn
+from relay.reactor.handle import SocketInfoMixin, borrowed
+from relay.reactor.iteration import LoopIteration
+from relay.reactor.writer import StreamWriterBase
 
 _DONE = Failure(main.CONNECTION_DONE)
 _LOST = Failure(main.CONNECTION_LOST)
@@ -51,7 +51,7 @@ _LINGER_NONE = struct.pack("ii", 1, 0)  # close with a reset and drop what is no
 
 
 @implementer(IConsumer, IPushProducer)
-class Stream(Outgoing, Described):
+class Stream(StreamWriterBase, SocketInfoMixin):
     """A connected socket of any family.
 
     ``owner`` is the port that accepted it or the connector that made it (None when it was adopted); ``sessionno``
@@ -60,13 +60,13 @@ class Stream(Outgoing, Described):
 
     __slots__ = ("__weakref__", "_eof", "_held", "owner", "reading", "sessionno")
 
-    def __init__(self, turn: Turn, uv: asyncio.Transport, owner: Any) -> None:  # Any: a port or a connector
+    def __init__(self, turn: LoopIteration, uv: asyncio.Transport, owner: Any) -> None:  # Any: a port or a connector
         super().__init__(turn, uv)
         self.owner = owner
         self.sessionno = 0
         self.reading = True
         self._eof = False
-        self._held: Facing | Portions | None = None
+        self._held: NativeProtocolProxy | ReadBacklog | None = None
 
     # What uvloop calls (asyncio.Protocol)
 
@@ -88,7 +88,7 @@ class Stream(Outgoing, Described):
         """Give ``data`` to the protocol, what is too much for one turn in portions; its errors close the connection."""
         if len(data) >= READ_BYTES and self._held is None:
             self.uv.pause_reading()
-            self._held = Portions(self, data)
+            self._held = ReadBacklog(self, data)
             data = data[:READ_BYTES]
         turn = self.turn
         turn.speaker = self
@@ -140,9 +140,9 @@ class Stream(Outgoing, Described):
             self._touch()
         self._held = self._hold()
 
-    def _hold(self) -> Facing | None:
+    def _hold(self) -> NativeProtocolProxy | None:
         # Returns whoever has to face uvloop in our place.
-        return None if self.reading else Held(self)
+        return None if self.reading else PausedProtocol(self)
 
     def connectionLost(self, reason: Failure) -> None:
         """Give up the connection now: tell the producer, then the protocol.  Does nothing the second time."""
@@ -228,7 +228,7 @@ class Stream(Outgoing, Described):
         return self.connected and self.unsent > 0
 
 
-class Portions:
+class ReadBacklog:
     """What uvloop has read beyond the first portion: a stream's protocol gets one more a turn, while it wants to read.
 
     uvloop reads on when all is delivered; so it sees the end of input after that, too.
@@ -266,7 +266,7 @@ class Portions:
         stream.turn.loop.call_soon(self._next)
 
 
-class Facing(asyncio.BaseProtocol):
+class NativeProtocolProxy(asyncio.BaseProtocol):
     """Faces uvloop in a stream's place; passes on what it does not do differently."""
 
     def __init__(self, stream: Stream) -> None:
@@ -290,7 +290,7 @@ class Facing(asyncio.BaseProtocol):
         self._stream.resume_writing()
 
 
-class Held(Facing, asyncio.Protocol):
+class PausedProtocol(NativeProtocolProxy, asyncio.Protocol):
     """Takes a stream's place while uvloop starts to read although the stream is paused.
 
     uvloop reads from the moment at which ``connection_made`` returns.  A protocol that paused inside of its
@@ -346,7 +346,7 @@ class Held(Facing, asyncio.Protocol):
         return True
 
 
-class Opening(asyncio.Transport):
+class PendingTransport(asyncio.Transport):
     """Stands for uvloop's transport from the moment a socket is handed over until uvloop answers, one turn later."""
 
     def __init__(self, sock: socket.socket | None) -> None:
@@ -384,7 +384,7 @@ class Opening(asyncio.Transport):
 
 
 #: Stands for the transport of a connection that uvloop has accepted and not yet presented.
-UNOPENED = Opening(None)
+UNOPENED = PendingTransport(None)
 
 
 def hand_over(stream: Stream, sock: socket.socket) -> None:

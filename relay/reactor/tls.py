@@ -2,7 +2,7 @@
 
 After it, what the application writes must go through the TLS protocol, and what the TLS protocol writes to the
 socket.  So that plain streams need not ask for each write, the stream changes its class to a twin that overrides the
-five methods in question; the TLS protocol gets a ``Beneath``, which calls those of the plain class.
+five methods in question; the TLS protocol gets a ``TlsBypass``, which calls those of the plain class.
 """
 # ruff: noqa: N802, N803 - the names of methods and arguments are Twisted's
 
@@ -20,7 +20,7 @@ from twisted.internet.interfaces import (
 from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
 from zope.interface import implementer
 
-from relay.reactor.turn import TurnClock
+from relay.reactor.iteration import IterationClock
 
 if TYPE_CHECKING:
     from relay.reactor.stream import Stream
@@ -38,9 +38,9 @@ def start_tls(stream: Stream, context_factory: ContextFactory, is_client: bool) 
     if producer is not None:
         stream.unregisterProducer()
     no_factory = cast(Any, None)  # the protocol is there already, none will be built
-    factory = TLSMemoryBIOFactory(context_factory, is_client, no_factory, clock=TurnClock(stream.turn))
+    factory = TLSMemoryBIOFactory(context_factory, is_client, no_factory, clock=IterationClock(stream.turn))
     tls = factory.protocol(factory, stream.protocol, False)
-    beneath = Beneath(stream, type(stream))
+    beneath = TlsBypass(stream, type(stream))
     stream.protocol = tls
     stream.__class__ = twin(type(stream))
     tls.makeConnection(beneath)
@@ -48,7 +48,7 @@ def start_tls(stream: Stream, context_factory: ContextFactory, is_client: bool) 
         stream.registerProducer(producer, streaming)
 
 
-class OverTls:
+class TlsMixin:
     """What a stream does differently once TLS was started: everything is left to the TLS protocol."""
 
     __slots__ = ()
@@ -97,12 +97,12 @@ class OverTls:
 def twin(plain: type[Stream]) -> type[Stream]:
     """Return the class that a stream of class ``plain`` has after ``startTLS``; the layout is the same."""
     if plain not in _twins:
-        made = type(f"{plain.__name__}OverTls", (OverTls, plain), {"__slots__": (), "__doc__": OverTls.__doc__})
+        made = type(f"{plain.__name__}OverTls", (TlsMixin, plain), {"__slots__": (), "__doc__": TlsMixin.__doc__})
         _twins[plain] = implementer(ISSLTransport)(made)
     return _twins[plain]
 
 
-class Beneath:
+class TlsBypass:
     """The socket as the TLS protocol sees it: the stream's own methods, without TLS."""
 
     def __init__(self, stream: Stream, plain: type[Stream]) -> None:

@@ -35,10 +35,10 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.reactor.handle import borrowed, log_prefix_of
-from relay.reactor.stream import Facing, Stream
+from relay.reactor.iteration import LoopIteration
+from relay.reactor.stream import NativeProtocolProxy, Stream
 from relay.reactor.tcp import ClientSide
 from relay.reactor.tls import ContextFactory, start_tls
-from relay.reactor.turn import Turn
 
 #: More descriptors than this in the queue pause a producer, as in Twisted.
 _DESCRIPTORS_QUEUED_MAX = 64
@@ -59,7 +59,7 @@ class UnixStream(Stream):
     is_client = False
     TLS = False
 
-    def __init__(self, turn: Turn, uv: asyncio.Transport, owner: Any) -> None:  # Any: a port or a connector
+    def __init__(self, turn: LoopIteration, uv: asyncio.Transport, owner: Any) -> None:  # Any: a port or a connector
         super().__init__(turn, uv, owner)
         self._descriptors: list[int] = []
         self._host: UNIXAddress | None = None
@@ -165,7 +165,7 @@ class UnixStream(Stream):
         os.close(copy)
         self.resume_writing()
 
-    def _hold(self) -> Facing | None:
+    def _hold(self) -> NativeProtocolProxy | None:
         return DescriptorReader(self) if IFileDescriptorReceiver.providedBy(self.protocol) else super()._hold()
 
 
@@ -200,7 +200,7 @@ class UnixClient(ClientSide, UnixStream):
         return self._peer
 
 
-class DescriptorReader(Facing, asyncio.BufferedProtocol):
+class DescriptorReader(NativeProtocolProxy, asyncio.BufferedProtocol):
     """Faces uvloop for a stream whose protocol takes descriptors, for its whole life: looks before each read."""
 
     def __init__(self, stream: Stream) -> None:

@@ -37,11 +37,11 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.reactor.datagram import NativeDatagrams
+from relay.reactor.iteration import IReactorTurn, LazyLogContext, LoopIteration
 from relay.reactor.port import NativePort
 from relay.reactor.signals import Signals
 from relay.reactor.sockets import NativeSockets
 from relay.reactor.stream import Stream
-from relay.reactor.turn import IReactorTurn, SpeakerContext, Turn
 
 _log = Logger()
 
@@ -62,9 +62,9 @@ class UvReactor(NativeSockets, AsyncioSelectorReactor):  # type: ignore[misc]  #
     def __init__(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
         loop = loop if loop is not None else uvloop.new_event_loop()
         loop.set_exception_handler(_log_loop_error)
-        self.turn = Turn(loop, self)
+        self.turn = LoopIteration(loop, self)
         self._native: set[Native] = set()
-        self._log_context = SpeakerContext(self.turn)
+        self._log_context = LazyLogContext(self.turn)
         self._wake_at = math.inf  # when _onTimer is due, in seconds of the reactor; -inf while it runs
         self._timer: asyncio.TimerHandle | None = None
         super().__init__(loop)
@@ -74,7 +74,7 @@ class UvReactor(NativeSockets, AsyncioSelectorReactor):  # type: ignore[misc]  #
     def callAtTurnEnd(self, callable: Callable[[], object]) -> None:
         """Run ``callable`` once at the end of this turn, before the sends of the turn; costs 0.2 us.
 
-        See ``relay.reactor.turn.IReactorTurn``.
+        See ``relay.reactor.iteration.IReactorTurn``.
         """
         self.turn.call(callable)
 

@@ -30,11 +30,11 @@ from crc32c import crc32c
 
 from relay.cluster.raft.types import ConfState, Snapshot
 from relay.errors import Full
-from relay.store.files import File, Files
-from relay.store.wal import LogStopped, end_process
-from relay.store.wal_format import LogDamaged
-from relay.store.wal_segment import NO_ROOM, TEMPORARY_SUFFIX
-from relay.store.wal_storage import decode_conf_state, encode_conf_state
+from relay.store.filesystem import File, FileSystem
+from relay.store.wal.format import LogDamaged
+from relay.store.wal.log import LogStopped, end_process
+from relay.store.wal.raft_storage import decode_conf_state, encode_conf_state
+from relay.store.wal.segment import NO_ROOM, TEMPORARY_SUFFIX
 
 VERSION = 1
 KEPT = 2
@@ -171,7 +171,7 @@ class SnapshotWriter:
 class SnapshotReader:
     """The chunks of one snapshot file, each checked; after the last, the length and the digest of the whole."""
 
-    def __init__(self, files: Files, path: str, identity: SnapshotId) -> None:
+    def __init__(self, files: FileSystem, path: str, identity: SnapshotId) -> None:
         self._path = path
         self._id = identity
         self._file = files.open(path, writable=False)
@@ -245,7 +245,7 @@ class SnapshotStore:
     """The snapshots of all groups of a node, in one directory. Everything blocks: call it in a thread."""
 
     def __init__(
-        self, files: Files, directory: str, *, on_fatal: Callable[[BaseException], object] = end_process
+        self, files: FileSystem, directory: str, *, on_fatal: Callable[[BaseException], object] = end_process
     ) -> None:
         self.files = files
         self.directory = directory

@@ -8,7 +8,7 @@
  *
  * Whatever else a frame or a message is, these functions leave it alone, and Python says what is wrong with it. They
  * keep nothing between calls, take exact types only, and check every length before they read. The twin is pure Python
- * (relay/wire/binary.py); relay/test/test_plain.py compares them. Built when a C compiler is there (setup.py).
+ * (relay/wire/binary.py); relay/test/unit/wire/test_speedups.py compares them. Built when a C compiler is there (setup.py).
  */
 
 #define PY_SSIZE_T_CLEAN
@@ -16,7 +16,7 @@
 
 #include "frames.h"
 
-#define VERSION 3 /* relay/wire/plain.py takes this one only */
+#define VERSION 3 /* relay/wire/speedups.py takes this one only */
 #define PLAIN_FLAGS_MAX 0xFF
 #define FIELDS_MAX 3
 #define OFFSET 16 /* the numbers of relay/wire/kinds.py */
@@ -261,7 +261,7 @@ static PyModuleDef_Slot slots[] = {{Py_mod_exec, prepare}, {0, NULL}};
 static struct PyModuleDef definition = {
     PyModuleDef_HEAD_INIT,
     .m_name = "relay.wire._plain",
-    .m_doc = "Plain frames of the binary form, compiled; see relay.wire.plain.",
+    .m_doc = "Plain frames of the binary form, compiled; see relay.wire.speedups.",
     .m_methods = methods,
     .m_slots = slots,
 };

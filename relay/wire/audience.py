@@ -17,7 +17,7 @@ ROLE: Final = 4
 """Lists its role."""
 
 
-class Speaker(Protocol):
+class HasIdentity(Protocol):
     """Who a session speaks for."""
 
     @property
@@ -32,7 +32,7 @@ class Subscriber(Protocol):
     user: str
 
     @property
-    def identity(self) -> Speaker:
+    def identity(self) -> HasIdentity:
         """Who it speaks for."""
 
 
@@ -44,7 +44,7 @@ def number_of(text: str) -> int:
 _COMMON: Final = {"user": True, "anonymous": False}
 
 
-class Listed(msgspec.Struct, array_like=True, frozen=True):
+class AudienceList(msgspec.Struct, array_like=True, frozen=True):
     """The sessions whose ``what`` is among ``values``, or with ``wanted`` False the others."""
 
     what: int
@@ -69,8 +69,13 @@ class Listed(msgspec.Struct, array_like=True, frozen=True):
 class Audience(msgspec.Struct, array_like=True, frozen=True):
     """The value of the field ``AUDIENCE``: who is in all ``lists``."""
 
-    lists: tuple[Listed, ...]
+    lists: tuple[AudienceList, ...]
 
     def __call__(self, session: Subscriber) -> bool:
         """Whether ``session`` gets it."""
         return all(each.has(session) for each in self.lists)
+
+
+# Former names, kept for compatibility.
+Listed = AudienceList
+Speaker = HasIdentity

@@ -21,9 +21,9 @@ from relay.errors import BadBody, BadName, FrameTooLarge, RelayError, RemoteProt
 from relay.wire import kinds
 from relay.wire.kinds import CRITICAL_FIELD, CRITICAL_FLAGS, FIELDS, FILTERS_MAX, OFF_WIRE, OUTCOMES, PREFACE, REFUSE
 from relay.wire.message import Fields, Message, Sender
-from relay.wire.plain import ALONE, IN_WEBSOCKET, ON_STREAM
-from relay.wire.plain import frame as compiled_frame
-from relay.wire.plain import take as compiled_take
+from relay.wire.speedups import ALONE, IN_WEBSOCKET, ON_STREAM
+from relay.wire.speedups import frame as compiled_frame
+from relay.wire.speedups import take as compiled_take
 from relay.wire.websocket import BINARY, server_frame
 
 HEADER_BYTES: Final = 12

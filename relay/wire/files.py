@@ -55,7 +55,7 @@ class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
     keep_s: Annotated[float, Meta(ge=0)] = 0.0
 
 
-class Accepted(msgspec.Struct, frozen=True):
+class OfferAccepted(msgspec.Struct, frozen=True):
     """``have``: a bit for each chunk that is there, the lowest of the first byte first. ``window``: bytes that may be
     under way. ``whole``: the file is there already. ``session``: of a client that accepts."""
 
@@ -66,7 +66,7 @@ class Accepted(msgspec.Struct, frozen=True):
     session: str = ""
 
 
-class Stored(msgspec.Struct, frozen=True):
+class StoredFileInfo(msgspec.Struct, frozen=True):
     """A file in a node's store. ``path``: for a download over HTTP without a token."""
 
     id: str
@@ -79,7 +79,7 @@ class Stored(msgspec.Struct, frozen=True):
     path: str
 
 
-class Piece(NamedTuple):
+class ChunkPart(NamedTuple):
     """Some bytes of a chunk; ``digest`` is None where the sender gives none."""
 
     transfer: str
@@ -99,17 +99,17 @@ def chunk_bytes(size: int, chunk: int) -> int:
     return min(CHUNK_BYTES, size - chunk * CHUNK_BYTES)
 
 
-def write_piece(piece: Piece) -> bytes:
+def write_piece(piece: ChunkPart) -> bytes:
     """The body of ``data``."""
     return HEAD.pack(bytes.fromhex(piece.transfer), piece.chunk, piece.offset, piece.digest) + piece.data
 
 
-def read_piece(body: bytes) -> Piece:
+def read_piece(body: bytes) -> ChunkPart:
     """The opposite. Raises ``BadBody``."""
     if len(body) <= HEAD.size:
         raise BadBody(f"a piece of a file has a head of {HEAD.size} bytes, and data")
     transfer, chunk, offset, digest = HEAD.unpack_from(body)
-    return Piece(transfer.hex(), chunk, offset, digest, memoryview(body)[HEAD.size :])
+    return ChunkPart(transfer.hex(), chunk, offset, digest, memoryview(body)[HEAD.size :])
 
 
 def check_file_name(name: str) -> None:
@@ -127,3 +127,9 @@ def check_file_name(name: str) -> None:
     else:
         return
     raise BadName(f"the file's name {name[:NAME_BYTES_MAX]!r} is refused: {why}; send it under another name")
+
+
+# Former names, kept for compatibility.
+Accepted = OfferAccepted
+Piece = ChunkPart
+Stored = StoredFileInfo

@@ -24,7 +24,7 @@
 #define WHOLE_TEXT 0x81 /* the first byte of a WebSocket frame that is a whole message */
 #define WHOLE_BINARY 0x82
 
-/* What stands before a frame that leaves; the numbers of relay/wire/plain.py. */
+/* What stands before a frame that leaves; the numbers of relay/wire/speedups.py. */
 enum framing { ON_STREAM, ALONE, IN_WEBSOCKET };
 
 static inline uint64_t read_number(const unsigned char *at, size_t bytes)

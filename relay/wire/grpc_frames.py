@@ -19,9 +19,9 @@ from relay.wire.grpc_lengths import framed
 from relay.wire.grpc_shapes import FIELD_BASE, FLAG_BASE, FRAMES
 from relay.wire.kinds import FIELDS, FLAGS, OFF_WIRE
 from relay.wire.message import Fields, Message
-from relay.wire.protobuf import Classes
+from relay.wire.protobuf import GeneratedClasses
 
-Frame: Final[Any] = Classes(FRAMES)["Frame"]  # Any: google.protobuf's classes have no types here
+Frame: Final[Any] = GeneratedClasses(FRAMES)["Frame"]  # Any: google.protobuf's classes have no types here
 
 KIND, SEQ, NAME, BODY, TEXT, DATA, CODEC = range(1, 8)
 _CODECS: Final = {BODY: kinds.JSON, TEXT: kinds.TEXT}

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from relay.wire.kinds import CODECS, FIELDS, FLAGS, KINDS
-from relay.wire.protobuf import Enumeration, Field, File, Method, Service, Shape
+from relay.wire.protobuf import Enumeration, Field, File, MessageDefinition, Method, Service
 
 FLAG_BASE: Final = 16
 FIELD_BASE: Final = 100
@@ -34,7 +34,7 @@ def _fields() -> Iterator[Field]:
         yield Field(FIELD_BASE + number, name, kind, label)  # type: ignore[arg-type]  # the table has labels
 
 
-FRAME: Final = Shape(
+FRAME: Final = MessageDefinition(
     "Frame",
     tuple(_fields()),
     "A frame of relay's protocol (docs/protocol.md), in a session. The first is HELLO.",

@@ -48,7 +48,7 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Login(Hello, frozen=True, omit_defaults=True):
-    """The hello of another protocol, written by its machine (``relay.dialects.machine``): what that says for its client
+    """The hello of another protocol, written by its machine (``relay.dialects.base``): what that says for its client
     and a client of relay's own protocol may not.
 
     ``go_on``: take up the session of the same user and device, if there is one, instead of replacing it.

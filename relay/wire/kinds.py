@@ -154,7 +154,8 @@ ASKED_BY: Final = 131
 KEPT: Final = 132
 # In an event with ttl_ms: when it is over, as Unix time in ms, for dialects that hold it back.
 ENDS_AT: Final = 133
-# On any message that somebody follows: where its steps are noted (``relay.admin.ways``); as text its mark, by which
+# On any message that somebody follows: where its steps are noted (``relay.admin.monitoring.message_trace``); as text
+# its mark, by which
 # other nodes know it, and which is all that comes from there.
 FOLLOWED: Final = 134
 # In a message with ttl_ms, where it is delivered: until when it is worth sending, on the core's clock.

@@ -44,7 +44,7 @@ class Enumeration(msgspec.Struct, frozen=True):
     about: str = ""
 
 
-class Shape(msgspec.Struct, frozen=True):
+class MessageDefinition(msgspec.Struct, frozen=True):
     """A message."""
 
     name: str
@@ -77,7 +77,7 @@ class File(msgspec.Struct, frozen=True):
 
     name: str
     package: str
-    shapes: tuple[Shape, ...]
+    shapes: tuple[MessageDefinition, ...]
     service: Service | None
     about: str = ""
 
@@ -146,7 +146,7 @@ def _comment(about: str, indent: str) -> Iterator[str]:
 # --- descriptors and classes --------------------------------------------------------------------------------------
 
 
-class Classes:
+class GeneratedClasses:
     """The classes of some files' messages, by their name without the package, and what reflection tells of them."""
 
     def __init__(self, *files: File) -> None:
@@ -230,3 +230,8 @@ def _add(into: Any, field: Field, package: str, scope: str, named: bool) -> None
 def _camel(name: str) -> str:
     first, *others = name.split("_")
     return first + "".join(each.capitalize() for each in others)
+
+
+# Former names, kept for compatibility.
+Classes = GeneratedClasses
+Shape = MessageDefinition

@@ -53,7 +53,7 @@ def read_fields(data: bytes) -> Iterator[tuple[int, int | bytes]]:
         yield key >> 3, data[at - size : at]
 
 
-class Flat:
+class FlatMessage:
     """A message without lists; a field that is absent is zero or empty. All of it raises ``Malformed``."""
 
     __slots__ = ("_fields",)
@@ -99,3 +99,7 @@ def flat(*fields: tuple[int, int | bytes]) -> bytes:
         for field, value in fields
         if value
     )  # fmt: skip
+
+
+# Former names, kept for compatibility.
+Flat = FlatMessage

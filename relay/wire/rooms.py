@@ -45,7 +45,7 @@ Number = Annotated[int, Meta(ge=0, le=2**53 - 1)]
 Properties = dict[str, str | int | float | bool | None]
 
 
-class Wish(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+class JoinCriteria(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """``room``: a name, or a class's pattern for any room with these ``properties``. ``join``, ``create``: whether one
     that exists will do, and a new one. ``key``: of a seat that is held."""
 
@@ -72,7 +72,7 @@ class Seat(msgspec.Struct, frozen=True):
     properties: Properties
 
 
-class Listed(msgspec.Struct, frozen=True):
+class RoomListing(msgspec.Struct, frozen=True):
     """A room that is not private."""
 
     room: str
@@ -92,7 +92,7 @@ class Input(msgspec.Struct, omit_defaults=True):
     value: Any = None  # Any: JSON
 
 
-class Picture(msgspec.Struct, omit_defaults=True):
+class StateUpdate(msgspec.Struct, omit_defaults=True):
     """The state at ``tick``: whole, or with ``base`` what has changed since that tick. ``time``: the room's, in
     seconds; ``input``: the ``seq`` of the member's last input that the room has taken."""
 
@@ -106,7 +106,7 @@ class Picture(msgspec.Struct, omit_defaults=True):
     input: int = 0
 
 
-class Told(msgspec.Struct):
+class RoomEvent(msgspec.Struct):
     """An event; or, as ``$room.left``, with the reason as its ``name``."""
 
     room: str
@@ -156,7 +156,7 @@ def pieces(body: bytes, picture: bool, size: int) -> Iterator[bytes]:
         yield PIECE_HEAD.pack(known, picture, place, count) + body[place * size : (place + 1) * size]
 
 
-class Pieces:
+class Reassembler:
     """Puts them together, in any order; those of a body that is sent twice make up for one another."""
 
     def __init__(self) -> None:
@@ -176,3 +176,11 @@ class Pieces:
         del unfinished[known, count]
         body = b"".join(part for _, part in sorted(found.items()))
         return (STATE if picture else EVENT, body) if zlib.crc32(body) == known else None
+
+
+# Former names, kept for compatibility.
+Listed = RoomListing
+Picture = StateUpdate
+Pieces = Reassembler
+Told = RoomEvent
+Wish = JoinCriteria

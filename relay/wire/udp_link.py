@@ -21,7 +21,7 @@ from struct import Struct
 from typing import Final
 
 from relay.errors import FrameTooLarge, RemoteProtocolError
-from relay.wire.udp_sent import Earlier, Sent
+from relay.wire.udp_sent import InflightFrame, RetransmitHistory
 
 NOTHING: Final = 0
 RELIABLE: Final = 1
@@ -101,7 +101,7 @@ class RoundTrip:
         self.rto_s = min(self.rto_s * 2, RTO_S_MAX)
 
 
-class Received:
+class ReceiveState:
     """What one side has received: the acknowledgement to be sent, the order of reliable frames, the newest of streams.
 
     ``acks``: bit n is number ``newest - n``, so the newest's own is bit 0. ``early``: frames before their turn.
@@ -189,19 +189,19 @@ class UdpLink:
         self.lost_packets = 0
         self.sent_again = 0
         # Sending. ``under_way`` by packet number, ascending.
-        self.waiting: deque[Sent] = deque()
+        self.waiting: deque[InflightFrame] = deque()
         self.waiting_bytes = 0
-        self.under_way: dict[int, Sent] = {}
+        self.under_way: dict[int, InflightFrame] = {}
         self._number = 0
         self._place = 0
         self._small: deque[tuple[int, int, bytes]] = deque()  # kind, place, frame of what is sent once
         self._latest_sent = 0
-        self._earlier = Earlier()
+        self._earlier = RetransmitHistory()
         self._halved_at = 0  # packets up to this number were lost together
         self._heard = 0  # the highest number acknowledged
         self._late_at: float | None = None  # when the oldest before that one will be lost
         # Receiving.
-        self.received = Received()
+        self.received = ReceiveState()
         self._owed = 0
         self._owed_at = 0.0
         self._urgent = False
@@ -218,7 +218,7 @@ class UdpLink:
         """A frame that has to arrive. Raises ``FrameTooLarge``."""
         self._check(frame)
         self._place += 1
-        self.waiting.append(Sent(self._place, frame))
+        self.waiting.append(InflightFrame(self._place, frame))
         self.waiting_bytes += len(frame)
 
     def send_once(self, frame: bytes) -> None:
@@ -331,7 +331,7 @@ class UdpLink:
 
     def _acknowledged(self, ack: int, acks: int, now: float) -> None:
         under_way = self.under_way
-        newest: Sent | None = under_way.pop(ack, None)
+        newest: InflightFrame | None = under_way.pop(ack, None)
         count = 0 if newest is None else 1
         if newest is not None and newest.earlier:
             self._earlier.was_lost(newest)
@@ -433,7 +433,7 @@ def is_lost(link: UdpLink, now: float, silence_s: float) -> bool:
     return silent_s > silence_s or now - oldest.first_at > silence_s * FRAME_PATIENCE
 
 
-def _oldest(link: UdpLink) -> Sent | None:
+def _oldest(link: UdpLink) -> InflightFrame | None:
     """Of the frames that were sent and not acknowledged, the one that was sent first."""
     # Those that wait to be sent again stand before all others.
     again = link.waiting[0] if link.waiting and link.waiting[0].tries else None
@@ -441,5 +441,10 @@ def _oldest(link: UdpLink) -> Sent | None:
     return min(again, sent, key=_first_at) if again is not None and sent is not None else again or sent
 
 
-def _first_at(sent: Sent) -> float:
+def _first_at(sent: InflightFrame) -> float:
     return sent.first_at
+
+
+# Former names, kept for compatibility.
+Received = ReceiveState
+Sent = InflightFrame

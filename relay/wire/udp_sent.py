@@ -8,7 +8,7 @@ EARLIER_MAX: Final = 8
 """Packets of one frame that are remembered beside the last, as they may only be late."""
 
 
-class Sent:
+class InflightFrame:
     """A reliable frame under way. ``number``: of the packet that carried it last; ``at``, ``first_at``: when it was
     sent last and first, 0 before that. ``earlier``: when its packets before that were sent, by number."""
 
@@ -24,17 +24,17 @@ class Sent:
         self.earlier: dict[int, float] | None = None
 
 
-class Earlier:
+class RetransmitHistory:
     """Frames that were sent again, by the numbers of their packets before: those may only be late. ``window``: what the
     link's was before; 0 once a packet was lost for certain."""
 
     __slots__ = ("by_number", "window")
 
     def __init__(self) -> None:
-        self.by_number: dict[int, Sent] = {}
+        self.by_number: dict[int, InflightFrame] = {}
         self.window = 0.0
 
-    def add(self, sent: Sent) -> None:
+    def add(self, sent: InflightFrame) -> None:
         """It is sent once more."""
         numbers = sent.earlier = sent.earlier or {}
         if len(numbers) >= EARLIER_MAX:
@@ -43,18 +43,18 @@ class Earlier:
         numbers[sent.number] = sent.at
         self.by_number[sent.number] = sent
 
-    def forget(self, sent: Sent) -> None:
+    def forget(self, sent: InflightFrame) -> None:
         """It is acknowledged."""
         for number in sent.earlier or ():
             del self.by_number[number]
         sent.earlier = None
 
-    def was_lost(self, sent: Sent) -> None:
+    def was_lost(self, sent: InflightFrame) -> None:
         """It is acknowledged, by its last packet alone: the window is rightly smaller."""
         self.forget(sent)
         self.window = 0.0
 
-    def arrived(self, ack: int, acks: int) -> list[tuple[Sent, float]]:
+    def arrived(self, ack: int, acks: int) -> list[tuple[InflightFrame, float]]:
         """Those of which an earlier packet is acknowledged, with the time when that one was sent.
 
         Bit n of ``acks`` is ``ack - n``.
@@ -68,3 +68,8 @@ class Earlier:
                 found.append((sent, sent.earlier[ack - behind]))
                 self.forget(sent)
         return found
+
+
+# Former names, kept for compatibility.
+Earlier = RetransmitHistory
+Sent = InflightFrame

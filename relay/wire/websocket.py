@@ -14,8 +14,8 @@ from struct import Struct
 from typing import Final
 
 from relay.errors import FrameTooLarge, RemoteProtocolError
-from relay.wire.plain import mask as compiled_mask
-from relay.wire.plain import messages as compiled_messages
+from relay.wire.speedups import mask as compiled_mask
+from relay.wire.speedups import messages as compiled_messages
 
 CONTINUATION: Final = 0
 TEXT: Final = 1

@@ -11,10 +11,10 @@ from typing import Final
 from google.protobuf.message import DecodeError
 from twisted.internet.defer import Deferred
 
-from relay.core.wheel import Wheel
 from relay.http.message import Request
 from relay.http2 import status
-from relay.wire.protobuf import Classes, Enumeration, Field, File, Method, Service, Shape
+from relay.util.timer_wheel import TimerWheel
+from relay.wire.protobuf import Enumeration, Field, File, GeneratedClasses, MessageDefinition, Method, Service
 
 SERVING, NOT_SERVING, SERVICE_UNKNOWN = 1, 2, 3
 LOOK_S: Final = 1.0
@@ -24,8 +24,8 @@ FILE: Final = File(
     "grpc/health/v1/health.proto",
     "grpc.health.v1",
     (
-        Shape("HealthCheckRequest", (Field(1, "service", "string"),)),
-        Shape(
+        MessageDefinition("HealthCheckRequest", (Field(1, "service", "string"),)),
+        MessageDefinition(
             "HealthCheckResponse",
             (Field(1, "status", "ServingStatus"),),
             enumerations=(
@@ -43,18 +43,18 @@ FILE: Final = File(
 class Health:
     """``services``: the names of those that are here; '' is the node itself."""
 
-    def __init__(self, ready: Callable[[], bool], services: Collection[str], wheel: Wheel) -> None:
+    def __init__(self, ready: Callable[[], bool], services: Collection[str], wheel: TimerWheel) -> None:
         self._ready = ready
         self._services = services
         self._wheel = wheel
-        self._classes = Classes(FILE)
+        self._classes = GeneratedClasses(FILE)
 
     def _state(self, message: bytes) -> int:
         """The status of the service that ``message`` asks about."""
         try:
             service = self._classes["HealthCheckRequest"].FromString(message).service
         except DecodeError:
-            raise status.Ended(status.INVALID_ARGUMENT, "not a HealthCheckRequest") from None
+            raise status.GrpcError(status.INVALID_ARGUMENT, "not a HealthCheckRequest") from None
         if service and service not in self._services:
             return SERVICE_UNKNOWN
         return SERVING if self._ready() else NOT_SERVING
@@ -67,7 +67,7 @@ class Health:
         """The state now."""
         state = self._state(message)
         if state == SERVICE_UNKNOWN:
-            raise status.Ended(status.NOT_FOUND, f"the services here are {', '.join(self._services)}")
+            raise status.GrpcError(status.NOT_FOUND, f"the services here are {', '.join(self._services)}")
         return self._answer(state)
 
     async def watch(self, request: Request, message: bytes) -> AsyncGenerator[bytes, None]:

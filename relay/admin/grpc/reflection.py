@@ -13,30 +13,31 @@ from google.protobuf.message import DecodeError
 
 from relay.http.message import Request
 from relay.http2 import status
-from relay.wire.protobuf import Classes, Field, File, Method, Service, Shape
+from relay.wire.protobuf import Field, File, GeneratedClasses, MessageDefinition, Method, Service
 
 VERSIONS: Final = ("v1", "v1alpha")
 METHOD: Final = "ServerReflectionInfo"
 
 _REQUEST, _RESPONSE = "ServerReflectionRequest", "ServerReflectionResponse"
 _SHAPES: Final = (
-    Shape(_REQUEST, (
+    MessageDefinition(_REQUEST, (
         Field(1, "host", "string"), Field(3, "file_by_filename", "string", "optional"),
         Field(4, "file_containing_symbol", "string", "optional"),
         Field(5, "file_containing_extension", "ExtensionRequest"),
         Field(6, "all_extension_numbers_of_type", "string", "optional"),
         Field(7, "list_services", "string", "optional"),
     )),
-    Shape("ExtensionRequest", (Field(1, "containing_type", "string"), Field(2, "extension_number", "int32"))),
-    Shape(_RESPONSE, (
+    MessageDefinition("ExtensionRequest",
+    (Field(1, "containing_type", "string"), Field(2, "extension_number", "int32"))),
+    MessageDefinition(_RESPONSE, (
         Field(1, "valid_host", "string"), Field(2, "original_request", _REQUEST),
         Field(4, "file_descriptor_response", "FileDescriptorResponse"),
         Field(6, "list_services_response", "ListServiceResponse"), Field(7, "error_response", "ErrorResponse"),
     )),
-    Shape("FileDescriptorResponse", (Field(1, "file_descriptor_proto", "bytes", "repeated"),)),
-    Shape("ListServiceResponse", (Field(1, "service", "ServiceResponse", "repeated"),)),
-    Shape("ServiceResponse", (Field(1, "name", "string"),)),
-    Shape("ErrorResponse", (Field(1, "error_code", "int32"), Field(2, "error_message", "string"))),
+    MessageDefinition("FileDescriptorResponse", (Field(1, "file_descriptor_proto", "bytes", "repeated"),)),
+    MessageDefinition("ListServiceResponse", (Field(1, "service", "ServiceResponse", "repeated"),)),
+    MessageDefinition("ServiceResponse", (Field(1, "name", "string"),)),
+    MessageDefinition("ErrorResponse", (Field(1, "error_code", "int32"), Field(2, "error_message", "string"))),
 )  # fmt: skip
 
 
@@ -52,19 +53,19 @@ def file(version: str) -> File:
 
 
 class Reflection:
-    """``services``: their names; ``written``: descriptors by file and by full name (``Classes.written``)."""
+    """``services``: their names; ``written``: descriptors by file and by full name (``GeneratedClasses.written``)."""
 
     def __init__(self, services: Sequence[str], written: Mapping[str, bytes]) -> None:
         self._services = services
         self._written = written
-        self._classes = Classes(file(VERSIONS[0]))
+        self._classes = GeneratedClasses(file(VERSIONS[0]))
 
     def answer(self, request: Request, message: bytes) -> bytes:
         """What ``message`` asks."""
         try:
             asked = self._classes[_REQUEST].FromString(message)
         except DecodeError:
-            raise status.Ended(status.INVALID_ARGUMENT, f"not a {_REQUEST}") from None
+            raise status.GrpcError(status.INVALID_ARGUMENT, f"not a {_REQUEST}") from None
         found = self._found(asked)
         data: bytes = self._classes[_RESPONSE](
             valid_host=asked.host, original_request=asked, **found

@@ -19,10 +19,10 @@ from typing import Any, Final
 
 from msgspec import inspect
 
-from relay.admin.operations import OPERATIONS
-from relay.admin.table.row import Operation
+from relay.admin.schema.base import Operation
+from relay.admin.schema.catalog import OPERATIONS
 from relay.wire.grpc_shapes import FRAMES, SESSION
-from relay.wire.protobuf import Field, File, Label, Method, Service, Shape
+from relay.wire.protobuf import Field, File, Label, MessageDefinition, Method, Service
 
 PACKAGE: Final = FRAMES.package
 JSON: Final = "JSON"
@@ -152,10 +152,10 @@ def file() -> File:
         for each in OPERATIONS.values()
     ]  # fmt: skip
     shapes = [
-        Shape(each.__name__, tuple(field for _, field in fields_of(each)), (each.__doc__ or "").strip())
+        MessageDefinition(each.__name__, tuple(field for _, field in fields_of(each)), (each.__doc__ or "").strip())
         for each in structs()
     ]
     if any(field.type == LIST for shape in shapes for field in shape.fields):
-        shapes.append(Shape(LIST, (Field(1, "texts", "string", "repeated"),), "A list in a map."))
+        shapes.append(MessageDefinition(LIST, (Field(1, "texts", "string", "repeated"),), "A list in a map."))
     service = Service("Relay", (*methods, SESSION), "The operations of a node, and sessions.")
     return File("relay.proto", PACKAGE, (*shapes, *FRAMES.shapes), service, ABOUT)

@@ -1,6 +1,7 @@
 """What a gRPC call is answered by: the operations of the table, health and reflection.
 
-Who may, what is wrong and what is logged are the HTTP API's own: ``Keys``, ``problems`` and ``Desk``.
+Who may, what is wrong and what is logged are the HTTP API's own: ``ApiKeyAuthenticator``, ``problems`` and
+``AdminDispatcher``.
 """
 
 from __future__ import annotations
@@ -14,49 +15,50 @@ from typing import Any
 import msgspec
 
 from relay import errors
-from relay.admin import problems
-from relay.admin.desk import Caller, Desk
+from relay.admin.auth import ApiKeyAuthenticator, traced
+from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.grpc import reflection, schema
-from relay.admin.grpc.details import FILE as DETAILS
-from relay.admin.grpc.details import ended
+from relay.admin.grpc.convert import ProtobufConverter
+from relay.admin.grpc.error_details import FILE as DETAILS
+from relay.admin.grpc.error_details import ended
 from relay.admin.grpc.health import FILE as HEALTH
 from relay.admin.grpc.health import Health
 from relay.admin.grpc.reflection import Reflection
-from relay.admin.grpc.values import Values
-from relay.admin.keys import Keys, traced
-from relay.admin.operations import OPERATIONS
-from relay.admin.table.messages import Call as CallRequest
-from relay.admin.table.row import Operation
-from relay.core.wheel import Wheel
+from relay.admin.rest import problems
+from relay.admin.schema.base import Operation
+from relay.admin.schema.catalog import OPERATIONS
+from relay.admin.schema.messages import Call as CallRequest
 from relay.http.message import Request
 from relay.http2 import status
-from relay.http2.call import Call, timeout_s
-from relay.http2.methods import Each, Many, Receiver, Unary
+from relay.http2.call import GrpcCall, timeout_s
+from relay.http2.methods import BidiStreamingMethod, MessageReceiver, ServerStreamingMethod, UnaryMethod
+from relay.util.timer_wheel import TimerWheel
 from relay.wire.grpc_shapes import SESSION
-from relay.wire.protobuf import Classes
+from relay.wire.protobuf import GeneratedClasses
 
-Making = Callable[[Call], Receiver]
+Making = Callable[[GrpcCall], MessageReceiver]
 Read = Callable[[bytes], Any]  # Any: the request of an operation
 Write = Callable[[Any], bytes]  # Any: its reply
 
 
-class Methods:
+class GrpcAdminService:
     """One per node. ``ready``: whether the node takes work. ``more``: methods of other servers' APIs, by path."""
 
     def __init__(
-        self, desk: Desk, keys: Keys, bytes_max: int, ready: Callable[[], bool], wheel: Wheel,
+        self, desk: AdminDispatcher, keys: ApiKeyAuthenticator, bytes_max: int, ready: Callable[[], bool],
+        wheel: TimerWheel,
         more: Mapping[str, Callable[[Request, bytes], Coroutine[object, object, bytes]]],
     ) -> None:  # fmt: skip
         self._desk = desk
         self._keys = keys
         file = schema.file()
         others = [HEALTH, *map(reflection.file, reflection.VERSIONS)]
-        classes = Classes(file)
-        values = Values(classes)
+        classes = GeneratedClasses(file)
+        values = ProtobufConverter(classes)
         services = [each.service_name for each in (file, *others)]
         written = dict(classes.written)
         for each in (*others, DETAILS):
-            written |= Classes(each).written
+            written |= GeneratedClasses(each).written
         self.session = file.path(SESSION.name)
         """The path of the method that carries a session; it belongs to the listener."""
         self.made: dict[str, Making] = {}
@@ -64,20 +66,22 @@ class Methods:
         for operation in OPERATIONS.values():
             read, write = values.reader(operation.request), values.writer(operation.reply)
             function = partial(self._follow if operation.follows else self._answer, operation, read, write)
-            kind: Any = Many if operation.follows else Unary  # Any: mypy takes neither for the function's
+            kind: Any = (
+                ServerStreamingMethod if operation.follows else UnaryMethod
+            )  # Any: mypy takes neither for the function's
             self.made[file.path(schema.method_name(operation))] = partial(kind, function, bytes_max=bytes_max)
-        self.made |= {path: partial(Unary, each, bytes_max=bytes_max) for path, each in more.items()}
+        self.made |= {path: partial(UnaryMethod, each, bytes_max=bytes_max) for path, each in more.items()}
         health, reflected = Health(ready, services, wheel), Reflection(services, written)
         self.others: dict[str, Making] = {
-            HEALTH.path("Check"): partial(Unary, health.check, bytes_max=bytes_max),
-            HEALTH.path("Watch"): partial(Many, health.watch, bytes_max=bytes_max),
+            HEALTH.path("Check"): partial(UnaryMethod, health.check, bytes_max=bytes_max),
+            HEALTH.path("Watch"): partial(ServerStreamingMethod, health.watch, bytes_max=bytes_max),
         }
         """The same for what is no operation."""
         for each in others[1:]:
             path = each.path(reflection.METHOD)
-            self.others[path] = partial(Each, reflected.answer, bytes_max=bytes_max)
+            self.others[path] = partial(BidiStreamingMethod, reflected.answer, bytes_max=bytes_max)
 
-    def find(self, call: Call, operations: bool) -> Receiver:
+    def find(self, call: GrpcCall, operations: bool) -> MessageReceiver:
         """What answers ``call``; ``operations``: whether the listener has them. Raises ``status.Ended``."""
         path = call.request.path
         made = self.made.get(path) if operations else None
@@ -85,10 +89,10 @@ class Methods:
         if made is not None:
             return made(call)
         if path in self.made:
-            raise status.Ended(status.UNIMPLEMENTED, "this listener has no API (grpc.api)")
+            raise status.GrpcError(status.UNIMPLEMENTED, "this listener has no API (grpc.api)")
         close = difflib.get_close_matches(path, self.made, 1)
         hint = f"; did you mean {close[0]}?" if close else "; docs/relay.proto has all, and so has server reflection"
-        raise status.Ended(status.UNIMPLEMENTED, f"there is no method {path}{hint}")
+        raise status.GrpcError(status.UNIMPLEMENTED, f"there is no method {path}{hint}")
 
     # --- operations -----------------------------------------------------------------------------------------------
 

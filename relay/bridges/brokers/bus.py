@@ -8,9 +8,9 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred
 from twisted.internet.task import LoopingCall, deferLater
 
-from relay.bridges.brokers.contracts import BrokerError, IBus, Site
-from relay.bridges.brokers.links import BusLinks
-from relay.bridges.brokers.staying import Staying
+from relay.bridges.brokers.bus_transport import BusTransport
+from relay.bridges.brokers.interfaces import BrokerError, ConnectionParams, IBus
+from relay.bridges.brokers.reconnect import ReconnectingService
 from relay.config.bridges import Bus as BusConfig
 
 LOOK_S: Final = 0.5
@@ -20,14 +20,14 @@ ACKNOWLEDGE_S: Final = 0.01
 RETRY_S: Final = (0.05, 0.5)
 
 
-class Bus(Staying):
-    """``module``: of the broker. ``number`` and ``queue_bytes_max``: as ``BusLinks`` has them."""
+class BusConnection(ReconnectingService):
+    """``module``: of the broker. ``number`` and ``queue_bytes_max``: as ``BusTransport`` has them."""
 
     def __init__(
-        self, config: BusConfig, site: Site, module: Any, number: int, queue_bytes_max: int
+        self, config: BusConfig, site: ConnectionParams, module: Any, number: int, queue_bytes_max: int
     ) -> None:  # Any: see ``module_of``
         super().__init__(site, f"{config.kind} bus", *RETRY_S)
-        self.links = BusLinks(
+        self.links = BusTransport(
             number, self._say, site.reactor.seconds, partial(self.report, "links"), queue_bytes_max, config.silent_s,
             config.nodes_max,
         )  # fmt: skip

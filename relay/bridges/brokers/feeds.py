@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from relay import errors
-from relay.bridges.brokers.contracts import Record, Refusal
-from relay.bridges.brokers.outgoing import Outgoing
-from relay.bridges.lanes import Entry, Group
-from relay.bridges.outbox import Outbox
+from relay.bridges.brokers.interfaces import BrokerRecord, RecordRejection
+from relay.bridges.brokers.to_broker import RecordExporter
+from relay.bridges.outbox.outbox import DurableOutbox
+from relay.bridges.outbox.partitions import OutboxBatch, OutboxEntry
 from relay.config.bridges import Sink
 from relay.core.metrics import DeliveryCounts
 from relay.core.queues.consumers import Delivery, LocalConsumer
@@ -22,21 +22,21 @@ if TYPE_CHECKING:
 
 LEASE_TIMEOUTS: Final = 5
 """A message waits for the batch before it, for its own, and for the dead letters of both."""
-_decode: Final = msgspec.msgpack.Decoder(Record).decode
+_decode: Final = msgspec.msgpack.Decoder(BrokerRecord).decode
 
 
 class OutboxFeed:
     """A lane for each topic and key. A record that has to wait holds up its own lane only."""
 
-    def __init__(self, outbox: Outbox) -> None:
+    def __init__(self, outbox: DurableOutbox) -> None:
         self.outbox = outbox
-        self._group: Group | None = None
+        self._group: OutboxBatch | None = None
 
-    def take(self, record: Record, at_ms: int, client: str) -> None:
+    def take(self, record: BrokerRecord, at_ms: int, client: str) -> None:
         """Keep it until the broker has it. ``client``: whose share of the outbox it takes."""
         self.outbox.take(f"{record.topic}\n{record.key}", msgspec.msgpack.encode(record), at_ms, client)
 
-    def next(self) -> list[Record]:
+    def next(self) -> list[BrokerRecord]:
         """As ``Feed``."""
         while (group := self.outbox.next()) is not None:
             records, damaged = [], []
@@ -51,11 +51,11 @@ class OutboxFeed:
                 return records
         return []
 
-    def settle(self, refusals: Sequence[Refusal | None], buried: Sequence[bool]) -> None:
+    def settle(self, refusals: Sequence[RecordRejection | None], buried: Sequence[bool]) -> None:
         """As ``Feed``. What is behind a record that has to wait is sent again behind it, though it was taken."""
         group, self._group = self._group, None
         assert group is not None
-        fates: dict[str, list[Entry]] = {}
+        fates: dict[str, list[OutboxEntry]] = {}
         waiting: set[str] = set()
         for entry, refusal, dead in zip(group.entries, refusals, buried, strict=True):
             if refusal is not None and not refusal.final:
@@ -78,7 +78,7 @@ class QueueFeed:
     """A consumer while the broker is there, on the node that leads the queue. ``ring``: a message has come."""
 
     def __init__(
-        self, config: Sink, queues: Queues, outgoing: Outgoing, timeout_s: float, counts: DeliveryCounts,
+        self, config: Sink, queues: Queues, outgoing: RecordExporter, timeout_s: float, counts: DeliveryCounts,
         ring: Callable[[], None],
     ) -> None:  # fmt: skip
         self._config = config
@@ -91,7 +91,7 @@ class QueueFeed:
         self._came: list[Delivery] = []
         self._out: list[Delivery] = []
 
-    def next(self) -> list[Record]:
+    def next(self) -> list[BrokerRecord]:
         """As ``Feed``."""
         config = self._config
         if self._present() is None and self._queues.leads(config.realm, config.queue):
@@ -102,7 +102,7 @@ class QueueFeed:
         self._out, self._came = self._came, []
         return [self._outgoing.queued(each.message, each.number, each.at_ms) for each in self._out]
 
-    def settle(self, refusals: Sequence[Refusal | None], buried: Sequence[bool]) -> None:
+    def settle(self, refusals: Sequence[RecordRejection | None], buried: Sequence[bool]) -> None:
         """As ``Feed``. What can never be sent is a dead letter of its queue, unless the broker has it as one."""
         out, self._out = self._out, []
         consumer = self._present()

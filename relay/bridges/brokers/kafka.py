@@ -12,8 +12,18 @@ from confluent_kafka import OFFSET_END, Consumer, KafkaError, KafkaException, Pr
 from confluent_kafka.admin import AdminClient, NewTopic
 from zope.interface import implementer
 
-from relay.bridges.brokers.contracts import ALL, BrokerError, Heard, IBus, IReader, IWriter, Record, Refusal, Site
-from relay.bridges.brokers.transport import Aside
+from relay.bridges.brokers.endpoints import WorkerThread
+from relay.bridges.brokers.interfaces import (
+    ALL,
+    BrokerError,
+    BrokerRecord,
+    ConnectionParams,
+    Heard,
+    IBus,
+    IReader,
+    IWriter,
+    RecordRejection,
+)
 from relay.config.bridges import Route, Sink, Source
 
 T = TypeVar("T")
@@ -40,9 +50,9 @@ REBALANCED: Final = frozenset(
 class _Client:
     """What readers, writers and the bus have in common. Methods whose names end in ``_there`` run in the thread."""
 
-    def __init__(self, site: Site) -> None:
+    def __init__(self, site: ConnectionParams) -> None:
         self._site = site
-        self._aside = Aside(site.reactor, f"kafka {site.name}")
+        self._aside = WorkerThread(site.reactor, f"kafka {site.name}")
         self._error = ""
         self._cause = ""
         self._closed = threading.Event()
@@ -137,7 +147,7 @@ class Reader(_Client):
     """A member of the consumer group ``GROUP-SOURCE``. Partitions move only while it reads, so a batch is committed
     before its partitions are given up."""
 
-    def __init__(self, site: Site, config: Source) -> None:
+    def __init__(self, site: ConnectionParams, config: Source) -> None:
         super().__init__(site)
         self._config = config
         self._consumer: Any = None  # Any: a Consumer
@@ -145,10 +155,10 @@ class Reader(_Client):
     async def open(self) -> None:
         await self._call(self._open_there)
 
-    async def read(self) -> list[Record]:
+    async def read(self) -> list[BrokerRecord]:
         return await self._call(self._read_there)
 
-    async def done(self, records: Sequence[Record]) -> None:
+    async def done(self, records: Sequence[BrokerRecord]) -> None:
         ends = {(each.topic, each.place[0]): each.place[1] + 1 for each in records}
         await self._call(partial(self._commit_there, [TopicPartition(*where, end) for where, end in ends.items()]))
 
@@ -163,7 +173,7 @@ class Reader(_Client):
         self._reach_there(self._consumer)
         self._consumer.subscribe([self._config.topic])
 
-    def _read_there(self) -> list[Record]:
+    def _read_there(self) -> list[BrokerRecord]:
         messages = _batch(self._consumer, self._config.batch_max)
         self.check()
         return [_record(each) for each in messages]
@@ -180,21 +190,21 @@ class Reader(_Client):
             self._consumer.close()
 
 
-def _record(message: Any) -> Record:  # Any: confluent_kafka's
+def _record(message: Any) -> BrokerRecord:  # Any: confluent_kafka's
     topic, place = message.topic(), (message.partition(), message.offset())
     try:
         headers = {name: (value or b"").decode("utf-8", "replace") for name, value in message.headers() or ()}
     except (UnicodeDecodeError, SystemError):  # a name that is no UTF-8: the library gives none of them then
         headers = {}
     key = (message.key() or b"").decode("utf-8", "backslashreplace")
-    return Record(topic, message.value() or b"", key, headers, f"{topic}/{place[0]}/{place[1]}", place=place)
+    return BrokerRecord(topic, message.value() or b"", key, headers, f"{topic}/{place[0]}/{place[1]}", place=place)
 
 
 @implementer(IWriter)
 class Writer(_Client):
     """An idempotent producer with ``acks=all``; keys go to the partitions that Java's clients choose."""
 
-    def __init__(self, site: Site, config: Route) -> None:
+    def __init__(self, site: ConnectionParams, config: Route) -> None:
         super().__init__(site)
         self._transactions = isinstance(config, Sink) and config.transactions
         self._producer: Any = None  # Any: a Producer
@@ -202,7 +212,7 @@ class Writer(_Client):
     async def open(self) -> None:
         await self._call(self._open_there)
 
-    async def write(self, records: Sequence[Record]) -> list[Refusal | None]:
+    async def write(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
         return await self._call(partial(self._write_there, records))
 
     def _open_there(self) -> None:
@@ -216,7 +226,7 @@ class Writer(_Client):
         if self._transactions:
             self._producer.init_transactions(self._site.broker.timeout_s)
 
-    def _write_there(self, records: Sequence[Record]) -> list[Refusal | None]:
+    def _write_there(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
         producer, timeout_s = self._producer, self._site.broker.timeout_s
         producer.poll(0)
         self.check()
@@ -232,7 +242,7 @@ class Writer(_Client):
         again = iter(self._write_there(taken))
         return [refusal or next(again) for refusal in refusals]
 
-    def _produce_there(self, records: Sequence[Record]) -> list[Refusal | None]:
+    def _produce_there(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
         failed: dict[int, Any] = {}  # Any: KafkaError
 
         def told(at: int, error: Any, message: object) -> None:  # Any: as above
@@ -254,7 +264,7 @@ class Writer(_Client):
             if why.code() not in NEVER | NOT_NOW:
                 raise KafkaException(why)
         return [
-            Refusal(failed[at].str(), failed[at].code() in NEVER) if at in failed else None
+            RecordRejection(failed[at].str(), failed[at].code() in NEVER) if at in failed else None
             for at in range(len(records))
         ]
 
@@ -267,7 +277,7 @@ class Writer(_Client):
 class Bus(_Client):
     """One partition of the topic ``GROUP-bus``, which all nodes read from its end; the key says whom it is for."""
 
-    def __init__(self, site: Site, number: int, heard: Heard) -> None:
+    def __init__(self, site: ConnectionParams, number: int, heard: Heard) -> None:
         super().__init__(site)
         self._keys = (b"%d" % number, b"%d" % ALL)
         self._heard = heard

@@ -15,9 +15,18 @@ from paho.mqtt.subscribeoptions import SubscribeOptions
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
-from relay.bridges.brokers.contracts import CONTENT_TYPE, ID, BrokerError, IReader, IWriter, Record, Refusal, Site
-from relay.bridges.brokers.staying import Arrivals
-from relay.bridges.brokers.transport import Aside
+from relay.bridges.brokers.endpoints import WorkerThread
+from relay.bridges.brokers.interfaces import (
+    CONTENT_TYPE,
+    ID,
+    BrokerError,
+    BrokerRecord,
+    ConnectionParams,
+    IReader,
+    IWriter,
+    RecordRejection,
+)
+from relay.bridges.brokers.reconnect import ReceiveBuffer
 from relay.config.bridges import Route, Source
 
 SESSION_S: Final = 7 * 24 * 3600
@@ -50,7 +59,7 @@ class _Line:
     """One connection. ``came`` gets messages; ``answers``: the reason codes of requests, by their numbers."""
 
     def __init__(
-        self, site: Site, name: str, lost: Callable[[str], None] = lambda why: None,
+        self, site: ConnectionParams, name: str, lost: Callable[[str], None] = lambda why: None,
         came: Callable[..., None] = lambda message: None,
     ) -> None:  # fmt: skip
         self.error = ""
@@ -58,7 +67,7 @@ class _Line:
         self.answers: dict[int, Any] = {}  # Any: paho's reason codes
         self._site = site
         self._lost = lost
-        self._aside = Aside(site.reactor, f"mqtt {site.name}")
+        self._aside = WorkerThread(site.reactor, f"mqtt {site.name}")
         self._waiting: tuple[Callable[[], bool], Deferred[None]] | None = None
         self.client = _Client(name, site.reactor.callFromThread, self._connected, self._answered, self._end, came)
 
@@ -134,10 +143,10 @@ class _Line:
 class Reader:
     """A subscription with QoS 1 in a session that lasts; a shared one, where there are several nodes."""
 
-    def __init__(self, site: Site, config: Source) -> None:
+    def __init__(self, site: ConnectionParams, config: Source) -> None:
         self._topic = f"$share/{site.shared_name}/{config.topic}" if site.several else config.topic
         self._batch_max = config.batch_max
-        self._arrivals = Arrivals(site.reactor, config.batch_max)
+        self._arrivals = ReceiveBuffer(site.reactor, config.batch_max)
         self._line = _Line(site, site.own_name, self._arrivals.lost, self._came)
 
     async def open(self) -> None:
@@ -156,10 +165,10 @@ class Reader:
         if code.is_failure:
             raise BrokerError(f"it refuses the subscription to {self._topic}: {code}")
 
-    async def read(self) -> list[Record]:
+    async def read(self) -> list[BrokerRecord]:
         return await self._arrivals.read()
 
-    async def done(self, records: Sequence[Record]) -> None:
+    async def done(self, records: Sequence[BrokerRecord]) -> None:
         self._line.check()
         for each in records:
             self._line.client.ack(*each.place)
@@ -172,20 +181,20 @@ class Reader:
         if hasattr(message.properties, "ContentType"):
             headers[CONTENT_TYPE] = message.properties.ContentType
         id_, place = headers.get(ID, ""), (message.mid, message.qos)
-        self._arrivals.add(Record(message.topic, message.payload, "", headers, id_, message.retain, place))
+        self._arrivals.add(BrokerRecord(message.topic, message.payload, "", headers, id_, message.retain, place))
 
 
 @implementer(IWriter)
 class Writer:
     """Publications with QoS 1."""
 
-    def __init__(self, site: Site, config: Route) -> None:
+    def __init__(self, site: ConnectionParams, config: Route) -> None:
         self._line = _Line(site, f"{site.own_name}-out")
 
     async def open(self) -> None:
         await self._line.open(None)
 
-    async def write(self, records: Sequence[Record]) -> list[Refusal | None]:
+    async def write(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
         line = self._line
         line.check()
         sent = [self._send(each) for each in records]
@@ -196,7 +205,7 @@ class Writer:
     async def close(self) -> None:
         await self._line.close()
 
-    def _send(self, record: Record) -> int | Refusal:
+    def _send(self, record: BrokerRecord) -> int | RecordRejection:
         """The number of its packet."""
         welcome, headers = self._line.welcome, dict(record.headers)
         properties = Properties(PacketTypes.PUBLISH)
@@ -205,13 +214,13 @@ class Writer:
         properties.UserProperty = list(headers.items())
         most = getattr(welcome, "MaximumPacketSize", PACKET_BYTES_MAX)
         if len(record.topic.encode()) + len(properties.pack()) + len(record.value) + FRAMING_BYTES > most:
-            return Refusal(f"it is larger than the broker's limit of {most} bytes", final=True)
+            return RecordRejection(f"it is larger than the broker's limit of {most} bytes", final=True)
         retain = record.retained and bool(getattr(welcome, "RetainAvailable", True))
         try:
             return self._line.client.publish(record.topic, record.value, 1, retain, properties).mid
         except ValueError as error:
-            return Refusal(str(error), final=True)
+            return RecordRejection(str(error), final=True)
 
 
-def _outcome(code: Any) -> Refusal | None:  # Any: paho's
-    return Refusal(str(code), code.value in NEVER) if code.is_failure else None
+def _outcome(code: Any) -> RecordRejection | None:  # Any: paho's
+    return RecordRejection(str(code), code.value in NEVER) if code.is_failure else None

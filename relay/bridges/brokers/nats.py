@@ -9,20 +9,20 @@ import msgspec
 from twisted.internet.defer import CancelledError, Deferred
 from zope.interface import implementer
 
-from relay.bridges.brokers.contracts import (
+from relay.bridges.brokers.interfaces import (
     ALL,
     IDLE_S,
     BrokerError,
+    BrokerRecord,
+    ConnectionParams,
     Heard,
     IBus,
     IReader,
     IWriter,
-    Record,
-    Refusal,
-    Site,
+    RecordRejection,
 )
-from relay.bridges.brokers.nats_protocol import Came, Nats, head_of
-from relay.bridges.brokers.staying import Arrivals
+from relay.bridges.brokers.nats_protocol import NatsMessage, NatsProtocol, head_of
+from relay.bridges.brokers.reconnect import ReceiveBuffer
 from relay.config.bridges import Route, Source
 
 KEY: Final = "relay-key"
@@ -47,7 +47,7 @@ class _Answer(msgspec.Struct):
     streams: list[str] | None = None
 
 
-def _answer(came: Came, nobody: str) -> _Answer:
+def _answer(came: NatsMessage, nobody: str) -> _Answer:
     """``nobody``: what it means when nobody listens."""
     if came.status:
         return _Answer(_Trouble(0, nobody if came.status.startswith("503") else came.status))
@@ -62,11 +62,11 @@ class Reader:
     """The durable pull consumer ``GROUP-SOURCE`` of the stream that has the subject; or a member of the queue group of
     that name."""
 
-    def __init__(self, site: Site, config: Source) -> None:
+    def __init__(self, site: ConnectionParams, config: Source) -> None:
         self._site = site
         self._config = config
-        self._arrivals = Arrivals(site.reactor, config.batch_max)
-        self._nats = Nats(site, self._arrivals.lost)
+        self._arrivals = ReceiveBuffer(site.reactor, config.batch_max)
+        self._nats = NatsProtocol(site, self._arrivals.lost)
         self._next = ""
         self._wanted = 0
         """Messages that the open request may still bring."""
@@ -91,7 +91,7 @@ class Reader:
         self._next = f"$JS.API.CONSUMER.MSG.NEXT.{streams[0]}.{name}"
         self._nats.subscribe(self._nats.inbox, self._pulled)
 
-    async def read(self) -> list[Record]:
+    async def read(self) -> list[BrokerRecord]:
         if self._next and not self._wanted:
             self._wanted, self._asked_at = self._config.batch_max, self._site.reactor.seconds()
             request = msgspec.json.encode({"batch": self._wanted, "expires": int(IDLE_S * NS / 2)})
@@ -103,7 +103,7 @@ class Reader:
                 raise BrokerError("JetStream does not answer for the consumer")
         return records
 
-    async def done(self, records: Sequence[Record]) -> None:
+    async def done(self, records: Sequence[BrokerRecord]) -> None:
         if self._next:
             for each in records:
                 self._nats.publish(each.place, b"")
@@ -118,11 +118,11 @@ class Reader:
             raise BrokerError(f"{what}: {answer.error.description}")
         return answer
 
-    def _came(self, came: Came, id_: str = "") -> None:
+    def _came(self, came: NatsMessage, id_: str = "") -> None:
         key = came.headers.pop(KEY, "")
-        self._arrivals.add(Record(came.subject, came.body, key, came.headers, id_, place=came.reply))
+        self._arrivals.add(BrokerRecord(came.subject, came.body, key, came.headers, id_, place=came.reply))
 
-    def _pulled(self, came: Came) -> None:
+    def _pulled(self, came: NatsMessage) -> None:
         if came.reply.startswith("$JS.ACK."):
             # $JS.ACK.[domain.account.]stream.consumer.deliveries.sequence.consumer's.time.pending[.token]
             words = came.reply.split(".")
@@ -140,14 +140,14 @@ class Reader:
 class Writer:
     """JetStream stores a record once for its id, within the stream's ``duplicate_window``."""
 
-    def __init__(self, site: Site, config: Route) -> None:
+    def __init__(self, site: ConnectionParams, config: Route) -> None:
         self._jetstream = config.jetstream
-        self._nats = Nats(site)
+        self._nats = NatsProtocol(site)
 
     async def open(self) -> None:
         await self._nats.open()
 
-    async def write(self, records: Sequence[Record]) -> list[Refusal | None]:
+    async def write(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
         self._nats.check()
         if not records:
             return []
@@ -164,38 +164,42 @@ class Writer:
     async def close(self) -> None:
         self._nats.close()
 
-    def _send(self, record: Record) -> Deferred[Came] | Refusal | None:
+    def _send(self, record: BrokerRecord) -> Deferred[NatsMessage] | RecordRejection | None:
         if any(each in ("", "*", ">") or " " in each for each in record.topic.split(".")):
-            return Refusal("it is no subject", final=True)
+            return RecordRejection("it is no subject", final=True)
         more = {"Nats-Msg-Id": record.id and f"{record.topic}/{record.id}", KEY: record.key}
         head = head_of(record.headers | {name: value for name, value in more.items() if value and value.isprintable()})
         if len(head) + len(record.value) > self._nats.info.max_payload:
-            return Refusal(f"it is larger than the server's max_payload, {self._nats.info.max_payload}", final=True)
+            return RecordRejection(
+                f"it is larger than the server's max_payload, {self._nats.info.max_payload}", final=True
+            )
         if self._jetstream:
             return self._nats.ask(record.topic, record.value, head)
         self._nats.publish(record.topic, record.value, head)
         return None
 
-    async def _outcome(self, record: Record, sent: Deferred[Came] | Refusal | None) -> Refusal | None:
+    async def _outcome(
+        self, record: BrokerRecord, sent: Deferred[NatsMessage] | RecordRejection | None
+    ) -> RecordRejection | None:
         if record.topic in self._nats.denied:
-            return Refusal("the user may not publish there")
+            return RecordRejection("the user may not publish there")
         if not isinstance(sent, Deferred):
             return sent
         answer = _answer(await sent, "no stream has the subject; make one, or set jetstream: false")
         if answer.error is None:
-            return None if answer.stream else Refusal("somebody answers who is not JetStream")
-        return Refusal(answer.error.description, answer.error.err_code in TOO_LARGE)
+            return None if answer.stream else RecordRejection("somebody answers who is not JetStream")
+        return RecordRejection(answer.error.description, answer.error.err_code in TOO_LARGE)
 
 
 @implementer(IBus)
 class Bus:
     """The subjects ``GROUP-bus.NUMBER`` of core NATS."""
 
-    def __init__(self, site: Site, number: int, heard: Heard) -> None:
+    def __init__(self, site: ConnectionParams, number: int, heard: Heard) -> None:
         self._name = site.shared_name
         self._number = number
         self._heard = heard
-        self._nats = Nats(site)
+        self._nats = NatsProtocol(site)
 
     async def open(self) -> None:
         await self._nats.open()

@@ -22,8 +22,8 @@ from twisted.internet.defer import Deferred, fail
 from twisted.internet.protocol import Protocol
 from twisted.python.failure import Failure
 
-from relay.bridges.brokers.contracts import BrokerError, Site
-from relay.bridges.brokers.transport import connect, tls_options
+from relay.bridges.brokers.endpoints import connect, tls_options
+from relay.bridges.brokers.interfaces import BrokerError, ConnectionParams
 
 LINE_BYTES_MAX: Final = 65_536
 MESSAGE_BYTES_MAX: Final = 64 << 20
@@ -31,14 +31,14 @@ MESSAGE_BYTES_MAX: Final = 64 << 20
 _DENIED: Final = re.compile(r'Permissions Violation for Publish to "(.*)"')
 
 
-class Info(msgspec.Struct):
+class ServerInfo(msgspec.Struct):
     """What a server says of itself."""
 
     max_payload: int = 1 << 20
     tls_required: bool = False
 
 
-class Came(msgspec.Struct, gc=False):
+class NatsMessage(msgspec.Struct, gc=False):
     """A message. ``status``: of one that the server has made, as ``503``; else ''."""
 
     subject: str
@@ -48,11 +48,11 @@ class Came(msgspec.Struct, gc=False):
     status: str = ""
 
 
-class Nats(Protocol):
+class NatsProtocol(Protocol):
     """One connection. ``lost(why)`` is called at its end; ``denied``: subjects that it may not publish to."""
 
-    def __init__(self, site: Site, lost: Callable[[str], None] = lambda why: None) -> None:
-        self.info = Info()
+    def __init__(self, site: ConnectionParams, lost: Callable[[str], None] = lambda why: None) -> None:
+        self.info = ServerInfo()
         self.error = ""
         self.denied: set[str] = set()
         self.inbox = f"_INBOX.{os.urandom(12).hex()}"
@@ -62,8 +62,8 @@ class Nats(Protocol):
         self._missing = 0
         self._greeted = False
         self._pongs: deque[Deferred[None]] = deque()
-        self._takers: list[Callable[[Came], None]] = []
-        self._asked: dict[str, Deferred[Came]] = {}
+        self._takers: list[Callable[[NatsMessage], None]] = []
+        self._asked: dict[str, Deferred[NatsMessage]] = {}
         self._count = 0
         self._line: Any = None  # Any: the transport, with TLS and TCP
 
@@ -89,7 +89,7 @@ class Nats(Protocol):
         if self.error:
             raise BrokerError(self.error)
 
-    def subscribe(self, subject: str, take: Callable[[Came], None], group: str = "") -> None:
+    def subscribe(self, subject: str, take: Callable[[NatsMessage], None], group: str = "") -> None:
         """``take`` gets the messages of ``subject``; of a ``group`` only one member does."""
         self._line.write(f"SUB {subject} {group} {len(self._takers)}\r\n".encode())
         self._takers.append(take)
@@ -103,7 +103,7 @@ class Nats(Protocol):
         if not self.error:
             self._line.write(b"".join((line.encode(), head, body, b"\r\n")))
 
-    def ask(self, subject: str, body: bytes, head: bytes = b"") -> Deferred[Came]:
+    def ask(self, subject: str, body: bytes, head: bytes = b"") -> Deferred[NatsMessage]:
         """Publish, and wait for one answer."""
         if self.error:
             return fail(BrokerError(self.error))
@@ -171,7 +171,7 @@ class Nats(Protocol):
             at = begin + size + 2
             status, headers = _read_head(data[begin : begin + head]) if head else ("", {})
             reply = words[3] if len(words) > 3 else ""
-            self._takers[int(words[2])](Came(words[1], reply, data[begin + head : at - 2], headers, status))
+            self._takers[int(words[2])](NatsMessage(words[1], reply, data[begin + head : at - 2], headers, status))
         return len(data)
 
     def _command(self, line: str) -> None:
@@ -181,7 +181,7 @@ class Nats(Protocol):
             self._pongs.popleft().callback(None)
         elif line.startswith("INFO ") and not self._greeted:
             self._greeted = True
-            self.info = msgspec.json.decode(line[5:], type=Info)
+            self.info = msgspec.json.decode(line[5:], type=ServerInfo)
             self._log_in()
         elif line.startswith("-ERR"):
             denied = _DENIED.search(line)
@@ -208,7 +208,7 @@ class Nats(Protocol):
             hello["auth_token"] = str(broker.password)
         self._line.write(b"CONNECT %b\r\nPING\r\n" % msgspec.json.encode(hello))
 
-    def _answered(self, came: Came) -> None:
+    def _answered(self, came: NatsMessage) -> None:
         answer = self._asked.pop(came.subject, None)
         if answer is not None:
             answer.callback(came)

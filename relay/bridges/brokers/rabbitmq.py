@@ -15,20 +15,20 @@ from twisted.internet.protocol import Protocol
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.bridges.brokers.contracts import (
+from relay.bridges.brokers.endpoints import connect
+from relay.bridges.brokers.interfaces import (
     ALL,
     CONTENT_TYPE,
     BrokerError,
+    BrokerRecord,
+    ConnectionParams,
     Heard,
     IBus,
     IReader,
     IWriter,
-    Record,
-    Refusal,
-    Site,
+    RecordRejection,
 )
-from relay.bridges.brokers.staying import Arrivals
-from relay.bridges.brokers.transport import connect
+from relay.bridges.brokers.reconnect import ReceiveBuffer
 from relay.config.bridges import Route, Sink, Source
 
 KEY: Final = "relay-key"
@@ -43,7 +43,7 @@ BUS_QUEUE: Final = {"x-max-length-bytes": 64 << 20}
 class _Line(Protocol):
     """One connection with one channel. ``lost(why)`` is called at the end of either."""
 
-    def __init__(self, site: Site, lost: Callable[[str], None] = lambda why: None) -> None:
+    def __init__(self, site: ConnectionParams, lost: Callable[[str], None] = lambda why: None) -> None:
         self.channel: Any = None  # Any: pika's
         self.error = ""
         self._site = site
@@ -120,10 +120,10 @@ class _Line(Protocol):
 class Reader:
     """A consumer of the queue ``topic``; with an exchange, of the durable queue ``GROUP-SOURCE``, bound to it."""
 
-    def __init__(self, site: Site, config: Source) -> None:
+    def __init__(self, site: ConnectionParams, config: Source) -> None:
         self._name = site.shared_name
         self._config = config
-        self._arrivals = Arrivals(site.reactor, config.batch_max)
+        self._arrivals = ReceiveBuffer(site.reactor, config.batch_max)
         self._line = _Line(site, self._arrivals.lost)
 
     async def open(self) -> None:
@@ -137,10 +137,10 @@ class Reader:
         channel.add_on_cancel_callback(lambda frame: self._arrivals.lost(f"the queue {queue} is gone"))
         await line.wait(channel.basic_consume, queue, self._came)
 
-    async def read(self) -> list[Record]:
+    async def read(self) -> list[BrokerRecord]:
         return await self._arrivals.read()
 
-    async def done(self, records: Sequence[Record]) -> None:
+    async def done(self, records: Sequence[BrokerRecord]) -> None:
         self._line.check()
         self._line.channel.basic_ack(records[-1].place, multiple=True)
 
@@ -153,7 +153,7 @@ class Reader:
         if properties.content_type:
             headers[CONTENT_TYPE] = _text(properties.content_type)
         topic, id_ = _text(method.routing_key) or self._config.topic, _text(properties.message_id or "")
-        self._arrivals.add(Record(topic, body, headers.pop(KEY, ""), headers, id_, place=method.delivery_tag))
+        self._arrivals.add(BrokerRecord(topic, body, headers.pop(KEY, ""), headers, id_, place=method.delivery_tag))
 
 
 def _text(value: str | bytes | int) -> str:
@@ -165,7 +165,7 @@ def _text(value: str | bytes | int) -> str:
 class Writer:
     """Persistent messages, confirmed. One that is for a queue, or comes from one, has to reach a queue."""
 
-    def __init__(self, site: Site, config: Route) -> None:
+    def __init__(self, site: ConnectionParams, config: Route) -> None:
         self._config = config
         self._line = _Line(site)
         self._count = 0
@@ -181,7 +181,7 @@ class Writer:
         line.channel.add_on_return_callback(lambda _, method, *rest: self._returned.add(method.routing_key))
         await line.wait(line.channel.confirm_delivery, self._confirmed)
 
-    async def write(self, records: Sequence[Record]) -> list[Refusal | None]:
+    async def write(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
         self._line.check()
         self._rejected.clear()
         self._returned.clear()
@@ -193,7 +193,7 @@ class Writer:
     async def close(self) -> None:
         self._line.close()
 
-    def _send(self, record: Record) -> int:
+    def _send(self, record: BrokerRecord) -> int:
         """Its number; 0: it cannot be sent."""
         if len(record.topic.encode()) > SHORT_BYTES_MAX:
             return 0
@@ -219,19 +219,19 @@ class Writer:
         if not self._open:
             self._line.answered(None)
 
-    def _outcome(self, record: Record, number: int) -> Refusal | None:
+    def _outcome(self, record: BrokerRecord, number: int) -> RecordRejection | None:
         if not number:
-            return Refusal(f"a routing key has at most {SHORT_BYTES_MAX} bytes", final=True)
+            return RecordRejection(f"a routing key has at most {SHORT_BYTES_MAX} bytes", final=True)
         if record.topic in self._returned:
-            return Refusal("no queue takes it; declare or bind one")
-        return Refusal("its queue is full, or has failed") if number in self._rejected else None
+            return RecordRejection("no queue takes it; declare or bind one")
+        return RecordRejection("its queue is full, or has failed") if number in self._rejected else None
 
 
 @implementer(IBus)
 class Bus:
     """The direct exchange ``GROUP-bus``; each node has a queue that ends with its connection."""
 
-    def __init__(self, site: Site, number: int, heard: Heard) -> None:
+    def __init__(self, site: ConnectionParams, number: int, heard: Heard) -> None:
         self._name = site.shared_name
         self._number = number
         self._heard = heard

@@ -8,12 +8,12 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.bridges.brokers.contracts import ALL, BrokerError, Heard, IBus, Site
-from relay.bridges.brokers.transport import endpoint_of
-from relay.bridges.redis_connection import Login, Outages, RedisConnection
+from relay.bridges.brokers.endpoints import endpoint_of
+from relay.bridges.brokers.interfaces import ALL, BrokerError, ConnectionParams, Heard, IBus
+from relay.bridges.redis.connection import OutageLog, RedisConnection, RedisCredentials
 
 
-class _Once(Outages):
+class _Once(OutageLog):
     """Keeps the first failure, in place of the log: the next connection is not this one's to make."""
 
     def __init__(self) -> None:
@@ -34,7 +34,7 @@ class _Once(Outages):
 class Bus:
     """One connection publishes, the other is subscribed."""
 
-    def __init__(self, site: Site, number: int, heard: Heard) -> None:
+    def __init__(self, site: ConnectionParams, number: int, heard: Heard) -> None:
         self._site = site
         self._number = number
         self._heard = heard
@@ -60,7 +60,7 @@ class Bus:
 
     def _connect(self, up: Any, message: Any) -> None:  # Any: as ``RedisConnection`` takes them
         site, broker = self._site, self._site.broker
-        login = Login(username=broker.username, password=str(broker.password), timeout_s=broker.timeout_s)
+        login = RedisCredentials(username=broker.username, password=str(broker.password), timeout_s=broker.timeout_s)
         connection = RedisConnection(endpoint_of(site), login, self._once, site.reactor, up, lambda: None, message)
         self._connections.append(connection)
         connection.start()

@@ -6,8 +6,8 @@ import re
 from collections.abc import Sequence
 from typing import Any, Final, Protocol
 
-from relay.bridges.brokers.contracts import ORIGIN, IWriter, Record, Refusal, Site
-from relay.bridges.brokers.staying import Bell, Staying
+from relay.bridges.brokers.interfaces import ORIGIN, BrokerRecord, ConnectionParams, IWriter, RecordRejection
+from relay.bridges.brokers.reconnect import ReconnectingService, Wakeup
 from relay.config.bridges import Sink as SinkConfig
 from relay.core.metrics import DeliveryCounts
 
@@ -22,21 +22,21 @@ _PLAIN: Final = re.compile(r"(?i)(?!nats-|x-|b?cc\Z)[a-z0-9_.-]{1,128}", re.ASCI
 class Feed(Protocol):
     """Where a sink's records wait. One batch is out at a time."""
 
-    def next(self) -> list[Record]:
+    def next(self) -> list[BrokerRecord]:
         """The next batch; it may be empty."""
 
-    def settle(self, refusals: Sequence[Refusal | None], buried: Sequence[bool]) -> None:
+    def settle(self, refusals: Sequence[RecordRejection | None], buried: Sequence[bool]) -> None:
         """What became of each record of the batch, and whether the dead-letter topic has it."""
 
     def interrupt(self) -> None:
         """The broker is away: a batch that is out comes again, and that does not count against it."""
 
 
-class Sink(Staying):
+class Sink(ReconnectingService):
     """``module``: of the broker. ``bell`` rings when ``feed`` may have something; ``counts`` are the feed's, too."""
 
     def __init__(
-        self, config: SinkConfig, site: Site, module: Any, feed: Feed, bell: Bell, counts: DeliveryCounts
+        self, config: SinkConfig, site: ConnectionParams, module: Any, feed: Feed, bell: Wakeup, counts: DeliveryCounts
     ) -> None:  # Any: see ``module_of``
         super().__init__(site, f"{site.broker.kind} sink {config.name}", config.retry_s_min, config.retry_s_max)
         self.config = config
@@ -62,9 +62,11 @@ class Sink(Staying):
             finally:
                 self._feed.interrupt()
 
-    async def _write(self, writer: IWriter, records: Sequence[Record]) -> list[Refusal | None]:
+    async def _write(self, writer: IWriter, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
         answers = iter(await self.in_time(writer.write([each for each in records if each.topic])))
-        refusals = [next(answers) if each.topic else Refusal(each.headers[UNSENDABLE], True) for each in records]
+        refusals = [
+            next(answers) if each.topic else RecordRejection(each.headers[UNSENDABLE], True) for each in records
+        ]
         for record, refusal in zip(records, refusals, strict=True):
             if refusal is not None:
                 fate = "cannot be sent" if refusal.final else "waits"
@@ -72,7 +74,9 @@ class Sink(Staying):
         self.counts.failed += any(refusals)
         return refusals
 
-    async def _bury(self, writer: IWriter, records: Sequence[Record], refusals: list[Refusal | None]) -> list[bool]:
+    async def _bury(
+        self, writer: IWriter, records: Sequence[BrokerRecord], refusals: list[RecordRejection | None]
+    ) -> list[bool]:
         """Write what can never be sent to the dead-letter topic; while that refuses it, it is not given up."""
         buried = [False] * len(records)
         topic, group = self.config.dead_topic, self.site.broker.group
@@ -87,13 +91,13 @@ class Sink(Staying):
         return buried
 
 
-def dead_letter(topic: str, record: Record, why: str, group: str) -> Record:
+def dead_letter(topic: str, record: BrokerRecord, why: str, group: str) -> BrokerRecord:
     """``record`` for the dead-letter ``topic``, with where it belonged and why it is here."""
     more = {
         UNSENDABLE: ascii(why[:WHY_CHARS_MAX])[1:-1], "relay-topic": ascii(record.topic[:TOPIC_CHARS_MAX])[1:-1],
         ORIGIN: group,
     }  # fmt: skip
-    return Record(topic, record.value, record.key, plain_headers(record.headers) | more, record.id)
+    return BrokerRecord(topic, record.value, record.key, plain_headers(record.headers) | more, record.id)
 
 
 def plain_headers(headers: dict[str, str]) -> dict[str, str]:

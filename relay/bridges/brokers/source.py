@@ -14,22 +14,24 @@ from twisted.internet.defer import Deferred, DeferredList, fail, succeed
 from twisted.python.failure import Failure
 
 from relay import errors
-from relay.bridges.brokers.contracts import IDLE_S, ORIGIN, BrokerError, IReader, Record, Site
+from relay.bridges.brokers.interfaces import IDLE_S, ORIGIN, BrokerError, BrokerRecord, ConnectionParams, IReader
+from relay.bridges.brokers.reconnect import ReconnectingService
 from relay.bridges.brokers.sink import dead_letter
-from relay.bridges.brokers.staying import Staying
 from relay.config.bridges import Source as SourceConfig
 
 RECENT_BATCHES: Final = 4
 """So many are remembered: a broker sends the last ones again when it has not heard that they are done, and a channel
 without a history knows no idempotency keys."""
 
-Take = Callable[[Record, bool], Deferred[object] | None]
+Take = Callable[[BrokerRecord, bool], Deferred[object] | None]
 
 
-class Source(Staying):
+class Source(ReconnectingService):
     """``module``: of the broker. ``take``: as ``Intake.take``."""
 
-    def __init__(self, config: SourceConfig, site: Site, module: Any, take: Take) -> None:  # Any: see ``module_of``
+    def __init__(
+        self, config: SourceConfig, site: ConnectionParams, module: Any, take: Take
+    ) -> None:  # Any: see ``module_of``
         super().__init__(site, f"{site.broker.kind} source {config.name}", config.retry_s_min, config.retry_s_max)
         self.config = config
         self._module = module
@@ -47,14 +49,14 @@ class Source(Staying):
                     await self.in_time(reader.done(records))
                 self.works()
 
-    def _is_news(self, record: Record) -> bool:
+    def _is_news(self, record: BrokerRecord) -> bool:
         if not self.config.own and record.headers.get(ORIGIN) == self.site.broker.group:
             return False
         return not record.id or _mark(record) not in self._recent
 
-    async def _pass_on(self, records: list[Record]) -> None:
+    async def _pass_on(self, records: list[BrokerRecord]) -> None:
         """Until each is stored, or buried."""
-        dead: list[tuple[Record, str]] = []
+        dead: list[tuple[BrokerRecord, str]] = []
         failures = 0
         while records:
             self.counts.waiting = len(records)
@@ -82,7 +84,7 @@ class Source(Staying):
         if dead:
             await self._bury(dead)
 
-    def _one(self, record: Record, keyed: bool = True) -> Deferred[object]:
+    def _one(self, record: BrokerRecord, keyed: bool = True) -> Deferred[object]:
         try:
             stored = self._take(record, keyed) or succeed(None)
         except errors.RelayError as error:
@@ -95,13 +97,13 @@ class Source(Staying):
 
         return stored.addErrback(other_content) if keyed else stored
 
-    def _remember(self, record: Record) -> None:
+    def _remember(self, record: BrokerRecord) -> None:
         if record.id:
             self._recent[_mark(record)] = None
             if len(self._recent) > RECENT_BATCHES * self.config.batch_max:
                 del self._recent[next(iter(self._recent))]
 
-    async def _bury(self, dead: Sequence[tuple[Record, str]]) -> None:
+    async def _bury(self, dead: Sequence[tuple[BrokerRecord, str]]) -> None:
         config = self.config
         record, why = dead[0]
         fate = f"goes to {config.dead_topic}" if config.dead_topic else "is dropped (there is no dead_topic)"
@@ -121,5 +123,5 @@ class Source(Staying):
             self._remember(record)
 
 
-def _mark(record: Record) -> tuple[str, int]:
+def _mark(record: BrokerRecord) -> tuple[str, int]:
     return record.id, hash((record.topic, record.value))

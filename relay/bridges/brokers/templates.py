@@ -20,7 +20,7 @@ WHOLE: Final = ("topic", "name")
 _PLACE: Final = re.compile(r"\{([^{}]*)\}")
 
 
-class Facts:
+class TemplateContext:
     """What templates may name of one message."""
 
     __slots__ = ("_body", "_headers", "_parsed", "_words")
@@ -72,7 +72,7 @@ class Template:
             for place, after in zip(pieces[1::2], pieces[2::2], strict=True)
         ]
 
-    def fill(self, facts: Facts) -> str:
+    def fill(self, facts: TemplateContext) -> str:
         """Raises ``BadBody``."""
         return self._first + "".join([fit(facts.get(place)) + after for place, fit, after in self._rest])
 

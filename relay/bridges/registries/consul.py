@@ -12,8 +12,8 @@ from urllib.parse import quote
 
 import msgspec
 
-from relay.bridges.registries.catalog import WEIGHT_MAX, Instance, instance_at
-from relay.bridges.registries.web import Servers, decoded
+from relay.bridges.registries.base import WEIGHT_MAX, Instance, instance_at
+from relay.bridges.registries.http_client import RegistryServers, decoded
 from relay.config.addresses import host_and_port
 from relay.config.registry import Registry
 
@@ -47,7 +47,9 @@ class _Health(msgspec.Struct, rename="pascal"):
 class Consul:
     """A ``Keys``. ``closed`` ends the connections of ``servers``."""
 
-    def __init__(self, section: Registry, servers: Servers, closed: Callable[[], Awaitable[None]] | None) -> None:
+    def __init__(
+        self, section: Registry, servers: RegistryServers, closed: Callable[[], Awaitable[None]] | None
+    ) -> None:
         self._section = section
         self._servers = servers
         self._closed = closed

@@ -12,8 +12,8 @@ from typing import TypeVar
 
 import msgspec
 
-from relay.bridges.registries.catalog import Instance, instance_in
-from relay.bridges.registries.web import Servers, decoded
+from relay.bridges.registries.base import Instance, instance_in
+from relay.bridges.registries.http_client import RegistryServers, decoded
 from relay.config.registry import Registry
 from relay.errors import Unavailable
 
@@ -45,7 +45,9 @@ class _Token(msgspec.Struct):
 class Etcd:
     """A ``Keys``. ``closed`` ends the connections of ``servers``."""
 
-    def __init__(self, section: Registry, servers: Servers, closed: Callable[[], Awaitable[None]] | None) -> None:
+    def __init__(
+        self, section: Registry, servers: RegistryServers, closed: Callable[[], Awaitable[None]] | None
+    ) -> None:
         self._section = section
         self._servers = servers
         self._closed = closed

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import msgspec
 
-from relay.bridges.registries.catalog import Instance, instance_at
-from relay.bridges.registries.web import Servers, decoded
+from relay.bridges.registries.base import Instance, instance_at
+from relay.bridges.registries.http_client import RegistryServers, decoded
 from relay.config.registry import Registry
 from relay.errors import Unavailable
 
@@ -46,7 +46,7 @@ class Kubernetes:
     """A ``Catalog``. ``account``: the folder with the pod's token and namespace; ``closed`` ends the connections."""
 
     def __init__(
-        self, section: Registry, servers: Servers, closed: Callable[[], Awaitable[None]], account: Path
+        self, section: Registry, servers: RegistryServers, closed: Callable[[], Awaitable[None]], account: Path
     ) -> None:
         self._section = section
         self._servers = servers

@@ -17,7 +17,7 @@ from twisted.internet.defer import Deferred, FirstError, TimeoutError, gatherRes
 from twisted.internet.threads import deferToThreadPool
 from twisted.python.failure import Failure
 
-from relay.bridges.registries.catalog import Instance, instance_in
+from relay.bridges.registries.base import Instance, instance_in
 from relay.config.registry import Registry
 from relay.errors import Unavailable
 

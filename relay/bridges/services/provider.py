@@ -16,12 +16,12 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay import errors
-from relay.bridges.registries.catalog import Again, Catalog
-from relay.bridges.services.instances import Instances, Known
-from relay.bridges.shares import Shares, client_of
+from relay.bridges.outbox.fair_share import FairShare, client_of
+from relay.bridges.registries.base import Poller, ServiceCatalog
+from relay.bridges.services.balancer import InstanceBalancer, InstanceState
 from relay.config.registry import OutsideService, Registry
-from relay.core.session import Session
-from relay.interfaces import IAnswer, ILocalProvider
+from relay.core.sessions.session import Session
+from relay.interfaces import ILocalProvider, IResponder
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -34,15 +34,15 @@ OUTCOMES: Final = ("answered", "failed", "lost", "refused")
 _TRACE: Final = ((b"traceparent", kinds.TRACEPARENT), (b"tracestate", kinds.TRACESTATE))
 
 
-class NotReached(Exception):
+class InstanceUnreachable(Exception):
     """The instance has got nothing of the call; the sentence says why."""
 
 
-class Calls(Protocol):
+class ServiceClient(Protocol):
     """How the instances of a service are spoken to."""
 
     async def call(self, address: str, path: str, headers: dict[bytes, bytes], message: Message) -> tuple[bytes, int]:
-        """Body and codec of the answer. Raises ``NotReached``, ``RelayError``."""
+        """Body and codec of the answer. Raises ``InstanceUnreachable``, ``RelayError``."""
 
     async def well(self, address: str, path: str) -> bool:
         """Whether it says that it is."""
@@ -55,13 +55,15 @@ class Calls(Protocol):
 
 
 @implementer(ILocalProvider)
-class Provider:
+class ServiceProvider:
     """One per service and node. ``outcomes``: how many calls have ended in each way."""
 
-    def __init__(self, service: OutsideService, registry: Registry, catalog: Catalog, calls: Calls, clock: Any) -> None:
+    def __init__(
+        self, service: OutsideService, registry: Registry, catalog: ServiceCatalog, calls: ServiceClient, clock: Any
+    ) -> None:
         # Any: IReactorTime
         self.name = service.name
-        self.instances = Instances(registry.zone, registry.region)
+        self.instances = InstanceBalancer(registry.zone, registry.region)
         self.outcomes = dict.fromkeys(OUTCOMES, 0)
         self._service = service
         self._registry = registry
@@ -70,10 +72,10 @@ class Provider:
         self._clock = clock
         self._paths = {each.name: each.path for each in service.procedures}
         self._under_way: set[Deferred[Any]] = set()  # Any: nobody looks at the results
-        self._shares = Shares(service.client_percent)
+        self._shares = FairShare(service.client_percent)
         self._loops = (
-            Again(f"looking for the service {self.name}", self._look, registry.look_s, clock),
-            Again(f"checking the service {self.name}", self._check_all, registry.look_s, clock),
+            Poller(f"looking for the service {self.name}", self._look, registry.look_s, clock),
+            Poller(f"checking the service {self.name}", self._check_all, registry.look_s, clock),
         )
 
     def start(self) -> None:
@@ -91,7 +93,7 @@ class Provider:
 
     # --- ILocalProvider -----------------------------------------------------------------------------------------------
 
-    def pull(self, session: Session, message: Message, answer: IAnswer) -> None:
+    def pull(self, session: Session, message: Message, answer: IResponder) -> None:
         """Ask an instance."""
         try:
             waiting = self._begin(session, message)
@@ -125,12 +127,12 @@ class Provider:
         return waiting.addBoth(ended)
 
     async def _call(self, headers: dict[bytes, bytes], message: Message) -> tuple[bytes, int]:
-        tried: list[Known] = []
+        tried: list[InstanceState] = []
         while len(tried) < ATTEMPTS_MAX and (known := self.instances.choose(tried)):
             tried.append(known)
             try:
                 found = await self._calls.call(known.instance.address, self._paths[message.name], headers, message)
-            except NotReached as error:
+            except InstanceUnreachable as error:
                 self._mark(known, False, str(error))
                 continue
             except errors.RelayError as error:
@@ -154,10 +156,10 @@ class Provider:
     async def _check_all(self) -> None:
         await self._check(list(self.instances.known.values()))
 
-    async def _check(self, instances: list[Known]) -> None:
+    async def _check(self, instances: list[InstanceState]) -> None:
         path = self._service.health
 
-        async def check(known: Known) -> None:
+        async def check(known: InstanceState) -> None:
             if not path:
                 known.well = True  # the next call finds out
                 return
@@ -167,7 +169,7 @@ class Provider:
 
         await DeferredList([Deferred.fromCoroutine(check(each)) for each in instances], consumeErrors=True)
 
-    def _mark(self, known: Known, well: bool, why: str) -> None:
+    def _mark(self, known: InstanceState, well: bool, why: str) -> None:
         if known.well and not well:
             log.warn("service {name}: {at} gets no calls for now: {why}", name=self.name, at=known.instance.address,
                      why=why)  # fmt: skip

@@ -8,14 +8,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Self
 
-from relay.client.direct.counted import Form
-from relay.client.direct.paths import Paths
-from relay.client.direct.way import Attempt, Owner, Way
+from relay.client.direct.interfaces import AttemptResult, DirectPath, PathOwner
+from relay.client.direct.path_selection import PathSelector
+from relay.client.direct.sequencing import FrameEncoding
 from relay.client.driver import Driver
 from relay.client.events import Answer, Event, Pull, compose
-from relay.client.inbox import Callback, Handler
-from relay.client.requests import error_message, error_of
-from relay.client.runtime import Moment, Task, Waiter
+from relay.client.protocol.requests import error_message, error_of
+from relay.client.runtime import OneShotEvent, Task, Waiter
+from relay.client.subscriptions import Callback, Handler
 from relay.errors import (
     ConnectionClosed,
     DeadlineExceeded,
@@ -30,7 +30,7 @@ from relay.errors import (
 from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.names import check_name
-from relay.wire.rings import Ring
+from relay.wire.signaling import CallInvite
 
 
 class Direct:
@@ -41,7 +41,12 @@ class Direct:
     """
 
     def __init__(
-        self, driver: Driver, ring: Ring, calling: bool, form: Form, make: Callable[[Owner], Way] | None
+        self,
+        driver: Driver,
+        ring: CallInvite,
+        calling: bool,
+        form: FrameEncoding,
+        make: Callable[[PathOwner], DirectPath] | None,
     ) -> None:
         self.user = ring.user
         self.session = ring.session
@@ -49,8 +54,8 @@ class Direct:
         self.info = ring.info
         self.calling = calling
         self._driver = driver
-        self._talk = Talk(driver, ring, form, lambda: self.paths)
-        self.paths: Paths = Paths(driver, ring.call, calling, form, make, self._talk)
+        self._talk = ConversationListener(driver, ring, form, lambda: self.paths)
+        self.paths: PathSelector = PathSelector(driver, ring.call, calling, form, make, self._talk)
         self._talk.hold("new")
 
     @property
@@ -59,7 +64,7 @@ class Direct:
         return "direct" if self.paths.direct else "node"
 
     @property
-    def attempts(self) -> tuple[Attempt, ...]:
+    def attempts(self) -> tuple[AttemptResult, ...]:
         """How the last attempts at a direct path ended, the oldest first."""
         return tuple(self.paths.attempts)
 
@@ -145,14 +150,16 @@ class Direct:
         await self.close()
 
 
-class Talk:
-    """``relay.client.direct.paths.Listener``: frames as messages, and all who wait for something."""
+class ConversationListener:
+    """``relay.client.direct.path_selection.PathListener``: frames as messages, and all who wait for something."""
 
-    def __init__(self, driver: Driver, ring: Ring, form: Form, paths: Callable[[], Paths]) -> None:
+    def __init__(
+        self, driver: Driver, ring: CallInvite, form: FrameEncoding, paths: Callable[[], PathSelector]
+    ) -> None:
         self.pushes: dict[str, Callback] = {}
         self.handlers: dict[str, Handler] = {}
         self.watchers: list[Callable[[str], Any]] = []  # Any: as in ``on_path``
-        self.gone = Moment(driver.runtime)
+        self.gone = OneShotEvent(driver.runtime)
         self.error: RelayError | None = None
         self._driver = driver
         self._form = form
@@ -312,3 +319,7 @@ class Talk:
         reply = compose(kinds.REPLY, "", answer.value, extras, answer.codec)
         reply.seq = pull.seq
         return reply
+
+
+# Former names, kept for compatibility.
+Talk = ConversationListener

@@ -12,8 +12,8 @@ from typing import Final
 from relay.client.options import DATAGRAM_BUFFER_BYTES
 from relay.client.runtime import Runtime, Task
 from relay.errors import RelayError
+from relay.nat.ice.nat_detection import SERVERS_MAX
 from relay.nat.ice.stun import Place
-from relay.nat.ice.survey import SERVERS_MAX
 
 READS_MAX: Final = 256
 """Of one wake-up."""

@@ -14,12 +14,12 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from relay.client.direct.counted import Line, TextForm
+from relay.client.direct.interfaces import BEAT_S, SILENT_BEATS, AttemptResult, PathOwner
+from relay.client.direct.sequencing import Line, TextEncoding
 from relay.client.direct.timers import Timers
-from relay.client.direct.way import BEAT_S, SILENT_BEATS, Attempt, Owner
 from relay.client.runtime import Runtime
 from relay.errors import RelayError, RemoteProtocolError
-from relay.nat.ice.reach import scope_of
+from relay.nat.ice.address_policy import scope_of
 
 LINE_BYTES_MAX: Final = 60_000
 """Longer lines go through the node: not every browser takes them in one message."""
@@ -124,16 +124,16 @@ class Peer:
         self._back("signal", {"description": {"type": own.type, "sdp": own.sdp}})
 
 
-class WebRtc:
-    """``relay.client.direct.way.Way``."""
+class WebRtcPath:
+    """``relay.client.direct.interfaces.DirectPath``."""
 
-    def __init__(self, runtime: Runtime, calling: bool, servers: Servers, owner: Owner) -> None:
+    def __init__(self, runtime: Runtime, calling: bool, servers: Servers, owner: PathOwner) -> None:
         self._runtime = runtime
         self._servers = servers
         self._owner = owner
         self._peer = Peer(calling, self._back)
         self._timers = Timers(runtime)
-        self._form = TextForm()
+        self._form = TextEncoding()
         self._bell, self._rope = socket.socketpair()
         self._happened: deque[tuple[str, Any]] = deque()  # Any: as in Peer
         self._texts: list[str] = []
@@ -215,7 +215,7 @@ class WebRtc:
             self._silent = 0
             if not self._stands:
                 self._stands = True
-                self._owner.tried(Attempt(True, "webrtc", self._runtime.now() - self._began))
+                self._owner.tried(AttemptResult(True, "webrtc", self._runtime.now() - self._began))
             return
         try:
             lines = self._form.split(data.encode() if isinstance(data, str) else data)
@@ -237,4 +237,8 @@ class WebRtc:
         if self._stands:
             self._owner.broken()
         else:
-            self._owner.tried(Attempt(False, "webrtc", self._runtime.now() - self._began))
+            self._owner.tried(AttemptResult(False, "webrtc", self._runtime.now() - self._began))
+
+
+# Former names, kept for compatibility.
+WebRtc = WebRtcPath

@@ -22,11 +22,11 @@ import attrs
 from relay import errors
 from relay.client.api import Client
 from relay.client.events import Event
-from relay.client.files.carrying import Carrying, Progress, Way, read_answer
 from relay.client.files.sending import piece_bytes
-from relay.nat.files.part import Part, check_room, disk, hashes_of, open_plain, root_of, sync_folder
+from relay.client.files.transfer import ChunkSender, FileTransfer, Progress, read_answer
+from relay.nat.files.partial_file import PartialFile, check_room, disk, hashes_of, open_plain, root_of, sync_folder
 from relay.wire import files
-from relay.wire.files import HASH_BYTES, PEER, STORE, WINDOW_BYTES, Accepted, Offer, Piece, Stored
+from relay.wire.files import HASH_BYTES, PEER, STORE, WINDOW_BYTES, ChunkPart, Offer, OfferAccepted, StoredFileInfo
 
 if TYPE_CHECKING:
     from relay.client.direct.conversation import Direct
@@ -61,7 +61,7 @@ class Received(NamedTuple):
 class _Transfer:
     user: str
     offer: Offer
-    part: Part
+    part: PartialFile
     used_at: float
     finishing: asyncio.Task[None] | None = None
 
@@ -116,23 +116,23 @@ class Receiver:
         for transfer in self._transfers.values():
             transfer.part.close()
 
-    async def waiting(self) -> list[Stored]:
+    async def waiting(self) -> list[StoredFileInfo]:
         """The files that the node has stored for this user; none if it stores none."""
         try:
-            return read_answer(await self._client.pull(f"{STORE}.waiting"), list[Stored])
+            return read_answer(await self._client.pull(f"{STORE}.waiting"), list[StoredFileInfo])
         except errors.Unsupported:
             return []
 
-    async def fetch(self, stored: Stored) -> None:
+    async def fetch(self, stored: StoredFileInfo) -> None:
         """Receive one of them, if it is accepted, and delete it there. Raises ``RelayError``."""
         client, source = self._client, _StoredSource(self._client, stored)
         await source.load()
         here = _Here(self, stored.sender, piece_bytes(client))
-        await Carrying(source, here, lambda progress: None, lambda: client.state == "closed").run()
+        await FileTransfer(source, here, lambda progress: None, lambda: client.state == "closed").run()
         with suppress(errors.NotFound):  # another client of this user was quicker
             await client.pull(f"{STORE}.remove", stored.id)
 
-    async def offered(self, user: str, offer: Offer) -> Accepted:
+    async def offered(self, user: str, offer: Offer) -> OfferAccepted:
         """``file.offer``. Raises ``RelayError``."""
         files.check_file_name(offer.name)
         mark = hashlib.sha256(f"{user}\0{offer.name}\0{offer.size}\0{offer.root}".encode()).hexdigest()[:16]
@@ -150,11 +150,11 @@ class Receiver:
             transfer = await asyncio.shield(self._opening[mark])
         session = self._client.welcome.session
         if transfer is None:
-            return Accepted(mark, b"", self._window_bytes, True, session)
+            return OfferAccepted(mark, b"", self._window_bytes, True, session)
         transfer.used_at = time.monotonic()
-        return Accepted(mark, transfer.part.have(), self._window(), False, session)
+        return OfferAccepted(mark, transfer.part.have(), self._window(), False, session)
 
-    def take(self, user: str, piece: Piece, path: str) -> int:
+    def take(self, user: str, piece: ChunkPart, path: str) -> int:
         """``file.data``. Raises ``RelayError``."""
         transfer = self._find(user, piece.transfer)
         if transfer.finishing is None:
@@ -237,7 +237,7 @@ class Receiver:
         self._on_received(Received(transfer.user, final, part.size))
 
 
-def _prepare(path: Path, final: Path, offer: Offer) -> Part | None:
+def _prepare(path: Path, final: Path, offer: Offer) -> PartialFile | None:
     """The partial file; None when ``final`` is the file. Raises ``RelayError``."""
     with disk():
         if os.path.lexists(final):
@@ -250,7 +250,7 @@ def _prepare(path: Path, final: Path, offer: Offer) -> Part | None:
             return None
         held = path.lstat().st_blocks * 512 if os.path.lexists(path) else 0
     check_room(path.parent, offer.size - held)
-    return Part(path, offer.size)
+    return PartialFile(path, offer.size)
 
 
 def _is(path: Path, offer: Offer) -> bool:
@@ -279,7 +279,7 @@ def _name(path: Path, final: Path) -> None:
 class _StoredSource:
     """``Source`` in the node's store."""
 
-    def __init__(self, client: Client, stored: Stored) -> None:
+    def __init__(self, client: Client, stored: StoredFileInfo) -> None:
         self.offer = Offer(stored.name, stored.size, stored.root)
         self.hashes = b""
         self._client = client
@@ -303,14 +303,14 @@ class _Here:
         self._user = user
         self._size = size
 
-    async def offer(self, offer: Offer) -> Accepted:
+    async def offer(self, offer: Offer) -> OfferAccepted:
         return await self._receiver.offered(self._user, offer)
 
-    def way(self) -> Way:
-        return Way("store", self._size, self._take)
+    def way(self) -> ChunkSender:
+        return ChunkSender("store", self._size, self._take)
 
     async def done(self, transfer: str) -> None:
         await self._receiver.finish(self._user, transfer)
 
-    async def _take(self, piece: Piece) -> int:
+    async def _take(self, piece: ChunkPart) -> int:
         return self._receiver.take(self._user, piece, "store")

@@ -16,10 +16,20 @@ import msgspec
 from relay import errors
 from relay.client.api import Client
 from relay.client.events import Event
-from relay.client.files.carrying import PATIENCE_S, Carrying, Progress, Way, read_answer
+from relay.client.files.transfer import PATIENCE_S, ChunkSender, FileTransfer, Progress, read_answer
 from relay.errors import RelayError
-from relay.nat.files.part import hashes_of, root_of
-from relay.wire.files import PEER, PIECE_BYTES, STORE, Accepted, Offer, Piece, Stored, check_file_name, write_piece
+from relay.nat.files.partial_file import hashes_of, root_of
+from relay.wire.files import (
+    PEER,
+    PIECE_BYTES,
+    STORE,
+    ChunkPart,
+    Offer,
+    OfferAccepted,
+    StoredFileInfo,
+    check_file_name,
+    write_piece,
+)
 
 if TYPE_CHECKING:
     from relay.client.direct.conversation import Direct
@@ -44,7 +54,7 @@ async def send(
     wait: bool = False,
     patience_s: float = PATIENCE_S,
     on_progress: Callable[[Progress], object] = lambda progress: None,
-) -> Stored | None:
+) -> StoredFileInfo | None:
     """Send the file to the user ``to``; returns when that has it on the disk, or the node has: then what it stored.
 
     ``store``: when the node is to keep it, for ``keep_s``. ``direct``: use a direct path if there is one. ``wait``: for
@@ -61,7 +71,7 @@ async def send(
 
         if store != "always":
             peer = _Peer(client, to, device, direct)
-            carrying = Carrying(source, peer, on_progress, over, patience_s, wait)
+            carrying = FileTransfer(source, peer, on_progress, over, patience_s, wait)
             try:
                 await carrying.run()
             except (errors.NoReceiver, errors.NoProvider) as error:
@@ -74,9 +84,9 @@ async def send(
                 peer.close()
         source.offer = msgspec.structs.replace(source.offer, to=to, keep_s=keep_s)
         shelf = _Store(client)
-        carrying = Carrying(source, shelf, on_progress, over, patience_s, wait=True)
+        carrying = FileTransfer(source, shelf, on_progress, over, patience_s, wait=True)
         await carrying.run()
-        return shelf.stored or read_answer(await client.pull(f"{STORE}.done", carrying.transfer), Stored)
+        return shelf.stored or read_answer(await client.pull(f"{STORE}.done", carrying.transfer), StoredFileInfo)
     finally:
         os.close(descriptor)
 
@@ -97,11 +107,11 @@ class FileSource:
         return os.pread(self._descriptor, size, offset)
 
 
-def _way(path: str, piece_bytes: int, pull: Callable[[bytes], Awaitable[Event]]) -> Way:
-    async def send_piece(piece: Piece) -> int:
+def _way(path: str, piece_bytes: int, pull: Callable[[bytes], Awaitable[Event]]) -> ChunkSender:
+    async def send_piece(piece: ChunkPart) -> int:
         return read_answer(await pull(write_piece(piece)), int)
 
-    return Way(path, piece_bytes, send_piece)
+    return ChunkSender(path, piece_bytes, send_piece)
 
 
 def piece_bytes(client: Client) -> int:
@@ -114,17 +124,17 @@ class _Store:
     """``Destination`` that is the node."""
 
     def __init__(self, client: Client) -> None:
-        self.stored: Stored | None = None
+        self.stored: StoredFileInfo | None = None
         self._client = client
 
-    async def offer(self, offer: Offer) -> Accepted:
-        return read_answer(await self._client.pull(f"{STORE}.offer", offer, timeout_s=LONG_S), Accepted)
+    async def offer(self, offer: Offer) -> OfferAccepted:
+        return read_answer(await self._client.pull(f"{STORE}.offer", offer, timeout_s=LONG_S), OfferAccepted)
 
-    def way(self) -> Way:
+    def way(self) -> ChunkSender:
         return _way("store", piece_bytes(self._client), partial(self._client.pull, f"{STORE}.data"))
 
     async def done(self, transfer: str) -> None:
-        self.stored = read_answer(await self._client.pull(f"{STORE}.done", transfer, timeout_s=LONG_S), Stored)
+        self.stored = read_answer(await self._client.pull(f"{STORE}.done", transfer, timeout_s=LONG_S), StoredFileInfo)
 
 
 class _Peer:
@@ -139,7 +149,7 @@ class _Peer:
         self._direct: Direct | None = None
         self._calling: asyncio.Task[None] | None = None
 
-    async def offer(self, offer: Offer) -> Accepted:
+    async def offer(self, offer: Offer) -> OfferAccepted:
         self.close()
         ask = partial(self._client.pull, f"{PEER}.offer", offer, timeout_s=LONG_S)
         try:
@@ -150,13 +160,13 @@ class _Peer:
             if self._direct is None:
                 raise
             answer = await ask(session=self._direct.session)
-        accepted = read_answer(answer, Accepted)
+        accepted = read_answer(answer, OfferAccepted)
         self._session = accepted.session
         if self._wants_direct and self._direct is None:
             self._calling = asyncio.create_task(self._call(self._session))
         return accepted
 
-    def way(self) -> Way:
+    def way(self) -> ChunkSender:
         direct = self._direct
         if direct is not None and direct.path == "direct":
             size = min(DIRECT_PIECE_BYTES, piece_bytes(self._client))

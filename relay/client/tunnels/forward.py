@@ -14,30 +14,30 @@ from typing import TYPE_CHECKING, Final, Self, cast
 from relay import errors
 from relay.client.api import Client
 from relay.client.events import Event
-from relay.client.tunnels.local import Local
+from relay.client.tunnels.local_connection import LocalConnection
 from relay.client.tunnels.options import Exposure, Forward, target_of
-from relay.client.tunnels.service import Service, Tasks, Visit, reason_of
+from relay.client.tunnels.service import AccessRecord, LocalService, Tasks, reason_of
 from relay.errors import RelayError
-from relay.wire.tunnels.frames import Opening
+from relay.wire.tunnels.frames import StreamOpenInfo
+from relay.wire.tunnels.messages import FlowWindows
 from relay.wire.tunnels.mux import Mux
 from relay.wire.tunnels.stream import NOBODY, Stream
-from relay.wire.tunnels.terms import Windows
 
 if TYPE_CHECKING:
     from relay.client.direct.conversation import Direct
-    from relay.wire.rings import Ring
+    from relay.wire.signaling import CallInvite
 
 PUSH: Final = "tunnel"
 """The name of the pushes that have the carrier's bytes, and the key in ``info``."""
 ENVELOPE_BYTES: Final = 64
 
 
-class Joined:
+class DirectMuxSession:
     """A carrier in ``direct``. ``service``: where streams of the other side go; None: it may open none."""
 
-    def __init__(self, direct: Direct, service: Service | None, tasks: Tasks) -> None:
+    def __init__(self, direct: Direct, service: LocalService | None, tasks: Tasks) -> None:
         self.direct = direct
-        self.mux = Mux(self, Windows(), time.monotonic, asyncio.get_running_loop().call_soon)
+        self.mux = Mux(self, FlowWindows(), time.monotonic, asyncio.get_running_loop().call_soon)
         self._service = service
         self._tasks = tasks
         self._cramped = False
@@ -52,11 +52,11 @@ class Joined:
 
     # --- Listening --------------------------------------------------------------------------------------------------
 
-    def opened(self, stream: Stream, opening: Opening) -> None:
+    def opened(self, stream: Stream, opening: StreamOpenInfo) -> None:
         """What the other side says of its visitor is not believed."""
         if self._service is None:
             raise errors.RemoteProtocolError("only the caller opens streams")
-        self._service.take(stream, Opening(0), self.direct.user)
+        self._service.take(stream, StreamOpenInfo(0), self.direct.user)
 
     def datagram(self, number: int, flow: int, data: bytes) -> None:
         """There are none."""
@@ -102,21 +102,21 @@ class Joined:
 
 
 class Forwards:
-    """To be used with ``async with``. ``on_visit(name, visit)``: see ``Visit``. ``on_path(forward, path)``: its bytes
-    go by ``node`` or ``direct`` from now on."""
+    """To be used with ``async with``. ``on_visit(name, visit)``: see ``AccessRecord``. ``on_path(forward, path)``: its
+    bytes go by ``node`` or ``direct`` from now on."""
 
     def __init__(
         self,
         client: Client,
-        on_visit: Callable[[str, Visit], object] = lambda name, visit: None,
+        on_visit: Callable[[str, AccessRecord], object] = lambda name, visit: None,
         on_path: Callable[[Forward, str], object] = lambda forward, path: None,
     ) -> None:
         self._client = client
         self._on_visit = on_visit
         self._on_path = on_path
         self._tasks = Tasks()
-        self._services: dict[str, Service] = {}
-        self._joined: list[Joined] = []
+        self._services: dict[str, LocalService] = {}
+        self._joined: list[DirectMuxSession] = []
         self._stops: list[Callable[[], object]] = []
 
     async def __aenter__(self) -> Self:
@@ -139,7 +139,7 @@ class Forwards:
             raise errors.ConfigError(f"two services have the name {name}")
         if not self._services:
             self._stops.append(self._client.on_direct(self._called, accept=self._accepts))
-        self._services[name] = Service(exposure, self._tasks.spawn, lambda visit: self._on_visit(name, visit))
+        self._services[name] = LocalService(exposure, self._tasks.spawn, lambda visit: self._on_visit(name, visit))
         return name
 
     async def forward(self, forward: Forward, port: int | None = None) -> int:
@@ -168,7 +168,7 @@ class Forwards:
         for stop in stops:
             stop()
 
-    async def _call(self, forward: Forward) -> Joined:
+    async def _call(self, forward: Forward) -> DirectMuxSession:
         try:
             direct = await self._client.direct(forward.user, info={PUSH: str(forward.name)})
         except errors.Refused:
@@ -178,12 +178,12 @@ class Forwards:
         direct.on_path(lambda path: self._on_path(forward, path))
         return self._join(direct, None)
 
-    def _service(self, user: str, info: object) -> Service | None:
+    def _service(self, user: str, info: object) -> LocalService | None:
         name = info.get(PUSH) if isinstance(info, dict) else None
         service = self._services.get(name) if isinstance(name, str) else None
         return service if service is not None and _among(user, service.exposure.to) else None
 
-    def _accepts(self, ring: Ring) -> bool:
+    def _accepts(self, ring: CallInvite) -> bool:
         return self._service(ring.user, ring.info) is not None
 
     def _called(self, direct: Direct) -> None:
@@ -193,8 +193,8 @@ class Forwards:
         else:
             self._join(direct, service)
 
-    def _join(self, direct: Direct, service: Service | None) -> Joined:
-        joined = Joined(direct, service, self._tasks)
+    def _join(self, direct: Direct, service: LocalService | None) -> DirectMuxSession:
+        joined = DirectMuxSession(direct, service, self._tasks)
         self._joined = [*(each for each in self._joined if not each.mux.over), joined]
         return joined
 
@@ -202,13 +202,13 @@ class Forwards:
 class _Caller:
     """The conversation of one forwarded port; a new one is called for when the last has ended."""
 
-    def __init__(self, call: Callable[[], Awaitable[Joined]], seen: Callable[[Visit], object]) -> None:
+    def __init__(self, call: Callable[[], Awaitable[DirectMuxSession]], seen: Callable[[AccessRecord], object]) -> None:
         self.seen = seen
         self._call = call
-        self._joined: Joined | None = None
+        self._joined: DirectMuxSession | None = None
         self._calling = asyncio.Lock()
 
-    async def joined(self) -> Joined:
+    async def joined(self) -> DirectMuxSession:
         async with self._calling:
             if self._joined is None or self._joined.mux.over:
                 self._joined = await self._call()
@@ -239,15 +239,15 @@ class _Accepted(asyncio.Protocol):
     async def _join(self) -> None:
         transport = self._transport
         try:
-            stream = (await self._caller.joined()).mux.open(Opening(0), NOBODY)
+            stream = (await self._caller.joined()).mux.open(StreamOpenInfo(0), NOBODY)
         except RelayError as error:
             transport.abort()
-            self._caller.seen(Visit("", error=str(error)))
+            self._caller.seen(AccessRecord("", error=str(error)))
             return
         if transport.is_closing():
             stream.reset("the connection at the client has broken")
             return
-        local = Local(stream)
+        local = LocalConnection(stream)
         transport.set_protocol(local)
         local.connection_made(transport)
         if not self._eof:
@@ -259,3 +259,7 @@ class _Accepted(asyncio.Protocol):
 
 def _among(user: str, users: Iterable[str]) -> bool:
     return "**" in users or (bool(user) and user in users)
+
+
+# Former names, kept for compatibility.
+Joined = DirectMuxSession

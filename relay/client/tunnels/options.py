@@ -10,7 +10,7 @@ from msgspec import Meta
 
 from relay.config.addresses import PORT_MAX
 from relay.errors import ConfigError
-from relay.wire.tunnels.terms import Wanted
+from relay.wire.tunnels.messages import TunnelRequest
 
 LOOPBACK: Final = "127.0.0.1"
 UNIX: Final = "unix:"
@@ -41,8 +41,8 @@ def target_of(text: str | int) -> Target:
     return Target(host.removeprefix("[").removesuffix("]") or LOOPBACK, int(port))
 
 
-class Exposure(Wanted, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A service and its tunnel; the fields of ``Wanted`` are for the node.
+class Exposure(TunnelRequest, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A service and its tunnel; the fields of ``TunnelRequest`` are for the node.
 
     ``proxy_protocol``: version of the header that the service gets first on each connection; 0: none. ``health_s``: how
     often the service is checked, by a connection or a GET of ``health_path``; 0: never. ``to``: the tunnel has no
@@ -55,16 +55,18 @@ class Exposure(Wanted, frozen=True, kw_only=True, forbid_unknown_fields=True):
     health_path: Annotated[str, Meta(pattern=r"^(/[!-~]*)?\Z")] = ""
     to: tuple[str, ...] = ()
 
-    def wanted(self) -> Wanted:
+    def wanted(self) -> TunnelRequest:
         """What the node is asked for. Raises ``ConfigError`` for what makes no sense."""
         target = target_of(self.target)
         if self.kind == "udp" and (self.proxy_protocol or self.health_s or self.health_path or not target.port):
             raise ConfigError("udp has no PROXY protocol, no health checks and no Unix sockets")
         if self.to and self.kind != "tcp":
             raise ConfigError("only tcp can be forwarded between clients")
-        fields = {name: getattr(self, name) for name in Wanted.__struct_fields__}
+        fields = {name: getattr(self, name) for name in TunnelRequest.__struct_fields__}
         try:
-            return msgspec.convert(fields | {"target": str(target), "announced": bool(self.proxy_protocol)}, Wanted)
+            return msgspec.convert(
+                fields | {"target": str(target), "announced": bool(self.proxy_protocol)}, TunnelRequest
+            )
         except msgspec.ValidationError as error:
             raise mistake(error, fields) from None
 

@@ -9,10 +9,10 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, NamedTuple
 
-from relay.client.tunnels.local import Local
+from relay.client.tunnels.local_connection import LocalConnection
 from relay.client.tunnels.options import Exposure, target_of
-from relay.wire.tunnels import announce
-from relay.wire.tunnels.frames import Opening
+from relay.wire.tunnels import proxy_header
+from relay.wire.tunnels.frames import StreamOpenInfo
 from relay.wire.tunnels.stream import Stream
 
 CONNECT_S: Final = 10.0
@@ -22,7 +22,7 @@ _ANSWER: Final = re.compile(rb"HTTP/1\.[01] ([0-9]{3})")
 _FORWARDED: Final = re.compile(rb"\r\nx-forwarded-for: *([0-9a-f.:]{1,45})[,\r]", re.IGNORECASE)
 
 
-class Visit(NamedTuple):
+class AccessRecord(NamedTuple):
     """Something that a tunnel was used for. ``what``: method and path of a request, '' for a connection. ``status`` and
     ``seconds``: of the head of the answer. ``error``: why the service could not be reached."""
 
@@ -54,22 +54,22 @@ class Tasks:
             task.cancel()
 
 
-class Service:
+class LocalService:
     """``seen`` hears of each request of HTTP, each connection otherwise, and each failure. Raises ``ConfigError``."""
 
-    def __init__(self, exposure: Exposure, spawn: Spawn, seen: Callable[[Visit], object] | None) -> None:
+    def __init__(self, exposure: Exposure, spawn: Spawn, seen: Callable[[AccessRecord], object] | None) -> None:
         self.exposure = exposure
         self.target = target_of(exposure.target)
         self._spawn = spawn
         self._seen = seen
 
-    def take(self, stream: Stream, opening: Opening, visitor: str = "") -> None:
+    def take(self, stream: Stream, opening: StreamOpenInfo, visitor: str = "") -> None:
         """Join a new stream to a new connection. ``visitor``: who it is from, if not from an address."""
         exposure, watcher = self.exposure, None
         if self._seen is not None and exposure.kind == "http":
             watcher = _Requests(self._seen, opening.host)
-        first = announce.header(exposure.proxy_protocol, opening) if exposure.proxy_protocol else b""
-        self._spawn(self._join(stream, Local(stream, first, watcher), visitor or opening.host))
+        first = proxy_header.header(exposure.proxy_protocol, opening) if exposure.proxy_protocol else b""
+        self._spawn(self._join(stream, LocalConnection(stream, first, watcher), visitor or opening.host))
 
     async def answers(self) -> bool:
         """One check of its health."""
@@ -80,7 +80,7 @@ class Service:
                 opening = asyncio.open_connection(host, port) if port else asyncio.open_unix_connection(host)
                 reader, writer = await opening
                 if exposure.proxy_protocol:
-                    writer.write(announce.header(exposure.proxy_protocol, Opening(0)))
+                    writer.write(proxy_header.header(exposure.proxy_protocol, StreamOpenInfo(0)))
                 if not exposure.health_path:
                     return True
                 writer.write(f"GET {exposure.health_path} HTTP/1.0\r\nHost: localhost\r\n\r\n".encode())
@@ -92,7 +92,7 @@ class Service:
             if writer is not None:
                 writer.close()
 
-    async def _join(self, stream: Stream, local: Local, visitor: str) -> None:
+    async def _join(self, stream: Stream, local: LocalConnection, visitor: str) -> None:
         loop, (host, port) = asyncio.get_running_loop(), self.target
         try:
             async with asyncio.timeout(CONNECT_S):
@@ -104,20 +104,20 @@ class Service:
             why = f"{self.target}: {reason_of(error)}"
             stream.reset(why)
             if self._seen is not None:
-                self._seen(Visit(visitor, error=why))
+                self._seen(AccessRecord(visitor, error=why))
         else:
             if self._seen is not None and self.exposure.kind != "http":
-                self._seen(Visit(visitor))
+                self._seen(AccessRecord(visitor))
 
 
 class _Requests:
     """Tells of the requests on one connection, for people to see; nothing depends on it. The proxy sends the next one
     only behind an answer, and heads in one piece, so it is enough to look at where the direction changes."""
 
-    def __init__(self, seen: Callable[[Visit], object], visitor: str) -> None:
+    def __init__(self, seen: Callable[[AccessRecord], object], visitor: str) -> None:
         self._seen = seen
         self._visitor = visitor
-        self._asked: Visit | None = None
+        self._asked: AccessRecord | None = None
         self._upgraded = False
 
     def inwards(self, data: bytes) -> None:
@@ -125,7 +125,7 @@ class _Requests:
         if found is not None:
             forwarded = _FORWARDED.search(data, 0, data.find(b"\r\n\r\n") + 2)
             visitor = forwarded[1].decode() if forwarded else self._visitor
-            self._asked = Visit(visitor, b" ".join(found.groups()).decode(), seconds=time.monotonic())
+            self._asked = AccessRecord(visitor, b" ".join(found.groups()).decode(), seconds=time.monotonic())
 
     def outwards(self, data: bytes) -> None:
         found = _ANSWER.match(data) if self._asked else None
@@ -139,3 +139,8 @@ def reason_of(error: OSError) -> str:
     if error.errno and error.errno > 0 and isinstance(error, ConnectionError | TimeoutError):
         return os.strerror(error.errno)
     return error.strerror or str(error) or "no answer in time"
+
+
+# Former names, kept for compatibility.
+Service = LocalService
+Visit = AccessRecord

@@ -20,14 +20,14 @@ import msgspec
 from relay import errors
 from relay.client.api import Client
 from relay.client.events import Event
-from relay.client.tunnels.carrier import Carrier
-from relay.client.tunnels.flows import Flows, place_of
+from relay.client.tunnels.mux_session import ClientMuxSession
 from relay.client.tunnels.options import LOOPBACK, Exposure, target_of
-from relay.client.tunnels.service import Service, Tasks, Visit, reason_of
+from relay.client.tunnels.service import AccessRecord, LocalService, Tasks, reason_of
+from relay.client.tunnels.udp_flows import UdpFlows, place_of
 from relay.errors import RelayError
-from relay.wire.tunnels.frames import Opening
+from relay.wire.tunnels.frames import StreamOpenInfo
+from relay.wire.tunnels.messages import PREFIX, Lease, OpenTunnelCommand, TunnelClosedNotice, TunnelGrant, TunnelRequest
 from relay.wire.tunnels.stream import Stream
-from relay.wire.tunnels.terms import PREFIX, Asked, Closed, Granted, Lease, Wanted
 
 log = logging.getLogger("relay.client")
 
@@ -44,14 +44,14 @@ FAILED_CHECKS: Final = 2
 class Tunnel:
     """One that a client wants open. ``url``: where visitors go. ``healthy``: by the last checks."""
 
-    def __init__(self, number: int, wanted: Wanted, service: Service) -> None:
+    def __init__(self, number: int, wanted: TunnelRequest, service: LocalService) -> None:
         self.number = number
         self.wanted = wanted
         self.service = service
         self.url = ""
         self.healthy = self.told_healthy = True
-        self.flows: Flows | None = None
-        self.carrier: Carrier | None = None
+        self.flows: UdpFlows | None = None
+        self.carrier: ClientMuxSession | None = None
         """The one on which it is open."""
         self.error: RelayError | None = None
         self.opened = asyncio.Event()
@@ -65,14 +65,14 @@ class Tunnel:
 
 class Tunnels:
     """To be used with ``async with``. ``allow``: targets to which the node's operators may open tunnels.
-    ``on_visit(tunnel, visit)``: see ``Visit``. ``on_change(tunnel)``: it was opened, again too, or closed, or its
-    health has changed. Raises ``ConfigError``."""
+    ``on_visit(tunnel, visit)``: see ``AccessRecord``. ``on_change(tunnel)``: it was opened, again too, or closed, or
+    its health has changed. Raises ``ConfigError``."""
 
     def __init__(
         self,
         client: Client,
         allow: Iterable[str | int] = (),
-        on_visit: Callable[[Tunnel, Visit], object] | None = None,
+        on_visit: Callable[[Tunnel, AccessRecord], object] | None = None,
         on_change: Callable[[Tunnel], object] = lambda tunnel: None,
     ) -> None:
         self.tunnels: dict[int, Tunnel] = {}
@@ -82,8 +82,8 @@ class Tunnels:
         self._on_change = on_change
         self._numbers = count(1)
         self._services = _Services()
-        self._carrier: Carrier | None = None
-        self._former: list[Carrier] = []
+        self._carrier: ClientMuxSession | None = None
+        self._former: list[ClientMuxSession] = []
         self._leased_in: object = None
         """The session that answers for the carrier."""
         self._tasks = Tasks()
@@ -120,7 +120,7 @@ class Tunnels:
         number = next(self._numbers)
         on_visit = self._on_visit
         seen = None if on_visit is None else lambda visit: on_visit(tunnel, visit)
-        tunnel: Tunnel = Tunnel(number, exposure.wanted(), Service(exposure, self._tasks.spawn, seen))
+        tunnel: Tunnel = Tunnel(number, exposure.wanted(), LocalService(exposure, self._tasks.spawn, seen))
         self.tunnels[number] = self._services.tunnels[number] = tunnel
         try:
             await asyncio.wait_for(tunnel.opened.wait(), self._client.options.request_timeout_s)
@@ -182,7 +182,7 @@ class Tunnels:
         if failed:
             raise failed[0]
 
-    async def _lease(self) -> Carrier:
+    async def _lease(self) -> ClientMuxSession:
         before = self._carrier
         ticket = "" if before is None or before.mux.over else before.lease.ticket
         try:
@@ -198,13 +198,13 @@ class Tunnels:
             return before
         if before is not None:
             self._former.append(before)
-        self._carrier = Carrier(lease, self._services, self._client.options)
+        self._carrier = ClientMuxSession(lease, self._services, self._client.options)
         return self._carrier
 
-    async def _open(self, tunnel: Tunnel, carrier: Carrier) -> None:
+    async def _open(self, tunnel: Tunnel, carrier: ClientMuxSession) -> None:
         try:
             asked = {"number": tunnel.number, "wanted": tunnel.wanted}
-            granted = _read(await self._client.pull(f"{PREFIX}.open", asked), Granted)
+            granted = _read(await self._client.pull(f"{PREFIX}.open", asked), TunnelGrant)
             host = self._client.address.host or LOOPBACK
             if granted.secret:
                 await self._flow(tunnel, carrier, host, granted)
@@ -227,14 +227,14 @@ class Tunnels:
         tunnel.opened.set()
         self._on_change(tunnel)
 
-    async def _flow(self, tunnel: Tunnel, carrier: Carrier, host: str, granted: Granted) -> None:
+    async def _flow(self, tunnel: Tunnel, carrier: ClientMuxSession, host: str, granted: TunnelGrant) -> None:
         try:
             places = await place_of(*tunnel.service.target), await place_of(host, granted.port)
         except OSError as error:
             raise errors.Unavailable(f"{tunnel.service.target}: {reason_of(error)}") from None
         if tunnel.flows is not None:
             tunnel.flows.close()
-        tunnel.flows = Flows(*places, granted.secret, partial(carrier.mux.datagram, tunnel.number))
+        tunnel.flows = UdpFlows(*places, granted.secret, partial(carrier.mux.datagram, tunnel.number))
 
     async def _tick(self) -> None:
         while True:
@@ -261,12 +261,12 @@ class Tunnels:
     def _closed_by_node(self, event: Event) -> None:
         if event.sender_session:
             return
-        closed = _read(event, Closed)
+        closed = _read(event, TunnelClosedNotice)
         if closed.number in self.tunnels:
             self._end(self.tunnels[closed.number], errors.Gone(closed.why))
 
     async def _asked(self, event: Event) -> str:
-        asked = _read(event, Asked)
+        asked = _read(event, OpenTunnelCommand)
         if event.sender_session or target_of(asked.target) not in self._allow:
             allowed = ", ".join(map(str, self._allow)) or "nothing"
             raise errors.Denied(f"the client does not allow tunnels to {asked.target}; it allows {allowed}")
@@ -288,7 +288,7 @@ class Tunnels:
         if tunnel.url:
             self._on_change(tunnel)
 
-    def _carriers(self) -> list[Carrier]:
+    def _carriers(self) -> list[ClientMuxSession]:
         return self._former if self._carrier is None else [self._carrier, *self._former]
 
 
@@ -298,7 +298,7 @@ class _Services:
     def __init__(self) -> None:
         self.tunnels: dict[int, Tunnel] = {}
 
-    def opened(self, stream: Stream, opening: Opening) -> None:
+    def opened(self, stream: Stream, opening: StreamOpenInfo) -> None:
         tunnel = self.tunnels.get(opening.number)
         if tunnel is None or tunnel.wanted.kind == "udp":
             stream.reset("the client has no such tunnel")

@@ -144,7 +144,7 @@ class Grant(_Value, frozen=True, array_like=True, tag="grant"):
     ttl_ms: int
 
 
-class Keep(_Value, frozen=True, array_like=True, tag="keep"):
+class KeepAlive(_Value, frozen=True, array_like=True, tag="keep"):
     """Renew leases; ``Result.ids`` names those that do not exist."""
 
     leases: tuple[int, ...]
@@ -156,7 +156,7 @@ class Revoke(_Value, frozen=True, array_like=True, tag="revoke"):
     lease: int
 
 
-class Time(_Value, frozen=True, array_like=True, tag="time"):
+class AdvanceTime(_Value, frozen=True, array_like=True, tag="time"):
     """The leader's time; it never goes back. It counts only in an entry of ``term``, that of the leader who says it (0:
     in any, as before there was this field): what a former leader says late, and has forwarded, is ahead by as long as
     nobody led."""
@@ -182,13 +182,13 @@ class Resign(_Value, frozen=True, array_like=True, tag="resign"):
     lease: int = 0
 
 
-class Open(_Value, frozen=True, array_like=True, tag="open"):
+class OpenSession(_Value, frozen=True, array_like=True, tag="open"):
     """A new client session. ``own``: a node's, whose id is negative, so that no client's command can come under it."""
 
     own: bool = False
 
 
-class Close(_Value, frozen=True, array_like=True, tag="close"):
+class CloseSession(_Value, frozen=True, array_like=True, tag="close"):
     """The end of one."""
 
     session: int
@@ -200,7 +200,7 @@ class SetLimits(_Value, frozen=True, array_like=True, tag="limits"):
     limits: Limits
 
 
-Operation = Txn | Grant | Keep | Revoke | Time | Campaign | Resign | Open | Close | SetLimits
+Operation = Txn | Grant | KeepAlive | Revoke | AdvanceTime | Campaign | Resign | OpenSession | CloseSession | SetLimits
 
 
 class Command(_Value, frozen=True, array_like=True):

@@ -11,7 +11,7 @@ from bisect import bisect_left, insort
 from collections.abc import Iterator
 
 from relay.cluster.kv.commands import Event, Limits, Pair, utf8_bytes
-from relay.cluster.kv.history import History
+from relay.cluster.kv.watch_history import WatchHistory
 
 
 class KeySpace:
@@ -20,7 +20,7 @@ class KeySpace:
     def __init__(self) -> None:
         self.revision = 0
         self.bytes = 0
-        self.history = History()
+        self.history = WatchHistory()
         self._pairs: dict[str, Pair] = {}
         self._order: list[str] = []  # the same keys, sorted
         self._changes: list[Event] = []
@@ -93,7 +93,7 @@ class KeySpace:
             self.history.append(events, limits)
         return events
 
-    def load(self, revision: int, pairs: list[Pair], history: History) -> None:
+    def load(self, revision: int, pairs: list[Pair], history: WatchHistory) -> None:
         """Become what a snapshot holds; ``pairs`` are in order of their keys."""
         self.revision = revision
         self.history = history

@@ -12,29 +12,29 @@ from typing import Any
 
 import msgspec
 
-from relay.cluster.kv.ballots import PREFIX, candidate_key, candidates_prefix, check_election, election_of, settle
 from relay.cluster.kv.commands import (
+    AdvanceTime,
     Campaign,
-    Close,
+    CloseSession,
     Command,
     ErrorLabel,
     Event,
     Grant,
-    Keep,
-    Open,
+    KeepAlive,
+    OpenSession,
     Operation,
     Pair,
     Resign,
     Result,
     Revoke,
     SetLimits,
-    Time,
     Txn,
     decode,
 )
+from relay.cluster.kv.elections import PREFIX, candidate_key, candidates_prefix, check_election, election_of, settle
 from relay.cluster.kv.sessions import Session
 from relay.cluster.kv.snapshot import read_snapshot, write_snapshot
-from relay.cluster.kv.state import Refused, State
+from relay.cluster.kv.state import CommandRejected, KeyValueState
 from relay.cluster.kv.transactions import read_bytes, transact
 from relay.cluster.raft.types import Entry
 
@@ -44,19 +44,19 @@ class KeyValueMachine:
     has replaced the state. ``led`` is told the term in which this node leads, 0 when it does not."""
 
     def __init__(self) -> None:
-        self.state = State()
+        self.state = KeyValueState()
         self.changed: Callable[[list[Event] | None], None] | None = None
         self.led: Callable[[int], None] | None = None
         self._operations: dict[type, Callable[[int, int, Any], Result]] = {  # Any: the type that it stands under
             Txn: self._txn,
             Grant: self._grant,
-            Keep: self._keep,
+            KeepAlive: self._keep,
             Revoke: self._revoke,
-            Time: self._time,
+            AdvanceTime: self._time,
             Campaign: self._campaign,
             Resign: self._resign,
-            Open: self._open,
-            Close: self._close,
+            OpenSession: self._open,
+            CloseSession: self._close,
             SetLimits: self._set_limits,
         }
 
@@ -121,7 +121,7 @@ class KeyValueMachine:
     def _do(self, term: int, index: int, operation: Operation, events: list[Event]) -> Result:
         try:
             result = self._operations[type(operation)](term, index, operation)
-        except Refused as refused:
+        except CommandRejected as refused:
             return self._error(refused.label, refused.text)
         touched = self.state.keys.changing()
         if touched:
@@ -144,23 +144,23 @@ class KeyValueMachine:
     def _grant(self, term: int, index: int, grant: Grant) -> Result:
         limits = self.state.limits
         if not limits.lease_ttl_ms_min <= grant.ttl_ms <= limits.lease_ttl_ms_max:
-            raise Refused("limit", f"a lease lasts {limits.lease_ttl_ms_min} to {limits.lease_ttl_ms_max} ms")
+            raise CommandRejected("limit", f"a lease lasts {limits.lease_ttl_ms_min} to {limits.lease_ttl_ms_max} ms")
         if len(self.state.leases) >= limits.leases_max:
-            raise Refused("full", f"{limits.leases_max} leases are the limit")
+            raise CommandRejected("full", f"{limits.leases_max} leases are the limit")
         self.state.leases.grant(index, grant.ttl_ms)
         return Result(0, ids=(index,))
 
-    def _keep(self, term: int, index: int, keep: Keep) -> Result:
+    def _keep(self, term: int, index: int, keep: KeepAlive) -> Result:
         if len(keep.leases) > self.state.limits.leases_max:
-            raise Refused("limit", f"{self.state.limits.leases_max} leases are the limit")
+            raise CommandRejected("limit", f"{self.state.limits.leases_max} leases are the limit")
         return Result(0, ids=tuple(lease for lease in keep.leases if not self.state.leases.keep(lease)))
 
     def _revoke(self, term: int, index: int, revoke: Revoke) -> Result:
         if self.state.leases.get(revoke.lease) is None:
-            raise Refused("no_lease", f"no lease {revoke.lease}")
+            raise CommandRejected("no_lease", f"no lease {revoke.lease}")
         return Result(0, outputs=(self.state.delete(self.state.leases.end(revoke.lease)),))
 
-    def _time(self, term: int, index: int, time: Time) -> Result:
+    def _time(self, term: int, index: int, time: AdvanceTime) -> Result:
         if time.term not in (0, term):
             return Result(0)
         for lease in self.state.leases.advance(time.now_ms):
@@ -172,24 +172,24 @@ class KeyValueMachine:
     def _campaign(self, term: int, index: int, campaign: Campaign) -> Result:
         mistake = check_election(campaign.election, campaign.candidate)
         if mistake:
-            raise Refused("invalid", mistake)
+            raise CommandRejected("invalid", mistake)
         limits = self.state.limits
         key = candidate_key(campaign.election, campaign.candidate)
         if self.state.leases.get(campaign.lease) is None:
-            raise Refused("no_lease", f"no lease {campaign.lease}")
+            raise CommandRejected("no_lease", f"no lease {campaign.lease}")
         if len(campaign.value) > limits.value_bytes_max:
-            raise Refused("limit", f"a value has at most {limits.value_bytes_max} bytes")
+            raise CommandRejected("limit", f"a value has at most {limits.value_bytes_max} bytes")
         before = self.state.keys.get(key)
         if before is not None and before.lease == campaign.lease:
             return Result(0)
         if before is None:
             if len(self.state.keys) + 2 > limits.keys_max:
-                raise Refused("full", f"{limits.keys_max} keys are the limit")
+                raise CommandRejected("full", f"{limits.keys_max} keys are the limit")
             others = self.state.keys.with_prefix(candidates_prefix(campaign.election))
             if sum(1 for _ in others) >= limits.candidates_max:
-                raise Refused("full", f"{limits.candidates_max} candidates are the limit")
+                raise CommandRejected("full", f"{limits.candidates_max} candidates are the limit")
         if self.state.keys.bytes + 2 * (len(key.encode()) + len(campaign.value)) > limits.bytes_max:
-            raise Refused("full", f"{limits.bytes_max} bytes of keys and values are the limit")
+            raise CommandRejected("full", f"{limits.bytes_max} bytes of keys and values are the limit")
         # A candidate with another lease is another one that begins at the end of the queue.
         self.state.delete((key,))
         self.state.put(key, campaign.value, campaign.lease)
@@ -199,20 +199,20 @@ class KeyValueMachine:
         key = candidate_key(resign.election, resign.candidate)
         before = self.state.keys.get(key)
         if before is None or (resign.lease and before.lease != resign.lease):
-            raise Refused("not_found", f"{resign.candidate} is no candidate of {resign.election}")
+            raise CommandRejected("not_found", f"{resign.candidate} is no candidate of {resign.election}")
         self.state.delete((key,))
         return Result(0)
 
     # --- sessions and limits --------------------------------------------------------------------------------------
 
-    def _open(self, term: int, index: int, open_: Open) -> Result:
+    def _open(self, term: int, index: int, open_: OpenSession) -> Result:
         session = -index if open_.own else index
         self.state.sessions.open(session, index, self.state.limits)
         return Result(0, ids=(session,))
 
-    def _close(self, term: int, index: int, close: Close) -> Result:
+    def _close(self, term: int, index: int, close: CloseSession) -> Result:
         if not self.state.sessions.close(close.session):
-            raise Refused("no_session", f"no session {close.session}")
+            raise CommandRejected("no_session", f"no session {close.session}")
         return Result(0)
 
     def _set_limits(self, term: int, index: int, change: SetLimits) -> Result:

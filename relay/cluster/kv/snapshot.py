@@ -27,10 +27,10 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from relay.cluster.kv.commands import Event, Limits, Pair, Result
-from relay.cluster.kv.history import History, event_bytes
 from relay.cluster.kv.leases import Lease, Leases
 from relay.cluster.kv.sessions import Session, Sessions
-from relay.cluster.kv.state import State
+from relay.cluster.kv.state import KeyValueState
+from relay.cluster.kv.watch_history import WatchHistory, event_bytes
 from relay.errors import InternalError
 
 MAGIC: Final = b"RLYKV"
@@ -72,7 +72,7 @@ class _Session(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
 # --- writing ------------------------------------------------------------------------------------------------------
 
 
-def write_snapshot(state: State) -> Iterator[bytes]:
+def write_snapshot(state: KeyValueState) -> Iterator[bytes]:
     """``state`` as it is now, in chunks of at most 256 KiB, made when they are taken."""
     head = _Head(state.keys.revision, state.leases.time_ms, state.keys.history.compacted, state.limits)
     leases = [_Lease(each.id, each.ttl_ms, each.deadline_ms) for each in state.leases.all()]
@@ -130,7 +130,7 @@ def _framed(record: tuple[str, object]) -> bytes:
 # --- reading ------------------------------------------------------------------------------------------------------
 
 
-def read_snapshot(chunks: Iterable[bytes]) -> State:
+def read_snapshot(chunks: Iterable[bytes]) -> KeyValueState:
     """The state in a snapshot. Raises ``BadSnapshot``."""
     found = _Found()
     for kind, content in _parsed(chunks):
@@ -167,7 +167,7 @@ class _Found:
             case _:
                 raise BadSnapshot(f"a snapshot has a record {kind!r}")
 
-    def state(self) -> State:
+    def state(self) -> KeyValueState:
         """All of it."""
         if self.head is None:
             raise BadSnapshot("a snapshot without its head")
@@ -175,9 +175,9 @@ class _Found:
         for pair in self.pairs:
             if pair.lease:
                 keys.setdefault(pair.lease, []).append(pair.key)
-        state = State()
+        state = KeyValueState()
         state.limits = self.head.limits
-        state.keys.load(self.head.revision, self.pairs, History(self.head.compacted, self.events))
+        state.keys.load(self.head.revision, self.pairs, WatchHistory(self.head.compacted, self.events))
         state.leases = Leases(
             self.head.time_ms,
             [Lease(each.id, each.ttl_ms, each.deadline_ms, keys.get(each.id, ())) for each in self.leases],

@@ -14,7 +14,7 @@ RESERVED: Final = "$"
 """What the keys begin with that only the state itself writes."""
 
 
-class Refused(Exception):
+class CommandRejected(Exception):
     """A command that cannot be done, raised before anything has changed."""
 
     def __init__(self, label: ErrorLabel, text: str) -> None:
@@ -23,7 +23,7 @@ class Refused(Exception):
         self.text = text
 
 
-class State:
+class KeyValueState:
     """Replaced as a whole by a snapshot."""
 
     def __init__(self) -> None:

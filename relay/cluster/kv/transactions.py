@@ -21,13 +21,13 @@ from relay.cluster.kv.commands import (
     pair_bytes,
     utf8_bytes,
 )
-from relay.cluster.kv.state import RESERVED, Refused, State
+from relay.cluster.kv.state import RESERVED, CommandRejected, KeyValueState
 
 
-def transact(state: State, txn: Txn) -> Result:
-    """Do a transaction. Raises ``Refused``."""
+def transact(state: KeyValueState, txn: Txn) -> Result:
+    """Do a transaction. Raises ``CommandRejected``."""
     if len(txn.then) + len(txn.otherwise) + len(txn.compare) > state.limits.txn_operations_max:
-        raise Refused("limit", f"a transaction has at most {state.limits.txn_operations_max} operations")
+        raise CommandRejected("limit", f"a transaction has at most {state.limits.txn_operations_max} operations")
     succeeded = True
     for compare in txn.compare:
         if not _holds(state, compare):
@@ -44,7 +44,7 @@ def transact(state: State, txn: Txn) -> Result:
     return Result(0, succeeded=succeeded, outputs=tuple(outputs))
 
 
-def _holds(state: State, compare: Compare) -> bool:
+def _holds(state: KeyValueState, compare: Compare) -> bool:
     pair = state.keys.get(compare.key)
     found: int | bytes | None
     match compare.what:
@@ -59,7 +59,7 @@ def _holds(state: State, compare: Compare) -> bool:
         case "lease":
             found = 0 if pair is None else pair.lease
     if isinstance(compare.operand, bytes) != (compare.what == "value"):
-        raise Refused("invalid", f"{compare.what} of {compare.key} is compared with the wrong type")
+        raise CommandRejected("invalid", f"{compare.what} of {compare.key} is compared with the wrong type")
     match compare.relation:
         case "=":
             return found == compare.operand
@@ -71,7 +71,7 @@ def _holds(state: State, compare: Compare) -> bool:
             return found is not None and found > compare.operand  # type: ignore[operator]  # checked above
 
 
-def _check(state: State, steps: tuple[Step, ...]) -> None:
+def _check(state: KeyValueState, steps: tuple[Step, ...]) -> None:
     """Refuse what cannot be done as a whole, before any of it is."""
     limits = state.limits
     get = state.keys.get
@@ -82,7 +82,7 @@ def _check(state: State, steps: tuple[Step, ...]) -> None:
         if isinstance(step, DeletePrefix):
             _check_plain(step.prefix)
             if prefix is not None or _count(state, step.prefix, limits.delete_keys_max) > limits.delete_keys_max:
-                raise Refused("limit", f"one prefix with at most {limits.delete_keys_max} keys is deleted")
+                raise CommandRejected("limit", f"one prefix with at most {limits.delete_keys_max} keys is deleted")
             prefix = step.prefix
             continue
         key = step.key
@@ -96,30 +96,30 @@ def _check(state: State, steps: tuple[Step, ...]) -> None:
             value = step.value
             key_bytes = utf8_bytes(key)
             if not 0 < key_bytes <= limits.key_bytes_max:
-                raise Refused("limit", f"a key has 1 to {limits.key_bytes_max} bytes")
+                raise CommandRejected("limit", f"a key has 1 to {limits.key_bytes_max} bytes")
             if len(value) > limits.value_bytes_max:
-                raise Refused("limit", f"a value has at most {limits.value_bytes_max} bytes")
+                raise CommandRejected("limit", f"a value has at most {limits.value_bytes_max} bytes")
             if step.lease and state.leases.get(step.lease) is None:
-                raise Refused("no_lease", f"no lease {step.lease}")
+                raise CommandRejected("no_lease", f"no lease {step.lease}")
             if before is None:
                 keys += 1
                 size += key_bytes + len(value)
             else:
                 size += len(value) - len(before.value)
         if key in written:
-            raise Refused("invalid", f"{key} is written twice")
+            raise CommandRejected("invalid", f"{key} is written twice")
         written.add(key)
     if prefix is not None and any(key.startswith(prefix) for key in written):
-        raise Refused("invalid", "a key is written twice")
+        raise CommandRejected("invalid", "a key is written twice")
     if keys > limits.keys_max:
-        raise Refused("full", f"{limits.keys_max} keys are the limit")
+        raise CommandRejected("full", f"{limits.keys_max} keys are the limit")
     if size > limits.bytes_max:
-        raise Refused("full", f"{limits.bytes_max} bytes of keys and values are the limit")
+        raise CommandRejected("full", f"{limits.bytes_max} bytes of keys and values are the limit")
     if read > limits.result_bytes_max:
-        raise Refused("limit", f"a transaction reads at most {limits.result_bytes_max} bytes")
+        raise CommandRejected("limit", f"a transaction reads at most {limits.result_bytes_max} bytes")
 
 
-def _count(state: State, prefix: str, enough: int) -> int:
+def _count(state: KeyValueState, prefix: str, enough: int) -> int:
     """How many keys begin with ``prefix``; counting ends beyond ``enough``. The state's own do not count."""
     count = 0
     for pair in state.keys.with_prefix(prefix):
@@ -129,7 +129,7 @@ def _count(state: State, prefix: str, enough: int) -> int:
     return count
 
 
-def read_bytes(state: State, steps: Iterable[Step]) -> int:
+def read_bytes(state: KeyValueState, steps: Iterable[Step]) -> int:
     """How much the values are that these steps would read."""
     size = 0
     for step in steps:
@@ -140,7 +140,7 @@ def read_bytes(state: State, steps: Iterable[Step]) -> int:
     return size
 
 
-def _write(state: State, step: Put | Delete | DeletePrefix) -> int:
+def _write(state: KeyValueState, step: Put | Delete | DeletePrefix) -> int:
     if isinstance(step, Put):
         return state.put(step.key, step.value, step.lease)
     if isinstance(step, Delete):
@@ -151,4 +151,4 @@ def _write(state: State, step: Put | Delete | DeletePrefix) -> int:
 
 def _check_plain(key: str) -> None:
     if key.startswith(RESERVED):
-        raise Refused("invalid", f"keys that begin with {RESERVED} are the state's own")
+        raise CommandRejected("invalid", f"keys that begin with {RESERVED} are the state's own")

@@ -55,7 +55,7 @@ Number = Annotated[int, Meta(ge=0)]
 GroupNumber = Annotated[int, Meta(ge=1, lt=2**32)]
 
 
-class Beat(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
+class Heartbeat(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
     """A leader's heartbeat for one group."""
 
     group: GroupNumber
@@ -65,7 +65,7 @@ class Beat(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False
     quiet: bool
 
 
-class BeatBack(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
+class HeartbeatResponse(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
     """Its answer."""
 
     group: GroupNumber
@@ -82,7 +82,7 @@ class Propose(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=Fa
     data: list[bytes]
 
 
-class Placed(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
+class ProposeResponse(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
     """Where commands stand in the leader's log; ``index`` 0: nowhere."""
 
     group: GroupNumber
@@ -93,7 +93,7 @@ class Placed(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=Fal
     term: Number
 
 
-class Chunk(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
+class SnapshotChunk(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
     """A part of a snapshot."""
 
     group: GroupNumber
@@ -105,7 +105,7 @@ class Chunk(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=Fals
     data: bytes
 
 
-class ChunkBack(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
+class SnapshotChunkResponse(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
     """It was written, or the snapshot was given up."""
 
     group: GroupNumber
@@ -116,23 +116,23 @@ class ChunkBack(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_BEATS: Final = msgspec.msgpack.Decoder(list[Beat])
-_BEATS_BACK: Final = msgspec.msgpack.Decoder(list[BeatBack])
+_BEATS: Final = msgspec.msgpack.Decoder(list[Heartbeat])
+_BEATS_BACK: Final = msgspec.msgpack.Decoder(list[HeartbeatResponse])
 _PROPOSE: Final = msgspec.msgpack.Decoder(Propose)
-_PLACED: Final = msgspec.msgpack.Decoder(Placed)
-_CHUNK: Final = msgspec.msgpack.Decoder(Chunk)
-_CHUNK_BACK: Final = msgspec.msgpack.Decoder(ChunkBack)
+_PLACED: Final = msgspec.msgpack.Decoder(ProposeResponse)
+_CHUNK: Final = msgspec.msgpack.Decoder(SnapshotChunk)
+_CHUNK_BACK: Final = msgspec.msgpack.Decoder(SnapshotChunkResponse)
 _KIND_BYTES: Final = tuple(bytes([kind]) for kind in range(SAID + 1))
 
 T = TypeVar("T")
 
 
-def encode_beats(beats: Sequence[Beat]) -> bytes:
+def encode_beats(beats: Sequence[Heartbeat]) -> bytes:
     """Kind 2."""
     return _KIND_BYTES[BEATS] + _encode(beats)
 
 
-def encode_beats_back(beats: Sequence[BeatBack]) -> bytes:
+def encode_beats_back(beats: Sequence[HeartbeatResponse]) -> bytes:
     """Kind 3."""
     return _KIND_BYTES[BEATS_BACK] + _encode(beats)
 
@@ -152,17 +152,17 @@ def encode_propose(frame: Propose) -> bytes:
     return _KIND_BYTES[PROPOSE] + _encode(frame)
 
 
-def encode_placed(frame: Placed) -> bytes:
+def encode_placed(frame: ProposeResponse) -> bytes:
     """Kind 5."""
     return _KIND_BYTES[PLACED] + _encode(frame)
 
 
-def encode_chunk(frame: Chunk) -> bytes:
+def encode_chunk(frame: SnapshotChunk) -> bytes:
     """Kind 6."""
     return _KIND_BYTES[CHUNK] + _encode(frame)
 
 
-def encode_chunk_back(frame: ChunkBack) -> bytes:
+def encode_chunk_back(frame: SnapshotChunkResponse) -> bytes:
     """Kind 7."""
     return _KIND_BYTES[CHUNK_BACK] + _encode(frame)
 
@@ -172,12 +172,12 @@ def encode_said(data: bytes) -> bytes:
     return _KIND_BYTES[SAID] + data
 
 
-def decode_beats(frame: bytes) -> list[Beat]:
+def decode_beats(frame: bytes) -> list[Heartbeat]:
     """Kind 2. Raises RemoteProtocolError, as all of these."""
     return _decoded(_BEATS, frame)
 
 
-def decode_beats_back(frame: bytes) -> list[BeatBack]:
+def decode_beats_back(frame: bytes) -> list[HeartbeatResponse]:
     """Kind 3."""
     return _decoded(_BEATS_BACK, frame)
 
@@ -187,17 +187,17 @@ def decode_propose(frame: bytes) -> Propose:
     return _decoded(_PROPOSE, frame)
 
 
-def decode_placed(frame: bytes) -> Placed:
+def decode_placed(frame: bytes) -> ProposeResponse:
     """Kind 5."""
     return _decoded(_PLACED, frame)
 
 
-def decode_chunk(frame: bytes) -> Chunk:
+def decode_chunk(frame: bytes) -> SnapshotChunk:
     """Kind 6."""
     return _decoded(_CHUNK, frame)
 
 
-def decode_chunk_back(frame: bytes) -> ChunkBack:
+def decode_chunk_back(frame: bytes) -> SnapshotChunkResponse:
     """Kind 7."""
     return _decoded(_CHUNK_BACK, frame)
 

@@ -137,7 +137,7 @@ class _Link(Protocol):
         return handshake.peer
 
 
-class Incoming(_Link):
+class IncomingLink(_Link):
     """The acceptor's end. ``up(link)`` when it stands, ``received(node, frame)`` for each frame, ``lost(link,
     why)``. ``source``: whose it may be, before that is known."""
 
@@ -145,9 +145,9 @@ class Incoming(_Link):
         self,
         handshake: Handshake,
         frame_bytes_max: int,
-        up: Callable[[Incoming, Hello], object],
+        up: Callable[[IncomingLink, Hello], object],
         received: Callable[[int, bytes], object],
-        lost: Callable[[Incoming, RemoteProtocolError | None], object],
+        lost: Callable[[IncomingLink, RemoteProtocolError | None], object],
         source: str = "",
     ) -> None:
         super().__init__(handshake)
@@ -209,15 +209,15 @@ class Incoming(_Link):
 
 
 @implementer(IPushProducer)
-class Outgoing(_Link):
+class OutgoingLink(_Link):
     """The dialler's end. ``up(link)`` when frames are taken, ``lost(link, why)`` once."""
 
     def __init__(
         self,
         handshake: Handshake,
         lane_bytes_max: tuple[int, ...],
-        up: Callable[[Outgoing, Hello], object],
-        lost: Callable[[Outgoing, RemoteProtocolError | None], object],
+        up: Callable[[OutgoingLink, Hello], object],
+        lost: Callable[[OutgoingLink, RemoteProtocolError | None], object],
     ) -> None:
         super().__init__(handshake)
         self.is_up = False

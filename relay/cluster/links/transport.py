@@ -46,8 +46,8 @@ from relay.cluster.links.handshake import (
     Hello,
     LinkRefused,
 )
-from relay.cluster.links.link import Incoming, Outgoing
-from relay.cluster.links.log_lines import LinkLines
+from relay.cluster.links.link import IncomingLink, OutgoingLink
+from relay.cluster.links.log_throttle import LinkLog
 from relay.errors import RemoteProtocolError
 from relay.interfaces import IRaftReceiver, IRaftTransport
 from relay.wire.secure import KEY_BYTES
@@ -101,7 +101,7 @@ class TcpTransport:
         self.port: Any = None  # Any: IListeningPort, while it listens
         self.options = options or LinkOptions()
         self.receiver: IRaftReceiver | None = None
-        self.incoming: dict[Incoming, None] = {}  # oldest first
+        self.incoming: dict[IncomingLink, None] = {}  # oldest first
         self.dialers: dict[int, Dialer] = {}
         self.dropped: dict[int, str] = {}  # nodes that were removed, and where they were dialled
         self.refusals = 0  # links that did not come to be, or ended by what came on them
@@ -114,7 +114,7 @@ class TcpTransport:
         self._random = random
         self._random_bytes = random_bytes
         self._stopped = False
-        self.lines = LinkLines(reactor.seconds, self.options.repeat_s, "" if purpose == RAFT else " for messages")
+        self.lines = LinkLog(reactor.seconds, self.options.repeat_s, "" if purpose == RAFT else " for messages")
         self._look_call = LoopingCall(self._look)
         self._look_call.clock = reactor
 
@@ -177,12 +177,12 @@ class TcpTransport:
 
     # --- incoming -----------------------------------------------------------------------------------------------------
 
-    def accept(self, address: IAddress | None) -> Incoming | None:
+    def accept(self, address: IAddress | None) -> IncomingLink | None:
         """A connection came: its protocol, or None to close it."""
         if self._stopped:
             return None
         source = _source(address)
-        waiting: dict[str, list[Incoming]] = {}  # have not shaken hands, by source, oldest first
+        waiting: dict[str, list[IncomingLink]] = {}  # have not shaken hands, by source, oldest first
         for each in self.incoming:
             if not each.node:
                 waiting.setdefault(each.source, []).append(each)
@@ -202,11 +202,13 @@ class TcpTransport:
         if goes is not None:
             del self.incoming[goes]
             goes.end()
-        link = Incoming(self.handshake(), self.options.frame_bytes_max, self._came, self._receive, self._went, source)
+        link = IncomingLink(
+            self.handshake(), self.options.frame_bytes_max, self._came, self._receive, self._went, source
+        )
         self.incoming[link] = None
         return link
 
-    def _came(self, link: Incoming, hello: Hello) -> None:
+    def _came(self, link: IncomingLink, hello: Hello) -> None:
         self._met(hello)
         owner = self.others.get(hello.purpose, self)
         link.received = owner._receive
@@ -227,7 +229,7 @@ class TcpTransport:
         if self.receiver is not None:
             self.receiver.received(node, frame)
 
-    def _went(self, link: Incoming, why: RemoteProtocolError | None) -> None:
+    def _went(self, link: IncomingLink, why: RemoteProtocolError | None) -> None:
         self.incoming.pop(link, None)
         if why is None:
             return
@@ -334,7 +336,7 @@ class Dialer:
 
     def __init__(self, transport: TcpTransport, node: int, address: str) -> None:
         self.node = node
-        self.link: Outgoing | None = None  # from connected to lost
+        self.link: OutgoingLink | None = None  # from connected to lost
         self.ups = 0  # how often it stood
         self._transport = transport
         self.address = address
@@ -380,14 +382,14 @@ class Dialer:
         if self.link is not None:
             self.link.end()
 
-    def made(self, address: object) -> Outgoing:
+    def made(self, address: object) -> OutgoingLink:
         """For Twisted's factory."""
         self._peer = address
         version, self._version = self._version, VERSION
         handshake = self._transport.handshake(self.node, version)
-        return Outgoing(handshake, self._transport.options.lane_bytes_max, self._up, self._lost)
+        return OutgoingLink(handshake, self._transport.options.lane_bytes_max, self._up, self._lost)
 
-    def _connected(self, link: Outgoing) -> None:
+    def _connected(self, link: OutgoingLink) -> None:
         self._connecting = None
         if link.ended:
             return
@@ -408,14 +410,14 @@ class Dialer:
             self._transport.unreachable(self.node)
         self._again()
 
-    def _up(self, link: Outgoing, hello: Hello) -> None:
+    def _up(self, link: OutgoingLink, hello: Hello) -> None:
         self.link = link
         self.ups += 1
         self._since = self._transport.reactor.seconds()
         self._quick = False
         self._transport.linked(self.node, hello)
 
-    def _lost(self, link: Outgoing, why: RemoteProtocolError | None) -> None:
+    def _lost(self, link: OutgoingLink, why: RemoteProtocolError | None) -> None:
         self.link = None
         if link.was_up:
             self._fell(why)
@@ -433,7 +435,7 @@ class Dialer:
             self._transport.unreachable(self.node)
         self._again()
 
-    def _goes_back(self, link: Outgoing) -> bool:
+    def _goes_back(self, link: OutgoingLink) -> bool:
         """Whether the node may take the oldest version, which knows no ranges and links for Raft alone."""
         if self._transport.purpose != RAFT or link.handshake.version == VERSION_MIN:
             return False

@@ -1,7 +1,7 @@
 """The Raft consensus algorithm as a machine without I/O, clock or randomness.
 
 The behaviour is that of etcd-io/raft 3.7, message for message; scenario files of that project and of this one compare
-every message and every line of the log (``relay.test.raft_scenarios``). One node of one group is a ``RawNode``.
+every message and every line of the log (``relay.test.tools.raft_scenarios``). One node of one group is a ``RawNode``.
 
 ====================  ===========================================================================================
 rawnode               the door: step, tick, propose, ready, advance

@@ -5,13 +5,7 @@ from __future__ import annotations
 from relay.cluster.raft.errors import RaftInvariantError
 from relay.cluster.raft.replication import broadcast_heartbeat, committed_in_term
 from relay.cluster.raft.state import RaftState
-from relay.cluster.raft.types import (
-    MSG_READ_INDEX_RESP,
-    NONE,
-    READ_ONLY_SAFE,
-    Message,
-    ReadState,
-)
+from relay.cluster.raft.types import MSG_READ_INDEX_RESP, NONE, READ_ONLY_SAFE, Message, ReadState
 
 
 def handle_read_index(r: RaftState, m: Message) -> None:

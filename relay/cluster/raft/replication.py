@@ -9,16 +9,7 @@ from relay.cluster.raft.errors import RaftInvariantError, SnapshotUnavailable, S
 from relay.cluster.raft.logger import DEBUG, WARNING, say
 from relay.cluster.raft.state import RaftState
 from relay.cluster.raft.tracker import REPLICATE, SNAPSHOT, Progress
-from relay.cluster.raft.types import (
-    MSG_APP,
-    MSG_APP_RESP,
-    MSG_HEARTBEAT,
-    MSG_SNAP,
-    NONE,
-    Entry,
-    Message,
-    payloads_size,
-)
+from relay.cluster.raft.types import MSG_APP, MSG_APP_RESP, MSG_HEARTBEAT, MSG_SNAP, NONE, Entry, Message, payloads_size
 
 
 def append_entries(r: RaftState, entries: tuple[Entry, ...]) -> bool:

@@ -14,12 +14,12 @@ from typing import Final
 
 from zope.interface import implementer
 
-from relay.cluster.slots.pieces import Pieces
-from relay.cluster.slots.slots import Slots
+from relay.cluster.slots.batching import CommandBatcher
+from relay.cluster.slots.manager import SlotManager
 from relay.errors import RelayError, Unavailable
 from relay.interfaces import ISharedHistory
-from relay.records import Append, Page, Range
-from relay.slot_commands import Purge, appends_of
+from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult
+from relay.interfaces.slot_commands import PurgeChannel, appends_of
 
 ROW_BYTES: Final = 96
 """Of a command, for a publication beside its frame and names, at most."""
@@ -29,27 +29,29 @@ ROW_BYTES: Final = 96
 class SlotHistory:
     """``command_bytes_max``: the longest that the groups take (``cluster.proposal_bytes_max``)."""
 
-    def __init__(self, slots: Slots, command_bytes_max: int) -> None:
+    def __init__(self, slots: SlotManager, command_bytes_max: int) -> None:
         self._slots = slots
-        self._pieces = Pieces(slots, command_bytes_max, _place, appends_of, _take)
+        self._pieces = CommandBatcher(slots, command_bytes_max, _place, appends_of, _take)
 
-    def append(self, batch: Sequence[Append], done: Callable[[Sequence[Append]], None]) -> None:
+    def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         """Store publications."""
         self._pieces.send(batch, done)
 
-    def read(self, wanted: Range, done: Callable[[Page], None]) -> None:
+    def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         """A part of a channel's history."""
         try:
             slot = self._slots.of(wanted.realm, wanted.channel)
         except RelayError as error:
-            done(Page("", 1, 0, error=error))
+            done(HistoryResult("", 1, 0, error=error))
             return
 
         def look(error: RelayError | None) -> None:
-            def found(page: Page) -> None:
+            def found(page: HistoryResult) -> None:
                 if error is not None and page.error is None and page.last < wanted.after:
                     # Who asks has seen more than this node has, or knows another history.
-                    page = Page("", 1, 0, error=Unavailable(f"this node cannot catch up with the others: {error}"))
+                    page = HistoryResult(
+                        "", 1, 0, error=Unavailable(f"this node cannot catch up with the others: {error}")
+                    )
                 done(page)
 
             slot.view.history.read(wanted, found)
@@ -67,13 +69,13 @@ class SlotHistory:
         except RelayError as error:
             done(error)
             return
-        slot.line.send(Purge(realm, channel), lambda entry, error: done(error))
+        slot.line.send(PurgeChannel(realm, channel), lambda entry, error: done(error))
 
 
-def _place(append: Append) -> tuple[str, str, int]:
+def _place(append: HistoryAppend) -> tuple[str, str, int]:
     names = len(append.realm) + len(append.channel) + len(append.key)
     return append.realm, append.channel, len(append.frame) + 4 * names + ROW_BYTES
 
 
-def _take(append: Append, found: Append) -> None:
+def _take(append: HistoryAppend, found: HistoryAppend) -> None:
     append.offset, append.epoch, append.repeated, append.error = found.offset, found.epoch, found.repeated, found.error

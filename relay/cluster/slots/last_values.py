@@ -16,13 +16,13 @@ from typing import Final
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from relay.cluster.slots.pieces import PIECE_BYTES, cut
-from relay.cluster.slots.ports import Applied
-from relay.cluster.slots.slots import Slot, Slots
+from relay.cluster.slots.batching import PIECE_BYTES, cut
+from relay.cluster.slots.interfaces import AppliedEntry
+from relay.cluster.slots.manager import SlotGroup, SlotManager
 from relay.errors import LimitExceeded, RelayError, Unavailable
-from relay.lasting import ILastValues
-from relay.records import LastValue
-from relay.slot_commands import ValueRow, Values
+from relay.interfaces.records import LastValue
+from relay.interfaces.slot_commands import SetLastValues, ValueRow
+from relay.interfaces.storage import ILastValues
 
 ROW_BYTES: Final = 64
 """Of a command, for a value beside its frame and names, at most."""
@@ -38,7 +38,7 @@ Key = tuple[str, str]
 class SlotLastValues:
     """``command_bytes_max``: the longest that the groups take (``cluster.proposal_bytes_max``)."""
 
-    def __init__(self, slots: Slots, command_bytes_max: int) -> None:
+    def __init__(self, slots: SlotManager, command_bytes_max: int) -> None:
         self._slots = slots
         self._bytes_max = command_bytes_max
         self._early: dict[Key, LastValue] | None = {}
@@ -74,8 +74,8 @@ class SlotLastValues:
             self._early.update({(each.realm, each.channel): each for each in batch})
             done(Unavailable("the cluster has not started yet: last values are stored when it has"))
             return
-        parts: dict[int, tuple[Slot, list[tuple[LastValue, int]]]] = {}
-        expired: dict[int, tuple[Slot, list[LastValue]]] = {}
+        parts: dict[int, tuple[SlotGroup, list[tuple[LastValue, int]]]] = {}
+        expired: dict[int, tuple[SlotGroup, list[LastValue]]] = {}
         failed: RelayError | None = None
         for each in batch:
             try:
@@ -103,7 +103,7 @@ class SlotLastValues:
             done(failed)
             return
 
-        def stored(entry: Applied | None, error: RelayError | None) -> None:
+        def stored(entry: AppliedEntry | None, error: RelayError | None) -> None:
             nonlocal left, failed
             failed = failed or error
             left -= 1
@@ -123,8 +123,10 @@ def _told(error: RelayError | None) -> None:
         log.warn("last values are in memory, but not in the cluster's log: {error}", error=error)
 
 
-def _command(piece: list[LastValue]) -> Values:
-    return Values([ValueRow(each.realm, each.channel, each.frame, each.at_ms, each.expires_ms) for each in piece])
+def _command(piece: list[LastValue]) -> SetLastValues:
+    return SetLastValues(
+        [ValueRow(each.realm, each.channel, each.frame, each.at_ms, each.expires_ms) for each in piece]
+    )
 
 
 def _size(value: LastValue) -> int:

@@ -19,12 +19,12 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
-from relay.cluster.messages.far_history import OwnHistory, Row
-from relay.cluster.messages.telling import Telling
-from relay.cluster.messages.work import Answer, Done, Work
-from relay.cluster.slots.slots import Slot, Slots
+from relay.cluster.routing.history_fanout import HistoryFanout
+from relay.cluster.routing.internal_rpc import Answer, Done, InternalRpc
+from relay.cluster.routing.remote_history import HistoryServer, Row
+from relay.cluster.slots.manager import SlotGroup, SlotManager
 from relay.errors import Conflict, RelayError
-from relay.records import Append, Page, Range
+from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult
 
 log = Logger()
 
@@ -36,16 +36,16 @@ moment."""
 NOT_LEADING: Final = "this node does not lead the channel's history in that term"
 
 
-class Moving(Protocol):
-    """``relay.store.memory_moving.MovingHistory``."""
+class TransferableStore(Protocol):
+    """``relay.store.memory.history_transfer.TransferableHistory``."""
 
     def __len__(self) -> int:
         """How many channels it has."""
 
-    def append(self, batch: Sequence[Append], done: Callable[[Sequence[Append]], None]) -> None:
+    def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         """As ``IHistory``."""
 
-    def read(self, wanted: Range, done: Callable[[Page], None]) -> None:
+    def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         """As ``IHistory``."""
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
@@ -64,18 +64,18 @@ class Moving(Protocol):
         """It is not used any more."""
 
 
-class Held:
+class GroupHistoryState:
     """What this node has and knows of one group."""
 
     def __init__(self) -> None:
-        self.store: Moving | None = None
+        self.store: TransferableStore | None = None
         self.term = 0
         """In which ``store`` was served last."""
         self.served = 0
         """The last term in which anybody did, as far as known."""
         self.elected = 0
         """The last term that anybody was heard to lead in."""
-        self.open: OwnHistory | None = None
+        self.open: HistoryServer | None = None
         self.waiting: list[Callable[[], None]] = []
         self.giving: tuple[int, Iterator[bytes]] | None = None
         self.stored_s = -1e9
@@ -92,7 +92,7 @@ class Held:
         for each in waiting:
             each()
 
-    def keep(self, store: Moving | None, term: int) -> None:
+    def keep(self, store: TransferableStore | None, term: int) -> None:
         """In the place of what there was."""
         if self.store is not None and self.store is not store:
             self.store.clear()
@@ -104,10 +104,11 @@ class MemoryLeader:
     when all of them have what this one has told them."""
 
     def __init__(
-        self, slots: Slots, work: Work, telling: Telling, clock: IReactorTime, new: Callable[[], Moving],
+        self, slots: SlotManager, work: InternalRpc, telling: HistoryFanout, clock: IReactorTime,
+        new: Callable[[], TransferableStore],
         others: Callable[[], Sequence[int]], settle: Callable[[Callable[[], object]], object],
     ) -> None:  # fmt: skip
-        self.held: dict[int, Held] = {}
+        self.held: dict[int, GroupHistoryState] = {}
         self._slots = slots
         self._work = work
         self._telling = telling
@@ -117,9 +118,9 @@ class MemoryLeader:
         self._settle = settle
         self._stops = False
         slots.on_leader.append(lambda group: clock.callLater(0, self._changed, group))
-        work.take("append", tuple[int, int, list[Row]], partial(self._serve, OwnHistory.far_append))
-        work.take("read", tuple[int, int, tuple[int, Range]], partial(self._serve, OwnHistory.far_read))
-        work.take("purge", tuple[int, int, tuple[str, str]], partial(self._serve, OwnHistory.far_purge))
+        work.take("append", tuple[int, int, list[Row]], partial(self._serve, HistoryServer.far_append))
+        work.take("read", tuple[int, int, tuple[int, HistoryQuery]], partial(self._serve, HistoryServer.far_read))
+        work.take("purge", tuple[int, int, tuple[str, str]], partial(self._serve, HistoryServer.far_purge))
         work.take("elected", tuple[int, int], self._elected)
         work.take("give", tuple[int, int], self._give)
         work.take("serves", tuple[int, int], self._serves)
@@ -148,9 +149,9 @@ class MemoryLeader:
             await deferLater(self._clock, HAND_OVER_S)
         self._stops = True
 
-    def _of(self, group: int) -> Held:
+    def _of(self, group: int) -> GroupHistoryState:
         if group not in self.held:
-            self.held[group] = Held()
+            self.held[group] = GroupHistoryState()
         return self.held[group]
 
     def _leads(self, group: int, term: int) -> bool:
@@ -187,7 +188,7 @@ class MemoryLeader:
         number = self._work.ask(node, what, content, reply, done)
         self._clock.callLater(STEP_S, self._work.give_up, number)
 
-    def _find(self, slot: Slot, held: Held, term: int) -> None:
+    def _find(self, slot: SlotGroup, held: GroupHistoryState, term: int) -> None:
         """Who has the newest histories."""
         others = self._others()
         left = len(others) + 1
@@ -212,7 +213,7 @@ class MemoryLeader:
             self._ask(node, "elected", (slot.number, term), tuple[int, int], partial(answered, node))
         answered(0, None, None)
 
-    def _fetch(self, slot: Slot, held: Held, term: int, node: int, store: Moving) -> None:
+    def _fetch(self, slot: SlotGroup, held: GroupHistoryState, term: int, node: int, store: TransferableStore) -> None:
         def given(piece: bytes | None, error: RelayError | None) -> None:
             try:
                 if piece:
@@ -232,19 +233,21 @@ class MemoryLeader:
 
         self._ask(node, "give", (slot.number, term), bytes, given)
 
-    def _begin(self, slot: Slot, held: Held, term: int, store: Moving | None, giver: int) -> None:
+    def _begin(
+        self, slot: SlotGroup, held: GroupHistoryState, term: int, store: TransferableStore | None, giver: int
+    ) -> None:
         """``giver``: its copy has to be void before another offset is given."""
         kept = self._new() if store is None else store
         held.keep(kept, term)
         held.served = term
 
-        def tell(batch: Sequence[Append], done: Callable[[], None]) -> None:
+        def tell(batch: Sequence[HistoryAppend], done: Callable[[], None]) -> None:
             held.stored_s = self._clock.seconds()
             self._telling.tell(batch, done)
 
         def serve(_: object = None, error: RelayError | None = None) -> None:
             if self._leads(slot.number, term):
-                held.open = OwnHistory(kept, tell, self._telling.when_known)
+                held.open = HistoryServer(kept, tell, self._telling.when_known)
                 held.release()
 
         for node in self._others():

@@ -9,27 +9,27 @@ from typing import Final
 
 from twisted.internet.interfaces import IReactorTime
 
-from relay.cluster.messages.batches import LED_WORK, LED_WORKED
-from relay.cluster.messages.exchange import Exchange
-from relay.cluster.messages.far_history import Told
-from relay.cluster.messages.telling import Telling
-from relay.cluster.messages.work import Answer, Work
-from relay.cluster.slots.memory import Leaders, LedHistory
-from relay.cluster.slots.memory_leader import MemoryLeader, Moving
-from relay.cluster.slots.slots import Slots
-from relay.core.channels.histories import Histories
-from relay.core.wheel import Wheel
+from relay.cluster.routing.codec import LED_WORK, LED_WORKED
+from relay.cluster.routing.exchange import MessageExchange
+from relay.cluster.routing.history_fanout import HistoryFanout
+from relay.cluster.routing.internal_rpc import Answer, InternalRpc
+from relay.cluster.routing.remote_history import Told
+from relay.cluster.slots.manager import SlotManager
+from relay.cluster.slots.memory_history import LeaderHostedHistory, LeaderLookup
+from relay.cluster.slots.memory_leader import MemoryLeader, TransferableStore
+from relay.core.channels.histories import HistoryManager
 from relay.errors import RelayError
-from relay.wire.remote import LED
+from relay.util.timer_wheel import TimerWheel
+from relay.wire.internode import LED
 
 SETTLE_S: Final = 0.5
 """A node that has not answered by then is not waited for."""
 
 
 class SlotLeaders:
-    """``Leaders`` of a node that has the groups."""
+    """``LeaderLookup`` of a node that has the groups."""
 
-    def __init__(self, slots: Slots) -> None:
+    def __init__(self, slots: SlotManager) -> None:
         self._slots = slots
 
     def group(self, realm: str, name: str) -> int:
@@ -46,15 +46,20 @@ class MemoryNode:
     """``history`` is for the core, whose ``histories`` deliver what leaders tell."""
 
     def __init__(
-        self, leaders: Leaders, exchange: Exchange, histories: Histories, wheel: Wheel, clock: IReactorTime
+        self,
+        leaders: LeaderLookup,
+        exchange: MessageExchange,
+        histories: HistoryManager,
+        wheel: TimerWheel,
+        clock: IReactorTime,
     ) -> None:
         self._leaders = leaders
         self._exchange = exchange
         self._histories = histories
         self._clock = clock
-        work = self._work = Work(exchange, int, int, (LED_WORK, LED_WORKED), early=False)
-        self._telling = Telling(exchange, work, wheel, histories.told)
-        self.history = LedHistory(leaders, exchange, work, wheel, clock.seconds)
+        work = self._work = InternalRpc(exchange, int, int, (LED_WORK, LED_WORKED), early=False)
+        self._telling = HistoryFanout(exchange, work, wheel, histories.told)
+        self.history = LeaderHostedHistory(leaders, exchange, work, wheel, clock.seconds)
         self.leader: MemoryLeader | None = None
         self._lost: dict[int, tuple[int, float]] = {}
         """By node: its life, and since when it may have missed something."""
@@ -63,7 +68,7 @@ class MemoryNode:
         work.take("settle", None, lambda node, _, answer: answer(None, None))
         exchange.follow(self._gone, self._back)
 
-    def lead(self, slots: Slots, new: Callable[[], Moving]) -> MemoryLeader:
+    def lead(self, slots: SlotManager, new: Callable[[], TransferableStore]) -> MemoryLeader:
         """This process is a member of the groups; ``new`` makes an empty history."""
         self.leader = MemoryLeader(slots, self._work, self._telling, self._clock, new, self._members, self.settle)
         return self.leader
@@ -115,5 +120,5 @@ class MemoryNode:
             self._work.tell(node, "missed", groups)
 
 
-def _among(leaders: Leaders, groups: list[int], realm: str, name: str) -> bool:
+def _among(leaders: LeaderLookup, groups: list[int], realm: str, name: str) -> bool:
     return leaders.group(realm, name) in groups

@@ -1,6 +1,6 @@
 """Queues of a cluster as a store: what changes them goes to the group that has the queue, what is read comes from here.
 
-Only the node that leads a group runs its queues (``relay.core.queues.host``), so it alone reads.
+Only the node that leads a group runs its queues (``relay.core.queues.cluster.leader``), so it alone reads.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ from typing import Final
 
 from zope.interface import implementer
 
-from relay.cluster.slots.pieces import Pieces
-from relay.cluster.slots.slots import Slots
+from relay.cluster.slots.batching import CommandBatcher
+from relay.cluster.slots.manager import SlotManager
 from relay.errors import Full, RelayError
 from relay.interfaces import IQueueStore
-from relay.records import Item, Put, QueueState, Settle
-from relay.slot_commands import Empty, Pause, puts_of, settles_of
+from relay.interfaces.records import QueueItem, QueuePut, QueueSettlement, QueueState
+from relay.interfaces.slot_commands import Pause, PurgeQueue, puts_of, settles_of
 
 ROW_BYTES: Final = 128
 """Of a command, for a message beside its frame and names, at most."""
@@ -25,14 +25,14 @@ ROW_BYTES: Final = 128
 class SlotQueues:
     """``command_bytes_max``: the longest that the groups take (``cluster.proposal_bytes_max``)."""
 
-    def __init__(self, slots: Slots, command_bytes_max: int) -> None:
+    def __init__(self, slots: SlotManager, command_bytes_max: int) -> None:
         self._slots = slots
-        self._puts = Pieces(slots, command_bytes_max, _place_of_put, puts_of, _take_put)
-        self._settles = Pieces(
+        self._puts = CommandBatcher(slots, command_bytes_max, _place_of_put, puts_of, _take_put)
+        self._settles = CommandBatcher(
             slots, command_bytes_max, _place_of_settle, settles_of, _take_settle, checked=False
         )  # fmt: skip
 
-    def put(self, batch: Sequence[Put], done: Callable[[Sequence[Put]], None]) -> None:
+    def put(self, batch: Sequence[QueuePut], done: Callable[[Sequence[QueuePut]], None]) -> None:
         """Store messages; those of a queue are reported in order."""
         fitting = []
         for each in batch:
@@ -42,7 +42,7 @@ class SlotQueues:
                 fitting.append(each)
         self._puts.send(fitting, lambda _: done(batch))
 
-    def _held(self, put: Put) -> int:
+    def _held(self, put: QueuePut) -> int:
         """What the queue would hold with ``put``."""
         try:
             view = self._slots.of(put.realm, put.queue).view
@@ -50,13 +50,15 @@ class SlotQueues:
             return 0  # it is refused for that
         return view.queue_bytes(put.realm, put.queue) + len(put.frame) + ROW_BYTES
 
-    def settle(self, batch: Sequence[Settle], done: Callable[[Sequence[Settle]], None] | None) -> None:
+    def settle(
+        self, batch: Sequence[QueueSettlement], done: Callable[[Sequence[QueueSettlement]], None] | None
+    ) -> None:
         """Remove, postpone, bury or revive messages."""
         self._settles.send(batch, done or (lambda _: None))
 
     def load(
         self, realm: str, queue: str, after: int, limit: int, dead: bool,
-        done: Callable[[Sequence[Item] | RelayError], None],
+        done: Callable[[Sequence[QueueItem] | RelayError], None],
     ) -> None:  # fmt: skip
         """Messages of this node's store."""
         try:
@@ -72,13 +74,13 @@ class SlotQueues:
 
     def purge(self, realm: str, queue: str, dead: bool, done: Callable[[int | RelayError], None]) -> None:
         """Remove all that wait, or all dead ones."""
-        self._change(realm, queue, Empty(realm, queue, dead), done)
+        self._change(realm, queue, PurgeQueue(realm, queue, dead), done)
 
     def pause(self, realm: str, queue: str, paused: bool, done: Callable[[RelayError | None], None]) -> None:
         """Keep in mind that a queue is not to be delivered from."""
         self._change(realm, queue, Pause(realm, queue, paused), done)
 
-    def _change(self, realm: str, queue: str, operation: Empty | Pause, done: Callable[..., None]) -> None:
+    def _change(self, realm: str, queue: str, operation: PurgeQueue | Pause, done: Callable[..., None]) -> None:
         try:
             slot = self._slots.of(realm, queue)
         except RelayError as error:
@@ -87,18 +89,18 @@ class SlotQueues:
         slot.line.send(operation, lambda entry, error: done(error if entry is None else entry.result))
 
 
-def _place_of_put(put: Put) -> tuple[str, str, int]:
+def _place_of_put(put: QueuePut) -> tuple[str, str, int]:
     names = len(put.realm) + len(put.queue) + len(put.key) + len(put.ordering_key)
     return put.realm, put.queue, len(put.frame) + 4 * names + ROW_BYTES
 
 
-def _take_put(put: Put, found: Put) -> None:
+def _take_put(put: QueuePut, found: QueuePut) -> None:
     put.number, put.repeated, put.error = found.number, found.repeated, found.error
 
 
-def _place_of_settle(settle: Settle) -> tuple[str, str, int]:
+def _place_of_settle(settle: QueueSettlement) -> tuple[str, str, int]:
     return settle.realm, settle.queue, 4 * (len(settle.realm) + len(settle.queue) + len(settle.reason)) + ROW_BYTES
 
 
-def _take_settle(settle: Settle, found: Settle) -> None:
+def _take_settle(settle: QueueSettlement, found: QueueSettlement) -> None:
     settle.error = found.error

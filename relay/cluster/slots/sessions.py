@@ -17,17 +17,17 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from relay.cluster.messages.exchange import Exchange
-from relay.cluster.slots.orphans import Orphans, slot_of
-from relay.cluster.slots.pieces import PIECE_BYTES, PIECE_ITEMS
-from relay.cluster.slots.ports import Applied
-from relay.cluster.slots.slots import Slot, Slots
+from relay.cluster.routing.exchange import MessageExchange
+from relay.cluster.slots.batching import PIECE_BYTES, PIECE_ITEMS
+from relay.cluster.slots.interfaces import AppliedEntry
+from relay.cluster.slots.manager import SlotGroup, SlotManager
+from relay.cluster.slots.orphaned_sessions import OrphanAdopter, slot_of
 from relay.config.cluster import MEMBERS
 from relay.errors import RelayError, Unavailable
-from relay.lasting import ISessionHolder, ISessionStore, ISharedSessions
-from relay.records import Change, Held, StoredSession
-from relay.slot_commands import Adopt, SessionRow, Sessions
-from relay.wire.remote import SESSIONS
+from relay.interfaces.records import OwnedSession, SessionChange, StoredSession
+from relay.interfaces.slot_commands import AdoptSessions, SessionRow, UpdateSessions
+from relay.interfaces.storage import ISessionHolder, ISessionStore, ISharedSessions
+from relay.wire.internode import SESSIONS
 
 log = Logger()
 
@@ -54,14 +54,14 @@ class _Commands:
     """Changes for one group, cut into commands of about ``limit`` bytes. A frame is in each of them once."""
 
     def __init__(self, holder: str, limit: int, frame_bytes_max: int) -> None:
-        self.all = [Sessions(holder, [], [])]
+        self.all = [UpdateSessions(holder, [], [])]
         self.size = 0
         self._limit = limit
         self._frame_bytes_max = frame_bytes_max
         self._room = limit
         self._frames: dict[int, int] = {}
 
-    def add(self, change: Change, first: bool) -> None:
+    def add(self, change: SessionChange, first: bool) -> None:
         """A long one goes on in the next command, with further messages."""
         size = ROW_BYTES + sum(len(name) + len(value) + MESSAGE_BYTES for name, value in change.parts.items())
         row = SessionRow(
@@ -87,7 +87,7 @@ class _Commands:
         last = self.all[-1]
         full = bool(last.rows) and (size > self._room or len(last.rows) >= PIECE_ITEMS)
         if full:
-            self.all.append(Sessions(last.holder, [], []))
+            self.all.append(UpdateSessions(last.holder, [], []))
             self._room, self._frames = self._limit, {}
         self._room -= size
         self.size += size
@@ -99,7 +99,8 @@ class SlotSessions:
     """``holder``: this life of the node; ``own``: where the node kept sessions before it had a cluster for them."""
 
     def __init__(
-        self, slots: Slots, exchange: Exchange, clock: IReactorTime, holder: str, first: int, command_bytes_max: int,
+        self, slots: SlotManager, exchange: MessageExchange, clock: IReactorTime, holder: str, first: int,
+        command_bytes_max: int,
         own: ISessionStore | None = None,
     ) -> None:  # fmt: skip
         self.first = first
@@ -120,11 +121,11 @@ class SlotSessions:
         """Those of them that the cluster may not know."""
         self._batches: deque[_Batch] = deque()
         self._core: ISessionHolder | None = None
-        self._orphans = Orphans(slots, exchange, clock, holder, self._adopted)
+        self._orphans = OrphanAdopter(slots, exchange, clock, holder, self._adopted)
         slots.on_other.append(self._other)
         exchange.follow(lambda node: None, self._met)
 
-    def serve(self, core: ISessionHolder) -> Orphans:
+    def serve(self, core: ISessionHolder) -> OrphanAdopter:
         """``core`` hears of sessions that come and go, once what is returned is started."""
         self._core = core
         return self._orphans
@@ -136,7 +137,7 @@ class SlotSessions:
         """Whether there may be sessions whose node is gone."""
         return self._orphans.troubled
 
-    def claim(self, device: Device, done: Callable[[Held | RelayError | None], object]) -> None:
+    def claim(self, device: Device, done: Callable[[OwnedSession | RelayError | None], object]) -> None:
         """Have the session of a device adopted here, if its node is gone."""
         self._orphans.claim(device, done)
 
@@ -146,7 +147,7 @@ class SlotSessions:
         self._brought = {self.first + at: each.number for at, each in enumerate(found, 1)}
         return [structs.replace(each, number=self.first + at) for at, each in enumerate(found, 1)]
 
-    def change(self, batch: Sequence[Change], done: Done, holder: str = "") -> None:
+    def change(self, batch: Sequence[SessionChange], done: Done, holder: str = "") -> None:
         """Store what is new; ``holder``: for another worker of this node."""
         waiting = _Batch(done)
         self._batches.append(waiting)
@@ -159,9 +160,9 @@ class SlotSessions:
             waiting.error = error
         self._ended(waiting)
 
-    def _commands(self, batch: Sequence[Change], holder: str) -> Iterator[tuple[Slot, Sessions]]:
+    def _commands(self, batch: Sequence[SessionChange], holder: str) -> Iterator[tuple[SlotGroup, UpdateSessions]]:
         """Raises ``RelayError``."""
-        groups: dict[int, tuple[Slot, _Commands]] = {}
+        groups: dict[int, tuple[SlotGroup, _Commands]] = {}
         for each in batch:
             if each.owner is not None and each.number not in self._devices:
                 _, realm, user, device = each.owner
@@ -193,7 +194,7 @@ class SlotSessions:
         if about is not None and SESSIONS in about.knows and node not in MEMBERS:
             self._readers.add(node)
 
-    def _check_versions(self, slot: Slot) -> None:
+    def _check_versions(self, slot: SlotGroup) -> None:
         """Raises ``Unavailable`` unless all who have the group can read these commands. One who cannot would pass over
         all later ones of this node, publications too, as if they stood behind a gap."""
         if not self._exchange.delivery.knows(SESSIONS):
@@ -206,7 +207,12 @@ class SlotSessions:
                 raise Unavailable(f"node {node} may be of an earlier version: start it, upgrade it or remove it")
 
     def _stored(
-        self, batch: _Batch, command: Sessions, unknown: set[int], entry: Applied | None, error: RelayError | None
+        self,
+        batch: _Batch,
+        command: UpdateSessions,
+        unknown: set[int],
+        entry: AppliedEntry | None,
+        error: RelayError | None,
     ) -> None:
         """``unknown``: those of which the cluster may not have known when the command was made."""
         if entry is None:
@@ -230,13 +236,13 @@ class SlotSessions:
     def _leave_own(self, number: int) -> None:
         before = self._brought.pop(number, None)
         if before is not None and self._own is not None:
-            self._own.change([Change(before, ended=True)], lambda error: None)
+            self._own.change([SessionChange(before, ended=True)], lambda error: None)
 
     # --- other holders ----------------------------------------------------------------------------------------------
 
-    def _other(self, slot: Slot, entry: Applied) -> None:
+    def _other(self, slot: SlotGroup, entry: AppliedEntry) -> None:
         operation = None if entry.command is None else entry.command.operation
-        if type(operation) is Adopt:
+        if type(operation) is AdoptSessions:
             self._lost(entry.result)
 
     def _lost(self, numbers: Sequence[int]) -> None:
@@ -254,4 +260,4 @@ class SlotSessions:
             self._core.adopt(found)
         except Exception:  # noqa: BLE001 - one that cannot be read costs the others nothing
             log.failure("taking over the session of {device!r} of {user!r}", device=found.device, user=found.user)
-            self.change([Change(found.number, ended=True)], lambda error: None)
+            self.change([SessionChange(found.number, ended=True)], lambda error: None)

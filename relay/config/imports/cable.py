@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from relay.config.imports.old import Json, Old
+from relay.config.imports.source_file import ForeignConfig, Json
 from relay.errors import ConfigError
 
 PORTS: Final = {"tcp": 1883, "tls": 1884, "udp": 1885, "ws": 1881, "wss": 1882, "quic": 1886}
@@ -12,7 +12,7 @@ SECRET_BYTES_MIN: Final = 32
 NOBODY: Final = {"anonymous": {"enabled": False}}
 
 
-def imported(old: Old) -> Json:
+def imported(old: ForeignConfig) -> Json:
     """relay's configuration. Raises ``ConfigError``."""
     if not old.parts("listeners"):
         raise ConfigError("there are no listeners; is this the configuration of Cable?")
@@ -37,7 +37,7 @@ def imported(old: Old) -> Json:
     return found
 
 
-def _listener(old: Old, key: str, options: Json) -> Json:
+def _listener(old: ForeignConfig, key: str, options: Json) -> Json:
     network = old.take(f"{key}.network", "")
     if network not in PORTS:
         raise ConfigError(f"{key}.network: expected one of {', '.join(PORTS)}")
@@ -55,7 +55,7 @@ def _listener(old: Old, key: str, options: Json) -> Json:
     return found
 
 
-def _kinds(old: Old) -> list[Json]:
+def _kinds(old: ForeignConfig) -> list[Json]:
     found = []
     for kind in old.parts("messageRoute"):
         key = f"messageRoute.{kind}"
@@ -67,7 +67,7 @@ def _kinds(old: Old) -> list[Json]:
     return found or [{"kind": 0, "to": "none"}]
 
 
-def _auth(old: Old, method: str) -> Json:
+def _auth(old: ForeignConfig, method: str) -> Json:
     secret = old.take("auth.secret", "")
     old.drop("auth")
     if method == "pass":
@@ -84,7 +84,7 @@ def _auth(old: Old, method: str) -> Json:
     return NOBODY
 
 
-def _redis(old: Old, method: str) -> Json:
+def _redis(old: ForeignConfig, method: str) -> Json:
     if not old.take("redis.enabled", False):
         old.drop("redis")
         return {}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from relay.config.imports.old import Json, Old
+from relay.config.imports.source_file import ForeignConfig, Json
 from relay.errors import ConfigError
 
 NETWORKS: Final = ("tcp", "ws", "kcp")
@@ -14,7 +14,7 @@ PACKET: Final = {
 }  # fmt: skip
 
 
-def imported(old: Old) -> Json:
+def imported(old: ForeignConfig) -> Json:
     """relay's configuration. Raises ``ConfigError``."""
     packet = {name: old.take(f"packet.{key}", default) for key, (name, default) in PACKET.items()}
     served = [each for each in NETWORKS if old.parts(f"network.{each}.server")]
@@ -32,7 +32,7 @@ def imported(old: Old) -> Json:
     return {"listeners": listeners, "auth": auth, "limits": {"connections_max": connections}}
 
 
-def _listener(old: Old, network: str, packet: Json) -> Json:
+def _listener(old: ForeignConfig, network: str, packet: Json) -> Json:
     key = f"network.{network}.server"
     host, _, port = old.take(f"{key}.addr", ":3553").rpartition(":")
     options = packet | {

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ipaddress import ip_network
 from typing import Final
 
-from relay.config.imports.old import Json, Old
+from relay.config.imports.source_file import ForeignConfig, Json
 from relay.errors import ConfigError
 
 KCP: Final = {"cipher": "null", "smux": False, "error_correction": "10/3"}
@@ -17,7 +17,7 @@ KEY_NOTE: Final = (
 )
 
 
-def imported(old: Old) -> Json:
+def imported(old: ForeignConfig) -> Json:
     """relay's configuration. Raises ``ConfigError``."""
     if old.parts("network"):
         return _signaling_server(old)
@@ -38,7 +38,7 @@ def imported(old: Old) -> Json:
     return {"listeners": listeners, "majula": {"node": node, "token": token, **options}, **KEYED}
 
 
-def _channels(old: Old) -> tuple[list[Json], Json]:
+def _channels(old: ForeignConfig) -> tuple[list[Json], Json]:
     """The listeners, and what the section ``majula`` has of all channels."""
     listeners, peers, fragments, silences = [], [], [], []
     for each in old.parts("channels"):
@@ -64,7 +64,7 @@ def _channels(old: Old) -> tuple[list[Json], Json]:
     return listeners, options
 
 
-def _listener(old: Old, key: str, over: str) -> Json:
+def _listener(old: ForeignConfig, key: str, over: str) -> Json:
     host, port = _place(old, f"{key}.listen_addr")
     found: Json = {"address": _stream(host, port), "protocols": ["majula"]}
     if over == "kcp":
@@ -76,7 +76,7 @@ def _listener(old: Old, key: str, over: str) -> Json:
     return found | {"allow": allowed} if allowed else found
 
 
-def _signaling_server(old: Old) -> Json:
+def _signaling_server(old: ForeignConfig) -> Json:
     host = old.take("network.host", "0.0.0.0")
     options = {
         "nodes_max": old.take("node_management.max_nodes", 1000),
@@ -102,7 +102,7 @@ def _signaling_server(old: Old) -> Json:
     return {"listeners": listeners, **KEYED}
 
 
-def _place(old: Old, key: str) -> tuple[str, int]:
+def _place(old: ForeignConfig, key: str) -> tuple[str, int]:
     host, colon, port = old.take(key, "").rpartition(":")
     if not colon or not (port.isascii() and port.isdecimal() and len(port) <= 5):
         raise ConfigError(f"{key}: expected HOST:PORT")

@@ -22,11 +22,11 @@ from zope.interface import implementer
 
 from relay.config.auth import CallOut
 from relay.core.auth.grant import Grant, check_permit, identity_of, secret_text
-from relay.core.fetch import FetchFailed, fetch
 from relay.core.identity import Identity
-from relay.core.log_limit import Seldom
 from relay.errors import AuthUnavailable, BadBody, BadName, ConfigError, Unauthenticated
 from relay.interfaces import IAuthenticator, IPeer
+from relay.util.http_fetch import FetchFailed, fetch
+from relay.util.log_throttle import LogThrottle
 from relay.wire.handshake import Hello
 
 REASON_CHARACTERS_MAX: Final = 200
@@ -35,7 +35,7 @@ REFUSED: Final = (401, 403)
 log = Logger()
 
 
-class Question(msgspec.Struct, frozen=True):
+class CallOutRequest(msgspec.Struct, frozen=True):
     """The body of the request. The secret of a session to be resumed is not in it."""
 
     version: str
@@ -74,7 +74,7 @@ class CallOutAuthenticator:
         self._headers = {b"Content-Type": b"application/json", b"Accept": b"application/json"}
         if config.secret is not None:
             self._headers[b"Authorization"] = b"Bearer " + secret_text(config.secret, where).encode()
-        self._seldom = Seldom(clock)
+        self._seldom = LogThrottle(clock)
         self.pending = 0
         self.failures = 0
 
@@ -83,7 +83,7 @@ class CallOutAuthenticator:
         if self.pending >= self._config.pending_max:
             raise AuthUnavailable("too many logins at once (auth.pending_max); try again")
         return self._ask(
-            Question(
+            CallOutRequest(
                 hello.version,
                 hello.realm,
                 hello.user,
@@ -100,7 +100,7 @@ class CallOutAuthenticator:
             )
         )
 
-    async def _ask(self, question: Question) -> Identity:
+    async def _ask(self, question: CallOutRequest) -> Identity:
         self.pending += 1
         try:
             answer = await fetch(

@@ -19,7 +19,7 @@ from relay.dialects.fabrica.keys import unsealed
 from relay.errors import ConfigError, Expired, Unauthenticated
 from relay.interfaces import IAuthenticator, IPeer
 from relay.wire.handshake import Hello
-from relay.wire.protobuf_fields import Flat, Malformed
+from relay.wire.protobuf_fields import FlatMessage, Malformed
 
 NAME: Final = "janus"
 ACCOUNT: Final = 3
@@ -53,7 +53,7 @@ class JanusAuthenticator:
         if plain is None:
             raise Declined("the token is not sealed by auth.janus.key")
         try:
-            said = Flat(plain)
+            said = FlatMessage(plain)
             account, until_s = said.number(ACCOUNT), said.number(TIMEOUT)
         except Malformed as error:
             raise Unauthenticated(f"the token cannot be read: {error}") from None

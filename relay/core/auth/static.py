@@ -17,17 +17,9 @@ from twisted.python.threadpool import ThreadPool
 from zope.interface import implementer
 
 from relay.config.auth import StaticUser
-from relay.core.auth.grant import (
-    Declined,
-    Grant,
-    check_configured,
-    check_permit,
-    check_user,
-    identity_of,
-    secret_text,
-)
+from relay.core.auth.grant import Declined, Grant, check_configured, check_permit, check_user, identity_of, secret_text
+from relay.core.auth.passwords import PASSWORD_BYTES_MAX, PasswordHash, parse
 from relay.core.identity import Identity
-from relay.core.passwords import PASSWORD_BYTES_MAX, PasswordHash, parse
 from relay.errors import BadName, ConfigError, Unauthenticated
 from relay.interfaces import IAuthenticator, IPeer
 from relay.wire.handshake import Hello
@@ -38,7 +30,7 @@ WRONG: Final = "wrong user or password"
 Check = Callable[[PasswordHash, str], Awaitable[bool]]
 
 
-class ThreadedChecks:
+class PasswordCheckPool:
     """Password checks in ``threads``, at most ``count_max`` at once; a cancelled one that still waits is not made."""
 
     def __init__(self, reactor: IReactorFromThreads, threads: ThreadPool, count_max: int) -> None:

@@ -22,9 +22,9 @@ from zope.interface import implementer
 from relay.config.auth import WampUser
 from relay.core.auth.grant import Grant, check_configured, check_permit, check_user, identity_of, secret_text
 from relay.core.identity import Identity
-from relay.dialects import proofs
+from relay.dialects import challenge_auth
+from relay.dialects.challenge_auth import CRYPTOSIGN, SCRAM, WAMPCRA, AuthChallenge, SaltedPassword, ScramPassword
 from relay.dialects.mqtt import scram
-from relay.dialects.proofs import CRYPTOSIGN, SCRAM, WAMPCRA, Question, Salted, Scram
 from relay.errors import BadName, ConfigError, Unauthenticated
 from relay.interfaces import IAuthenticator, IPeer
 from relay.wire.handshake import Hello, Login
@@ -40,13 +40,13 @@ Extra = dict[str, Any]
 
 
 @attrs.frozen
-class Known:
+class WampCredentials:
     """A user, and all by which they can prove who they are."""
 
     identity: Identity
     secret: str = ""
-    salted: Salted | None = None
-    scram: Scram | None = None
+    salted: SaltedPassword | None = None
+    scram: ScramPassword | None = None
     keys: frozenset[str] = frozenset()
 
 
@@ -60,7 +60,7 @@ class WampAuthenticator:
         self._unix_time = unix_time
         self._alone = alone
         self._decoy = os.urandom(16)
-        self._users: dict[str, Known] = {}
+        self._users: dict[str, WampCredentials] = {}
         for user in users:
             where = f"auth.wamp, user {user.name!r}"
             if user.name in self._users:
@@ -93,49 +93,51 @@ class WampAuthenticator:
         return self.prove(method, known, hello.user, extra, peer)
 
     def prove(
-        self, method: str, known: Known | None, user: str, extra: Extra, peer: IPeer
+        self, method: str, known: WampCredentials | None, user: str, extra: Extra, peer: IPeer
     ) -> Coroutine[Any, Any, Identity]:  # Any: what Deferreds yield and take
         """Have the client show that it is ``known``; None: nobody is, but it must not learn that."""
         ask = {WAMPCRA: self._cra, CRYPTOSIGN: self._sign, SCRAM: self._scram, scram.METHOD: self._scram_sha}[method]
         return ask(known, user, extra, peer)
 
-    def _salted(self, user: str) -> Salted | None:
+    def _salted(self, user: str) -> SaltedPassword | None:
         """What an unknown user is asked for, always the same, where others have passwords."""
         others = [each.salted for each in self._users.values() if each.salted is not None]
         if not others:
             return None
         salt = hashlib.blake2b(user.encode(), key=self._decoy, digest_size=12).digest()
-        return Salted(others[0].iterations, others[0].keylen, base64.b64encode(salt).decode(), "")
+        return SaltedPassword(others[0].iterations, others[0].keylen, base64.b64encode(salt).decode(), "")
 
-    async def _cra(self, known: Known | None, user: str, extra: Extra, peer: IPeer) -> Identity:
+    async def _cra(self, known: WampCredentials | None, user: str, extra: Extra, peer: IPeer) -> Identity:
         about = {
             "authid": user, "authrole": "user", "authmethod": WAMPCRA, "authprovider": "relay",
             "session": int.from_bytes(os.urandom(6)), "nonce": base64.b64encode(os.urandom(16)).decode(),
             "timestamp": datetime.fromtimestamp(self._unix_time(), UTC).isoformat(),
         }  # fmt: skip
         challenge = json.dumps(about)
-        question = Question(WAMPCRA, {"challenge": challenge})
+        question = AuthChallenge(WAMPCRA, {"challenge": challenge})
         salted = self._salted(user) if known is None else known.salted
         if salted is not None:
             question.extra |= {"salt": salted.salt, "iterations": salted.iterations, "keylen": salted.keylen}
         signature = await peer.challenge(question)
         secret = "" if known is None else known.secret
-        right = hmac.compare_digest(proofs.cra_signature(secret, challenge).encode(), str(signature).encode())
+        right = hmac.compare_digest(challenge_auth.cra_signature(secret, challenge).encode(), str(signature).encode())
         if known is None or not secret or not right:
             raise Unauthenticated(WRONG)
         return known.identity
 
-    async def _sign(self, known: Known | None, user: str, extra: Extra, peer: IPeer) -> Identity:
+    async def _sign(self, known: WampCredentials | None, user: str, extra: Extra, peer: IPeer) -> Identity:
         key = key_of(extra)
         if extra.get("channel_binding"):
             raise Unauthenticated("channel_binding: not supported on this transport")
-        challenge = os.urandom(proofs.CHALLENGE_BYTES)
-        signature = await peer.challenge(Question(CRYPTOSIGN, {"challenge": challenge.hex(), "channel_binding": None}))
-        if known is None or key not in known.keys or not proofs.signed(key, challenge, str(signature)):
+        challenge = os.urandom(challenge_auth.CHALLENGE_BYTES)
+        signature = await peer.challenge(
+            AuthChallenge(CRYPTOSIGN, {"challenge": challenge.hex(), "channel_binding": None})
+        )
+        if known is None or key not in known.keys or not challenge_auth.signed(key, challenge, str(signature)):
             raise Unauthenticated(WRONG)
         return known.identity
 
-    async def _scram(self, known: Known | None, user: str, extra: Extra, peer: IPeer) -> Identity:
+    async def _scram(self, known: WampCredentials | None, user: str, extra: Extra, peer: IPeer) -> Identity:
         client_nonce = str(extra.get("nonce", ""))
         try:
             begun = base64.b64decode(client_nonce, validate=True)
@@ -144,26 +146,26 @@ class WampAuthenticator:
         kept = known.scram if known is not None else None
         if kept is None:
             salt = hashlib.blake2b(user.encode(), key=self._decoy, digest_size=16).digest()
-            kept = Scram(ARGON2_ITERATIONS, ARGON2_KIB, base64.b64encode(salt).decode(), os.urandom(32), b"")
-        nonce = base64.b64encode(begun + os.urandom(proofs.NONCE_BYTES)).decode()
-        question = Question(SCRAM, {
-            "nonce": nonce, "kdf": proofs.KDF, "salt": kept.salt, "iterations": kept.iterations,
+            kept = ScramPassword(ARGON2_ITERATIONS, ARGON2_KIB, base64.b64encode(salt).decode(), os.urandom(32), b"")
+        nonce = base64.b64encode(begun + os.urandom(challenge_auth.NONCE_BYTES)).decode()
+        question = AuthChallenge(SCRAM, {
+            "nonce": nonce, "kdf": challenge_auth.KDF, "salt": kept.salt, "iterations": kept.iterations,
             "memory": kept.memory,
         })  # fmt: skip
         proof = await peer.challenge(question)
-        signature = proofs.scram_answer(kept, user, client_nonce, nonce, str(proof))
+        signature = challenge_auth.scram_answer(kept, user, client_nonce, nonce, str(proof))
         if known is None or signature is None:
             raise Unauthenticated(WRONG)
         question.welcome["scram_server_signature"] = signature
         return known.identity
 
-    async def _scram_sha(self, known: Known | None, user: str, extra: Extra, peer: IPeer) -> Identity:
+    async def _scram_sha(self, known: WampCredentials | None, user: str, extra: Extra, peer: IPeer) -> Identity:
         salted = self._salted(user) if known is None else known.salted
         if salted is None or salted.keylen != scram.KEY_BYTES:
             raise Unauthenticated(WRONG)
-        nonce = base64.b64encode(os.urandom(proofs.NONCE_BYTES)).decode()
-        exchange = scram.Exchange(extra["first"], salted, nonce)
-        question = Question(scram.METHOD, {"data": exchange.question})
+        nonce = base64.b64encode(os.urandom(challenge_auth.NONCE_BYTES)).decode()
+        exchange = scram.ScramExchange(extra["first"], salted, nonce)
+        question = AuthChallenge(scram.METHOD, {"data": exchange.question})
         final = str(await peer.challenge(question))
         answer = exchange.answer(final) if salted.key else None
         if known is None or answer is None:
@@ -183,16 +185,16 @@ def key_of(extra: Extra) -> str:
     return str(extra.get("pubkey", "")).lower()
 
 
-def _known(user: WampUser, where: str) -> Known:
+def _known(user: WampUser, where: str) -> WampCredentials:
     """One user. Raises ``ConfigError``."""
     if user.secret is None and user.scram is None and not user.public_keys:
         raise ConfigError(f"{where}: needs secret, scram or public_keys")
     grant = Grant(user.name, user.realm, subscriptions=user.subscriptions)
     secret = "" if user.secret is None else secret_text(user.secret, f"{where}.secret")
-    salted = proofs.read_salted(secret)
-    return Known(
+    salted = challenge_auth.read_salted(secret)
+    return WampCredentials(
         identity_of(grant, method=NAME, permit=user.permissions), secret if salted is None else salted.key, salted,
-        None if user.scram is None else proofs.read_scram(secret_text(user.scram, f"{where}.scram")),
+        None if user.scram is None else challenge_auth.read_scram(secret_text(user.scram, f"{where}.scram")),
         frozenset(each.lower() for each in user.public_keys),
     )  # fmt: skip
 
@@ -200,10 +202,10 @@ def _known(user: WampUser, where: str) -> Known:
 def hidden(password: str) -> dict[str, str]:
     """What the configuration keeps of a password, by setting: of neither can it be read."""
     salt = base64.b64encode(os.urandom(12)).decode()
-    key = proofs.salted_key(password, salt, PBKDF2_ITERATIONS, 32)
+    key = challenge_auth.salted_key(password, salt, PBKDF2_ITERATIONS, 32)
     raw = os.urandom(16)
     made = Argon2id(salt=raw, length=32, iterations=ARGON2_ITERATIONS, lanes=1, memory_cost=ARGON2_KIB)
-    stored, server = proofs.scram_keys(base64.b64encode(made.derive(password.encode())).rstrip(b"="))
+    stored, server = challenge_auth.scram_keys(base64.b64encode(made.derive(password.encode())).rstrip(b"="))
     parts = [base64.b64encode(each).decode() for each in (raw, stored, server)]
     return {
         "secret": f"pbkdf2${PBKDF2_ITERATIONS}$32${salt}${key}",

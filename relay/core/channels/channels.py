@@ -16,34 +16,39 @@ from twisted.internet.defer import Deferred
 
 from relay import errors
 from relay.config import ChannelRule
-from relay.core import users
 from relay.core.auth.grant import check_user
-from relay.core.channels.last_value_requests import Sending
-from relay.core.channels.permits import Permit, Permits
-from relay.core.channels.recovery import Recovery, Turns
-from relay.core.channels.selection import check_options, choose, forget, options_bytes, receivers, select
+from relay.core.channels import user_presence
+from relay.core.channels.event_filters import check_options, choose, forget, options_bytes, receivers, select
+from relay.core.channels.last_value_requests import LastValueReplay
+from relay.core.channels.recovery import Recovery, RecoveryLimiter
+from relay.core.channels.subscription_grants import SubscriptionGrant, SubscriptionGrants
 from relay.core.hub import FORWARDED_FLAGS, FORWARDED_IN_EVENTS, error_message
+from relay.core.internode.outbound import NOBODY, answer_with, publish_elsewhere
 from relay.core.realm import Channel, Subscription
-from relay.core.remote import NOBODY, answer_with, publish_elsewhere
-from relay.core.times import check_ms
+from relay.core.timestamps import check_ms
 from relay.wire import kinds, names
 from relay.wire.handshake import SubscribeOptions, write
+from relay.wire.internode import Done
 from relay.wire.message import Message
-from relay.wire.remote import Done
 
 if TYPE_CHECKING:
-    from relay.core.channels.histories import Histories, Plan
-    from relay.core.channels.last_values import LastValues
+    from relay.core.channels.histories import HistoryManager, HistoryPolicy
+    from relay.core.channels.last_values import LastValueCache
     from relay.core.channels.presence import Others, Presence
     from relay.core.hub import Hub
-    from relay.core.session import Session
+    from relay.core.sessions.session import Session
 
 
 class Channels:
     """The router's part for publish, subscribe and unsubscribe."""
 
     def __init__(
-        self, hub: Hub, presence: Presence, histories: Histories, last_values: LastValues, turns: Turns
+        self,
+        hub: Hub,
+        presence: Presence,
+        histories: HistoryManager,
+        last_values: LastValueCache,
+        turns: RecoveryLimiter,
     ) -> None:
         self._hub = hub
         self._last_values = last_values
@@ -51,7 +56,7 @@ class Channels:
         self._histories = histories
         self._turns = turns
         self.groups = histories.groups
-        self.permits = Permits(hub, self.revoke)
+        self.permits = SubscriptionGrants(hub, self.revoke)
         self.answering: dict[Session, int] = {}
         """How many subscribes of a session wait for other nodes."""
         self._count = 0
@@ -149,14 +154,14 @@ class Channels:
         name: str,
         options: SubscribeOptions,
         seq: int = 0,
-        permit: Permit | None = None,
+        permit: SubscriptionGrant | None = None,
         prefix: str = "",
     ) -> None:
         """Make ``session`` a member if it may be one, and send it what it missed. With a ``seq`` it gets a reply, with
         the list of members when presence was asked for. ``permit``: what allows this one subscription; ``prefix``: how
         the names begin that it is about. Raises ``RelayError``."""
         names.check_pattern(name)
-        if name.startswith(users.PREFIX):
+        if name.startswith(user_presence.PREFIX):
             self._presence.users.subscribe(session, name, seq, self.join)
             return
         if name in self._hub.topics:
@@ -203,7 +208,8 @@ class Channels:
             self._hub.answer(session, seq)
 
     def _enter(
-        self, session: Session, name: str, options: SubscribeOptions, seq: int, plan: Plan | None, recovers: bool,
+        self, session: Session, name: str, options: SubscribeOptions, seq: int, plan: HistoryPolicy | None,
+        recovers: bool,
         prefix: str,
     ) -> None:  # fmt: skip
         """A member from now on; the answer comes when the other nodes know it, and have said who is there."""
@@ -234,7 +240,7 @@ class Channels:
             return
         last_values = None
         if options.retained:
-            last_values = Sending(self._hub, self._turns, self._last_values, session, channel.members[session])
+            last_values = LastValueReplay(self._hub, self._turns, self._last_values, session, channel.members[session])
 
         def reply() -> None:
             waiting = self.answering.pop(session, 0)

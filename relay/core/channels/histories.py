@@ -8,8 +8,8 @@ Promise: no event and no answer of a durable channel leaves before the store sai
 was stored before under the same idempotency key is answered with that one's offset, and not delivered again. An
 error's ``outcome`` says whether the publication may be there all the same.
 
-What is stored is the event as a frame of the binary form, without offset and epoch (``relay.records``); ``no_echo``
-stays on it, so that a publisher does not get back from the history what it asked not to be sent.
+What is stored is the event as a frame of the binary form, without offset and epoch (``relay.interfaces.records``);
+``no_echo`` stays on it, so that a publisher does not get back from the history what it asked not to be sent.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ from twisted.logger import Logger
 from relay import errors
 from relay.config import ChannelRule
 from relay.config.history import ChannelHistory
-from relay.core.channels.groups import Groups
-from relay.core.channels.last_values import LastValues
-from relay.core.channels.selection import choose, receivers
-from relay.core.frame_order import HISTORY, Behind
+from relay.core.channels.event_filters import choose, receivers
+from relay.core.channels.last_values import LastValueCache
+from relay.core.channels.shared_subscriptions import SharedSubscriptions
+from relay.core.frame_order import HISTORY, FrameSequencer
 from relay.core.idempotency import check_key, digest_of
-from relay.core.remote import NOBODY, answer_with, publish_elsewhere
+from relay.core.internode.outbound import NOBODY, answer_with, publish_elsewhere
 from relay.interfaces import IEventHistory, IHistory, ISharedHistory
-from relay.records import Append, Page, Publication, Retention
+from relay.interfaces.records import HistoryAppend, HistoryResult, Publication, Retention
 from relay.wire import kinds
 from relay.wire.binary import decode_frame, encode_frame
 from relay.wire.message import Fields, Message
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
-    from relay.core.session import Session
+    from relay.core.sessions.session import Session
 
 log = Logger(namespace="relay.core.histories")
 
@@ -50,7 +50,7 @@ PLANS_MAX: Final = 10_000
 _LOOKED_AT: Final = kinds.NO_ECHO | kinds.RETAINED
 
 
-class Plan:
+class HistoryPolicy:
     """How a channel's publications are kept: its rule, made ready."""
 
     __slots__ = ("durable", "keep", "options", "retention", "rule", "shared", "store", "ttl_ms")
@@ -64,12 +64,12 @@ class Plan:
         self.durable = apart or options.kind != "memory"
         """Stored later, and not delivered before."""
         self.shared = False
-        """One history for all nodes: its store tells each of them what was stored (``Histories.told``)."""
+        """One history for all nodes: its store tells each of them what was stored (``HistoryManager.told``)."""
         self.retention = Retention(options.messages_max, options.bytes_max, int(options.age_s_max * 1000))
         self.ttl_ms = int(options.ttl_s * 1000)
 
 
-class Publishing:
+class PendingPublish:
     """A durable publication under way: what is to be done when it is stored."""
 
     __slots__ = ("arrived", "deferred", "event", "message", "policy", "publisher", "shared", "size", "skip")
@@ -89,7 +89,7 @@ class Publishing:
         self.deferred: Deferred[int] | None = None
 
 
-class Histories:
+class HistoryManager:
     """One per node. ``memory``, ``durable``, ``shared`` give the stores, which need not be opened before; None where
     there is none. ``last_values`` are told of those that are publications here, and ``groups`` share what is published.
     ``node``, ``start``: name the node and this start of it, for ``beginning``. ``apart``: the store in memory, too, is
@@ -98,7 +98,7 @@ class Histories:
     def __init__(
         self,
         hub: Hub,
-        behind: Behind,
+        behind: FrameSequencer,
         memory: Callable[[], IHistory] | None = None,
         durable: Callable[[], IHistory] | None = None,
         node: str = "",
@@ -107,8 +107,8 @@ class Histories:
         apart: bool = False,
     ) -> None:
         self._hub = hub
-        self.last_values = LastValues(hub, behind)
-        self.groups = Groups(hub)
+        self.last_values = LastValueCache(hub, behind)
+        self.groups = SharedSubscriptions(hub)
         self._stores = {"memory": memory, "durable": durable, "redis": shared}
         self._beginnings = {"memory": f"-{start}", "durable": f"-{node}", "redis": "-"}
         self._behind = behind
@@ -116,12 +116,12 @@ class Histories:
         self.waiting_bytes = 0
         self.batches = 0
         """Batches of the durable store under way."""
-        self._batches: dict[IHistory, list[Append]] = {}
-        self._plans: dict[str, Plan] = {}
+        self._batches: dict[IHistory, list[HistoryAppend]] = {}
+        self._plans: dict[str, HistoryPolicy] = {}
         self._skipped: dict[tuple[str, str], None] = {}
         """Realm and name of channels whose members have missed something, until these are sent away."""
 
-    def plan(self, name: str) -> Plan | None:
+    def plan(self, name: str) -> HistoryPolicy | None:
         """How the channel ``name`` is kept; None: it is not. Raises ``BadName``."""
         rule = self._hub.rule(name)
         plan = self._plans.get(name)
@@ -130,10 +130,10 @@ class Histories:
                 return None
             if len(self._plans) >= PLANS_MAX:
                 self._plans.clear()
-            plan = self._plans[name] = Plan(rule, rule.history, self._apart)
+            plan = self._plans[name] = HistoryPolicy(rule, rule.history, self._apart)
         return plan
 
-    def store(self, plan: Plan) -> IHistory:
+    def store(self, plan: HistoryPolicy) -> IHistory:
         """Where it is kept. Raises ``Unavailable``."""
         if plan.store is None:
             give = self._stores[plan.options.kind]
@@ -149,7 +149,7 @@ class Histories:
                 plan.keep = plan.store.keep
         return plan.store
 
-    def beginning(self, plan: Plan, page: Page) -> str:
+    def beginning(self, plan: HistoryPolicy, page: HistoryResult) -> str:
         """The epoch that stands for "nothing was published yet": it ends with whatever may forget publications."""
         beginning = self._beginnings[plan.options.kind]
         return f"{beginning}.{page.forgotten}" if page.forgotten else beginning
@@ -189,7 +189,7 @@ class Histories:
             self._hub.plain(event)  # what cannot be undone must not be stored: nobody could be sent it later
         append = self._append(realm, plan, event, message)
         if plan.durable:
-            return self._later(plan, append, Publishing(event, message, publisher, skip, plan.rule.slow, arrived))
+            return self._later(plan, append, PendingPublish(event, message, publisher, skip, plan.rule.slow, arrived))
         store.append((append,), _nothing)
         if append.error is not None:
             raise append.error
@@ -197,7 +197,7 @@ class Histories:
         self._answer(append, event, message, publisher, arrived, reached)
         return reached
 
-    def _append(self, realm: str, plan: Plan, event: Message, message: Message) -> Append:
+    def _append(self, realm: str, plan: HistoryPolicy, event: Message, message: Message) -> HistoryAppend:
         now_ms = int(self._hub.wall() * 1000)
         if message.flags & kinds.NO_ECHO or not plan.rule.echo:
             event.flags |= kinds.NO_ECHO
@@ -206,7 +206,7 @@ class Histories:
         if message.fields is not None:
             ttl_ms = min(message.fields.get(kinds.TTL_MS, ttl_ms), TTL_MS_MAX)
             key = message.fields.get(kinds.IDEMPOTENCY_KEY, "")
-        append = Append(
+        append = HistoryAppend(
             realm, message.name, encode_frame(event), now_ms, plan.retention,
             now_ms + ttl_ms if ttl_ms else 0,
         )  # fmt: skip
@@ -223,7 +223,7 @@ class Histories:
         return append
 
     def _deliver(
-        self, append: Append, event: Message, skip: Session | None, policy: str | None, arrived: bool
+        self, append: HistoryAppend, event: Message, skip: Session | None, policy: str | None, arrived: bool
     ) -> int:
         fields = event.fields
         if fields is None:
@@ -246,7 +246,13 @@ class Histories:
         return reached
 
     def _answer(
-        self, append: Append, event: Message, message: Message, publisher: Session | None, arrived: bool, reached: int
+        self,
+        append: HistoryAppend,
+        event: Message,
+        message: Message,
+        publisher: Session | None,
+        arrived: bool,
+        reached: int,
     ) -> None:
         """Tell the other nodes, too, and the publisher what became of it."""
         answer = None
@@ -263,7 +269,7 @@ class Histories:
 
     # --- durable --------------------------------------------------------------------------------------------------
 
-    def _later(self, plan: Plan, append: Append, publishing: Publishing) -> int | Deferred[int]:
+    def _later(self, plan: HistoryPolicy, append: HistoryAppend, publishing: PendingPublish) -> int | Deferred[int]:
         publisher = publishing.publisher
         publishing.shared = plan.shared
         if plan.shared and publishing.event.get(kinds.AUDIENCE) is not None:
@@ -283,7 +289,7 @@ class Histories:
         self._behind.begin(publisher, HISTORY)
         return 0
 
-    def gather(self, plan: Plan, appends: Sequence[Append], size: int) -> None:
+    def gather(self, plan: HistoryPolicy, appends: Sequence[HistoryAppend], size: int) -> None:
         """Hand these to the plan's store at the end of the turn; ``size``: of their frames."""
         assert plan.store is not None
         self.waiting_bytes += size
@@ -298,7 +304,7 @@ class Histories:
             self.batches += 1
             store.append(batch, self._stored)
 
-    def _stored(self, batch: Sequence[Append]) -> None:
+    def _stored(self, batch: Sequence[HistoryAppend]) -> None:
         self.batches -= 1
         for place, append in enumerate(batch):
             context, count = append.context, 1
@@ -306,7 +312,7 @@ class Histories:
                 continue  # the first of its series has spoken for it
             self.waiting_bytes -= context.size
             try:
-                if type(context) is Publishing:
+                if type(context) is PendingPublish:
                     self.finish(append, context)
                 else:
                     count = len(context.seqs)
@@ -316,7 +322,7 @@ class Histories:
             if context.publisher is not None:
                 self._behind.end(context.publisher, count)
 
-    def finish(self, append: Append, publishing: Publishing) -> None:
+    def finish(self, append: HistoryAppend, publishing: PendingPublish) -> None:
         """Deliver and answer what the store is done with."""
         publisher, deferred = publishing.publisher, publishing.deferred
         if append.error is not None:
@@ -383,7 +389,7 @@ class Histories:
                 session.close(kinds.UNAVAILABLE, "this node was far behind the others: come back for what you missed")
 
 
-def _nothing(batch: Sequence[Append]) -> None:
+def _nothing(batch: Sequence[HistoryAppend]) -> None:
     """A store in memory fills the batch in; there is nothing to be told."""
 
 

@@ -16,26 +16,26 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from relay import errors
+from relay.core.channels.event_filters import has_tags
 from relay.core.channels.histories import event_of
 from relay.core.channels.recovery import FIRST_BYTES
-from relay.core.channels.selection import has_tags
-from relay.core.times import check_ms
-from relay.records import Page, Range
+from relay.core.timestamps import check_ms
+from relay.interfaces.records import HistoryQuery, HistoryResult
 from relay.wire import kinds
 from relay.wire.handshake import HistoryEnd, HistoryOptions, read, write
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
-    from relay.core.channels.histories import Histories, Plan
-    from relay.core.channels.recovery import Turns
+    from relay.core.channels.histories import HistoryManager, HistoryPolicy
+    from relay.core.channels.recovery import RecoveryLimiter
     from relay.core.hub import Hub
-    from relay.core.session import Session
+    from relay.core.sessions.session import Session
 
 
-class Reading:
+class HistoryRequestHandler:
     """The router's part for history."""
 
-    def __init__(self, hub: Hub, histories: Histories, turns: Turns) -> None:
+    def __init__(self, hub: Hub, histories: HistoryManager, turns: RecoveryLimiter) -> None:
         self._hub = hub
         self._histories = histories
         self._turns = turns
@@ -64,7 +64,7 @@ class Reading:
         if options.tags is not None and len(options.tags) > limits.tags_max:
             raise errors.LimitExceeded(f"at most {limits.tags_max} tags are allowed (history.tags_max)")
         self._under_way[session] = under_way + 1
-        wanted = Range(
+        wanted = HistoryQuery(
             session.realm.name, name, options.after, options.before, options.since_time,
             min(options.limit, limits.page_messages_max), limits.page_bytes_max, options.backwards,
         )  # fmt: skip
@@ -75,7 +75,7 @@ class Reading:
             else:
                 store.read(wanted, done)
 
-        def done(page: Page) -> None:
+        def done(page: HistoryResult) -> None:
             self._done(session)
             if page.error is not None:
                 self._hub.refuse(session, message, page.error)
@@ -94,7 +94,13 @@ class Reading:
             del self._under_way[session]
 
     def _send(
-        self, session: Session, seq: int, plan: Plan, wanted: Range, options: HistoryOptions, page: Page
+        self,
+        session: Session,
+        seq: int,
+        plan: HistoryPolicy,
+        wanted: HistoryQuery,
+        options: HistoryOptions,
+        page: HistoryResult,
     ) -> None:
         end = HistoryEnd(page.epoch, page.first, page.last)
         # Positions of another epoch mean nothing in this one: nothing but the ends is told.
@@ -118,7 +124,7 @@ class Reading:
         session.send(write(kinds.REPLY, end, seq))
 
 
-def next_of(wanted: Range, page: Page) -> int:
+def next_of(wanted: HistoryQuery, page: HistoryResult) -> int:
     """Where the next page begins; 0 when there is none."""
     if not page.publications:
         return 0

@@ -17,29 +17,31 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from relay import errors
+from relay.core.channels.event_filters import has_tags, is_from
 from relay.core.channels.recovery import FIRST_BYTES
-from relay.core.channels.selection import has_tags, is_from
-from relay.core.session import kept_bytes
+from relay.core.sessions.session import kept_bytes
 from relay.wire import kinds, names
 from relay.wire.handshake import LastValuesEnd, LastValuesOptions, read, write
 
 if TYPE_CHECKING:
-    from relay.core.channels.last_values import LastValues, Value
-    from relay.core.channels.recovery import Turns
+    from relay.core.channels.last_values import LastValueCache, LastValueEntry
+    from relay.core.channels.recovery import RecoveryLimiter
     from relay.core.hub import Hub
     from relay.core.realm import Subscription
-    from relay.core.session import Session
+    from relay.core.sessions.session import Session
     from relay.wire.message import Message
 
 LISTED_S: Final = 10.0
 """So long the next pages have the names that there were for the first."""
 
 
-class Sending:
+class LastValueReplay:
     """To one subscription, page by page; ``begin`` once its reply is sent. It is a member since this was made: what has
     changed since then came live, or was not for it."""
 
-    def __init__(self, hub: Hub, turns: Turns, table: LastValues, session: Session, subscription: Subscription) -> None:
+    def __init__(
+        self, hub: Hub, turns: RecoveryLimiter, table: LastValueCache, session: Session, subscription: Subscription
+    ) -> None:
         self._hub = hub
         self._turns = turns
         self._table = table
@@ -47,7 +49,7 @@ class Sending:
         self._subscription = subscription
         self._options = subscription.options
         self._changes = table.changes
-        self._values: list[Value] = table.find(session.realm.name, subscription.channel.name)
+        self._values: list[LastValueEntry] = table.find(session.realm.name, subscription.channel.name)
         self._values.reverse()
 
     def begin(self) -> None:
@@ -77,10 +79,10 @@ class Sending:
             self._hub.clock.callLater(0, self.begin)
 
 
-class Asking:
+class LastValueRequestHandler:
     """The router's part for last_values."""
 
-    def __init__(self, hub: Hub, turns: Turns, table: LastValues) -> None:
+    def __init__(self, hub: Hub, turns: RecoveryLimiter, table: LastValueCache) -> None:
         self._hub = hub
         self._turns = turns
         self._table = table

@@ -23,20 +23,20 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.core.frame_order import LAST_VALUES
-from relay.core.log_limit import Seldom
-from relay.core.session import kept_bytes
-from relay.records import LastValue
+from relay.core.sessions.session import kept_bytes
+from relay.interfaces.records import LastValue
+from relay.util.log_throttle import LogThrottle
 from relay.wire import kinds
 from relay.wire.binary import decode_frame, encode_frame
+from relay.wire.internode import DeliveryTally, Done
 from relay.wire.message import Message
 from relay.wire.name_table import NameTable
-from relay.wire.remote import Done, Tally
 
 if TYPE_CHECKING:
     from relay.config import ChannelRule
-    from relay.core.frame_order import Behind
+    from relay.core.frame_order import FrameSequencer
     from relay.core.hub import Hub
-    from relay.core.session import Session
+    from relay.core.sessions.session import Session
     from relay.interfaces import ILastValues
 
 log = Logger()
@@ -53,7 +53,7 @@ TTL_MS_MAX: Final = 100 * 366 * 24 * 3600 * 1000
 """Who lives longer than a century has no end; the sum with the time stays a number of 63 bits."""
 
 
-class Value:
+class LastValueEntry:
     """One channel's. ``event`` is None when it was taken away; ``number``: of the change that it is from."""
 
     __slots__ = ("at_ms", "event", "expires_ms", "name", "number", "realm", "size")
@@ -68,19 +68,19 @@ class Value:
         self.size = 0
 
 
-class LastValues:
+class LastValueCache:
     """One per node. ``store``: their copy on the disk; None: they are lost with the process."""
 
-    def __init__(self, hub: Hub, behind: Behind) -> None:
+    def __init__(self, hub: Hub, behind: FrameSequencer) -> None:
         self._hub = hub
         self._behind = behind
-        self._realms: dict[str, NameTable[Value]] = {}
-        self._ends: list[tuple[int, int, Value]] = []
+        self._realms: dict[str, NameTable[LastValueEntry]] = {}
+        self._ends: list[tuple[int, int, LastValueEntry]] = []
         """A heap: when a value expires, and of which change it was."""
         self._unwritten: dict[tuple[str, str], LastValue] = {}
         self._waiting: list[Callable[[errors.RelayError | None], None]] = []
         self._due = False
-        self._seldom = Seldom(hub.clock, 60.0)
+        self._seldom = LogThrottle(hub.clock, 60.0)
         self.store: ILastValues | None = None
         self._shared_bytes_max = 0
         self.changes = 0
@@ -177,7 +177,7 @@ class LastValues:
         if table is None:
             table = self._realms[realm] = NameTable()
         if value is None:
-            value = Value(realm, name)
+            value = LastValueEntry(realm, name)
             table.put(name, value)
             self.count += 1
         self.changes += 1
@@ -192,7 +192,7 @@ class LastValues:
             heappush(self._ends, (expires_ms, value.number, value))
         return ""
 
-    def _refuses(self, value: Value | None, size: int) -> str:
+    def _refuses(self, value: LastValueEntry | None, size: int) -> str:
         limits = self._hub.config.last_values
         if value is None and self.count >= limits.values_max:
             return f"{self.count} channels have a last value, their limit (last_values.values_max)"
@@ -258,7 +258,7 @@ class LastValues:
 
     def when_stored(self, session: Session, message: Message, answer: Done) -> Done:
         """``answer``, for who waits until the value just published is on the disk, too."""
-        heard: list[Tally] = []
+        heard: list[DeliveryTally] = []
         stored: list[errors.RelayError | None] = []
 
         def go_on() -> None:
@@ -276,7 +276,7 @@ class LastValues:
             go_on()
             self._behind.end(session)
 
-        def tally(found: Tally) -> None:
+        def tally(found: DeliveryTally) -> None:
             heard.append(found)
             go_on()
 
@@ -288,12 +288,12 @@ class LastValues:
 
     # --- look-ups -------------------------------------------------------------------------------------------------
 
-    def find(self, realm: str, pattern: str) -> list[Value]:
+    def find(self, realm: str, pattern: str) -> list[LastValueEntry]:
         """Those of a channel or pattern, in no order. They go on changing: see ``event_of``."""
         table = self._realms.get(realm)
         return [] if table is None else table.find(pattern)
 
-    def get(self, realm: str, name: str) -> Value | None:
+    def get(self, realm: str, name: str) -> LastValueEntry | None:
         """That of one channel."""
         table = self._realms.get(realm)
         return None if table is None else table.get(name)
@@ -309,7 +309,7 @@ class LastValues:
                         event.get(kinds.OFFSET, 0), event.get(kinds.EPOCH, ""),
                     )  # fmt: skip
 
-    def event_of(self, value: Value, now_ms: int, asked_by: str = "") -> Message | None:
+    def event_of(self, value: LastValueEntry, now_ms: int, asked_by: str = "") -> Message | None:
         """What a receiver gets of ``value`` now; None when there is nothing any more."""
         event = value.event
         if event is None or 0 < value.expires_ms <= now_ms:

@@ -15,7 +15,7 @@ from relay.wire.names import check_pattern
 if TYPE_CHECKING:
     from relay.core.channels.channels import Channels
     from relay.core.hub import Hub
-    from relay.core.session import Session
+    from relay.core.sessions.session import Session
 
 
 class Memberships:

@@ -22,18 +22,18 @@ from typing import TYPE_CHECKING
 
 from relay import errors
 from relay.config import ChannelRule
-from relay.core.channels.grace import Absence, Absences
-from relay.core.occurrences import Occurrence
-from relay.core.users import Users
+from relay.core.channels.presence_grace import AbsentMember, PresenceGrace
+from relay.core.channels.user_presence import UserPresenceTracker
+from relay.core.lifecycle_events import LifecycleEvent
 from relay.wire import kinds
 from relay.wire.handshake import Member, Members, PresenceOptions, read, write
+from relay.wire.internode import MEMBERS, WATCHERS, PresenceQuery, Target
 from relay.wire.message import Message, Sender
-from relay.wire.remote import MEMBERS, WATCHERS, Question, Target
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.realm import Channel, Realm, Subscription
-    from relay.core.session import Session
+    from relay.core.sessions.session import Session
     from relay.interfaces import IPresence
 
 Others = Callable[[], Sequence[Members]]
@@ -47,8 +47,8 @@ class Presence:
 
     def __init__(self, hub: Hub, seen: IPresence | None = None) -> None:
         self._hub = hub
-        self.absences = Absences(hub.wheel, self._gone)
-        self.users = Users(hub, seen)
+        self.absences = PresenceGrace(hub.wheel, self._gone)
+        self.users = UserPresenceTracker(hub, seen)
 
     # --- asked ----------------------------------------------------------------------------------------------------
 
@@ -79,7 +79,7 @@ class Presence:
         ``watch``: for who is told of the changes."""
         elsewhere = self._hub.elsewhere
         limit = self._hub.config.limits.presence_list_max if listed else 0
-        question = Question(MEMBERS, realm.name, name, limit, watch)
+        question = PresenceQuery(MEMBERS, realm.name, name, limit, watch)
         if elsewhere is None or not elsewhere.ask(question, done):
             done(tuple, 0)
 
@@ -222,7 +222,7 @@ class Presence:
     def _rule(self, name: str) -> ChannelRule:
         return SILENT if name.startswith("$") else self._hub.rule(name)
 
-    def _gone(self, absence: Absence) -> None:
+    def _gone(self, absence: AbsentMember) -> None:
         """The grace is over."""
         self.tell_left(absence.channel, absence.session, absence.member, absence.sender)
 
@@ -250,7 +250,7 @@ class Presence:
             hub.elsewhere.tell(session.realm.name, Target(WATCHERS), told, None, None)
         if hub.on_occurrence is not None:
             hub.on_occurrence(
-                Occurrence(
+                LifecycleEvent(
                     kinds.KINDS[kind], session.realm.name, int(hub.wall() * 1000), name, member.user, member.session,
                     member.device, member.id, member.role, member.info, member.since,
                 )
@@ -278,7 +278,7 @@ class Presence:
             if watchers:
                 hub.deliver(Message(kind, name, fields={kinds.ACCEPTED_AT: at_ms}), watchers)
         if hub.on_occurrence is not None and (hub.elsewhere is None or hub.elsewhere.reports):
-            hub.on_occurrence(Occurrence(kinds.KINDS[kind], realm_name, at_ms, name))
+            hub.on_occurrence(LifecycleEvent(kinds.KINDS[kind], realm_name, at_ms, name))
 
 
 def unsure_of(nodes: int, reply: Message) -> Message:

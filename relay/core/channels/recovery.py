@@ -28,10 +28,10 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from relay import errors
+from relay.core.channels.event_filters import has_tags, is_from, reconsider
 from relay.core.channels.histories import event_of, is_own
-from relay.core.channels.selection import has_tags, is_from, reconsider
-from relay.core.session import kept_bytes
-from relay.records import Page, Range
+from relay.core.sessions.session import kept_bytes
+from relay.interfaces.records import HistoryQuery, HistoryResult
 from relay.wire import kinds
 from relay.wire.handshake import Subscribed, write
 from relay.wire.message import Message
@@ -39,10 +39,10 @@ from relay.wire.message import Message
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from relay.core.channels.histories import Histories, Plan
+    from relay.core.channels.histories import HistoryManager, HistoryPolicy
     from relay.core.hub import Hub
     from relay.core.realm import Subscription
-    from relay.core.session import Session
+    from relay.core.sessions.session import Session
     from relay.interfaces import IHistory
 
 PEER_WAIT_S_MIN: Final = 0.002
@@ -53,7 +53,7 @@ FIRST_BYTES: Final = 65_536
 """So much may wait for a peer when its first page is read."""
 
 
-class Turns:
+class RecoveryLimiter:
     """At most ``history.recoveries_max`` readers at once; the others wait in order, and who has not taken yet what was
     read for it waits apart. So it is little that is sent ahead, and it does not count against a slow peer."""
 
@@ -104,10 +104,10 @@ class Recovery:
 
     def __init__(
         self,
-        histories: Histories,
-        turns: Turns,
+        histories: HistoryManager,
+        turns: RecoveryLimiter,
         part: Callable[[Session, str], object],
-        plan: Plan,
+        plan: HistoryPolicy,
         session: Session,
         subscription: Subscription,
         seq: int,
@@ -175,18 +175,18 @@ class Recovery:
 
     # --- reading --------------------------------------------------------------------------------------------------
 
-    def _range(self, after: int = 0, since_ms: int = 0, limit: int | None = None) -> Range:
+    def _range(self, after: int = 0, since_ms: int = 0, limit: int | None = None) -> HistoryQuery:
         limits = self._hub.config.history
         most = limits.page_messages_max if limit is None else limit
-        return Range(self._session.realm.name, self._name, after, 0, since_ms, most, limits.page_bytes_max)
+        return HistoryQuery(self._session.realm.name, self._name, after, 0, since_ms, most, limits.page_bytes_max)
 
-    def _read(self, wanted: Range, then: Callable[[Page], None]) -> None:
+    def _read(self, wanted: HistoryQuery, then: Callable[[HistoryResult], None]) -> None:
         if self._cancelled or self._session.ended:
             self._turns.give()
             return
         self._keep_from_now([])
 
-        def done(page: Page) -> None:
+        def done(page: HistoryResult) -> None:
             if self._cancelled or self._session.ended:
                 self._turns.give()
             elif page.error is not None:
@@ -205,7 +205,7 @@ class Recovery:
         else:
             self._read(self._range(limit=0), self._ends)
 
-    def _since(self, page: Page) -> None:
+    def _since(self, page: HistoryResult) -> None:
         since = self._subscription.options.since
         assert since is not None
         beginning = self._histories.beginning(self._plan, page)
@@ -222,7 +222,7 @@ class Recovery:
         else:
             self._reply(False, page.last, page)
 
-    def _since_time(self, page: Page) -> None:
+    def _since_time(self, page: HistoryResult) -> None:
         found = page.publications
         first = found[0].offset if found else page.last + 1
         # Whether something younger was trimmed can be told only when something older is still there.
@@ -232,7 +232,7 @@ class Recovery:
         else:
             self._reply(False, page.last, page)
 
-    def _ends(self, page: Page) -> None:
+    def _ends(self, page: HistoryResult) -> None:
         options = self._subscription.options
         if not options.last:
             self._reply(None, page.last, page)
@@ -242,7 +242,7 @@ class Recovery:
 
     # --- answering and sending ------------------------------------------------------------------------------------
 
-    def _reply(self, recovered: bool | None, position: int, page: Page) -> None:
+    def _reply(self, recovered: bool | None, position: int, page: HistoryResult) -> None:
         """The answer, the retained value, and what the first read has of what follows."""
         self._position = position
         self._epoch = page.epoch
@@ -274,7 +274,7 @@ class Recovery:
             self._turns.give()
             self._turns.take_for(self._session, self._next)
 
-    def _page(self, page: Page) -> None:
+    def _page(self, page: HistoryResult) -> None:
         if page.epoch != self._epoch and (self._epoch or self._position):
             self._fail(errors.Unavailable("the history was lost while it was read"))
             return

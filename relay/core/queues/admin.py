@@ -24,7 +24,7 @@ import msgspec
 
 from relay import errors
 from relay.core.queues.queue import Queue
-from relay.records import REMOVED, REVIVED, Item, Settle, is_end
+from relay.interfaces.records import REMOVED, REVIVED, QueueItem, QueueSettlement, is_end
 from relay.wire import kinds
 from relay.wire.binary import decode_frame
 from relay.wire.handshake import read, write
@@ -32,8 +32,8 @@ from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
-    from relay.core.queues.registry import QueueDesk
-    from relay.core.session import Session
+    from relay.core.queues.registry import QueueRegistry
+    from relay.core.sessions.session import Session
 
 PEEK_DEFAULT: Final = 20
 NUMBER_MAX: Final = (1 << 63) - 1
@@ -55,7 +55,7 @@ class QueueCommand(msgspec.Struct, frozen=True):
 class QueueAdmin:
     """The router's part for looking after queues."""
 
-    def __init__(self, hub: Hub, desk: QueueDesk) -> None:
+    def __init__(self, hub: Hub, desk: QueueRegistry) -> None:
         self._hub = hub
         self._desk = desk
         self._ops: dict[str, Callable[[Session, Message, str, QueueCommand], None]] = {
@@ -108,7 +108,7 @@ class QueueAdmin:
         if queue is not None:
             limit = queue.chunk(limits.peek_bytes_max, limit)
 
-        def loaded(items: Sequence[Item] | errors.RelayError) -> None:
+        def loaded(items: Sequence[QueueItem] | errors.RelayError) -> None:
             if isinstance(items, errors.RelayError):
                 self._hub.refuse(session, message, items)
                 return
@@ -180,7 +180,7 @@ class QueueAdmin:
 class _Dead:
     """Changes dead messages, a chunk at a time. ``changed``: how many there were."""
 
-    def __init__(self, desk: QueueDesk, queue: Queue, action: int) -> None:
+    def __init__(self, desk: QueueRegistry, queue: Queue, action: int) -> None:
         self._desk = desk
         self._queue = queue
         self._action = action
@@ -190,7 +190,7 @@ class _Dead:
         """Those with these numbers; numbers that no dead message has are left out."""
         queue, revive = self._queue, self._action == REVIVED
 
-        def settled(batch: Sequence[Settle]) -> None:
+        def settled(batch: Sequence[QueueSettlement]) -> None:
             failed = None
             for each in batch:
                 if each.error is None:
@@ -204,13 +204,15 @@ class _Dead:
             finished(failed)
 
         unique = dict.fromkeys(offsets)
-        self._desk.store.settle([Settle(queue.realm, queue.name, number, self._action) for number in unique], settled)
+        self._desk.store.settle(
+            [QueueSettlement(queue.realm, queue.name, number, self._action) for number in unique], settled
+        )
 
     def change_all(self, finished: Callable[[errors.RelayError | None], None]) -> None:
         """All that are dead now."""
         queue = self._queue
 
-        def loaded(items: Sequence[Item] | errors.RelayError) -> None:
+        def loaded(items: Sequence[QueueItem] | errors.RelayError) -> None:
             if isinstance(items, errors.RelayError):
                 finished(items)
             elif not items:
@@ -232,7 +234,7 @@ class _Dead:
         step()
 
 
-def _described(item: Item) -> dict[str, Any]:  # Any: JSON
+def _described(item: QueueItem) -> dict[str, Any]:  # Any: JSON
     """A stored message for people and programs; the body as text, JSON or base64."""
     found: dict[str, Any] = {
         "offset": item.number, "accepted_at": item.at_ms, "priority": item.priority, "deliveries": item.deliveries,

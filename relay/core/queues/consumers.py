@@ -19,8 +19,8 @@ from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.core.queues.queue import Queue
-    from relay.core.queues.window import Entry
-    from relay.core.session import Session
+    from relay.core.queues.window import WindowEntry
+    from relay.core.sessions.session import Session
 
 
 class Consumer:
@@ -33,7 +33,7 @@ class Consumer:
         self.queue = queue
         self.credits = credits
         self.lease_s = lease_s
-        self.held: dict[int, Entry | None] = {}
+        self.held: dict[int, WindowEntry | None] = {}
         self.held_bytes = 0
         self.claimed: set[int] | None = None
         """Messages whose acknowledgement counts, whoever has them now: see ``claims``."""
@@ -53,12 +53,12 @@ class Consumer:
             and self.here()
         )
 
-    def hold(self, entry: Entry) -> None:
+    def hold(self, entry: WindowEntry) -> None:
         """A message is delivered to it."""
         self.held[entry.number] = entry
         self.held_bytes += entry.size
 
-    def lose(self, entry: Entry) -> None:
+    def lose(self, entry: WindowEntry) -> None:
         """A message is not its own any more, though it has not said anything; does nothing when it has."""
         if self.held.get(entry.number) is entry:
             self.held[entry.number] = None
@@ -81,7 +81,7 @@ class Consumer:
         """Whether it can be reached."""
         return True
 
-    def deliver(self, entry: Entry) -> None:
+    def deliver(self, entry: WindowEntry) -> None:
         """Hand a message over. Raises ``RelayError`` when it cannot ever be delivered to this one."""
         raise NotImplementedError
 
@@ -102,7 +102,7 @@ class SessionConsumer(Consumer):
         """A session that waits to be resumed gets nothing new."""
         return self.session.peer is not None
 
-    def deliver(self, entry: Entry) -> None:
+    def deliver(self, entry: WindowEntry) -> None:
         """As a push, with what it needs to acknowledge it."""
         stored = decode_frame(entry.frame)
         fields = stored.fields
@@ -141,7 +141,7 @@ class LocalConsumer(Consumer):
         super().__init__(queue, credits, lease_s)
         self._take = take
 
-    def deliver(self, entry: Entry) -> None:
+    def deliver(self, entry: WindowEntry) -> None:
         """Call ``take``."""
         self._take(Delivery(entry.number, decode_frame(entry.frame), entry.deliveries, entry.at_ms))
 

@@ -10,7 +10,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay import errors
-from relay.core.log_limit import Seldom
+from relay.util.log_throttle import LogThrottle
 from relay.wire import kinds
 from relay.wire.binary import decode_frame
 from relay.wire.message import Message
@@ -18,7 +18,7 @@ from relay.wire.message import Message
 if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.queues.queue import Queue
-    from relay.core.queues.window import Entry
+    from relay.core.queues.window import WindowEntry
 
 log = Logger(namespace="relay.core.queue_letters")
 
@@ -30,10 +30,10 @@ class DeadLetters:
 
     def __init__(self, hub: Hub, publish: Publish) -> None:
         self._hub = hub
-        self._seldom = Seldom(hub.clock)
+        self._seldom = LogThrottle(hub.clock)
         self.publish = publish
 
-    def tell(self, queue: Queue, entry: Entry, reason: str) -> None:
+    def tell(self, queue: Queue, entry: WindowEntry, reason: str) -> None:
         """A message is dead: tell the rule's channel."""
         self._hub.metrics.queue_dead += 1
         queue.counts.dead += 1
@@ -62,7 +62,7 @@ class DeadLetters:
                      queue=queue.name, error=str(error), others=others)  # fmt: skip
 
 
-def dead_letter(channel: str, queue: str, entry: Entry, reason: str, own: bool = True) -> Message:
+def dead_letter(channel: str, queue: str, entry: WindowEntry, reason: str, own: bool = True) -> Message:
     """What is published of a dead message: its body, and in the metadata where it was and why it died, beside its
     ``own``."""
     try:

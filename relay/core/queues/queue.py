@@ -19,16 +19,16 @@ from typing import TYPE_CHECKING
 from twisted.logger import Logger
 
 from relay import errors
-from relay.core.coroutines import MISTAKES
-from relay.core.queues.window import LEASED, OVERHEAD_BYTES, READY, RETRYING, STATES, Entry, Window
-from relay.records import ACKED
+from relay.core.queues.window import LEASED, OVERHEAD_BYTES, READY, RETRYING, STATES, QueueWindow, WindowEntry
+from relay.interfaces.records import ACKED
+from relay.util.coroutines import MISTAKES
 
 if TYPE_CHECKING:
     from relay.config.queues import QueueRule
     from relay.core.queues.consumers import Consumer
-    from relay.core.queues.registry import QueueDesk
-    from relay.core.wheel import Call
-    from relay.records import Put
+    from relay.core.queues.registry import QueueRegistry
+    from relay.interfaces.records import QueuePut
+    from relay.util.timer_wheel import TimerCall
 
 log = Logger(namespace="relay.core.queue")
 
@@ -41,7 +41,7 @@ class Queue:
         "paused", "putting", "putting_bytes", "reading", "realm", "rule", "settling", "waiting", "waits", "window",
     )  # fmt: skip
 
-    def __init__(self, desk: QueueDesk, realm: str, name: str, rule: QueueRule) -> None:
+    def __init__(self, desk: QueueRegistry, realm: str, name: str, rule: QueueRule) -> None:
         self.desk = desk
         self.realm = realm
         self.name = name
@@ -60,10 +60,10 @@ class Queue:
         self.putting_bytes = 0
         self.settling = 0
         self.consumers: dict[Consumer, None] | None = None
-        self.window: Window | None = None
+        self.window: QueueWindow | None = None
         self.reading = False
         """The store was asked for more."""
-        self.alarm: Call | None = None
+        self.alarm: TimerCall | None = None
         """For what was passed over in the store, at ``alarm_due``."""
         self.alarm_due = 0
         self._ring: deque[Consumer] | None = None
@@ -86,7 +86,7 @@ class Queue:
         if self.bytes + self.putting_bytes + size > rule.bytes_max:
             raise errors.Full(f"the queue holds {self.bytes} bytes, its limit (bytes_max in its rule)")
 
-    def stored(self, put: Put) -> None:
+    def stored(self, put: QueuePut) -> None:
         """A message is in the store."""
         size = len(put.frame) + OVERHEAD_BYTES
         self.waiting += 1
@@ -100,7 +100,7 @@ class Queue:
         if (window.caught_up or urgent) and window.takes(urgent) and not (window.entries and self.desk.crowded(self)):
             if window.caught_up:
                 window.cursor = put.number
-            entry = Entry(
+            entry = WindowEntry(
                 self, put.number, put.at_ms, put.due_ms, put.expires_ms, put.priority, 0, put.ordering_key, put.frame
             )
             self.desk.reading.offer(window, entry, now_ms)
@@ -127,7 +127,7 @@ class Queue:
             self._ring = deque()
         self.consumers[consumer] = None
         if self.window is None:
-            self.window = Window(self.rule.window, self.rule.window_bytes, self.desk.memory)
+            self.window = QueueWindow(self.rule.window, self.rule.window_bytes, self.desk.memory)
         if not consumer.ringed and consumer.wants():
             assert self._ring is not None
             consumer.ringed = True
@@ -201,7 +201,7 @@ class Queue:
                 consumer.ringed = True
                 ring.append(consumer)
 
-    def _deliver(self, consumer: Consumer, entry: Entry) -> None:
+    def _deliver(self, consumer: Consumer, entry: WindowEntry) -> None:
         entry.deliveries += 1
         entry.consumer = consumer
         consumer.hold(entry)
@@ -248,7 +248,7 @@ class Queue:
                     entry.consumer.lose(entry)
             self.drop_alarm()
             window.memory.bytes -= window.total
-            fresh = self.window = Window(self.rule.window, self.rule.window_bytes, self.desk.memory)
+            fresh = self.window = QueueWindow(self.rule.window, self.rule.window_bytes, self.desk.memory)
             fresh.caught_up = True
         self.bytes = self.bytes * self.dead // max(1, self.dead + self.waiting)
         self.waiting = 0

@@ -17,22 +17,22 @@ from typing import TYPE_CHECKING, Final
 from twisted.logger import Logger
 
 from relay import errors
-from relay.core.frame_order import QUEUE, Behind
+from relay.core.frame_order import QUEUE, FrameSequencer
 from relay.core.queues.admin import QueueAdmin
 from relay.core.queues.consumers import Delivery, LocalConsumer
-from relay.core.queues.puts import QueuePuts, inbox_of
-from relay.core.queues.registry import QueueDesk
-from relay.core.queues.schedules import Schedules
+from relay.core.queues.enqueue import EnqueueHandler, inbox_of
+from relay.core.queues.registry import QueueRegistry
+from relay.core.queues.schedules import Scheduler
 from relay.core.queues.sessions import QueueSessions
-from relay.records import Put, QueueState
+from relay.interfaces.records import QueuePut, QueueState
 from relay.wire import kinds
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
-    from relay.core.queues.clients import QueueClients
+    from relay.core.queues.cluster.proxy import QueueProxy
     from relay.core.queues.dead_letters import Publish
-    from relay.core.session import Session
+    from relay.core.sessions.session import Session
     from relay.interfaces import IQueueStore
 
 log = Logger(namespace="relay.core.queues")
@@ -45,20 +45,20 @@ class Queues:
     """One per node; ``open`` gives it its store. ``publish`` is for dead letters; ``behind`` hears what is on its
     way to the store."""
 
-    def __init__(self, hub: Hub, publish: Publish, behind: Behind) -> None:
+    def __init__(self, hub: Hub, publish: Publish, behind: FrameSequencer) -> None:
         self._hub = hub
-        self.desk = QueueDesk(hub, publish)
-        self.puts = QueuePuts(hub, self.desk, behind)
+        self.desk = QueueRegistry(hub, publish)
+        self.puts = EnqueueHandler(hub, self.desk, behind)
         self.admin = QueueAdmin(hub, self.desk)
         hosted = self.hosted = QueueSessions(hub, self.desk)
         """Who consumes the queues that this node leads: all of them, where there are no others."""
-        self.sessions: QueueSessions | QueueClients = hosted
+        self.sessions: QueueSessions | QueueProxy = hosted
         """What becomes of sessions is told to this one."""
-        self.schedules = Schedules(hub, self.put)
+        self.schedules = Scheduler(hub, self.put)
         self._early: deque[tuple[Session, Message]] | None = None
         self._early_bytes = 0
         self._behind = behind
-        self.clients: QueueClients | None = None
+        self.clients: QueueProxy | None = None
         """In a cluster, where other nodes may lead the queues."""
         self.table: dict[int, Callable[[Session, Message], None]] = {
             kinds.CONSUME: hosted.consume,
@@ -72,7 +72,7 @@ class Queues:
 
     # --- life -----------------------------------------------------------------------------------------------------
 
-    def join(self, clients: QueueClients) -> None:
+    def join(self, clients: QueueProxy) -> None:
         """There are other nodes, which may lead queues; before the first session begins."""
         self.clients = self.sessions = clients
 
@@ -155,19 +155,19 @@ class Queues:
         return self.opened and (self.clients is None or self.clients.leads(realm, name))
 
     def put(
-        self, realm: str, name: str, message: Message, done: Callable[[Put], None] | None = None, key: str = "",
+        self, realm: str, name: str, message: Message, done: Callable[[QueuePut], None] | None = None, key: str = "",
         key_s: float = 0.0,
     ) -> None:  # fmt: skip
         """Put ``message`` into the queue ``name``, for instance one of a part of this node, whose name begins with
         ``$``. ``key``: for idempotency, remembered for ``key_s`` where that is longer than the queue's rule says.
-        ``done(put)`` hears of ``number`` or ``error``. Raises as ``QueuePuts.store``."""
+        ``done(put)`` hears of ``number`` or ``error``. Raises as ``EnqueueHandler.store``."""
         if self.clients is not None:
             self.clients.put(realm, name, message, done or (lambda put: None), key, key_s)
         else:
             self.puts.store(realm, name, message, message.sender, key, done or (lambda put: None), key_s)
 
     def put_for(
-        self, realm: str, user: str, message: Message, done: Callable[[Put], None] | None = None, key: str = ""
+        self, realm: str, user: str, message: Message, done: Callable[[QueuePut], None] | None = None, key: str = ""
     ) -> None:
         """Put ``message`` into a user's inbox; as ``put``."""
         self.put(realm, inbox_of(user), message, done, key)

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Final
 
 from relay import errors
 from relay.core.queues.window import OVERHEAD_BYTES
-from relay.records import is_end
+from relay.interfaces.records import is_end
 
 if TYPE_CHECKING:
     from relay.core.queues.queue import Queue
     from relay.interfaces import IQueueStore
-    from relay.records import Item
+    from relay.interfaces.records import QueueItem
 
 PERIOD_S: Final = 10.0
 CHUNK: Final = 1000
@@ -45,7 +45,7 @@ class Recount:
         self._limit = self._queue.chunk(CHUNK_BYTES, CHUNK)
         self._store.load(self._queue.realm, self._queue.name, self._after, self._limit, False, self._loaded)
 
-    def _loaded(self, items: Sequence[Item] | errors.RelayError) -> None:
+    def _loaded(self, items: Sequence[QueueItem] | errors.RelayError) -> None:
         if isinstance(items, errors.RelayError):
             self._done()
             return

@@ -16,21 +16,21 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.config.queues import QueueRule
-from relay.core.log_limit import Seldom
-from relay.core.queues.counts import QueueCounts
 from relay.core.queues.dead_letters import DeadLetters, Publish
-from relay.core.queues.outcomes import Outcomes
+from relay.core.queues.loader import QueueLoader
+from relay.core.queues.metrics import QueueCounts
 from relay.core.queues.queue import Queue
-from relay.core.queues.reading import Reading
 from relay.core.queues.recount import PERIOD_S, Recount
-from relay.core.queues.window import OVERHEAD_BYTES, Memory
-from relay.records import RETRY, Put, QueueState, Settle
+from relay.core.queues.settlement import SettlementHandler
+from relay.core.queues.window import OVERHEAD_BYTES, MemoryUsage
+from relay.interfaces.records import RETRY, QueuePut, QueueSettlement, QueueState
+from relay.util.log_throttle import LogThrottle
 from relay.wire import names
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
-    from relay.core.wheel import Call
     from relay.interfaces import IQueueStore
+    from relay.util.timer_wheel import TimerCall
 
 log = Logger(namespace="relay.core.queue_store")
 
@@ -48,10 +48,10 @@ SETTLE_AGAIN_S: Final = 1.0
 LOOK_S: Final = 0.1
 """How often queues that wait for memory look whether there is some."""
 
-Stored = Callable[[Put], None]
+Stored = Callable[[QueuePut], None]
 
 
-class QueueDesk:
+class QueueRegistry:
     """One per node. ``queues`` by realm and name; ``store`` is None until ``open``. ``publish`` is for dead letters."""
 
     def __init__(self, hub: Hub, publish: Publish) -> None:
@@ -61,22 +61,22 @@ class QueueDesk:
         self.counts = QueueCounts(hub)
         self.queues: dict[tuple[str, str], Queue] = {}
         self.letters = DeadLetters(hub, publish)
-        self.reading = Reading(self)
-        self.outcomes = Outcomes(self)
+        self.reading = QueueLoader(self)
+        self.outcomes = SettlementHandler(self)
         self._store: IQueueStore | None = None
-        self._puts: list[Put] = []
-        self._settles: list[Settle] = []
+        self._puts: list[QueuePut] = []
+        self._settles: list[QueueSettlement] = []
         self._scheduled = False
         self.putting = 0
         self.putting_bytes = 0
         self.settling = 0
         self._stalled: dict[Queue, None] = {}
-        self.memory = Memory()
+        self.memory = MemoryUsage()
         hub.clock_watch.tell.append(partial(_clock_set, self))
         self._crowd: dict[Queue, None] = {}
-        self._looking: Call | None = None
+        self._looking: TimerCall | None = None
         self._recounts: dict[Queue, Recount] = {}
-        self._seldom = Seldom(hub.clock)
+        self._seldom = LogThrottle(hub.clock)
 
     @property
     def store(self) -> IQueueStore:
@@ -134,7 +134,7 @@ class QueueDesk:
 
     # --- to the store ---------------------------------------------------------------------------------------------
 
-    def put(self, queue: Queue, put: Put, done: Stored) -> None:
+    def put(self, queue: Queue, put: QueuePut, done: Stored) -> None:
         """Store a message at the end of this turn. Raises ``Full``."""
         size = len(put.frame) + OVERHEAD_BYTES
         limits = self._hub.config.queue_limits
@@ -168,7 +168,7 @@ class QueueDesk:
         self._recounts[queue] = recount
         recount.step()
 
-    def settle(self, settle: Settle) -> None:
+    def settle(self, settle: QueueSettlement) -> None:
         """Tell the store at the end of this turn. The context is the entry, and who hears of it."""
         self.settling += 1
         self._settles.append(settle)
@@ -213,7 +213,7 @@ class QueueDesk:
             self._settles = []
             self.store.settle(settles, self._settled)
 
-    def _put_done(self, batch: Sequence[Put]) -> None:
+    def _put_done(self, batch: Sequence[QueuePut]) -> None:
         metrics = self.metrics
         for put in batch:
             queue, done = put.context
@@ -232,7 +232,7 @@ class QueueDesk:
                 queue.run()
             done(put)
 
-    def _settled(self, batch: Sequence[Settle]) -> None:
+    def _settled(self, batch: Sequence[QueueSettlement]) -> None:
         self.settling -= len(batch)
         for settle in batch:
             entry, done = settle.context
@@ -257,7 +257,7 @@ class QueueDesk:
                 queue.run()
 
 
-def take_over(desk: QueueDesk, states: Sequence[QueueState]) -> list[Queue]:
+def take_over(desk: QueueRegistry, states: Sequence[QueueState]) -> list[Queue]:
     """Queues are ``desk``'s from now on, as the store has them."""
     taken = []
     for state in states:
@@ -283,19 +283,19 @@ def rule_of(rules: Sequence[QueueRule], name: str) -> QueueRule:
     return next((each for each in rules if names.matches(each.pattern, wanted)), NO_RULE)
 
 
-def _clock_set(desk: QueueDesk, by_s: float) -> None:
+def _clock_set(desk: QueueRegistry, by_s: float) -> None:
     for queue in list(desk.queues.values()):
         desk.reading.clock_set(queue, int(by_s * 1000))
 
 
-def _settle_again(desk: QueueDesk, settle: Settle) -> None:
+def _settle_again(desk: QueueRegistry, settle: QueueSettlement) -> None:
     """The store had no room for it before."""
     desk.settling -= 1
     settle.error = None
     desk.settle(settle)
 
 
-def _report(seldom: Seldom, queue: Queue, error: errors.RelayError) -> None:
+def _report(seldom: LogThrottle, queue: Queue, error: errors.RelayError) -> None:
     """A settlement that the store could not take."""
     others = seldom.due("settle")
     if others is not None:

@@ -22,14 +22,14 @@ from twisted.logger import Logger
 
 from relay.config.schedules import Schedule
 from relay.errors import ConfigError, Conflict, RelayError
-from relay.records import Put
+from relay.interfaces.records import QueuePut
 from relay.wire import kinds
 from relay.wire.bodies import body_of
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
-    from relay.core.wheel import Call
+    from relay.util.timer_wheel import TimerCall
 
 LATE_S: Final = 60.0
 """So late a time is done all the same, whatever ``missed_s`` says: the node was busy, or the machine suspended."""
@@ -48,15 +48,15 @@ MACROS: Final = {
 log = Logger()
 
 
-class Putter(Protocol):
+class Enqueuer(Protocol):
     """As ``Queues.put``."""
 
     def __call__(
-        self, realm: str, name: str, message: Message, done: Callable[[Put], None], key: str, key_s: float
+        self, realm: str, name: str, message: Message, done: Callable[[QueuePut], None], key: str, key_s: float
     ) -> None: ...
 
 
-class Times:
+class CronTimes:
     """The times of a cron expression in a time zone, as Unix seconds. Raises ``ConfigError``."""
 
     def __init__(self, cron: str, zone: str) -> None:
@@ -92,16 +92,16 @@ class Times:
         return found.timestamp() if found is not None else None
 
 
-class Recurring:
+class RecurringJob:
     """One schedule. ``done_s``: what was due until then is not its business."""
 
-    def __init__(self, config: Schedule, hub: Hub, put: Putter, done_s: float) -> None:
+    def __init__(self, config: Schedule, hub: Hub, put: Enqueuer, done_s: float) -> None:
         self.config = config
-        self._times = Times(config.cron, config.timezone)
+        self._times = CronTimes(config.cron, config.timezone)
         self._hub = hub
         self._put = put
         self._done_s = done_s
-        self._timer: Call | None = None
+        self._timer: TimerCall | None = None
         self._stopped = False
         body, codec = body_of("" if config.value is None else config.value)
         self._message = Message(kinds.PUSH, config.queue, body, codec)
@@ -139,7 +139,7 @@ class Recurring:
     def _run(self, at_s: float) -> None:
         config = self.config
 
-        def done(put: Put) -> None:
+        def done(put: QueuePut) -> None:
             # A conflict: it was done before a restart, with another value.
             if put.error is not None and not isinstance(put.error, Conflict):
                 self._failed(at_s, put.error)
@@ -161,13 +161,13 @@ class Recurring:
             self._wait(AGAIN_S)
 
 
-class Schedules:
+class Scheduler:
     """All of a node's."""
 
-    def __init__(self, hub: Hub, put: Putter) -> None:
+    def __init__(self, hub: Hub, put: Enqueuer) -> None:
         self._hub = hub
         self._put = put
-        self._running: dict[str, Recurring] = {}
+        self._running: dict[str, RecurringJob] = {}
         self._started = False
         hub.clock_watch.tell.append(self._clock_set)
 
@@ -190,7 +190,7 @@ class Schedules:
             if known is None or known.config != config:
                 if known is not None:
                     known.stop()
-                known = Recurring(config, self._hub, self._put, now_s - (config.missed_s if late else 0.0))
+                known = RecurringJob(config, self._hub, self._put, now_s - (config.missed_s if late else 0.0))
             self._running[config.name] = known
         for gone in before.values():
             gone.stop()

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from relay import errors
-from relay.core.agent import Agent
-from relay.core.queues.claims import claim, read_claimed
+from relay.core.queues.cluster.claims import claim, read_claimed
 from relay.core.queues.consumers import SessionConsumer
-from relay.core.queues.puts import inbox_of
+from relay.core.queues.enqueue import inbox_of
 from relay.core.queues.registry import INBOX
+from relay.core.sessions.internal_session import InternalSession
 from relay.wire import kinds, names
 from relay.wire.handshake import read, write
 from relay.wire.message import Message
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.permissions import Action
     from relay.core.queues.queue import Queue
-    from relay.core.queues.registry import QueueDesk
-    from relay.core.session import Session
+    from relay.core.queues.registry import QueueRegistry
+    from relay.core.sessions.session import Session
 
 INBOXES: Final = inbox_of("")
 """What the stored names of inboxes begin with."""
@@ -49,7 +49,7 @@ _NONE: Final[dict[str, SessionConsumer]] = {}
 class QueueSessions:
     """One per node: the queues that each session consumes."""
 
-    def __init__(self, hub: Hub, desk: QueueDesk) -> None:
+    def __init__(self, hub: Hub, desk: QueueRegistry) -> None:
         self._hub = hub
         self._desk = desk
         self.sessions: dict[Session, dict[str, SessionConsumer]] = {}
@@ -96,7 +96,7 @@ class QueueSessions:
             return inbox_of(session.user)
         names.check_name(name)
         # Operators look after the inbox of anybody, and ask by an agent.
-        if not (action == "manage" and name.startswith(INBOXES) and isinstance(session, Agent)):
+        if not (action == "manage" and name.startswith(INBOXES) and isinstance(session, InternalSession)):
             names.refuse_own(name)
         if not session.identity.permissions.allows(action, name):
             raise errors.Denied(f"no permission `{action}` for queue {name}")

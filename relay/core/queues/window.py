@@ -25,13 +25,13 @@ import heapq
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
-from relay.core.wheel import Timed
-from relay.records import PRIORITIES
+from relay.interfaces.records import PRIORITIES
+from relay.util.timer_wheel import TimerEntry
 
 if TYPE_CHECKING:
     from relay.core.queues.consumers import Consumer
     from relay.core.queues.queue import Queue
-    from relay.records import Item
+    from relay.interfaces.records import QueueItem
 
 READY: Final = 0
 LEASED: Final = 1
@@ -46,7 +46,7 @@ OVERHEAD_BYTES: Final = 128
 """What a message counts beside its frame, as in the stores."""
 
 
-class Entry(Timed):
+class WindowEntry(TimerEntry):
     """One message in memory. ``consumer``: who has it, or had it last. Its deadline is that of the state it is in."""
 
     __slots__ = (
@@ -73,14 +73,14 @@ class Entry(Timed):
         self.consumer: Consumer | None = None
 
     @classmethod
-    def of(cls, queue: Queue, item: Item) -> Entry:
+    def of(cls, queue: Queue, item: QueueItem) -> WindowEntry:
         """As it was read from the store."""
         return cls(
             queue, item.number, item.at_ms, item.due_ms, item.expires_ms, item.priority, item.deliveries,
             item.ordering_key, item.frame,
         )  # fmt: skip
 
-    def __lt__(self, other: Entry) -> bool:
+    def __lt__(self, other: WindowEntry) -> bool:
         return self.number < other.number
 
     def expire(self) -> None:
@@ -88,17 +88,17 @@ class Entry(Timed):
         self.queue.desk.outcomes.due(self)
 
 
-class Line:
+class OrderingKeyQueue:
     """Messages of one ordering key: the ``first`` may be delivered, ``others`` (a heap) wait for it."""
 
     __slots__ = ("first", "others")
 
-    def __init__(self, first: Entry) -> None:
+    def __init__(self, first: WindowEntry) -> None:
         self.first = first
-        self.others: list[Entry] = []
+        self.others: list[WindowEntry] = []
 
 
-class Memory:
+class MemoryUsage:
     """The bytes of all messages that are in the memory of one node, shared by its windows; one that is dropped takes
     its ``total`` away."""
 
@@ -108,7 +108,7 @@ class Memory:
         self.bytes = 0
 
 
-class Window:
+class QueueWindow:
     """``size``: messages that are ready, and half as many of each kind that are not; ``bytes_max``: of the ready.
     ``total`` is the bytes of all that are here, settling ones too, as it is counted in ``memory``."""
 
@@ -117,18 +117,18 @@ class Window:
         "memory", "missed", "passed_due", "passed_from", "passed_keys", "ready", "seen", "size", "stale", "total",
     )  # fmt: skip
 
-    def __init__(self, size: int, bytes_max: int, memory: Memory) -> None:
+    def __init__(self, size: int, bytes_max: int, memory: MemoryUsage) -> None:
         self.size = size
         self.memory = memory
         self.total = 0
         self.bytes_max = bytes_max
         self.bytes = 0
-        self.entries: dict[int, Entry] = {}
-        self.ready: tuple[deque[Entry], ...] = tuple(deque() for _ in range(PRIORITIES))
+        self.entries: dict[int, WindowEntry] = {}
+        self.ready: tuple[deque[WindowEntry], ...] = tuple(deque() for _ in range(PRIORITIES))
         self.counts = [0] * STATES
-        self.delayed: dict[Entry, None] = {}
-        self.lines: dict[str, Line] = {}
-        self.gone: dict[int, Entry] = {}
+        self.delayed: dict[WindowEntry, None] = {}
+        self.lines: dict[str, OrderingKeyQueue] = {}
+        self.gone: dict[int, WindowEntry] = {}
         self.stale: set[int] = set()
         """Numbers whose settlement was reported while a read was under way, which may not have seen it."""
         self.cursor = 0
@@ -164,13 +164,13 @@ class Window:
         more = 1 + urgent
         return self.counts[READY] < self.size * more and (self.bytes < self.bytes_max * more or not self.counts[READY])
 
-    def offer(self, entry: Entry, now_ms: int) -> bool:
+    def offer(self, entry: WindowEntry, now_ms: int) -> bool:
         """A message from the store; False when it was passed over."""
         if entry.due_ms > now_ms:
             return self._offer_now(entry, RETRYING) if entry.deliveries else self._offer_delayed(entry)
         return self._offer_now(entry, READY)
 
-    def _offer_now(self, entry: Entry, state: int) -> bool:
+    def _offer_now(self, entry: WindowEntry, state: int) -> bool:
         """One that is due, or was delivered before (as found after a start; it holds back its key)."""
         key = entry.key
         if key and not self._in_line(entry):
@@ -184,7 +184,7 @@ class Window:
             self.move(entry, RETRYING)
         return True
 
-    def _offer_delayed(self, entry: Entry) -> bool:
+    def _offer_delayed(self, entry: WindowEntry) -> bool:
         if self.counts[DELAYED] * 2 >= self.size:
             latest = max(self.delayed, key=lambda each: each.due_ms)
             if latest.due_ms <= entry.due_ms:
@@ -197,7 +197,7 @@ class Window:
         self.move(entry, DELAYED)
         return True
 
-    def _in_line(self, entry: Entry) -> bool:
+    def _in_line(self, entry: WindowEntry) -> bool:
         """Put it into the line of its key; False when it was passed over."""
         key = entry.key
         passed = self.passed_keys.get(key)
@@ -205,7 +205,7 @@ class Window:
         if passed is not None and passed < entry.number:
             return False
         if line is None:
-            self.lines[key] = Line(entry)
+            self.lines[key] = OrderingKeyQueue(entry)
         elif self.counts[BLOCKED] * 2 >= self.size:
             self.passed_keys[key] = entry.number
             return False
@@ -217,7 +217,7 @@ class Window:
 
     # --- states ---------------------------------------------------------------------------------------------------
 
-    def move(self, entry: Entry, state: int) -> None:
+    def move(self, entry: WindowEntry, state: int) -> None:
         """Count it in another state."""
         counts = self.counts
         old = entry.state
@@ -239,7 +239,7 @@ class Window:
             self.delayed[entry] = None
         entry.state = state
 
-    def make_ready(self, entry: Entry, first: bool = False) -> None:
+    def make_ready(self, entry: WindowEntry, first: bool = False) -> None:
         """It may be delivered (``first``: before the others of its level); no other of its key is before it."""
         self.move(entry, READY)
         level = self.ready[entry.priority]
@@ -248,7 +248,7 @@ class Window:
         else:
             level.append(entry)
 
-    def come_due(self, entry: Entry) -> None:
+    def come_due(self, entry: WindowEntry) -> None:
         """A delayed or retrying message is due."""
         if entry.state == DELAYED:
             self.forget(entry)
@@ -256,7 +256,7 @@ class Window:
         else:
             self.make_ready(entry)
 
-    def next(self) -> Entry | None:
+    def next(self) -> WindowEntry | None:
         """The message to deliver, still counted as ready; call ``take`` or ``settle`` for it."""
         for level in self.ready:
             while level:
@@ -266,12 +266,12 @@ class Window:
                 level.popleft()  # it was settled by who had it before
         return None
 
-    def take(self, entry: Entry) -> None:
+    def take(self, entry: WindowEntry) -> None:
         """What ``next`` gave is delivered."""
         self.ready[entry.priority].popleft()
         self.move(entry, LEASED)
 
-    def settle(self, entry: Entry) -> Entry | None:
+    def settle(self, entry: WindowEntry) -> WindowEntry | None:
         """It is done with, whatever its state; the next of its key, which is ready now, or None.
 
         It stays in ``gone`` until the store has said so.
@@ -283,14 +283,14 @@ class Window:
         self.move(entry, SETTLING)
         return self._leave_line(entry) if entry.key else None
 
-    def settled(self, entry: Entry, reading: bool) -> None:
+    def settled(self, entry: WindowEntry, reading: bool) -> None:
         """The store has said so. ``reading``: a read is under way that may not have seen it."""
         if self.gone.pop(entry.number, None) is not None:
             self.move(entry, OUT)
             if reading:
                 self.stale.add(entry.number)
 
-    def forget(self, entry: Entry) -> None:
+    def forget(self, entry: WindowEntry) -> None:
         """It is not in memory any more; nothing else changes."""
         del self.entries[entry.number]
         self.move(entry, OUT)
@@ -321,7 +321,7 @@ class Window:
         if number:
             self.rescan(number)
 
-    def _leave_line(self, entry: Entry) -> Entry | None:
+    def _leave_line(self, entry: WindowEntry) -> WindowEntry | None:
         key = entry.key
         line = self.lines.get(key)
         if line is None:
@@ -347,7 +347,7 @@ class Window:
         return None
 
 
-def _pass_over(window: Window, entry: Entry) -> None:
+def _pass_over(window: QueueWindow, entry: WindowEntry) -> None:
     """A delayed message is not kept: it is read again when the first of those is due."""
     window.passed_due = min(window.passed_due or entry.due_ms, entry.due_ms)
     window.passed_from = min(window.passed_from or entry.number, entry.number)

@@ -12,19 +12,19 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay import app, errors
-from relay.core.rooms import records
-from relay.core.rooms.kinds import Kinds
-from relay.core.rooms.matching import survey
-from relay.core.rooms.nodes import Nodes
+from relay.core.rooms import messages
+from relay.core.rooms.matchmaking import survey
+from relay.core.rooms.room_types import RoomTypes
+from relay.core.rooms.transport import RoomTransport
 from relay.wire import kinds, names, rooms
+from relay.wire.internode import ROOM, Target
 from relay.wire.message import Message
-from relay.wire.remote import ROOM, Target
-from relay.wire.rooms import Input, Listed, Name, Properties, Seat, Told, Wish
+from relay.wire.rooms import Input, JoinCriteria, Name, Properties, RoomEvent, RoomListing, Seat
 
 if TYPE_CHECKING:
     from relay.core.channels.channels import Channels
     from relay.core.hub import Hub
-    from relay.core.session import Session
+    from relay.core.sessions.session import Session
 
 log = Logger(namespace="relay.rooms")
 
@@ -39,20 +39,20 @@ _input: Final = msgspec.json.Decoder(Input).decode
 
 
 @attrs.define
-class Place:
+class RoomLocation:
     """The node that a room was heard from last; ``silent``: for how many looks since."""
 
     node: int
     silent: int = 0
 
 
-class Gateway:
+class RoomGateway:
     """As a plugin it hears of sessions that are lost, come back and end."""
 
     name = "$rooms"
 
-    def __init__(self, hub: Hub, channels: Channels, nodes: Nodes) -> None:
-        self.places: dict[Session, dict[str, Place]] = {}
+    def __init__(self, hub: Hub, channels: Channels, nodes: RoomTransport) -> None:
+        self.places: dict[Session, dict[str, RoomLocation]] = {}
         self._hub = hub
         self._channels = channels
         self._nodes = nodes
@@ -62,11 +62,11 @@ class Gateway:
         room, what = target.name, message.name
         session = self._hub.sessions.get(target.text)
         if session is None or session.realm.name != realm:
-            if what == records.BEAT:
+            if what == messages.BEAT:
                 back = Target(ROOM, room, text=target.text, node=node)
-                self._nodes.tell(node, realm, back, Message(kinds.PUSH, records.AWAY))
+                self._nodes.tell(node, realm, back, Message(kinds.PUSH, messages.AWAY))
             return
-        if what == records.AGAIN:
+        if what == messages.AGAIN:
             if session.peer is not None and session.peer.apart & kinds.UNRELIABLE:
                 self._deliver(session, msgspec.structs.replace(message, name=rooms.STATE))
             return
@@ -77,9 +77,9 @@ class Gateway:
         place.node, place.silent = node, 0
         if what in (rooms.STATE, rooms.EVENT):
             self._deliver(session, message)
-        elif (session.peer is None) != (what == records.BEAT_AWAY):
+        elif (session.peer is None) != (what == messages.BEAT_AWAY):
             self._nodes.to_room(
-                node, session, room, Message(kinds.PUSH, records.BACK if session.peer else records.AWAY)
+                node, session, room, Message(kinds.PUSH, messages.BACK if session.peer else messages.AWAY)
             )
 
     def input(self, session: Session, message: Message) -> None:
@@ -105,20 +105,20 @@ class Gateway:
             for room, place in list(places.items()):
                 place.silent += 1
                 if place.silent > self._hub.config.rooms.lost_s:
-                    body = msgspec.json.encode(Told(room, "", "lost"))
+                    body = msgspec.json.encode(RoomEvent(room, "", "lost"))
                     self._out(session, room, Message(kinds.PUSH, rooms.LEFT, body, kinds.JSON))
 
     def session_lost(self, session: Session, reason: str) -> None:
         """As a plugin's hook."""
-        self._tell_rooms(session, records.AWAY)
+        self._tell_rooms(session, messages.AWAY)
 
     def session_resumed(self, session: Session) -> None:
         """As a plugin's hook."""
-        self._tell_rooms(session, records.BACK)
+        self._tell_rooms(session, messages.BACK)
 
     def session_ended(self, session: Session, reason: str) -> None:
         """As a plugin's hook. Its seats are held: a page that is reloaded ends its session, too."""
-        self._tell_rooms(session, records.AWAY)
+        self._tell_rooms(session, messages.AWAY)
         self.places.pop(session, None)
 
     def _deliver(self, session: Session, message: Message) -> None:
@@ -136,8 +136,8 @@ class Gateway:
         for room, place in list(self.places.get(session, {}).items()):
             self._nodes.to_room(place.node, session, room, Message(kinds.PUSH, what))
 
-    def _in(self, session: Session, room: str) -> Place:
-        place = self.places.setdefault(session, {})[room] = Place(0)
+    def _in(self, session: Session, room: str) -> RoomLocation:
+        place = self.places.setdefault(session, {})[room] = RoomLocation(0)
         self._permit(session)
         return place
 
@@ -163,10 +163,10 @@ class Gateway:
 
 
 @app.route(rooms.PREFIX)
-class Procedures:
+class RoomProcedures:
     """``$room.…``. The permission ``call`` says which rooms a session may join."""
 
-    def __init__(self, hub: Hub, gateway: Gateway, nodes: Nodes, classes: Kinds) -> None:
+    def __init__(self, hub: Hub, gateway: RoomGateway, nodes: RoomTransport, classes: RoomTypes) -> None:
         self._hub = hub
         self._gateway = gateway
         self._nodes = nodes
@@ -174,7 +174,7 @@ class Procedures:
         self._joining: Counter[Session] = Counter()
 
     @app.pull
-    async def join(self, ctx: app.Context, wish: Wish) -> Seat:
+    async def join(self, ctx: app.Context, wish: JoinCriteria) -> Seat:
         """Take a seat."""
         session, most = ctx.session, self._hub.config.rooms.rooms_per_session_max
         pattern = self._check(ctx, wish.room)
@@ -186,7 +186,7 @@ class Procedures:
             raise errors.BadBody("a spectator creates no room")
         if len(self._gateway.places.get(session, ())) + self._joining[session] >= most:
             raise errors.LimitExceeded(f"a session is in at most {most} rooms (rooms.rooms_per_session_max)")
-        realm, match = session.realm.name, records.Match(wish, session.id, session.user)
+        realm, match = session.realm.name, messages.MatchRequest(wish, session.id, session.user)
         try:
             msgspec.msgpack.encode(wish)
         except OverflowError:
@@ -208,11 +208,11 @@ class Procedures:
 
     @app.route("list")
     @app.pull
-    async def listed(self, ctx: app.Context, room: Name, properties: Properties | None = None) -> list[Listed]:
+    async def listed(self, ctx: app.Context, room: Name, properties: Properties | None = None) -> list[RoomListing]:
         """The rooms of a class that are not private, the fullest first."""
         if self._check(ctx, room) != room:
             raise errors.BadName(f"a list is of a pattern, such as {self._kinds.of(room).pattern}")
-        find = records.Find(Wish(room, properties=properties or {}))
+        find = messages.FindRequest(JoinCriteria(room, properties=properties or {}))
         found = await survey(self._nodes, ctx.session.realm.name, find, patient=False)
         listed = {each.room: each for answer in found.values() for each in answer.rooms}
         return sorted(listed.values(), key=lambda each: (-each.players, each.room))[: self._hub.config.rooms.listed_max]
@@ -225,7 +225,7 @@ class Procedures:
         place = self._gateway.places.get(session, {}).get(room)
         if place is None:
             raise errors.NotFound(f"this session is not in {room}")
-        question = records.Ask(room, session.id, name, msgspec.json.encode(value))
+        question = messages.MemberCall(room, session.id, name, msgspec.json.encode(value))
         return app.Reply(await self._nodes.ask(place.node, session.realm.name, question, bytes, 2), kinds.JSON)
 
     @app.pull
@@ -234,7 +234,7 @@ class Procedures:
         session = ctx.session
         place = self._gateway.places.get(session, {}).get(room)
         if place is not None:
-            leave = records.Leave(room, session.id, member)
+            leave = messages.LeaveRequest(room, session.id, member)
             await self._nodes.ask(place.node, session.realm.name, leave, type(None), 2)
 
     def _check(self, ctx: app.Context, room: str) -> str:

@@ -4,7 +4,8 @@
                                     │ questions wait                                  here: questions are passed on
                                     └── no node takes it: running again
 
-A room never runs twice: the other node starts it only on ``Go``, and once that is sent this one never does again.
+A room never runs twice: the other node starts it only on ``CommitMigration``, and once that is sent this one never does
+again.
 """
 
 from __future__ import annotations
@@ -17,15 +18,23 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from relay import errors
-from relay.core.rooms import moving, records
-from relay.core.rooms.kinds import Kinds
-from relay.core.rooms.matching import survey
-from relay.core.rooms.nodes import HERE
-from relay.core.rooms.records import Arrive, Ask, Enter, Find, Found, Go, Leave
-from relay.core.rooms.stage import House, Stage
+from relay.core.rooms import messages, migration
+from relay.core.rooms.matchmaking import survey
+from relay.core.rooms.messages import (
+    CommitMigration,
+    FindRequest,
+    FindResponse,
+    JoinRequest,
+    LeaveRequest,
+    MemberCall,
+    PrepareMigration,
+)
+from relay.core.rooms.room_types import RoomTypes
+from relay.core.rooms.runner import RoomEnvironment, RoomRunner
+from relay.core.rooms.transport import HERE
 from relay.wire import rooms
 from relay.wire.message import Message
-from relay.wire.rooms import Input, Listed, Seat, Wish
+from relay.wire.rooms import Input, JoinCriteria, RoomListing, Seat
 
 log = Logger(namespace="relay.rooms")
 
@@ -33,24 +42,25 @@ Key = tuple[str, str]
 """Realm and name."""
 
 TRACE_TURNS: Final = 4
-"""For so many times ``nodes_timeout_s`` a node remembers where a room has gone, and keeps one that waits for ``Go``."""
-ANSWERS: Final[dict[type, Any]] = {Enter: Seat, Ask: bytes, Leave: None}  # Any: types
+"""For so many times ``nodes_timeout_s`` a node remembers where a room has gone, and keeps one that waits for
+``CommitMigration``."""
+ANSWERS: Final[dict[type, Any]] = {JoinRequest: Seat, MemberCall: bytes, LeaveRequest: None}  # Any: types
 
 _input: Final = msgspec.json.Decoder(Input).decode
 
 
-class Host:
+class RoomHost:
     """``draining()``: whether this node is to have no rooms. ``moved``: how many have left it."""
 
-    def __init__(self, house: House, classes: Kinds, draining: Callable[[], bool]) -> None:
-        self.stages: dict[Key, Stage] = {}
+    def __init__(self, house: RoomEnvironment, classes: RoomTypes, draining: Callable[[], bool]) -> None:
+        self.stages: dict[Key, RoomRunner] = {}
         self.moved = 0
         self._house = house
         self._kinds = classes
         self._draining = draining
         self._leaving: dict[Key, list[Deferred[None]]] = {}
-        self._arrived: dict[Key, Stage] = {}
-        self._gone: dict[Key, tuple[int, Listed]] = {}
+        self._arrived: dict[Key, RoomRunner] = {}
+        self._gone: dict[Key, tuple[int, RoomListing]] = {}
 
     def told(self, realm: str, room: str, session: str, message: Message) -> None:
         """Something of a session. What comes for a room that moves is lost, and said again."""
@@ -64,13 +74,13 @@ class Host:
             if said.seq > sitter.seq and not sitter.member.spectator:
                 sitter.seq, sitter.value = said.seq, said.value
         else:
-            stage.present(sitter, message.name == records.BACK)
+            stage.present(sitter, message.name == messages.BACK)
 
-    def find(self, realm: str, find: Find) -> Found:
-        """See ``Find``."""
+    def find(self, realm: str, find: FindRequest) -> FindResponse:
+        """See ``FindRequest``."""
         wish, limits = find.wish, self._house.hub.config.rooms
         if wish.room.rpartition(".")[0] + ".*" not in self._kinds.by_pattern:
-            return Found([], None)
+            return FindResponse([], None)
         if wish.room in self._kinds.by_pattern:
             stages = [each for each in self.stages.values() if each.realm == realm and _fits(each, find)]
             found = sorted(map(_listed, stages), key=lambda each: -each.players)[: limits.listed_max]
@@ -78,27 +88,27 @@ class Host:
             found = [_listed(self.stages[realm, wish.room])]
         else:
             found = [self._gone[realm, wish.room][1]] if (realm, wish.room) in self._gone else []
-        return Found(found, len(self.stages) if self._has_room() else None)
+        return FindResponse(found, len(self.stages) if self._has_room() else None)
 
-    async def answer(self, realm: str, question: Enter | Ask | Leave) -> object:
+    async def answer(self, realm: str, question: JoinRequest | MemberCall | LeaveRequest) -> object:
         """Raises ``RelayError``."""
         key = realm, question.room
         while key in self._leaving:
             self._leaving[key].append(Deferred())
             await self._leaving[key][-1]
         stage = self.stages.get(key)
-        if stage is not None and stage.closing and isinstance(question, Enter):
+        if stage is not None and stage.closing and isinstance(question, JoinRequest):
             stage.step()  # its last, so that the name is free
-        if isinstance(question, Enter) and question.new:
+        if isinstance(question, JoinRequest) and question.new:
             return self._create(realm, question)
         if stage is None and key in self._gone:
             return await self._house.nodes.ask(self._gone[key][0], realm, question, ANSWERS[type(question)])
         if stage is None or stage.closing:
             raise errors.NotFound(f"there is no room {question.room}")
-        if isinstance(question, Enter):
+        if isinstance(question, JoinRequest):
             return stage.enter(question.match)
         sitter = stage.sitters.get(question.session)
-        if isinstance(question, Leave):
+        if isinstance(question, LeaveRequest):
             if sitter is not None and sitter.member.id == question.member:
                 stage.remove(sitter, "left")
             return None
@@ -134,21 +144,21 @@ class Host:
                 return
             others = loads.get(stage.kind.pattern)
             if others is None:
-                found = await survey(self._house.nodes, key[0], Find(Wish(key[1])), patient=False)
+                found = await survey(self._house.nodes, key[0], FindRequest(JoinCriteria(key[1])), patient=False)
                 others = {node: each.load for node, each in found.items() if node != HERE and each.load is not None}
                 loads[stage.kind.pattern] = others
             if others and self.stages.get(key) is stage and not stage.closing:
                 await self._move(key, stage, others)
 
-    def arrive(self, realm: str, arrive: Arrive) -> None:
+    def arrive(self, realm: str, arrive: PrepareMigration) -> None:
         """Raises ``RelayError``."""
         key = realm, arrive.room
         stage = self._stage(*key)
-        moving.unpack(stage, arrive)
+        migration.unpack(stage, arrive)
         self._arrived[key] = stage
         self._for_a_while(self._arrived, key)
 
-    def go(self, realm: str, go: Go) -> None:
+    def go(self, realm: str, go: CommitMigration) -> None:
         """Raises ``RelayError``."""
         stage = self._arrived.pop((realm, go.room), None)
         if stage is None or (realm, go.room) in self.stages:
@@ -157,7 +167,7 @@ class Host:
         for sitter in list(stage.sitters.values()):
             stage.beat(sitter)
 
-    async def _move(self, key: Key, stage: Stage, others: dict[int, int]) -> None:
+    async def _move(self, key: Key, stage: RoomRunner, others: dict[int, int]) -> None:
         stage.stop()
         self._leaving[key] = []
         try:
@@ -173,10 +183,10 @@ class Host:
             for waiting in self._leaving.pop(key):
                 waiting.callback(None)
 
-    async def _offer(self, stage: Stage, others: dict[int, int]) -> int:
+    async def _offer(self, stage: RoomRunner, others: dict[int, int]) -> int:
         """The node that has taken it. ``others``: the load of each; those that take no rooms after all are taken out.
         Raises ``RelayError``."""
-        arrive, most = moving.packed(stage), self._house.hub.config.rooms.move_bytes_max
+        arrive, most = migration.packed(stage), self._house.hub.config.rooms.move_bytes_max
         if len(stage.call("save", function=lambda: msgspec.msgpack.encode(arrive))) > most:
             raise errors.LimitExceeded(f"it has more than {most} bytes (rooms.move_bytes_max)")
         emptiest = sorted(others, key=others.__getitem__)
@@ -193,12 +203,12 @@ class Host:
                 break
         return node
 
-    async def _hand_over(self, key: Key, stage: Stage, node: int) -> None:
+    async def _hand_over(self, key: Key, stage: RoomRunner, node: int) -> None:
         if self.stages.pop(key, None) is None:
             return  # the node has stopped meanwhile
         self._gone[key] = node, _listed(stage)
         self._for_a_while(self._gone, key)
-        await self._house.nodes.ask(node, key[0], Go(key[1]), type(None))
+        await self._house.nodes.ask(node, key[0], CommitMigration(key[1]), type(None))
         self.moved += 1
 
     # --- inside -----------------------------------------------------------------------------------------------------
@@ -206,19 +216,19 @@ class Host:
     def _has_room(self) -> bool:
         return not self._draining() and len(self.stages) + len(self._arrived) < self._house.hub.config.rooms.rooms_max
 
-    def _stage(self, realm: str, name: str) -> Stage:
+    def _stage(self, realm: str, name: str) -> RoomRunner:
         if (realm, name) in self.stages:
             raise errors.Conflict(f"the room {name} exists already")
         if not self._has_room():
             raise errors.Unavailable("the node drains, or has as many rooms as it may (rooms.rooms_max)")
-        return Stage(self._house, self._kinds.of(name), realm, name, lambda: self.stages.pop((realm, name), None))
+        return RoomRunner(self._house, self._kinds.of(name), realm, name, lambda: self.stages.pop((realm, name), None))
 
-    def _run(self, stage: Stage) -> None:
+    def _run(self, stage: RoomRunner) -> None:
         self._gone.pop((stage.realm, stage.name), None)
         self.stages[stage.realm, stage.name] = stage
         stage.start()
 
-    def _create(self, realm: str, enter: Enter) -> Seat:
+    def _create(self, realm: str, enter: JoinRequest) -> Seat:
         creator, most = enter.match.user or enter.match.session, self._house.hub.config.rooms.rooms_per_creator_max
         if sum(each.creator == creator and each.realm == realm for each in self.stages.values()) >= most:
             raise errors.LimitExceeded(f"a user makes at most {most} rooms on a node (rooms.rooms_per_creator_max)")
@@ -242,12 +252,14 @@ class Host:
         )
 
 
-def _listed(stage: Stage) -> Listed:
+def _listed(stage: RoomRunner) -> RoomListing:
     room = stage.room
-    return Listed(stage.name, len(room.players), room.seats, len(room.watchers), room.locked, dict(room.properties))
+    return RoomListing(
+        stage.name, len(room.players), room.seats, len(room.watchers), room.locked, dict(room.properties)
+    )
 
 
-def _fits(stage: Stage, find: Find) -> bool:
+def _fits(stage: RoomRunner, find: FindRequest) -> bool:
     room, wish = stage.room, find.wish
     if stage.kind.pattern != wish.room or stage.code or stage.closing or find.session in stage.sitters:
         return False

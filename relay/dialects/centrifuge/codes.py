@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from relay import errors
-from relay.dialects.bodies import checked
+from relay.dialects.payloads import checked
 from relay.errors import RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -77,7 +77,7 @@ SUBSCRIPTION_EXPIRED: Final = 2501
 """Of an unsubscribe push: from 2500 on the SDK subscribes again."""
 
 
-class Broken(RemoteProtocolError):
+class CentrifugeProtocolError(RemoteProtocolError):
     """The connection ends with ``close``."""
 
     def __init__(self, close: int, text: str) -> None:

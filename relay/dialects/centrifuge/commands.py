@@ -1,8 +1,8 @@
 """What clients send: a text frame has one command or more, a line each.
 
-    {"id":7,"subscribe":{"channel":"news"}}          an id that the reply repeats, and one request
-    {"send":{"data":…}}                              no id, no reply
-    {}                                               the answer to a ping
+{"id":7,"subscribe":{"channel":"news"}}          an id that the reply repeats, and one request
+{"send":{"data":…}}                              no id, no reply
+{}                                               the answer to a ping
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Raw
 
-from relay.dialects.centrifuge.codes import BAD_COMMAND, Broken
+from relay.dialects.centrifuge.codes import BAD_COMMAND, CentrifugeProtocolError
 from relay.dialects.centrifuge.filters import Filter
 from relay.wire.handshake import EPOCH_MAX, WHOLE_MAX
 
@@ -148,7 +148,7 @@ _read: Final = msgspec.json.Decoder(Command).decode
 
 
 def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
-    """The commands of a frame: id and request, None for the answer to a ping. Raises ``Broken``."""
+    """The commands of a frame: id and request, None for the answer to a ping. Raises ``CentrifugeProtocolError``."""
     lines = data.split(b"\n", commands_max)
     if len(lines) > commands_max:
         raise too_many(commands_max)
@@ -158,20 +158,22 @@ def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
         try:
             command = _read(line)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise Broken(BAD_COMMAND, f"no command: {error}") from None
+            raise CentrifugeProtocolError(BAD_COMMAND, f"no command: {error}") from None
         yield checked(command, line.strip() == b"{}")
 
 
 def checked(command: Command, empty: bool) -> tuple[int, object]:
-    """Its id and request. Raises ``Broken`` for one that is neither whole nor ``empty``."""
+    """Its id and request. Raises ``CentrifugeProtocolError`` for one that is neither whole nor ``empty``."""
     request = command.request()
     if request is None and not empty:
-        raise Broken(BAD_COMMAND, f"a command that is none of {', '.join(REQUESTS)}")
+        raise CentrifugeProtocolError(BAD_COMMAND, f"a command that is none of {', '.join(REQUESTS)}")
     if request is not None and not command.id and type(request) is not Send:
-        raise Broken(BAD_COMMAND, "a command without id")
+        raise CentrifugeProtocolError(BAD_COMMAND, "a command without id")
     return command.id, request
 
 
-def too_many(commands_max: int) -> Broken:
+def too_many(commands_max: int) -> CentrifugeProtocolError:
     """The error for a frame with more."""
-    return Broken(BAD_COMMAND, f"more than {commands_max} commands in a frame (centrifuge.commands_max)")
+    return CentrifugeProtocolError(
+        BAD_COMMAND, f"more than {commands_max} commands in a frame (centrifuge.commands_max)"
+    )

@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Raw
 
 from relay.dialects.centrifuge import commands as c
-from relay.dialects.centrifuge.codes import BAD_COMMAND, Broken
+from relay.dialects.centrifuge.codes import BAD_COMMAND, CentrifugeProtocolError
 from relay.dialects.centrifuge.filters import Filter
 from relay.wire.protobuf_fields import LENGTH, Malformed, read_fields, read_varint, sized, varint
 
@@ -120,21 +120,21 @@ def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
             size, start = read_varint(data, at)
             at = start + size
             if at > len(data):
-                raise Broken(BAD_COMMAND, "the frame ends in the middle of a command")
+                raise CentrifugeProtocolError(BAD_COMMAND, "the frame ends in the middle of a command")
             command = _message(data[start:at], "command")
         except Malformed as error:
-            raise Broken(BAD_COMMAND, str(error)) from None
+            raise CentrifugeProtocolError(BAD_COMMAND, str(error)) from None
         except RecursionError:
-            raise Broken(BAD_COMMAND, "no command: a filter as deep as that") from None
+            raise CentrifugeProtocolError(BAD_COMMAND, "no command: a filter as deep as that") from None
         yield c.checked(command, not size)
 
 
 def emulation(data: bytes) -> c.Emulation:
-    """The body of a request with commands for a connection. Raises ``Broken``."""
+    """The body of a request with commands for a connection. Raises ``CentrifugeProtocolError``."""
     try:
         found: c.Emulation = _message(data, "emulation")
     except Malformed as error:
-        raise Broken(BAD_COMMAND, str(error)) from None
+        raise CentrifugeProtocolError(BAD_COMMAND, str(error)) from None
     return found
 
 
@@ -161,13 +161,13 @@ def _message(data: bytes, table: str) -> Any:  # Any: what the table makes
     try:
         return msgspec.convert(found, type_)
     except msgspec.ValidationError as error:
-        raise Broken(BAD_COMMAND, f"no command: {error}") from None
+        raise CentrifugeProtocolError(BAD_COMMAND, f"no command: {error}") from None
 
 
 def _value(value: int | bytes, kind: str) -> Any:  # Any: the kind decides
     if kind in (NUMBER, SIGNED, FLAG):
         if not isinstance(value, int):
-            raise Broken(BAD_COMMAND, "a number expected")
+            raise CentrifugeProtocolError(BAD_COMMAND, "a number expected")
         if kind == FLAG:
             return bool(value)
         return value - 2**64 if kind == SIGNED and value >= 2**63 else value
@@ -178,13 +178,13 @@ def _value(value: int | bytes, kind: str) -> Any:  # Any: the kind decides
         try:
             return data.decode()
         except UnicodeDecodeError:
-            raise Broken(BAD_COMMAND, "a text that is not UTF-8") from None
+            raise CentrifugeProtocolError(BAD_COMMAND, "a text that is not UTF-8") from None
     return _message(data, kind)
 
 
 def _bytes(value: int | bytes) -> bytes:
     if isinstance(value, int):
-        raise Broken(BAD_COMMAND, "bytes expected")
+        raise CentrifugeProtocolError(BAD_COMMAND, "bytes expected")
     return value
 
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+from relay.dialects.base import SharedEncoding
 from relay.dialects.centrifuge import codes
 from relay.dialects.centrifuge.channels import channel_of
+from relay.dialects.centrifuge.client_info import shown
 from relay.dialects.centrifuge.delta import delta
-from relay.dialects.centrifuge.forms import JSON, PROTOBUF, Form, Json
-from relay.dialects.centrifuge.infos import shown
-from relay.dialects.machine import Shared
+from relay.dialects.centrifuge.encodings import JSON, PROTOBUF, Encoding, Json
 from relay.wire import kinds
 from relay.wire.handshake import Member, read
 from relay.wire.message import Message
@@ -20,7 +20,7 @@ def member_of(member: Member) -> Json:
     return shown(member.user, member.session, member.info)
 
 
-def publication(message: Message, form: Form) -> Json:
+def publication(message: Message, form: Encoding) -> Json:
     """An event, or one of a history. Raises ``BadBody``."""
     said: Json = {"data": form.data(message)}
     sender = message.sender
@@ -44,10 +44,10 @@ def push(channel: str, what: str, said: Json) -> Json:
     return {"push": {"channel": channel, what: said}}
 
 
-class Parcel(Shared):
+class EncodedPush(SharedEncoding):
     """A message on its way to clients of one form. ``data``: the push that it is for all of them; b'' for none."""
 
-    form: ClassVar[Form]
+    form: ClassVar[Encoding]
     payload = b""
     """After ``after``: what the next publication is compared with."""
 
@@ -60,7 +60,7 @@ class Parcel(Shared):
         self.data = b"" if said is None else self.form.write(self.wrapped(said))
 
     def frame(self, number: int) -> bytes:
-        """As ``Shared``."""
+        """As ``SharedEncoding``."""
         return self.data
 
     def after(self, base: bytes | None) -> bytes:
@@ -102,13 +102,13 @@ class Parcel(Shared):
         return None
 
 
-class JsonParcel(Parcel):
+class JsonPush(EncodedPush):
     """For JSON."""
 
     form = JSON
 
 
-class ProtobufParcel(Parcel):
+class ProtobufPush(EncodedPush):
     """For protobuf."""
 
     form = PROTOBUF

@@ -6,16 +6,16 @@ from collections.abc import Callable, Iterable
 from itertools import count
 from typing import Any, Final
 
+from relay.dialects.base import ListenerSettings
 from relay.dialects.centrifuge import codes
 from relay.dialects.centrifuge import commands as c
-from relay.dialects.centrifuge.answers import Asked, Joining
 from relay.dialects.centrifuge.channels import Subscription, name_of
-from relay.dialects.centrifuge.codes import INVALID_TOKEN, Broken
+from relay.dialects.centrifuge.client_info import info_of
+from relay.dialects.centrifuge.codes import INVALID_TOKEN, CentrifugeProtocolError
+from relay.dialects.centrifuge.encodings import Encoding, Json
 from relay.dialects.centrifuge.filters import test_of
-from relay.dialects.centrifuge.forms import Form, Json
-from relay.dialects.centrifuge.infos import info_of
-from relay.dialects.centrifuge.tokens import NOTHING, Claims, Own, claims_of
-from relay.dialects.machine import Setting
+from relay.dialects.centrifuge.replies import PendingCommand, PendingSubscription
+from relay.dialects.centrifuge.tokens import NOTHING, Claims, ServerSideSubscription, claims_of
 from relay.errors import BadBody, LimitExceeded
 from relay.wire import kinds
 from relay.wire.handshake import HistoryOptions, Position, RefreshOptions, SubscribeOptions, write
@@ -27,16 +27,16 @@ BEGINNING_MS: Final = 1
 NONE: Final[tuple[Message, ...]] = ()
 
 
-class Requests:
+class CommandHandler:
     """One client's. ``say`` writes a reply; ``asked``: what the core has not answered yet, by its number; ``channels``:
     the subscriptions, by the core's names; ``ready``: as ``Machine`` has it; ``claims``: of the connection's token."""
 
-    def __init__(self, setting: Setting, form: Form, say: Callable[[Json], None]) -> None:
+    def __init__(self, setting: ListenerSettings, form: Encoding, say: Callable[[Json], None]) -> None:
         self._form = form
         self._setting = setting
         self._say = say
         self._seq = count(1)
-        self.asked: dict[int, Asked] = {}
+        self.asked: dict[int, PendingCommand] = {}
         self.channels: dict[str, Subscription] = {}
         self.ready: dict[str, int] = {}
         self.claims: Claims = NOTHING
@@ -50,12 +50,14 @@ class Requests:
         return self.user != "" and self.user in channel.rpartition("#")[2].split(",")
 
     def of(self, id_: int, request: object) -> Iterable[Message]:
-        """What a command comes to. Raises ``Broken``."""
+        """What a command comes to. Raises ``CentrifugeProtocolError``."""
         if not self.may(getattr(request, "channel", "")):
             return self.refuse(id_, codes.DENIED, "the channel is for other users (centrifuge.user_channels)")
         return _HANDLERS[type(request)](self, id_, request)
 
-    def join(self, id_: int, wish: c.Subscribe, own: Own | None = None, claims: Claims = NOTHING) -> Message:
+    def join(
+        self, id_: int, wish: c.Subscribe, own: ServerSideSubscription | None = None, claims: Claims = NOTHING
+    ) -> Message:
         """Subscribe; ``own``: because the server wants it. ``claims``: of the subscription's token. Raises ``BadBody``
         or ``LimitExceeded`` for its filter."""
         most = self._setting.listener.centrifuge.filter_nodes_max
@@ -64,7 +66,7 @@ class Requests:
         info = info_of(self.claims.info, claims.info if own is None else own.info)
         subscription = self.channels[name] = Subscription(wish.join_leave, info=info)
         subscription.wants = wants
-        joining = Joining(wish, subscription, own is not None, self._ttl_s(claims), own and own.data)
+        joining = PendingSubscription(wish, subscription, own is not None, self._ttl_s(claims), own and own.data)
         return self._member(self._ask(id_, wish, name, joining), name, subscription, wish.token, wish)
 
     def drop(self, name: str) -> bool:
@@ -106,9 +108,7 @@ class Requests:
         """How long what the token allows lasts."""
         return None if claims.ends is None else max(0.0, claims.ends - self._setting.wall())
 
-    def _member(
-        self, seq: int, name: str, subscription: Subscription, token: str, wish: c.Subscribe = ANEW
-    ) -> Message:
+    def _member(self, seq: int, name: str, subscription: Subscription, token: str, wish: c.Subscribe = ANEW) -> Message:
         known = wish.offset > 0 or wish.epoch != ""
         options = SubscribeOptions(
             presence=subscription.join_leave, info=subscription.info, token=token,
@@ -159,27 +159,27 @@ class Requests:
         detail = claims_of(request.token)
         return (write(kinds.REFRESH, RefreshOptions(request.token), self._ask(id_, request, "", detail)),)
 
-    def _ask(self, id_: int, request: object, name: str = "", detail: Any = None) -> int:  # Any: as ``Asked``
+    def _ask(self, id_: int, request: object, name: str = "", detail: Any = None) -> int:  # Any: as ``PendingCommand``
         """The number for a request to the core."""
         seq = next(self._seq)
-        self.asked[seq] = Asked(id_, request, name, detail)
+        self.asked[seq] = PendingCommand(id_, request, name, detail)
         return seq
 
 
 def _check_channel(channel: str, claims: Claims) -> None:
-    """Raises ``Broken`` for another's token."""
+    """Raises ``CentrifugeProtocolError`` for another's token."""
     if claims.channel != channel:
-        raise Broken(INVALID_TOKEN, f"the token is for the channel {claims.channel!r}")
+        raise CentrifugeProtocolError(INVALID_TOKEN, f"the token is for the channel {claims.channel!r}")
 
 
-_HANDLERS: Final[dict[type, Callable[[Requests, int, Any], Iterable[Message]]]] = {  # Any: the type decides
-    c.Subscribe: Requests._subscribe,
-    c.SubRefresh: Requests._sub_refresh,
-    c.Unsubscribe: Requests._unsubscribe,
-    c.Publish: Requests._publish,
-    c.Presence: Requests._presence,
-    c.PresenceStats: Requests._presence,
-    c.History: Requests._history,
-    c.Rpc: Requests._rpc,
-    c.Refresh: Requests._refresh,
+_HANDLERS: Final[dict[type, Callable[[CommandHandler, int, Any], Iterable[Message]]]] = {  # Any: the type decides
+    c.Subscribe: CommandHandler._subscribe,
+    c.SubRefresh: CommandHandler._sub_refresh,
+    c.Unsubscribe: CommandHandler._unsubscribe,
+    c.Publish: CommandHandler._publish,
+    c.Presence: CommandHandler._presence,
+    c.PresenceStats: CommandHandler._presence,
+    c.History: CommandHandler._history,
+    c.Rpc: CommandHandler._rpc,
+    c.Refresh: CommandHandler._refresh,
 }

@@ -12,7 +12,7 @@ import msgspec
 TOKEN_BYTES_MAX: Final = 65_536
 
 
-class Own(msgspec.Struct, frozen=True):
+class ServerSideSubscription(msgspec.Struct, frozen=True):
     """A subscription that the server wants: ``info`` is shown to others in the channel, ``data`` goes to the client;
     both also in base64. What else there is relay has rules for."""
 
@@ -28,7 +28,7 @@ class Claims(msgspec.Struct, frozen=True):
     for this channel. ``expire_at``: the end of the connection or subscription where that is not ``exp``; 0: never."""
 
     channels: tuple[str, ...] = ()
-    subs: dict[str, Own | None] = {}
+    subs: dict[str, ServerSideSubscription | None] = {}
     info: Any = None  # Any: a small JSON value
     b64info: str = ""
     channel: str = ""
@@ -59,11 +59,11 @@ def claims_of(token: str) -> Claims:
         return NOTHING
 
 
-def _plain(own: Own | None) -> Own:
+def _plain(own: ServerSideSubscription | None) -> ServerSideSubscription:
     """Without base64."""
     if own is None:
-        return Own()
-    return Own(info=_value(own.info, own.b64info), data=_value(own.data, own.b64data))
+        return ServerSideSubscription()
+    return ServerSideSubscription(info=_value(own.info, own.b64info), data=_value(own.data, own.b64data))
 
 
 def _value(value: Any, encoded: str) -> Any:  # Any: JSON

@@ -13,7 +13,7 @@ from struct import Struct
 from typing import Final
 
 from relay.config.due import Due
-from relay.dialects.framed import KINDS, whole
+from relay.dialects.length_prefixed import KINDS, whole
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -27,7 +27,7 @@ LETTERS: Final = {0: "", 1: "b", 2: "h", 4: "i"}
 FORMS_KNOWN_MAX: Final = 64
 
 
-class Form:
+class FrameLayout:
     """The frames of one configuration. ``head``: size, header, route and, where there is one, seq."""
 
     def __init__(self, options: Due) -> None:
@@ -87,9 +87,9 @@ class Form:
 
 
 @lru_cache(FORMS_KNOWN_MAX)
-def form_of(options: Due) -> Form:
+def form_of(options: Due) -> FrameLayout:
     """One for all connections of a listener."""
-    return Form(options)
+    return FrameLayout(options)
 
 
 def _signed(size: int) -> range:

@@ -11,7 +11,7 @@ import msgspec
 from relay.config.addresses import written
 from relay.config.due import DuePeer
 from relay.dialects.due import link
-from relay.dialects.framed import whole
+from relay.dialects.length_prefixed import whole
 from relay.errors import Denied, NoProvider
 
 EVENTS: Final = [link.CONNECTED, link.BOUND, link.DISCONNECTED]
@@ -50,7 +50,7 @@ class Instance(msgspec.Struct, omit_defaults=True):
         return parts.hostname, parts.port
 
 
-class Nodes:
+class RouteTable:
     """The routes of these nodes. ``routes``: by number, as the first node that has it describes it."""
 
     def __init__(self, instances: Iterable[Instance] = ()) -> None:

@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from relay.dialects.framed import text_of
+from relay.dialects.length_prefixed import text_of
 from relay.errors import FrameTooLarge, RemoteProtocolError
 
 HANDSHAKE, BIND, UNBIND, GET_IP, STAT, IS_ONLINE, DISCONNECT, PUSH, MULTICAST = range(1, 10)
@@ -78,7 +78,7 @@ class Request(msgspec.Struct, gc=False):
     last: bool = False
 
 
-class Frames:
+class LinkFrameDecoder:
     """Cuts one direction of a link into frames, and leaves out heartbeats. One that is too large is passed over, if
     there is a ``too_large`` and it does not raise its error."""
 

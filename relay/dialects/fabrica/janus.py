@@ -17,17 +17,17 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from relay import errors
+from relay.dialects.base import ListenerSettings, SharedEncoding
 from relay.dialects.fabrica import packets
 from relay.dialects.fabrica.keys import NONCE_BYTES, keys_of, sealed, unsealed
-from relay.dialects.fabrica.machine import LENGTH_BYTES, Packs
 from relay.dialects.fabrica.packets import SIGNED, Packet
-from relay.dialects.framed import hello, text_of, whole
-from relay.dialects.machine import Setting, Shared
+from relay.dialects.fabrica.protocol import LENGTH_BYTES, PackProtocol
+from relay.dialects.length_prefixed import hello, text_of, whole
 from relay.errors import RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.handshake import Goodbye, Login, read
 from relay.wire.message import Message
-from relay.wire.protobuf_fields import Flat, flat
+from relay.wire.protobuf_fields import FlatMessage, flat
 
 SYSTEM: Final = 1
 HANDSHAKE, HEARTBEAT, UNEXPECTED_ERROR, LOGOUT = 1, 2, 3, 4
@@ -38,12 +38,12 @@ KEY_BYTES: Final = 32
 LOGOUTS: Final = {kinds.UNAUTHORIZED: 2, kinds.EXPIRED: 2, kinds.REPLACED: 3, kinds.KICKED: 4, kinds.REVOKED: 5}
 
 
-class Janus(Packs):
+class JanusProtocol(PackProtocol):
     """See the module."""
 
     name = "janus"
 
-    def __init__(self, setting: Setting) -> None:
+    def __init__(self, setting: ListenerSettings) -> None:
         super().__init__(setting, setting.listener.janus)
         self._janus = setting.listener.janus
         self._answer = b""
@@ -70,7 +70,7 @@ class Janus(Packs):
             packet.obj = account
         return (self.call(packet),)
 
-    def send(self, shared: Shared, key: str | None = None, flags: int = 0) -> None:
+    def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         """As ``Machine``."""
         message = shared.message
         if message.kind == kinds.WELCOME:
@@ -85,14 +85,14 @@ class Janus(Packs):
             super().send(shared, key, flags)
 
     def pack_of(self, message: Message, asked: Packet | None) -> bytes:
-        """As ``Packs``."""
+        """As ``PackProtocol``."""
         packet = self.packet_of(message, asked)
         return b"" if packet is None else self._sealed(packet)
 
     def _handshake(self, packet: Packet) -> Message:
         if packet.seq != HANDSHAKE:
             raise RemoteProtocolError("a handshake is expected first")
-        said, now_s = Flat(packet.data or b""), self.setting.wall()
+        said, now_s = FlatMessage(packet.data or b""), self.setting.wall()
         if abs(said.number(5) - now_s) > self._janus.clock_skew_s_max:
             raise RemoteProtocolError("the client's clock is too far from the node's (janus.clock_skew_s_max)")
         key, signature = bytes(KEY_BYTES), b""

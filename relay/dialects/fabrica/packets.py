@@ -10,11 +10,11 @@ from typing import Final
 
 import msgspec
 
-from relay.dialects.framed import UNPACK_LIMITS, whole
+from relay.dialects.length_prefixed import UNPACK_LIMITS, whole
 from relay.errors import FrameTooLarge, RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.message import Message
-from relay.wire.protobuf_fields import Flat, flat
+from relay.wire.protobuf_fields import FlatMessage, flat
 
 DATA: Final = 1
 COMPRESS: Final = 20
@@ -61,7 +61,7 @@ def from_json(pack: bytes) -> Packet:
 
 def from_protobuf(pack: bytes, bytes_max: int) -> Packet:
     """``bytes_max``: of what its data unpack to. Raises ``RemoteProtocolError``."""
-    fields = Flat(pack)
+    fields = FlatMessage(pack)
     data = fields.data(DATA)
     if fields.number(COMPRESS):
         unpacking = zlib.decompressobj()

@@ -3,8 +3,8 @@
     SUBSCRIBE, PUBLISH ─▶ channels       SEND ─▶ a push to a user          REGISTER_RPC ─▶ the procedure ID.FUN
     RPC ─▶ a call                        RPC_CALL_FROM_REMOTE ◀─▶ RETURN_RESULT
 
-What concerns the node itself is for ``Node``. Majula answers few packages; one of the others that is refused is
-answered by ``ERROR``, which its clients pass over as they do any method that they do not know.
+What concerns the node itself is for ``ClientBackend``. Majula answers few packages; one of the others that is refused
+is answered by ``ERROR``, which its clients pass over as they do any method that they do not know.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ import msgspec
 
 from relay import errors
 from relay.config.majula import Majula
-from relay.dialects.framed import ANSWERS, NOTHING, hello, sentence_of
-from relay.dialects.machine import Machine, Setting, Shared, Turns
+from relay.dialects.base import DialectProtocol, DialectScheduler, ListenerSettings, SharedEncoding
+from relay.dialects.length_prefixed import ANSWERS, NOTHING, hello, sentence_of
 from relay.dialects.majula import names, packages
-from relay.dialects.majula.entry import Admit
 from relay.dialects.majula.frames import UNREADABLE
-from relay.dialects.majula.packages import Args, Package, Parcel, encoded, texts
+from relay.dialects.majula.login import Admit
+from relay.dialects.majula.packages import Args, EncodedMessage, Package, encoded, texts
 from relay.wire import kinds
 from relay.wire.handshake import Goodbye, Login, write
 from relay.wire.message import Fields, Message
@@ -39,7 +39,7 @@ Done = Callable[[object], None]
 """Takes a result, or a ``RelayError``."""
 
 
-class Node(Protocol):
+class ClientBackend(Protocol):
     """What is done for a client beside its session."""
 
     @property
@@ -61,29 +61,29 @@ class _Call(msgspec.Struct):
     provider: str
 
 
-class Client(Machine):
+class MajulaClientProtocol(DialectProtocol):
     """See the module. The core bounds the calls in both directions. Raises ``Denied``."""
 
     name = "majula.websocket"
     text = True
-    encode = Parcel
+    encode = EncodedMessage
 
-    def __init__(self, setting: Setting, node: Node, client: str, admit: Admit) -> None:
+    def __init__(self, setting: ListenerSettings, node: ClientBackend, client: str, admit: Admit) -> None:
         super().__init__(setting)
         self._node = node
         self._client = client
         self.identity, self._token = admit(client)
-        self._turns: Turns
+        self._turns: DialectScheduler
         self._seq = 0
         self._calls: dict[int, _Call] = {}
 
-    def opened(self, turns: Turns) -> Iterable[Message]:
-        """As ``Machine``."""
+    def opened(self, turns: DialectScheduler) -> Iterable[Message]:
+        """As ``DialectProtocol``."""
         self._turns = turns
         return (hello(Login(user=self._client, device=DEVICE, token=self._token, client=DEVICE)),)
 
     def receive(self, data: bytes) -> Iterable[Message]:
-        """As ``Machine``."""
+        """As ``DialectProtocol``."""
         try:
             package = msgspec.json.decode(data, type=Package)
             packages.shallow([package.args, package.result])
@@ -96,9 +96,9 @@ class Client(Machine):
             self._done(package, error)
             return NOTHING
 
-    def send(self, shared: Shared, key: str | None = None, flags: int = 0) -> None:
-        """As ``Machine``."""
-        assert isinstance(shared, Parcel)
+    def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
+        """As ``DialectProtocol``."""
+        assert isinstance(shared, EncodedMessage)
         message = shared.message
         if message.kind == kinds.EVENT:
             self.line.write(b"", shared.published("SUB_RESULT"), key, flags)

@@ -3,7 +3,7 @@
     bytes ─▶ fragments ─▶ Frame ─▶ the first: Network.check │ all others: Network.receive
 
 The core sees a session that may do nothing: it has the limits, the outbox and the time-outs of any connection. What
-the messages mean is the matter of the one ``Network`` that all links of a process share.
+the messages mean is the matter of the one ``LinkHost`` that all links of a process share.
 
 Whoever holds a fresh register is let in by every node that has not seen it. So an accepted link gets relay's only in
 answer to a valid one. An admitted link carries the messages of many clients: one that cannot be used is dropped alone.
@@ -14,11 +14,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from relay.dialects.framed import NOTHING, Framed, hello
-from relay.dialects.machine import Line, Setting, Shared, Turns
+from relay.dialects.base import DialectOutput, DialectScheduler, ListenerSettings, SharedEncoding
+from relay.dialects.length_prefixed import NOTHING, LengthPrefixedProtocol, hello
 from relay.dialects.majula import frames
 from relay.dialects.majula.frames import HEAD_BYTES, LAST, MORE, Frame
-from relay.dialects.table import MAJULA
+from relay.dialects.registry import MAJULA
 from relay.errors import FrameTooLarge, RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.handshake import Login
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 NO_TOKEN: Final = "this node takes no links of Majula: majula.token is not set"
 
 
-class Network(Protocol):
+class LinkHost(Protocol):
     """What the links of a process share."""
 
     options: Majula
@@ -39,36 +39,36 @@ class Network(Protocol):
     def greeting(self) -> Frame:
         """A new register of this node."""
 
-    def check(self, link: Link, register: Frame) -> None:
+    def check(self, link: MajulaLinkProtocol, register: Frame) -> None:
         """Raises ``RemoteProtocolError`` unless ``register`` lets ``link`` in."""
 
-    def joined(self, link: Link) -> None:
+    def joined(self, link: MajulaLinkProtocol) -> None:
         """The core has admitted it, too."""
 
-    def receive(self, link: Link, frame: Frame) -> None:
+    def receive(self, link: MajulaLinkProtocol, frame: Frame) -> None:
         """A message of an admitted link."""
 
-    def lost(self, link: Link) -> None:
+    def lost(self, link: MajulaLinkProtocol) -> None:
         """An admitted link has ended."""
 
 
-class LinkLine(Line, Protocol):
+class LinkOutput(DialectOutput, Protocol):
     """What a link writes to."""
 
-    outbox: Any  # Any: relay.core.outbox.Outbox, above this module
+    outbox: Any  # Any: relay.core.sessions.outbox.Outbox, above this module
 
 
-class Link(Framed[None]):
+class MajulaLinkProtocol(LengthPrefixedProtocol[None]):
     """``peer``: the neighbour's id, once it has registered. ``heard``: it has accepted our register, too."""
 
     name = MAJULA
-    line: LinkLine
+    line: LinkOutput
 
-    def __init__(self, setting: Setting, dialled: bool = False) -> None:
+    def __init__(self, setting: ListenerSettings, dialled: bool = False) -> None:
         super().__init__(setting)
         self._dialled = dialled
         self.peer = ""
-        self._network: Network | None = setting.common.get(MAJULA)
+        self._network: LinkHost | None = setting.common.get(MAJULA)
         self._fragments = bytearray()
         self._skipping = False
         self._admitted = False
@@ -85,7 +85,7 @@ class Link(Framed[None]):
         assert self._network is not None
         self.line.write(b"", frames.write(frame, self._network.options.fragment_bytes))
 
-    def opened(self, turns: Turns) -> Iterable[Message]:
+    def opened(self, turns: DialectScheduler) -> Iterable[Message]:
         """Who has dialled registers first."""
         if self._network is not None:
             self.identity = self._network.identity
@@ -94,7 +94,7 @@ class Link(Framed[None]):
         return super().opened(turns)
 
     def size_of(self, data: bytes, at: int) -> int:
-        """As ``Framed``."""
+        """As ``LengthPrefixedProtocol``."""
         if data[at] not in (LAST, MORE):
             raise RemoteProtocolError(f"a fragment of type {data[at]}; Majula has {LAST} and {MORE}")
         if len(data) < at + HEAD_BYTES:
@@ -109,7 +109,7 @@ class Link(Framed[None]):
         return HEAD_BYTES + size
 
     def take(self, fragment: bytes) -> Iterable[Message]:
-        """As ``Framed``."""
+        """As ``LengthPrefixedProtocol``."""
         network = self._network
         if network is None:
             raise RemoteProtocolError(NO_TOKEN)
@@ -137,7 +137,7 @@ class Link(Framed[None]):
             return (hello(Login(client=f"majula link {self.peer}", silence_s=network.options.idle_timeout_s)),)
         return NOTHING
 
-    def send(self, shared: Shared, key: str | None = None, flags: int = 0) -> None:
+    def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         """Of what the core has to say only welcome and goodbye count."""
         if shared.message.kind == kinds.WELCOME and self._network is not None:
             self._admitted = True

@@ -11,7 +11,7 @@ from relay.errors import RemoteProtocolError
 
 if TYPE_CHECKING:
     from relay.config.majula import Majula
-    from relay.dialects.majula.link import Link
+    from relay.dialects.majula.link import MajulaLinkProtocol
 
 COST_UNMEASURED: Final = 1_000_000_000
 """In ns, until the first answer: a link that never answers is the last choice."""
@@ -19,7 +19,7 @@ PROBES_MAX: Final = 8
 """Cost requests of a link that wait for their answers."""
 
 
-class Seen:
+class DuplicateFilter:
     """Remembers keys for at least ``keep_s`` and at most twice as long; with more than ``count_max`` of them the older
     half is forgotten earlier."""
 
@@ -57,14 +57,14 @@ class Neighbours:
 
     def __init__(self, options: Majula) -> None:
         self._options = options
-        self._meters: dict[Link, _Meter] = {}
-        self._registers = Seen(2 * options.clock_skew_s_max, options.seen_max)
-        self.newest: dict[str, Link] = {}
+        self._meters: dict[MajulaLinkProtocol, _Meter] = {}
+        self._registers = DuplicateFilter(2 * options.clock_skew_s_max, options.seen_max)
+        self.newest: dict[str, MajulaLinkProtocol] = {}
 
-    def __iter__(self) -> Iterator[Link]:
+    def __iter__(self) -> Iterator[MajulaLinkProtocol]:
         return iter(list(self._meters))
 
-    def check(self, link: Link, register: Frame, unix_s: float, now_s: float) -> None:
+    def check(self, link: MajulaLinkProtocol, register: Frame, unix_s: float, now_s: float) -> None:
         """Raises ``RemoteProtocolError`` unless ``register`` lets ``link`` in."""
         options = self._options
         skew_s = abs(frames.registered(register, str(options.token)) - unix_s)
@@ -82,17 +82,17 @@ class Neighbours:
         if self._registers.again(register.data, now_s):
             raise RemoteProtocolError("this register was used before; each needs a new nonce")
 
-    def add(self, link: Link) -> None:
+    def add(self, link: MajulaLinkProtocol) -> None:
         """It is admitted."""
         self._meters[link] = _Meter()
         self.newest[link.peer] = link
 
-    def remove(self, link: Link) -> None:
+    def remove(self, link: MajulaLinkProtocol) -> None:
         """It has ended."""
         del self._meters[link]
         self.newest = {each.peer: each for each in self._meters}
 
-    def write(self, link: Link, frame: Frame) -> None:
+    def write(self, link: MajulaLinkProtocol, frame: Frame) -> None:
         """Send ``frame`` one hop."""
         frame.last_sender, frame.route = self._options.node, link.peer if frame.to else ""
         link.write(frame)
@@ -108,14 +108,14 @@ class Neighbours:
         """By neighbour, in ns."""
         return {node: self._meters[link].cost or COST_UNMEASURED for node, link in self.newest.items()}
 
-    def probe(self, link: Link, text: str, now_s: float) -> None:
+    def probe(self, link: MajulaLinkProtocol, text: str, now_s: float) -> None:
         """A cost request with ``text`` goes out."""
         probes = self._meters[link].probes
         probes[text] = now_s
         if len(probes) > PROBES_MAX:
             del probes[next(iter(probes))]
 
-    def measure(self, link: Link, text: str, now_s: float) -> None:
+    def measure(self, link: MajulaLinkProtocol, text: str, now_s: float) -> None:
         """An answer came; the mean with the cost before keeps one slow answer from changing routes."""
         meter = self._meters[link]
         sent_s = meter.probes.pop(text, None)

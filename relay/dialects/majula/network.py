@@ -17,34 +17,34 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from msgspec.structs import replace
 
 from relay.dialects.majula import frames
+from relay.dialects.majula.advertisements import Advertisements
+from relay.dialects.majula.builtin_functions import rfc3339
 from relay.dialects.majula.frames import Frame
-from relay.dialects.majula.member import Member
-from relay.dialects.majula.neighbours import Neighbours, Seen
-from relay.dialects.majula.offers import Offers
-from relay.dialects.majula.own import rfc3339
+from relay.dialects.majula.neighbours import DuplicateFilter, Neighbours
+from relay.dialects.majula.remote_node import RemoteNodeProtocol
 from relay.dialects.majula.routes import LinkSet, Routes
 from relay.dialects.majula.streams import Streams
 from relay.errors import BadBody
 
 if TYPE_CHECKING:
     from relay.config.majula import Majula
-    from relay.dialects.machine import Setting
-    from relay.dialects.majula.link import Link
+    from relay.dialects.base import ListenerSettings
+    from relay.dialects.majula.link import MajulaLinkProtocol
 
 COPIES_S: Final = 5.0
 """A copy of a message comes within this time."""
 DIRECT: Final = frozenset((frames.HEARTBEAT, frames.COST_REQUEST, frames.COST_ACK, frames.HELLO, frames.REGISTER))
 
 
-class Home(Protocol):
+class NetworkHost(Protocol):
     """The relay that is this node."""
 
-    setting: Setting
+    setting: ListenerSettings
 
     def now(self) -> float:
         """Seconds of a steady clock."""
 
-    def serve(self, member: Member) -> None:
+    def serve(self, member: RemoteNodeProtocol) -> None:
         """Give ``member`` a connection to the core."""
 
     def open(self, node: str, function: str, params: bytes, answer: Callable[[bytes], None]) -> None:
@@ -60,21 +60,21 @@ class Home(Protocol):
 class Network:
     """``identity``: of the links' sessions. ``members``: by node. ``invoke_ids``: for this node's calls."""
 
-    def __init__(self, options: Majula, home: Home, identity: Any) -> None:  # Any: the core's Identity
+    def __init__(self, options: Majula, home: NetworkHost, identity: Any) -> None:  # Any: the core's Identity
         self.options = options
         self.home = home
         self.identity = identity
-        self.members: dict[str, Member] = {}
+        self.members: dict[str, RemoteNodeProtocol] = {}
         self.neighbours = Neighbours(options)
         self.routes = Routes(options.node, options.idle_timeout_s, options.links_max)
-        self.seen = Seen(COPIES_S, options.seen_max)
+        self.seen = DuplicateFilter(COPIES_S, options.seen_max)
         self.streams = Streams(self, home.setting.random_bytes)
         # Other nodes remember numbers beyond our restart: counting from the time keeps them new.
         start = int(home.setting.wall() * 1e6)
         self.invoke_ids = count(start)
         self._numbers = count(start)
         self._versions = count(start // 1000)
-        self._offers = Offers(options.node)
+        self._offers = Advertisements(options.node)
 
     def send(self, node: str, frame: Frame) -> bool:
         """Send a message of this node's; False: there is no way. Until a route is known, it goes back the way that the
@@ -109,11 +109,11 @@ class Network:
         nonce = int.from_bytes(setting.random_bytes(8)) >> 1
         return frames.register(self.options.node, str(self.options.token), int(setting.wall()), nonce)
 
-    def check(self, link: Link, register: Frame) -> None:
+    def check(self, link: MajulaLinkProtocol, register: Frame) -> None:
         """Raises ``RemoteProtocolError`` unless ``register`` lets ``link`` in."""
         self.neighbours.check(link, register, self.home.setting.wall(), self.home.now())
 
-    def joined(self, link: Link) -> None:
+    def joined(self, link: MajulaLinkProtocol) -> None:
         """It is admitted."""
         self.neighbours.add(link)
         self._find()
@@ -121,12 +121,12 @@ class Network:
         self._offers.repeat()
         self._announce()
 
-    def lost(self, link: Link) -> None:
+    def lost(self, link: MajulaLinkProtocol) -> None:
         """It has ended."""
         self.neighbours.remove(link)
         self._find()
 
-    def receive(self, link: Link, frame: Frame) -> None:
+    def receive(self, link: MajulaLinkProtocol, frame: Frame) -> None:
         """A message of an admitted link. ``LastSender`` counts for nothing: the link says who that is."""
         now_s = self.home.now()
         try:
@@ -148,7 +148,7 @@ class Network:
 
     # --- inside -----------------------------------------------------------------------------------------------------
 
-    def _direct(self, link: Link, frame: Frame) -> None:
+    def _direct(self, link: MajulaLinkProtocol, frame: Frame) -> None:
         if frame.type == frames.COST_REQUEST:
             self.neighbours.write(link, self._own(Frame(frames.COST_ACK, frame.data, to=link.peer, ttl=1)))
         elif frame.type == frames.COST_ACK:
@@ -164,7 +164,7 @@ class Network:
             if not self.routes.hops.keys() <= before.keys():
                 self._offers.repeat()
 
-    def _arrived(self, link: Link, frame: Frame) -> None:
+    def _arrived(self, link: MajulaLinkProtocol, frame: Frame) -> None:
         """A bundle's other receivers get one message for each next hop."""
         me = self.options.node
         by_hop: dict[str, list[str]] = {}
@@ -187,21 +187,21 @@ class Network:
         if frame.type != frames.DATA or link.backlog_bytes < 2 * self.options.stream_window_bytes:
             self.neighbours.write(link, frame)
 
-    def _deliver(self, link: Link, frame: Frame) -> None:
+    def _deliver(self, link: MajulaLinkProtocol, frame: Frame) -> None:
         member = self._member(frame.source)
         if member is not None and not member.ended:
             member.came_by, member.heard_s = link.peer, self.home.now()
             if not self.streams.receive(frame):
                 member.hear(frame)
 
-    def _member(self, node: str) -> Member | None:
+    def _member(self, node: str) -> RemoteNodeProtocol | None:
         member = self.members.get(node)
         if member is None:
             if len(self.members) >= self.options.nodes_max:
                 limit = self.options.nodes_max
                 self.home.setting.warn("majula nodes", f"majula: nodes beyond {limit} are ignored (majula.nodes_max)")
                 return None
-            member = self.members[node] = Member(node, self)
+            member = self.members[node] = RemoteNodeProtocol(node, self)
             self.home.serve(member)
         return member
 
@@ -224,7 +224,7 @@ class Network:
             if member is not None:
                 member.routed = True
 
-    def _beat(self, links: list[Link]) -> None:
+    def _beat(self, links: list[MajulaLinkProtocol]) -> None:
         unix_s, now_s = self.home.setting.wall(), self.home.now()
         known = self.routes.told(next(self._versions), rfc3339(unix_s), now_s)
         beat = self._own(frames.carrying(frames.HEARTBEAT, known))

@@ -13,10 +13,10 @@ import msgspec
 from msgspec import Meta
 
 from relay import errors
-from relay.dialects.machine import Shared
+from relay.dialects.base import SharedEncoding
 from relay.dialects.majula import names
-from relay.dialects.majula.entry import check_id
 from relay.dialects.majula.frames import UNREADABLE
+from relay.dialects.majula.login import check_id
 from relay.wire import kinds
 from relay.wire.message import Fields, Message
 
@@ -39,7 +39,7 @@ class Package(msgspec.Struct, omit_defaults=True):
     detail: str = ""
 
 
-class Parcel(Shared):
+class EncodedMessage(SharedEncoding):
     """A message on its way out. ``made``: what all get of an event, by the method."""
 
     def __init__(self, message: Message) -> None:

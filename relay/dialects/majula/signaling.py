@@ -7,7 +7,7 @@
                                               $direct.end
 
 So an answer reaches the node that has asked and no other, and ``from`` is the id that was registered, whatever a node
-writes there. The part over UDP is ``relay.nat.ice.reflection``.
+writes there. The part over UDP is ``relay.dialects.majula.address_echo``.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ import msgspec
 from msgspec import Meta
 
 from relay import errors
-from relay.dialects.framed import ANSWERS, NOTHING, hello, sentence_of
-from relay.dialects.machine import Machine, Setting, Shared, Turns
-from relay.dialects.majula.entry import Admit, check_id
+from relay.dialects.base import DialectProtocol, DialectScheduler, ListenerSettings, SharedEncoding
+from relay.dialects.length_prefixed import ANSWERS, NOTHING, hello, sentence_of
 from relay.dialects.majula.frames import UNREADABLE
-from relay.dialects.table import SIGNALING
+from relay.dialects.majula.login import Admit, check_id
+from relay.dialects.registry import SIGNALING
 from relay.wire import kinds
 from relay.wire.handshake import Goodbye, Login, read, write
 from relay.wire.message import Message
-from relay.wire.rings import Accepted, Ring
+from relay.wire.signaling import CallAccepted, CallInvite
 
 NAME: Final = SIGNALING
 """Of the dialect, and the device of its sessions: a node's id may also be that of a client."""
@@ -87,17 +87,17 @@ Key = tuple[str, str | int]
 """The other node, and an ``invoke_id``."""
 
 
-class Signaling(Machine):
+class Signaling(DialectProtocol):
     """See the module. ``seen(realm, id, name)`` hears of each sign of life. The core bounds requests and rings."""
 
     name = NAME
     text = True
 
-    def __init__(self, setting: Setting, admit: Admit, seen: Callable[[str, str, str], None]) -> None:
+    def __init__(self, setting: ListenerSettings, admit: Admit, seen: Callable[[str, str, str], None]) -> None:
         super().__init__(setting)
         self._admit = admit
         self._seen = seen
-        self._turns: Turns
+        self._turns: DialectScheduler
         self._me: _Register | None = None
         self._welcomed = self._watching = False
         self._seq = 0
@@ -105,13 +105,13 @@ class Signaling(Machine):
         self._rung: dict[int, tuple[Key, str]] = {}
         """By the seq of each ring: who asks, and the call."""
 
-    def opened(self, turns: Turns) -> Iterable[Message]:
-        """As ``Machine``."""
+    def opened(self, turns: DialectScheduler) -> Iterable[Message]:
+        """As ``DialectProtocol``."""
         self._turns = turns
         return NOTHING
 
     def receive(self, data: bytes) -> Iterable[Message]:
-        """As ``Machine``."""
+        """As ``DialectProtocol``."""
         try:
             return self._take(msgspec.json.decode(data, type=_Frame))
         except UNREADABLE as error:
@@ -121,8 +121,8 @@ class Signaling(Machine):
             self.failed = errors.RemoteProtocolError(str(error))
         return NOTHING
 
-    def send(self, shared: Shared, key: str | None = None, flags: int = 0) -> None:
-        """As ``Machine``."""
+    def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
+        """As ``DialectProtocol``."""
         message = shared.message
         if message.kind in ANSWERS:
             self._answered(message)
@@ -145,12 +145,12 @@ class Signaling(Machine):
             self._write("register_response", SERVER, {"status": "error", "error": str(self.refused)})
 
     def ponged(self) -> None:
-        """As ``Machine``."""
+        """As ``DialectProtocol``."""
         if self._welcomed and self._me is not None:
             self._seen(self.identity.realm, self._me.node_id, self._me.name)
 
     def closed(self) -> None:
-        """As ``Machine``."""
+        """As ``DialectProtocol``."""
         self.ponged()
 
     # --- from the node ----------------------------------------------------------------------------------------------
@@ -200,7 +200,7 @@ class Signaling(Machine):
         del self._rung[seq]
         signal = b"%b %b" % (call.encode(), msgspec.json.encode(said))
         return (
-            write(kinds.REPLY, Accepted((WAY,)), seq), self._pull("$direct.signal", signal, kinds.TEXT),
+            write(kinds.REPLY, CallAccepted((WAY,)), seq), self._pull("$direct.signal", signal, kinds.TEXT),
             self._pull("$direct.end", call.encode(), kinds.TEXT),
         )  # fmt: skip
 
@@ -209,7 +209,7 @@ class Signaling(Machine):
     def _ring(self, pull: Message) -> None:
         assert self._me is not None
         try:
-            ring = read(pull, Ring) if pull.name == "$direct.ring" else Ring("", "")
+            ring = read(pull, CallInvite) if pull.name == "$direct.ring" else CallInvite("", "")
             info = msgspec.convert(ring.info, _Info) if WAY in ring.ways else None
         except (errors.BadBody, msgspec.ValidationError):
             info = None
@@ -231,10 +231,10 @@ class Signaling(Machine):
                 self._give_up(key, NOT_FOUND if nobody else sentence_of(answer))
         elif key is not None:
             asked = self._asked[key]
-            asked.call, asked.accepted_s = read(answer, Ring).call, self.setting.wall()
+            asked.call, asked.accepted_s = read(answer, CallInvite).call, self.setting.wall()
             self._watch()
         elif answer.body.startswith(b"{"):
-            self._end(read(answer, Ring).call)  # its response has come before it was accepted
+            self._end(read(answer, CallInvite).call)  # its response has come before it was accepted
 
     def _signalled(self, push: Message) -> None:
         """Only the core sends names that begin with $, and only for a call that this session is in."""

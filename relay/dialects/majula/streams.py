@@ -3,8 +3,9 @@
     End ──write──▶ Stub ── FRPData seq ──▶      kept until it is acknowledged; the oldest and the newest go again
     End ◀──data─── Stub ── FRPAck ──▶           each second without progress
 
-Only what an ``End`` has taken is acknowledged. Majula's sender has thousands of messages under way whatever the
-receiver does, so what does not fit the window is dropped, and asked for again (FRPResendRequest) when there is room.
+Only what an ``StreamEndpoint`` has taken is acknowledged. Majula's sender has thousands of messages under way whatever
+the receiver does, so what does not fit the window is dropped, and asked for again (FRPResendRequest) when there is
+room.
 
 FRPClose is a stub's id. Majula sends the sender's, but looks for the receiver's: so relay sends the receiver's, and
 understands both. Its own ids are random, so the two cannot be confused.
@@ -19,10 +20,10 @@ from typing import TYPE_CHECKING, Annotated, Final, Protocol
 import msgspec
 
 from relay.dialects.majula import frames
+from relay.dialects.majula.builtin_functions import parameters
 from relay.dialects.majula.frames import Frame, Int64
-from relay.dialects.majula.member import NULL, Request, Response
 from relay.dialects.majula.names import INIT
-from relay.dialects.majula.own import parameters
+from relay.dialects.majula.remote_node import NULL, Request, Response
 from relay.errors import Full
 
 if TYPE_CHECKING:
@@ -39,7 +40,7 @@ KEPT_BYTES: Final = 128
 StubId = Annotated[str, msgspec.Meta(max_length=255)]
 
 
-class End(Protocol):
+class StreamEndpoint(Protocol):
     """Where a stream's bytes come from and go to."""
 
     def data(self, data: bytes) -> None:
@@ -52,7 +53,7 @@ class End(Protocol):
         """The stream is over; ``why`` is '' when all has come. Not called after ``Stub.close``."""
 
 
-class Piece(msgspec.Struct):
+class StreamSegment(msgspec.Struct):
     """``Data`` of FRPData, FRPAck and FRPResendRequest; ``stub_id`` is the receiver's."""
 
     stub_id: StubId
@@ -72,14 +73,14 @@ class Stub:
     """relay's side of one stream. ``peer``: the other stub's id, '' until it is known. ``quiet_s``: since the other
     node was last heard of, or began to owe an acknowledgement."""
 
-    def __init__(self, network: Network, id_: str, node: str, peer: str, end: End) -> None:
+    def __init__(self, network: Network, id_: str, node: str, peer: str, end: StreamEndpoint) -> None:
         self.id = id_
         self.node = node
         self.peer = peer
         self.quiet_s = 0
         self._network = network
         self._window = network.options.stream_window_bytes
-        self._end: End | None = end
+        self._end: StreamEndpoint | None = end
         self._over = False
         self._waiting: deque[bytes] = deque()
         self._unacked: dict[int, bytes] = {}
@@ -121,7 +122,7 @@ class Stub:
             end.closed(why)
 
     def pause(self) -> None:
-        """The ``End`` takes no more."""
+        """The ``StreamEndpoint`` takes no more."""
         self._paused = True
 
     def resume(self) -> None:
@@ -131,7 +132,7 @@ class Stub:
 
     # --- for Streams ------------------------------------------------------------------------------------------------
 
-    def take(self, type_: int, piece: Piece) -> None:
+    def take(self, type_: int, piece: StreamSegment) -> None:
         """A message for this stub."""
         self.quiet_s = 0
         if type_ == frames.DATA:
@@ -247,7 +248,7 @@ class Streams:
         self._asking: dict[tuple[str, int], Stub] = {}
         """By node and InvokeId, those that wait for the other stub's id."""
 
-    def accept(self, node: str, peer: str, end: End) -> Stub:
+    def accept(self, node: str, peer: str, end: StreamEndpoint) -> Stub:
         """A stub for one that ``node`` has made. Raises ``Full``.
 
         Majula gives all connections of a listener the same id, and hands their bytes to the newest: so an older stream
@@ -263,7 +264,7 @@ class Streams:
         stub = self.stubs[id_] = Stub(self._network, id_, node, peer, end)
         return stub
 
-    def connect(self, node: str, function: str, params: Mapping[str, str], end: End) -> Stub:
+    def connect(self, node: str, function: str, params: Mapping[str, str], end: StreamEndpoint) -> Stub:
         """A stub whose other side ``node`` makes by ``function``; it may be written to at once. Raises ``Full``."""
         stub, invoke_id = self.accept(node, "", end), next(self._network.invoke_ids)
         self._asking[node, invoke_id] = stub
@@ -280,7 +281,7 @@ class Streams:
     def receive(self, frame: Frame) -> bool:
         """False: the message is not about a stream. Raises ``BadBody``."""
         if frame.type in (frames.DATA, frames.ACK, frames.RESEND):
-            piece = frames.inside(frame, Piece)
+            piece = frames.inside(frame, StreamSegment)
             stub = self.stubs.get(piece.stub_id)
             if stub is not None and stub.node == frame.source:
                 stub.take(frame.type, piece)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from relay.dialects.mqtt import wire
+from relay.dialects.mqtt import codec as wire
 from relay.dialects.mqtt.payload import CORRELATION, fields_of
 from relay.dialects.mqtt.topics import name_of
 from relay.errors import from_wire
@@ -20,13 +20,13 @@ from relay.wire.message import Fields, Message
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from relay.dialects.mqtt.wire import Properties
+    from relay.dialects.mqtt.codec import Properties
 
 ERROR: Final = "error"
 """The user property that names what went wrong; the payload is the text for it."""
 
 
-class Calls:
+class RequestResponse:
     """One connection's. ``patterns``: the names that are procedures."""
 
     __slots__ = ("_patterns", "_under_way")

@@ -62,7 +62,7 @@ _OLD: Final[dict[int, int]] = {
 }  # fmt: skip
 
 
-class Broken(errors.RemoteProtocolError):
+class MqttProtocolError(errors.RemoteProtocolError):
     """The client broke the rules; ``reason`` is the code for it, None: it hears nothing."""
 
     def __init__(self, reason: int | None, text: str) -> None:

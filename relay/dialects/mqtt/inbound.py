@@ -12,9 +12,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from relay.dialects.mqtt import codes, wire
-from relay.dialects.mqtt.calls import Calls
-from relay.dialects.mqtt.codes import BAD_ALIAS, BAD_TOPIC, FAILURES_FROM, GOOD, NO_SUCH_ID, PROTOCOL, Broken
+from relay.dialects.mqtt import codec as wire
+from relay.dialects.mqtt import codes
+from relay.dialects.mqtt.calls import RequestResponse
+from relay.dialects.mqtt.codes import BAD_ALIAS, BAD_TOPIC, FAILURES_FROM, GOOD, NO_SUCH_ID, PROTOCOL, MqttProtocolError
 from relay.dialects.mqtt.packets import PUBACK, PUBCOMP, PUBLISH, PUBREC, V5, Publish
 from relay.dialects.mqtt.payload import codec_of, fields_of
 from relay.dialects.mqtt.topics import TOPICS_KNOWN_MAX, name_of
@@ -24,8 +25,8 @@ from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.config.mqtt import Mqtt
-    from relay.dialects.machine import Line
-    from relay.dialects.mqtt.kept import Kept
+    from relay.dialects.base import DialectOutput
+    from relay.dialects.mqtt.session_state import MqttSessionState
 
 QUICK_LEVELS: Final = 10
 """Topics with more levels are looked at each time."""
@@ -35,19 +36,19 @@ _NAMES: Final[dict[bytes, str]] = {}
 """Channels by topics that were published to."""
 
 
-class Inbound:
+class InboundPublishes:
     """``reasons``: the client wants texts for what is refused."""
 
     __slots__ = ("_aliases", "_asked", "_options", "_quick", "_reasons", "calls", "kept", "level", "line")
 
-    def __init__(self, kept: Kept, line: Line, level: int, options: Mqtt, reasons: bool) -> None:
+    def __init__(self, kept: MqttSessionState, line: DialectOutput, level: int, options: Mqtt, reasons: bool) -> None:
         self.kept = kept
         self.line = line
         self.level = level
         self._reasons = reasons
         self._options = options
         self._quick = options.guess_payload and options.levels_max >= QUICK_LEVELS
-        self.calls = Calls(options.procedures)
+        self.calls = RequestResponse(options.procedures)
         self._aliases: dict[int, str] = {}
         self._asked: dict[int, tuple[int, int, bytes | None]] = {}
         """By the request to the core, in order: QoS, packet id, and the acknowledgement while others are before it."""
@@ -78,7 +79,7 @@ class Inbound:
         return Message(kinds.PUBLISH, name, payload, codec, flags, self._ask(1, id_) if id_ else 0)
 
     def publish(self, packet: Publish) -> Message | None:
-        """What the core is asked for; None: nothing. Raises ``Broken``."""
+        """What the core is asked for; None: nothing. Raises ``MqttProtocolError``."""
         properties = packet.properties
         topic = self._topic(packet) if wire.ALIAS in properties else packet.topic
         qos = packet.qos
@@ -150,11 +151,13 @@ class Inbound:
         alias = packet.properties[wire.ALIAS]
         most = self._options.topic_aliases_max
         if alias > most:
-            raise Broken(BAD_ALIAS, f"topic alias {alias}; at most {most} is allowed (mqtt.topic_aliases_max)")
+            raise MqttProtocolError(
+                BAD_ALIAS, f"topic alias {alias}; at most {most} is allowed (mqtt.topic_aliases_max)"
+            )
         if packet.topic:
             self._aliases[alias] = packet.topic
         elif alias not in self._aliases:
-            raise Broken(PROTOCOL, f"topic alias {alias} has no topic on this connection")
+            raise MqttProtocolError(PROTOCOL, f"topic alias {alias} has no topic on this connection")
         return self._aliases[alias]
 
     def _ask(self, qos: int, id_: int) -> int:

@@ -14,31 +14,33 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from relay.dialects.machine import Line
-from relay.dialects.mqtt import wire
+from relay.dialects.base import DialectOutput
+from relay.dialects.mqtt import codec
 from relay.dialects.mqtt.codes import FAILURES_FROM, NO_SUCH_ID
-from relay.dialects.mqtt.kept import Kept, Waiting
 from relay.dialects.mqtt.packets import DUP, PUBLISH, PUBREC, RETAIN, V5
-from relay.dialects.mqtt.payload import Parcel
-from relay.dialects.mqtt.subscriptions import Grant
+from relay.dialects.mqtt.payload import EncodedPublish
+from relay.dialects.mqtt.session_state import MqttSessionState, Waiting
+from relay.dialects.mqtt.subscriptions import DeliveryOptions
 from relay.wire import kinds
 from relay.wire.handshake import Welcome
 from relay.wire.message import Message, Sender
 
 HEAD_BYTES_MAX: Final = 5
-PACKET_BYTES_MAX: Final = wire.LENGTH_MAX + HEAD_BYTES_MAX
+PACKET_BYTES_MAX: Final = codec.LENGTH_MAX + HEAD_BYTES_MAX
 QOS: Final = 0x06
 """Its bits in the first byte of PUBLISH."""
 
 
-class Outbound:
+class OutboundPublishes:
     """``counts``: the session may go on with another connection. ``bytes_max``: the largest packet that the client
     takes; one that is larger is left out, and counts as delivered. ``welcome``: the core's. ``wall`` gives Unix
     time in seconds."""
 
     __slots__ = ("_wall", "bytes_max", "counts", "kept", "level", "line", "welcome")
 
-    def __init__(self, kept: Kept, line: Line, level: int, bytes_max: int, wall: Callable[[], float]) -> None:
+    def __init__(
+        self, kept: MqttSessionState, line: DialectOutput, level: int, bytes_max: int, wall: Callable[[], float]
+    ) -> None:
         self._wall = wall
         self.kept = kept
         self.line = line
@@ -47,7 +49,7 @@ class Outbound:
         self.counts = False
         self.welcome = Welcome("")
 
-    def event(self, parcel: Parcel, key: str | None, flags: int) -> None:
+    def event(self, parcel: EncodedPublish, key: str | None, flags: int) -> None:
         """A publication for the client."""
         kept = self.kept
         message = parcel.message
@@ -82,7 +84,7 @@ class Outbound:
                 kept.subscriptions.ready[message.name] = self.level  # the next ones never come here
             self._plain(parcel, retain, numbers, key, flags)
 
-    def result(self, parcel: Parcel) -> None:
+    def result(self, parcel: EncodedPublish) -> None:
         """The answer to a call of the client, if it listens for it."""
         grant = self.kept.subscriptions.grant(parcel.message.name)
         if grant is not None:
@@ -94,17 +96,17 @@ class Outbound:
             (sender.user, sender.device) == (self.welcome.user, self.welcome.device)
         )
 
-    def _as_others(self, grant: Grant) -> bool:
+    def _as_others(self, grant: DeliveryOptions) -> bool:
         """Whether nothing of what is sent with ``grant`` is this client's own."""
         return not (self.counts or grant.numbers or grant.others) and self.bytes_max == PACKET_BYTES_MAX
 
-    def _plain(self, parcel: Parcel, retain: int, numbers: bytes, key: str | None, flags: int) -> None:
+    def _plain(self, parcel: EncodedPublish, retain: int, numbers: bytes, key: str | None, flags: int) -> None:
         """With QoS 0."""
         if retain or numbers or parcel.ends_ms:
             left_s = self._left_s(parcel)
             if left_s == 0:
                 return
-            frame = wire.packet(PUBLISH | retain, parcel.topic, parcel.tail(self.level, numbers, left_s))
+            frame = codec.packet(PUBLISH | retain, parcel.topic, parcel.tail(self.level, numbers, left_s))
         else:
             frame = parcel.frame(self.level)
         if len(frame) <= self.bytes_max:
@@ -131,10 +133,10 @@ class Outbound:
         message = parcel.message
         if message.fields is not None and kinds.GROUP in message.fields and not first & 0x04:
             self.kept.shared[number] = message
-        head = bytes((first,)) + wire.length(size) + parcel.topic + number.to_bytes(2)
+        head = bytes((first,)) + codec.length(size) + parcel.topic + number.to_bytes(2)
         self.line.write(head, tail)
 
-    def _left_s(self, parcel: Parcel) -> int | None:
+    def _left_s(self, parcel: EncodedPublish) -> int | None:
         """Until it is over, in whole seconds; 0: it is. None: never."""
         return max(0, math.ceil(parcel.ends_ms / 1000 - self._wall())) if parcel.ends_ms else None
 

@@ -7,9 +7,9 @@ from typing import Final
 
 import msgspec
 
-from relay.dialects.mqtt import wire
-from relay.dialects.mqtt.codes import BAD_TOPIC, LEVEL, MALFORMED, PROTOCOL, Broken
-from relay.dialects.mqtt.wire import NONE, Properties, Reader
+from relay.dialects.mqtt import codec
+from relay.dialects.mqtt.codec import NONE, Properties, Reader
+from relay.dialects.mqtt.codes import BAD_TOPIC, LEVEL, MALFORMED, PROTOCOL, MqttProtocolError
 
 CONNECT: Final = 0x10
 CONNACK: Final = 0x20
@@ -36,7 +36,7 @@ NAMES: Final = {("MQTT", V3): V3, ("MQTT", V5): V5, ("MQIsdp", 3): V3}
 """Levels by the protocol's name and number; MQTT 3.1 is taken for 3.1.1, from which it hardly differs."""
 
 
-class Unspoken(Broken):
+class UnsupportedVersion(MqttProtocolError):
     """Another version; ``level``: that in which its client understands the refusal."""
 
     def __init__(self, number: int) -> None:
@@ -87,7 +87,7 @@ class Ack(msgspec.Struct, frozen=True):
     code: int
 
 
-class Wish(msgspec.Struct, frozen=True):
+class SubscriptionRequest(msgspec.Struct, frozen=True):
     """One filter of a SUBSCRIBE, with its options as they are written."""
 
     filter: str
@@ -101,7 +101,7 @@ class Subscribe(msgspec.Struct, frozen=True):
     """``number``: the subscription identifier, 0 for none."""
 
     id: int
-    wishes: list[Wish]
+    wishes: list[SubscriptionRequest]
     number: int
 
 
@@ -135,12 +135,14 @@ Packet = Connect | Publish | Ack | Subscribe | Unsubscribe | Ping | Disconnect |
 
 def read(first: int, body: Reader, level: int) -> Packet:
     """The packet that begins with the byte ``first`` and has ``body``; ``level``: that of the connection, 0 before
-    CONNECT. Raises ``Broken``."""
+    CONNECT. Raises ``MqttProtocolError``."""
     if first & 0xF0 == PUBLISH:
         return publish(first, body, level)
     reader = _READERS.get(first)
     if reader is None or (first == AUTH and level != V5):
-        raise Broken(PROTOCOL if first in _SERVERS else MALFORMED, f"no client's packet begins with {first:#04x}")
+        raise MqttProtocolError(
+            PROTOCOL if first in _SERVERS else MALFORMED, f"no client's packet begins with {first:#04x}"
+        )
     packet = reader(first, body, level)
     body.finish()
     return packet
@@ -150,21 +152,21 @@ def publish(first: int, body: Reader, level: int) -> Publish:
     """A PUBLISH."""
     qos = first >> 1 & 3
     if qos == 3 or (first & DUP and not qos):
-        raise Broken(MALFORMED, "PUBLISH with QoS 3, or with QoS 0 and DUP")
+        raise MqttProtocolError(MALFORMED, "PUBLISH with QoS 3, or with QoS 0 and DUP")
     topic = body.text()
     if "+" in topic or "#" in topic:
-        raise Broken(PROTOCOL, f"the topic {topic!r} contains a wildcard")
+        raise MqttProtocolError(PROTOCOL, f"the topic {topic!r} contains a wildcard")
     id_ = _id(body) if qos else 0
     properties = body.properties("P") if level == V5 else NONE
-    if not topic and wire.ALIAS not in properties:
-        raise Broken(PROTOCOL if level == V5 else BAD_TOPIC, "PUBLISH without a topic")
+    if not topic and codec.ALIAS not in properties:
+        raise MqttProtocolError(PROTOCOL if level == V5 else BAD_TOPIC, "PUBLISH without a topic")
     return Publish(topic, body.rest(), qos, bool(first & RETAIN), bool(first & DUP), id_, properties)
 
 
 def _id(body: Reader) -> int:
     found = body.number(2)
     if not found:
-        raise Broken(PROTOCOL, "a packet id must not be 0")
+        raise MqttProtocolError(PROTOCOL, "a packet id must not be 0")
     return found
 
 
@@ -172,22 +174,22 @@ def _connect(first: int, body: Reader, level: int) -> Connect:
     name, number = body.text(), body.number(1)
     spoken = NAMES.get((name, number))
     if spoken is None:
-        raise Unspoken(number) if name == "MQTT" else Broken(None, f"{name!r} is not supported")
+        raise UnsupportedVersion(number) if name == "MQTT" else MqttProtocolError(None, f"{name!r} is not supported")
     flags = body.number(1)
     has_will, qos = flags & 0x04, flags >> 3 & 3
     if flags & 0x01 or qos == 3 or (not has_will and flags & 0x38) or (spoken == V3 and flags & 0xC0 == 0x40):
-        raise Broken(MALFORMED, f"CONNECT with the flags {flags:#04x}")
+        raise MqttProtocolError(MALFORMED, f"CONNECT with the flags {flags:#04x}")
     keep_alive_s = body.number(2)
     properties = body.properties("C") if spoken == V5 else NONE
-    if wire.DATA in properties and wire.METHOD not in properties:
-        raise Broken(PROTOCOL, "authentication data without a method")
+    if codec.DATA in properties and codec.METHOD not in properties:
+        raise MqttProtocolError(PROTOCOL, "authentication data without a method")
     client = body.text()
     will = None
     if has_will:
         of_will = body.properties("W") if spoken == V5 else NONE
         topic = body.text()
         if not topic or "+" in topic or "#" in topic:
-            raise Broken(BAD_TOPIC, f"{topic!r} is not a valid topic for the will")
+            raise MqttProtocolError(BAD_TOPIC, f"{topic!r} is not a valid topic for the will")
         will = Will(topic, body.binary(), qos, bool(flags & 0x20), of_will)
     user = body.text() if flags & 0x80 else ""
     password = body.binary() if flags & 0x40 else None
@@ -212,11 +214,11 @@ def _subscribe(first: int, body: Reader, level: int) -> Subscribe:
         text, options = body.text(), body.number(1)
         handling = options >> 4 & 3
         if options & 3 == 3 or handling == 3 or options & (0xC0 if level == V5 else 0xFC):
-            raise Broken(MALFORMED, f"SUBSCRIBE with the options {options:#04x}")
-        wishes.append(Wish(text, options & 3, bool(options & 0x04), bool(options & 0x08), handling))
+            raise MqttProtocolError(MALFORMED, f"SUBSCRIBE with the options {options:#04x}")
+        wishes.append(SubscriptionRequest(text, options & 3, bool(options & 0x04), bool(options & 0x08), handling))
     if not wishes:
-        raise Broken(PROTOCOL, "SUBSCRIBE without a filter")
-    return Subscribe(id_, wishes, properties.get(wire.SUBSCRIPTION, 0))
+        raise MqttProtocolError(PROTOCOL, "SUBSCRIBE without a filter")
+    return Subscribe(id_, wishes, properties.get(codec.SUBSCRIPTION, 0))
 
 
 def _unsubscribe(first: int, body: Reader, level: int) -> Unsubscribe:
@@ -227,7 +229,7 @@ def _unsubscribe(first: int, body: Reader, level: int) -> Unsubscribe:
     while body.at < body.end:
         filters.append(body.text())
     if not filters:
-        raise Broken(PROTOCOL, "UNSUBSCRIBE without a filter")
+        raise MqttProtocolError(PROTOCOL, "UNSUBSCRIBE without a filter")
     return Unsubscribe(id_, filters)
 
 

@@ -23,12 +23,12 @@ from typing import Any, Final
 
 import msgspec
 
-from relay.dialects.bodies import is_json, text_or_raw
-from relay.dialects.machine import Shared
-from relay.dialects.mqtt import wire
+from relay.dialects.base import SharedEncoding
+from relay.dialects.mqtt import codec
+from relay.dialects.mqtt.codec import PAIR, Properties
 from relay.dialects.mqtt.packets import V5
 from relay.dialects.mqtt.topics import TOPICS_KNOWN_MAX, topic_of
-from relay.dialects.mqtt.wire import PAIR, Properties
+from relay.dialects.payloads import is_json, text_or_raw
 from relay.wire import kinds, trace_context
 from relay.wire.message import Fields, Message
 
@@ -37,7 +37,7 @@ RESERVED: Final = (OWN, "relay.")
 PAIRS: Final = "mqtt.user_properties"
 FORMAT: Final = "mqtt.payload_format"
 CORRELATION: Final = "mqtt.correlation"
-TEXTS: Final = {"mqtt.content_type": wire.CONTENT_TYPE, "mqtt.response_topic": wire.RESPONSE_TOPIC}
+TEXTS: Final = {"mqtt.content_type": codec.CONTENT_TYPE, "mqtt.response_topic": codec.RESPONSE_TOPIC}
 PARENT: Final = "traceparent"
 STATE: Final = "tracestate"
 EXPIRY_S_MAX: Final = 0xFFFF_FFFF
@@ -53,11 +53,11 @@ def codec_of(payload: bytes, properties: Properties, guess: bool = True) -> int:
     nothing and it is an object or an array; text where it is UTF-8; else bytes."""
     if not payload:
         return kinds.RAW
-    said = properties.get(wire.CONTENT_TYPE)
+    said = properties.get(codec.CONTENT_TYPE)
     if guess and payload[0] in b"{[" if said is None else said.partition(";")[0].strip().lower() == JSON_TYPE:
         if is_json(payload):
             return kinds.JSON
-    return text_or_raw(payload) if guess or properties.get(wire.PAYLOAD_FORMAT) else kinds.RAW
+    return text_or_raw(payload) if guess or properties.get(codec.PAYLOAD_FORMAT) else kinds.RAW
 
 
 def fields_of(properties: Properties) -> Fields | None:
@@ -68,18 +68,18 @@ def fields_of(properties: Properties) -> Fields | None:
         metadata.update((key, value) for key, value in pairs if not key.startswith(RESERVED))
         if len(metadata) < len(pairs):
             metadata[PAIRS] = msgspec.json.encode(pairs).decode()
-    if wire.PAYLOAD_FORMAT in properties:
-        metadata[FORMAT] = str(properties[wire.PAYLOAD_FORMAT])
+    if codec.PAYLOAD_FORMAT in properties:
+        metadata[FORMAT] = str(properties[codec.PAYLOAD_FORMAT])
     for key, number in TEXTS.items():
         if number in properties:
             metadata[key] = properties[number]
-    if wire.CORRELATION in properties:
-        metadata[CORRELATION] = base64.b64encode(properties[wire.CORRELATION]).decode()
+    if codec.CORRELATION in properties:
+        metadata[CORRELATION] = base64.b64encode(properties[codec.CORRELATION]).decode()
     fields: Fields = trace_context.fields_of(metadata[PARENT], metadata.get(STATE, "")) if PARENT in metadata else {}
     if metadata:
         fields[kinds.METADATA] = metadata
-    if wire.EXPIRY in properties:
-        fields[kinds.TTL_MS] = properties[wire.EXPIRY] * 1000
+    if codec.EXPIRY in properties:
+        fields[kinds.TTL_MS] = properties[codec.EXPIRY] * 1000
     return fields or None
 
 
@@ -88,13 +88,13 @@ def properties_of(metadata: dict[str, str]) -> Properties:
     found: Properties = {}
     form = metadata.get(FORMAT)
     if form in ("0", "1"):
-        found[wire.PAYLOAD_FORMAT] = int(form)
+        found[codec.PAYLOAD_FORMAT] = int(form)
     for key, number in TEXTS.items():
         if key in metadata:
             found[number] = metadata[key]
     if CORRELATION in metadata:
         with contextlib.suppress(binascii.Error):
-            found[wire.CORRELATION] = base64.b64decode(metadata[CORRELATION], validate=True)
+            found[codec.CORRELATION] = base64.b64decode(metadata[CORRELATION], validate=True)
     pairs: list[Any] = [each for each in metadata.items() if not each[0].startswith(RESERVED)]
     if PAIRS in metadata:
         with contextlib.suppress(msgspec.DecodeError):
@@ -104,7 +104,7 @@ def properties_of(metadata: dict[str, str]) -> Properties:
     return found
 
 
-class Parcel(Shared):
+class EncodedPublish(SharedEncoding):
     """A message on its way out. The frames that all get, with QoS 0 and nothing of a client's own, are numbered by the
     level of MQTT."""
 
@@ -139,11 +139,11 @@ class Parcel(Shared):
         return int(self.message.get(kinds.ENDS_AT, 0))
 
     def frame(self, number: int) -> bytes:
-        """As ``Shared``."""
+        """As ``SharedEncoding``."""
         topic = _topic_bytes(self.message.name)
         tail = self.message.body if number != V5 else self.tail(V5)
         size = len(topic) + len(tail)
-        return b"\x30%b%b%b" % (wire.SHORT[size] if size < 128 else wire.length(size), topic, tail)
+        return b"\x30%b%b%b" % (codec.SHORT[size] if size < 128 else codec.length(size), topic, tail)
 
     def tail(self, level: int, numbers: bytes = b"", left_s: int | None = None) -> bytes:
         """What follows the packet id: properties, with these subscription identifiers, and payload. ``left_s``: until
@@ -162,7 +162,7 @@ class Parcel(Shared):
         return self._tail
 
     def _joined(self, properties: bytes) -> bytes:
-        return wire.length(len(properties)) + properties + self.message.body
+        return codec.length(len(properties)) + properties + self.message.body
 
     def _entries(self, left_s: int | None) -> bytes:
         """The properties that all get."""
@@ -171,8 +171,8 @@ class Parcel(Shared):
         if fields and kinds.TRACEPARENT in fields:
             found[PAIR] = _traced(found.get(PAIR, []), fields)
         if left_s is not None:
-            found[wire.EXPIRY] = min(left_s, EXPIRY_S_MAX)
-        return wire.entries(found)
+            found[codec.EXPIRY] = min(left_s, EXPIRY_S_MAX)
+        return codec.entries(found)
 
 
 def _traced(pairs: list[Any], fields: Fields) -> list[Any]:  # Any: pairs of texts
@@ -185,4 +185,4 @@ def _traced(pairs: list[Any], fields: Fields) -> list[Any]:  # Any: pairs of tex
 
 @lru_cache(TOPICS_KNOWN_MAX)
 def _topic_bytes(name: str) -> bytes:
-    return wire.text(topic_of(name))
+    return codec.text(topic_of(name))

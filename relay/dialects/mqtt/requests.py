@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from relay.dialects.mqtt import codes, wire
-from relay.dialects.mqtt.codes import Broken
-from relay.dialects.mqtt.hello import TOKEN
-from relay.dialects.mqtt.packets import AUTH, SUBACK, UNSUBACK, V5, Subscribe, Unsubscribe, Wish
-from relay.dialects.mqtt.subscriptions import Entry
-from relay.dialects.mqtt.topics import ANSWERS, Filter, filter_of
+from relay.dialects.mqtt import codec, codes
+from relay.dialects.mqtt.codes import MqttProtocolError
+from relay.dialects.mqtt.connect import TOKEN
+from relay.dialects.mqtt.packets import AUTH, SUBACK, UNSUBACK, V5, Subscribe, SubscriptionRequest, Unsubscribe
+from relay.dialects.mqtt.subscriptions import MqttSubscription
+from relay.dialects.mqtt.topics import ANSWERS, TopicFilter, filter_of
 from relay.errors import BadName, Denied, LimitExceeded, RelayError
 from relay.wire import kinds
 from relay.wire.handshake import RefreshOptions, write
@@ -23,15 +23,15 @@ from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.config.mqtt import Mqtt
-    from relay.dialects.machine import Line
-    from relay.dialects.mqtt.kept import Kept
+    from relay.dialects.base import DialectOutput
+    from relay.dialects.mqtt.session_state import MqttSessionState
 
 REFUSED: Final = 0x80
 """The only one in MQTT 3.1.1."""
 WITH_LAST: Final = b'{"retained":true}'
 
 
-class Answer:
+class PendingAck:
     """One that is due: the ``codes`` that it will have, and how many of the core's answers are ``missing``."""
 
     __slots__ = ("codes", "first", "id", "missing")
@@ -43,26 +43,28 @@ class Answer:
         self.missing = 0
 
 
-class Asked(msgspec.Struct, frozen=True):
+class PendingRequest(msgspec.Struct, frozen=True):
     """A request to the core: what it is about, for which ``answer``, and the ``place`` of its code there. ``filter``:
     that whose fate it decides, '' for none."""
 
     name: str
-    answer: Answer
+    answer: PendingAck
     place: int = 0
     filter: str = ""
     last: bool = False
     """Last values are wanted."""
 
 
-class Requests:
+class SubscribeHandler:
     """One client's. ``refusal``: why its new token was refused; the connection ends then."""
 
     __slots__ = (
         "_asked", "_options", "_refreshing", "_subscriptions_max", "kept", "level", "line", "refusal",
     )  # fmt: skip
 
-    def __init__(self, kept: Kept, line: Line, level: int, options: Mqtt, subscriptions_max: int) -> None:
+    def __init__(
+        self, kept: MqttSessionState, line: DialectOutput, level: int, options: Mqtt, subscriptions_max: int
+    ) -> None:
         self._subscriptions_max = subscriptions_max
         self.kept = kept
         self.line = line
@@ -70,13 +72,13 @@ class Requests:
         self._options = options
         self._refreshing = 0
         self.refusal = ""
-        self._asked: dict[int, Asked] = {}
+        self._asked: dict[int, PendingRequest] = {}
         """By their number, those that an answer waits for."""
 
     def subscribe(self, packet: Subscribe) -> Iterator[Message]:
-        """All that the packet wants. Raises ``Broken``."""
+        """All that the packet wants. Raises ``MqttProtocolError``."""
         self.line.changed()
-        answer = Answer(SUBACK, packet.id)
+        answer = PendingAck(SUBACK, packet.id)
         wanted = list(self._wanted(packet, answer))
         answer.missing = sum(bool(each.filter) for each in wanted)
         if not answer.missing:
@@ -85,7 +87,7 @@ class Requests:
             if each.filter or answer.codes[each.place] < REFUSED:
                 yield self._request(kinds.SUBSCRIBE, each, bool(each.filter), WITH_LAST if each.last else b"")
 
-    def _wanted(self, packet: Subscribe, answer: Answer) -> Iterator[Asked]:
+    def _wanted(self, packet: Subscribe, answer: PendingAck) -> Iterator[PendingRequest]:
         """What the core is to be asked for. Only the first name of a filter decides: the level above may be refused
         where all below it is allowed."""
         for place, wish in enumerate(packet.wishes):
@@ -96,17 +98,17 @@ class Requests:
                 answer.codes.append(codes.BAD_FILTER if bad else codes.OF_ERRORS.get(error.code, codes.UNSPECIFIED))
                 continue
             if found.shared and wish.no_local:
-                raise Broken(codes.PROTOCOL, "a shared subscription must not set No Local")
+                raise MqttProtocolError(codes.PROTOCOL, "a shared subscription must not set No Local")
             answer.codes.append(wish.qos)
             last = self._wants_last(wish, found)
-            self.kept.subscriptions.add(Entry(found, wish, packet.number))
+            self.kept.subscriptions.add(MqttSubscription(found, wish, packet.number))
             for name in found.asks:
-                yield Asked(name, answer, place, wish.filter if name is found.asks[0] else "", last)
+                yield PendingRequest(name, answer, place, wish.filter if name is found.asks[0] else "", last)
 
     def unsubscribe(self, packet: Unsubscribe) -> Iterator[Message]:
         """Likewise."""
         self.line.changed()
-        answer = Answer(UNSUBACK, packet.id)
+        answer = PendingAck(UNSUBACK, packet.id)
         unwanted: list[str] = []
         for text in packet.filters:
             names = self.kept.subscriptions.remove(text)
@@ -116,7 +118,7 @@ class Requests:
         if not unwanted:
             self._say(answer)
         for name in unwanted:
-            yield self._request(kinds.UNSUBSCRIBE, Asked(name, answer), True)
+            yield self._request(kinds.UNSUBSCRIBE, PendingRequest(name, answer), True)
 
     def refresh(self, token: str) -> Iterator[Message]:
         """Go on with a new token."""
@@ -142,12 +144,12 @@ class Requests:
 
     def _refreshed(self, reply: Message) -> None:
         if reply.kind != kinds.ERROR:
-            self.line.write(wire.packet(AUTH, b"\0", wire.properties({wire.METHOD: TOKEN})))
+            self.line.write(codec.packet(AUTH, b"\0", codec.properties({codec.METHOD: TOKEN})))
             return
         self.refusal = reply.body.decode(errors="replace")
         self.line.overflow()
 
-    def _filter(self, text: str) -> Filter:
+    def _filter(self, text: str) -> TopicFilter:
         """Raises ``BadName``, ``Denied`` or ``LimitExceeded``."""
         if text.count("/") >= self._options.levels_max:
             raise BadName(f"the filter has more than {self._options.levels_max} levels (mqtt.levels_max)")
@@ -158,22 +160,22 @@ class Requests:
             raise Denied("this response topic belongs to another client")
         return filter_of(text)
 
-    def _wants_last(self, wish: Wish, wanted: Filter) -> bool:
+    def _wants_last(self, wish: SubscriptionRequest, wanted: TopicFilter) -> bool:
         """Whether last values are to be sent."""
         if wanted.shared or wish.handling == 2:
             return False
         return not wish.handling or wish.filter not in self.kept.subscriptions
 
-    def _request(self, kind: int, about: Asked, awaited: bool, body: bytes = b"") -> Message:
+    def _request(self, kind: int, about: PendingRequest, awaited: bool, body: bytes = b"") -> Message:
         self.kept.asked += 1
         if awaited:
             self._asked[self.kept.asked] = about
         return Message(kind, about.name, body, kinds.JSON if body else kinds.RAW, 0, self.kept.asked)
 
-    def _say(self, answer: Answer) -> None:
+    def _say(self, answer: PendingAck) -> None:
         said = bytes(answer.codes)
         if self.level == V5:
             said = b"\0" + said
         else:
             said = b"" if answer.first == UNSUBACK else bytes(min(code, REFUSED) for code in said)
-        self.line.write(wire.packet(answer.first, answer.id.to_bytes(2), said))
+        self.line.write(codec.packet(answer.first, answer.id.to_bytes(2), said))

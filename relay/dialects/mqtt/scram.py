@@ -14,7 +14,7 @@ import hashlib
 import hmac
 from typing import Final
 
-from relay.dialects.proofs import Salted, scram_keys
+from relay.dialects.challenge_auth import SaltedPassword, scram_keys
 from relay.errors import Unauthenticated
 
 METHOD: Final = "SCRAM-SHA-256"
@@ -34,10 +34,10 @@ def user_of(first: str) -> str:
     return name.replace("=2C", ",").replace("=3D", "=")
 
 
-class Exchange:
+class ScramExchange:
     """One login. ``question``: the server's first message. Raises ``Unauthenticated``."""
 
-    def __init__(self, first: str, known: Salted, nonce: str) -> None:
+    def __init__(self, first: str, known: SaltedPassword, nonce: str) -> None:
         if not first.startswith(HEADERS):
             raise Unauthenticated("SCRAM: a first message without channel binding expected")
         self._header, self._bare = first[:3], first[3:]

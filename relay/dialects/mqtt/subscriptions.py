@@ -13,9 +13,9 @@ from typing import Final
 
 import msgspec
 
-from relay.dialects.mqtt.packets import Wish
-from relay.dialects.mqtt.topics import HIDDEN, SYSTEM, Filter
-from relay.dialects.mqtt.wire import SUBSCRIPTION, entries
+from relay.dialects.mqtt.codec import SUBSCRIPTION, entries
+from relay.dialects.mqtt.packets import SubscriptionRequest
+from relay.dialects.mqtt.topics import HIDDEN, SYSTEM, TopicFilter
 from relay.wire import names
 from relay.wire.names import PatternTable
 
@@ -24,15 +24,15 @@ GRANTS_KNOWN_MAX: Final = 100
 or goes."""
 
 
-class Entry(msgspec.Struct, frozen=True):
+class MqttSubscription(msgspec.Struct, frozen=True):
     """A subscription; ``number``: its identifier, 0 for none."""
 
-    filter: Filter
-    wish: Wish
+    filter: TopicFilter
+    wish: SubscriptionRequest
     number: int = 0
 
 
-class Grant(msgspec.Struct, frozen=True):
+class DeliveryOptions(msgspec.Struct, frozen=True):
     """How a message is sent. ``numbers``: the identifiers, as properties. ``others``: only what others have published;
     ``own``: how the client's own is sent then, None: not at all."""
 
@@ -40,16 +40,18 @@ class Grant(msgspec.Struct, frozen=True):
     numbers: bytes
     as_published: bool
     others: bool = False
-    own: Grant | None = None
+    own: DeliveryOptions | None = None
 
 
 @lru_cache(10_000)
-def _grant(qos: int, numbers: tuple[int, ...], as_published: bool, others: bool, own: Grant | None) -> Grant:
+def _grant(
+    qos: int, numbers: tuple[int, ...], as_published: bool, others: bool, own: DeliveryOptions | None
+) -> DeliveryOptions:
     """Sessions with equal ones share them."""
-    return Grant(qos, b"".join(entries({SUBSCRIPTION: each}) for each in numbers), as_published, others, own)
+    return DeliveryOptions(qos, b"".join(entries({SUBSCRIPTION: each}) for each in numbers), as_published, others, own)
 
 
-def grant_of(found: list[Entry]) -> Grant | None:
+def grant_of(found: list[MqttSubscription]) -> DeliveryOptions | None:
     """What these entries say together."""
     if not found:
         return None
@@ -70,26 +72,26 @@ class Subscriptions:
     __slots__ = ("_asked", "_entries", "_exact", "_grants", "_patterns", "_used", "ready")
 
     def __init__(self) -> None:
-        self._entries: dict[str, Entry] = {}
-        self._exact: dict[str, Entry] = {}
-        self._patterns: PatternTable[Entry] | None = None
+        self._entries: dict[str, MqttSubscription] = {}
+        self._exact: dict[str, MqttSubscription] = {}
+        self._patterns: PatternTable[MqttSubscription] | None = None
         self._used: dict[str, int] = {}
         """How many entries there are for what the core was asked for."""
-        self._asked: dict[str, Entry] = {}
+        self._asked: dict[str, MqttSubscription] = {}
         """By what the core was asked for: the entry that did so last."""
-        self._grants: dict[str, Grant | None] = {}
+        self._grants: dict[str, DeliveryOptions | None] = {}
         self.ready: dict[str, int] = {}
 
     def __len__(self) -> int:
         return len(self._entries)
 
-    def __iter__(self) -> Iterator[Entry]:
+    def __iter__(self) -> Iterator[MqttSubscription]:
         return iter(self._entries.values())
 
     def __contains__(self, text: str) -> bool:
         return text in self._entries
 
-    def add(self, entry: Entry) -> None:
+    def add(self, entry: MqttSubscription) -> None:
         """One more, or another in the place of one with the same filter."""
         self._drop(entry.filter.text)
         self._entries[entry.filter.text] = entry
@@ -117,7 +119,7 @@ class Subscriptions:
         for each in others:
             self.add(each)
 
-    def grant(self, name: str) -> Grant | None:
+    def grant(self, name: str) -> DeliveryOptions | None:
         """How a publication to the channel ``name`` is sent; None: nobody wants it any more."""
         try:
             return self._grants[name]
@@ -134,7 +136,7 @@ class Subscriptions:
         grant = self._grants[name] = grant_of(found)
         return grant
 
-    def grant_for(self, asked_by: str, name: str) -> Grant | None:
+    def grant_for(self, asked_by: str, name: str) -> DeliveryOptions | None:
         """How a message to ``name`` is sent that comes for one subscription alone: a last value, or one that others do
         not get. ``asked_by``: what the core was asked for."""
         if asked_by == SYSTEM:
@@ -146,7 +148,7 @@ class Subscriptions:
         self._grants.clear()
         self.ready.clear()
 
-    def _drop(self, text: str) -> Entry | None:
+    def _drop(self, text: str) -> MqttSubscription | None:
         old = self._entries.pop(text, None)
         if old is None:
             return None

@@ -54,7 +54,7 @@ def topic_of(name: str) -> str:
     return names.to_text(name, "/", NEVER)
 
 
-class Filter(msgspec.Struct, frozen=True):
+class TopicFilter(msgspec.Struct, frozen=True):
     """``names``: the patterns of relay that it stands for. ``asks``: what the core is asked for. ``shared``: others get
     some of its messages."""
 
@@ -70,7 +70,7 @@ class Filter(msgspec.Struct, frozen=True):
 
 
 @lru_cache(TOPICS_KNOWN_MAX)
-def filter_of(text: str) -> Filter:
+def filter_of(text: str) -> TopicFilter:
     """What ``text`` subscribes to. Raises ``BadName``, or ``Denied`` for topics of the server's own."""
     group, plain = "", text
     if text.startswith(SHARE):
@@ -93,5 +93,5 @@ def filter_of(text: str) -> Filter:
         names.check_pattern(name)
     if group:
         group = names.to_segment(group)
-        return Filter(text, tuple(found), tuple(f"$group.{group}.{name}" for name in found), True)
-    return Filter(text, tuple(found), (SYSTEM,) if own else tuple(found))
+        return TopicFilter(text, tuple(found), tuple(f"$group.{group}.{name}" for name in found), True)
+    return TopicFilter(text, tuple(found), (SYSTEM,) if own else tuple(found))

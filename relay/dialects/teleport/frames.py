@@ -27,7 +27,7 @@ from urllib.parse import parse_qsl, quote
 
 import msgspec
 
-from relay.dialects.framed import UNPACK_LIMITS, text_of
+from relay.dialects.length_prefixed import UNPACK_LIMITS, text_of
 from relay.errors import FrameTooLarge, LimitExceeded, RemoteProtocolError
 
 CALL: Final = 1

@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
-from relay.dialects.wamp import failures
-from relay.dialects.wamp.entries import Entries, Entry, beginning_of, entry
+from relay.dialects.wamp import errors
+from relay.dialects.wamp.match_table import MatchEntry, MatchTable, beginning_of, entry
 from relay.dialects.wamp.messages import ID_MAX, Publish, PublishOptions, Subscribe, Unsubscribe
 from relay.dialects.wamp.uris import EXACT, name_of, number
 from relay.errors import BadName, RelayError
 from relay.wire import kinds
-from relay.wire.audience import KNOWN, ROLE, SESSION, Audience, Listed
+from relay.wire.audience import KNOWN, ROLE, SESSION, Audience, AudienceList
 from relay.wire.audience import USER as AUTHID
 from relay.wire.contracts import DISCLOSE
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
-    from relay.dialects.wamp.machine import Wamp
-    from relay.dialects.wamp.speaker import Parcel
+    from relay.dialects.wamp.protocol import WampProtocol
+    from relay.dialects.wamp.writer import EncodedMessage
 
 ANONYMOUS: Final = "anonymous"
 USER: Final = "user"
@@ -43,13 +43,13 @@ class Broker:
 
     __slots__ = ("_retained", "_slowly", "_unanswered", "revocable", "topics", "wamp")
 
-    def __init__(self, wamp: Wamp) -> None:
+    def __init__(self, wamp: WampProtocol) -> None:
         self.wamp = wamp
-        self.topics = Entries()
+        self.topics = MatchTable()
         self.revocable = False
         self._unanswered: dict[int, int] = {}
         self._slowly: set[str] = set()
-        self._retained: dict[str, Entry] = {}
+        self._retained: dict[str, MatchEntry] = {}
 
     # --- from the client ------------------------------------------------------------------------------------------
 
@@ -62,7 +62,7 @@ class Broker:
             name = name_of(message.topic)
         except BadName as error:
             if wanted:
-                wamp.refuse(Publish, message.request, failures.INVALID_URI, str(error))
+                wamp.refuse(Publish, message.request, errors.INVALID_URI, str(error))
             return NOTHING
         made = self.made(name, options, *wamp.form.body(message.args, message.kwargs, options.enc_algo is not None))
         if wanted:
@@ -99,7 +99,7 @@ class Broker:
             new = entry(message.topic, options.match if options is not None else None, True)
             self.topics.check_room(new, wamp.setting.limits.patterns_max)
         except RelayError as error:
-            wamp.refuse(Subscribe, message.request, failures.uri_for(error.code), str(error))
+            wamp.refuse(Subscribe, message.request, errors.uri_for(error.code), str(error))
             return NOTHING
         body = b""
         if options is not None and options.get_retained:
@@ -114,7 +114,7 @@ class Broker:
         wamp = self.wamp
         old = self.topics.remove(message.subscription)
         if old is None:
-            wamp.refuse(Unsubscribe, message.request, failures.NO_SUCH_SUBSCRIPTION, "no such subscription")
+            wamp.refuse(Unsubscribe, message.request, errors.NO_SUCH_SUBSCRIPTION, "no such subscription")
             return NOTHING
         self._lost(old)
         if self._retained.get(old.name) is old:
@@ -124,7 +124,7 @@ class Broker:
 
     # --- to the client --------------------------------------------------------------------------------------------
 
-    def subscribed(self, request: int, new: Entry) -> None:
+    def subscribed(self, request: int, new: MatchEntry) -> None:
         """The answer to ``subscribe``."""
         self.topics.add(new)
         if new.match != EXACT:
@@ -139,7 +139,7 @@ class Broker:
         if old is not None:
             self._lost(old)
         if old is not None and self.revocable:
-            self.wamp.say(35, 0, {"subscription": old.id, "reason": failures.reason(message, "subscription")})
+            self.wamp.say(35, 0, {"subscription": old.id, "reason": errors.reason(message, "subscription")})
 
     def published(self, request: int, publication: int, reply: Message) -> None:
         """The answer to ``publish``; where the channel keeps history, its place there is the id."""
@@ -148,7 +148,7 @@ class Broker:
             self._share_all()
         self.wamp.say(17, request, place_of(reply) or publication)
 
-    def event(self, parcel: Parcel, key: str | None, flags: int) -> None:
+    def event(self, parcel: EncodedMessage, key: str | None, flags: int) -> None:
         """An event, once for each subscription that it belongs to."""
         wamp = self.wamp
         if parcel.sealed and not wamp.takes(parcel.sealed):
@@ -181,7 +181,7 @@ class Broker:
             for name in self.topics.exact:
                 self._share(name)
 
-    def _lost(self, old: Entry) -> None:
+    def _lost(self, old: MatchEntry) -> None:
         """A subscription is over."""
         self.wamp.ready.pop(old.name, None)
         if old.match != EXACT and not self.topics.patterns:
@@ -190,7 +190,7 @@ class Broker:
             else:
                 self._share_all()
 
-    def _last_value(self, parcel: Parcel, key: str | None, flags: int) -> None:
+    def _last_value(self, parcel: EncodedMessage, key: str | None, flags: int) -> None:
         """What a subscription asked for when it began: for that one alone."""
         wanted = self._retained.get(parcel.message.get(kinds.ASKED_BY, ""))
         if wanted is None or not wanted.takes(parcel.message.name):
@@ -210,12 +210,12 @@ def place_of(message: Message) -> int:
 def audience_of(options: PublishOptions) -> Audience | None:
     """Whom of the subscribers an event is for, as the publisher says; None: all."""
     lists = [
-        Listed(what, False, frozenset(values))
+        AudienceList(what, False, frozenset(values))
         for what, values in ((SESSION, options.exclude), (AUTHID, options.exclude_authid))
         if values
     ]
     lists += [
-        Listed(what, True, frozenset(values))
+        AudienceList(what, True, frozenset(values))
         for what, values in ((SESSION, options.eligible), (AUTHID, options.eligible_authid))
         if values is not None
     ]
@@ -226,9 +226,9 @@ def audience_of(options: PublishOptions) -> Audience | None:
     return Audience(tuple(lists)) if lists else None
 
 
-def _by_role(wanted: bool, roles: Iterable[str]) -> Listed:
+def _by_role(wanted: bool, roles: Iterable[str]) -> AudienceList:
     """Those with one of these roles, or the others; in a way that older nodes know, where there is one."""
     common = {USER: True, ANONYMOUS: False}
     if common.keys() >= set(roles):
-        return Listed(KNOWN, wanted, frozenset(common[each] for each in roles))
-    return Listed(ROLE, wanted, frozenset(roles))
+        return AudienceList(KNOWN, wanted, frozenset(common[each] for each in roles))
+    return AudienceList(ROLE, wanted, frozenset(roles))

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from relay import errors
-from relay.dialects.wamp import failures
+from relay.dialects.wamp import errors as failures
 from relay.dialects.wamp.broker import NOTHING, Requested
-from relay.dialects.wamp.entries import Entries, Entry, beginning_of, entry
+from relay.dialects.wamp.match_table import MatchEntry, MatchTable, beginning_of, entry
 from relay.dialects.wamp.messages import Call, CallOptions, Cancel, Error, Register, Unregister, Yield, YieldOptions
 from relay.dialects.wamp.uris import EXACT, OWN, name_of
 from relay.wire import kinds
@@ -18,8 +18,8 @@ from relay.wire.handshake import RegisterOptions
 from relay.wire.message import Fields, Message
 
 if TYPE_CHECKING:
-    from relay.dialects.wamp.machine import Wamp
-    from relay.dialects.wamp.speaker import Parcel
+    from relay.dialects.wamp.protocol import WampProtocol
+    from relay.dialects.wamp.writer import EncodedMessage
 
 NO_OPTIONS: Final = CallOptions()
 NO_YIELD_OPTIONS: Final = YieldOptions()
@@ -58,9 +58,9 @@ class Dealer:
         "wamp",
     )  # fmt: skip
 
-    def __init__(self, wamp: Wamp) -> None:
+    def __init__(self, wamp: WampProtocol) -> None:
         self.wamp = wamp
-        self.procedures = Entries()
+        self.procedures = MatchTable()
         self.calls: dict[int, int] = {}
         self.interruptible = False
         self.takes_parts = False
@@ -205,7 +205,7 @@ class Dealer:
 
     # --- to the client --------------------------------------------------------------------------------------------
 
-    def registered(self, request: int, new: Entry) -> None:
+    def registered(self, request: int, new: MatchEntry) -> None:
         """The answer to ``register``."""
         self.procedures.add(new)
         self.wamp.say(65, request, new.id)
@@ -216,7 +216,7 @@ class Dealer:
         if old is not None and self.revocable:
             self.wamp.say(67, 0, {"registration": old.id, "reason": failures.reason(message, "registration")})
 
-    def answered(self, request: int, parcel: Parcel, takes_progress: bool | None) -> None:
+    def answered(self, request: int, parcel: EncodedMessage, takes_progress: bool | None) -> None:
         """A result of a call."""
         if not parcel.message.flags & kinds.MORE:
             self.calls.pop(request, None)
@@ -229,7 +229,7 @@ class Dealer:
         elif takes_progress:
             self.wamp.put((50, request, {"progress": True, **parcel.sealed}), parcel)
 
-    def invocation(self, parcel: Parcel) -> None:
+    def invocation(self, parcel: EncodedMessage) -> None:
         """A call for this client to answer."""
         message = parcel.message
         found = self.procedures.exact.get(message.name) or self.procedures.best_for(message.name)

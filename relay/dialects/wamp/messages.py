@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta, Raw
 
-from relay.dialects.wamp.sealing import Sealed
+from relay.dialects.wamp.passthru import PassthruOptions
 
 ABSENT: Final = Raw(b"")
 ID_MAX: Final = 2**53
@@ -70,13 +70,13 @@ class Error(msgspec.Struct, array_like=True, tag=8, frozen=True):
 
     request_type: int
     request: Id
-    details: Sealed | None
+    details: PassthruOptions | None
     error: str
     args: Raw = ABSENT
     kwargs: Raw = ABSENT
 
 
-class PublishOptions(Sealed, frozen=True):
+class PublishOptions(PassthruOptions, frozen=True):
     """Whom an event is for, and what the publisher wants to hear."""
 
     acknowledge: bool | None = None
@@ -123,7 +123,7 @@ class Unsubscribe(msgspec.Struct, array_like=True, tag=34, frozen=True):
     subscription: Id
 
 
-class CallOptions(Sealed, frozen=True):
+class CallOptions(PassthruOptions, frozen=True):
     """``timeout`` in milliseconds. ``progress``: further parts of the call follow."""
 
     timeout: Annotated[float, Meta(ge=0)] | None = None
@@ -179,7 +179,7 @@ class Unregister(msgspec.Struct, array_like=True, tag=66, frozen=True):
     registration: Id
 
 
-class YieldOptions(Sealed, frozen=True):
+class YieldOptions(PassthruOptions, frozen=True):
     """``progress``: more results follow."""
 
     progress: bool | None = None

@@ -20,7 +20,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Raw
 
-from relay.dialects.bodies import checked
+from relay.dialects.payloads import checked
 from relay.errors import BadBody
 from relay.wire import kinds
 from relay.wire.bodies import decode_body
@@ -41,14 +41,14 @@ _single: Final = msgspec.json.Decoder(tuple[Raw]).decode
 """Of an array with more elements it reads no more than one."""
 
 
-class Both(msgspec.Struct):
+class ArgsKwargs(msgspec.Struct):
     """A body with the codec ``wamp``."""
 
     args: Raw = Raw(b"[]")
     kwargs: Raw = Raw(b"{}")
 
 
-_both: Final = msgspec.json.Decoder(Both).decode
+_both: Final = msgspec.json.Decoder(ArgsKwargs).decode
 
 
 def pack(args: bytes, kwargs: bytes) -> tuple[bytes, int]:

@@ -16,7 +16,7 @@ CODES: defaultdict[type, int] = defaultdict(lambda: 48, {
 """Of the messages; what else is asked of the core is a call."""
 
 
-class Requests:
+class PendingRequests:
     """The core knows them by numbers of their own, as clients repeat theirs."""
 
     __slots__ = ("_asked", "_seq")

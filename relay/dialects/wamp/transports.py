@@ -11,10 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from relay.dialects.machine import Setting
-from relay.dialects.wamp import forms
-from relay.dialects.wamp.machine import Wamp
-from relay.dialects.wamp.speaker import FRAME, Parcel
+from relay.dialects.base import ListenerSettings
+from relay.dialects.wamp import serializers
+from relay.dialects.wamp.protocol import WampProtocol
+from relay.dialects.wamp.writer import FRAME, EncodedMessage
 from relay.errors import FrameTooLarge, RemoteProtocolError
 from relay.wire.message import Message
 
@@ -41,50 +41,50 @@ WHOLE: Final = 8
 """Set in the type of a frame of exactly ``LONGEST`` bytes."""
 
 
-class JsonParcel(Parcel):
+class JsonMessage(EncodedMessage):
     """For JSON."""
 
-    form = forms.JSON
+    form = serializers.JSON
 
 
-class MsgPackParcel(Parcel):
+class MsgPackMessage(EncodedMessage):
     """For MessagePack."""
 
-    form = forms.MSGPACK
+    form = serializers.MSGPACK
 
 
-class CborParcel(Parcel):
+class CborMessage(EncodedMessage):
     """For CBOR."""
 
-    form = forms.CBOR
+    form = serializers.CBOR
 
 
-class WampJson(Wamp):
+class WampJson(WampProtocol):
     """A message is a text frame."""
 
     name = "wamp.json"
     text = True
-    form = forms.JSON
-    encode = JsonParcel
+    form = serializers.JSON
+    encode = JsonMessage
 
 
-class WampMsgPack(Wamp):
+class WampMsgPack(WampProtocol):
     """A message is a binary frame."""
 
     name = "wamp.msgpack"
-    form = forms.MSGPACK
-    encode = MsgPackParcel
+    form = serializers.MSGPACK
+    encode = MsgPackMessage
 
 
-class WampCbor(Wamp):
+class WampCbor(WampProtocol):
     """A message is a binary frame."""
 
     name = "wamp.cbor"
-    form = forms.CBOR
-    encode = CborParcel
+    form = serializers.CBOR
+    encode = CborMessage
 
 
-class Batched(Wamp):
+class Batched(WampProtocol):
     """Messages with their lengths."""
 
     common = 0
@@ -124,7 +124,7 @@ class WampJsonBatched(Batched, WampJson):
 
     name = "wamp.json.batched"
 
-    def __init__(self, setting: Setting) -> None:
+    def __init__(self, setting: ListenerSettings) -> None:
         super().__init__(setting)
         self._separator = CANCEL
 
@@ -138,7 +138,7 @@ class WampJsonBatched(Batched, WampJson):
 
     def write(self, data: bytes, key: str | None = None, flags: int = 0) -> bool:
         """A batch of one."""
-        return Wamp.write(self, data + self._separator, key, flags)
+        return WampProtocol.write(self, data + self._separator, key, flags)
 
 
 class WampMsgPackBatched(Batched, WampMsgPack):
@@ -153,14 +153,14 @@ class WampCborBatched(Batched, WampCbor):
     name = "wamp.cbor.batched"
 
 
-class RawSocket(Wamp):
+class RawSocket(WampProtocol):
     """A stream of frames. ``serializer``: its number in the handshake."""
 
     serializer = 0
     own_pings = True
     common = 0
 
-    def __init__(self, setting: Setting) -> None:
+    def __init__(self, setting: ListenerSettings) -> None:
         super().__init__(setting)
         self._data = bytearray()
         self._shaken = False
@@ -176,7 +176,7 @@ class RawSocket(Wamp):
                 end = at + 4 + int.from_bytes(data[at + 1 : at + 4])
                 if end > size or end - at > self.frame_bytes_max:
                     break
-                yield from Wamp.receive(self, data[at + 4 : end])
+                yield from WampProtocol.receive(self, data[at + 4 : end])
                 if self.failed is not None:
                     return
                 at = end
@@ -273,21 +273,21 @@ class RawCbor(RawSocket, WampCbor):
     serializer = SERIALIZERS["cbor"]
 
 
-class RawOther(RawSocket, WampJson):
+class RawUnsupported(RawSocket, WampJson):
     """A serializer that is none of these: refused."""
 
     name = "wamp.raw"
 
 
-MACHINES: Final[dict[str, type[Wamp]]] = {
+MACHINES: Final[dict[str, type[WampProtocol]]] = {
     each.name: each
     for each in (
         WampJson, WampMsgPack, WampCbor, WampJsonBatched, WampMsgPackBatched, WampCborBatched, RawJson, RawMsgPack,
-        RawCbor, RawOther,
+        RawCbor, RawUnsupported,
     )
 }  # fmt: skip
 
 
-def machine(name: str, setting: Setting) -> Wamp:
+def machine(name: str, setting: ListenerSettings) -> WampProtocol:
     """The machine of the row ``name`` for one connection."""
     return MACHINES[name](setting)

@@ -7,26 +7,35 @@ from typing import Annotated
 from msgspec import Meta
 
 from relay import app, errors
-from relay.nat.files.part import Part
-from relay.nat.files.shelf import Shelf
+from relay.nat.files.partial_file import PartialFile
+from relay.nat.files.store import FileRepository
 from relay.wire import files
-from relay.wire.files import HASH_BYTES, HASHES_MAX, PIECE_BYTES, WINDOW_BYTES, Accepted, Offer, Size, Stored
+from relay.wire.files import (
+    HASH_BYTES,
+    HASHES_MAX,
+    PIECE_BYTES,
+    WINDOW_BYTES,
+    Offer,
+    OfferAccepted,
+    Size,
+    StoredFileInfo,
+)
 
 
 @app.route(files.STORE)
-class Procedures:
+class FileProcedures:
     """A file's id is also that of its transfer."""
 
-    def __init__(self, shelf: Shelf) -> None:
+    def __init__(self, shelf: FileRepository) -> None:
         self._shelf = shelf
 
     @app.pull
-    async def offer(self, ctx: app.Context, offer: Offer) -> Accepted:
+    async def offer(self, ctx: app.Context, offer: Offer) -> OfferAccepted:
         """Begin to store a file for a user, or go on with it."""
         kept = await self._shelf.begin(ctx.session.identity, offer.to, offer.name, offer.size, offer.root, offer.keep_s)
         if kept.record.whole:
-            return Accepted(kept.record.id, b"", WINDOW_BYTES, whole=True)
-        return Accepted(kept.record.id, await self._shelf.write(kept, Part.have), WINDOW_BYTES)
+            return OfferAccepted(kept.record.id, b"", WINDOW_BYTES, whole=True)
+        return OfferAccepted(kept.record.id, await self._shelf.write(kept, PartialFile.have), WINDOW_BYTES)
 
     @app.pull
     async def data(self, ctx: app.Context, body: bytes) -> int:
@@ -39,7 +48,7 @@ class Procedures:
         return WINDOW_BYTES
 
     @app.pull
-    async def done(self, ctx: app.Context, transfer: str) -> Stored:
+    async def done(self, ctx: app.Context, transfer: str) -> StoredFileInfo:
         """All of it was sent; answered when it is on the disk."""
         kept = self._shelf.find(ctx.session.identity, transfer, sending=True)
         await self._shelf.finish(kept)
@@ -51,7 +60,7 @@ class Procedures:
         await self._shelf.remove(self._shelf.find(ctx.session.identity, transfer, sending=True))
 
     @app.pull
-    def waiting(self, ctx: app.Context) -> list[Stored]:
+    def waiting(self, ctx: app.Context) -> list[StoredFileInfo]:
         """The files for this user."""
         return self._shelf.waiting(ctx.session.identity)
 

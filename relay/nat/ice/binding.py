@@ -10,21 +10,21 @@ from typing import Any, Final, NamedTuple
 
 from relay.errors import RemoteProtocolError
 from relay.nat.ice import stun
-from relay.nat.ice.stun import Place, Stun
+from relay.nat.ice.stun import Place, StunMessage
 
 AMPLIFICATION_MAX: Final = 3
 CHANGE_HOST: Final = 4
 CHANGE_PORT: Final = 2
 
 
-class Corners(NamedTuple):
+class AlternateAddresses(NamedTuple):
     """Of a server with two addresses and two ports: where a question came, and the place that differs in both."""
 
     own: Place
     other: Place
 
 
-class Told(NamedTuple):
+class BindingResponse(NamedTuple):
     """An answer, to where it goes, and from where; None: from where the question came."""
 
     datagram: bytes
@@ -38,7 +38,7 @@ def answer(datagram: bytes, source: Place) -> bytes | None:
     return None if told is None else told.datagram
 
 
-def answer_at(datagram: bytes, source: Place, corners: Corners | None) -> Told | None:
+def answer_at(datagram: bytes, source: Place, corners: AlternateAddresses | None) -> BindingResponse | None:
     """The same for a server that may have two."""
     try:
         asked = stun.decode(datagram)
@@ -53,18 +53,20 @@ def answer_at(datagram: bytes, source: Place, corners: Corners | None) -> Told |
         unknown += (stun.CHANGE_REQUEST,) * bool(change) + (stun.RESPONSE_PORT,) * (stun.RESPONSE_PORT in wishes)
     if unknown:
         refusal = {stun.ERROR_CODE: (stun.UNKNOWN_ATTRIBUTE, ""), stun.UNKNOWN_ATTRIBUTES: unknown}
-        return Told(stun.reply(asked, refusal), source)
+        return BindingResponse(stun.reply(asked, refusal), source)
     seen = stun.plain(source)
     said: dict[int, Any] = {stun.XOR_MAPPED_ADDRESS: seen}  # Any: as in Stun
     if corners is None:
-        return Told(stun.reply(asked, said), source)
+        return BindingResponse(stun.reply(asked, said), source)
     own, other = corners
     origin = (other if change & CHANGE_HOST else own)[0], (other if change & CHANGE_PORT else own)[1]
     said |= {stun.OTHER_ADDRESS: other, stun.RESPONSE_ORIGIN: origin, stun.MAPPED_ADDRESS: seen}
-    return Told(_fitting(asked, said, len(datagram)), (source[0], wishes.get(stun.RESPONSE_PORT) or source[1]), origin)
+    return BindingResponse(
+        _fitting(asked, said, len(datagram)), (source[0], wishes.get(stun.RESPONSE_PORT) or source[1]), origin
+    )
 
 
-def _fitting(asked: Stun, said: dict[int, Any], size: int) -> bytes:  # Any: as in Stun
+def _fitting(asked: StunMessage, said: dict[int, Any], size: int) -> bytes:  # Any: as in Stun
     while len(found := stun.reply(asked, said)) > AMPLIFICATION_MAX * size:
         said.popitem()
     return found

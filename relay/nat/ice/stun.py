@@ -88,7 +88,7 @@ UNKNOWN_ATTRIBUTE: Final = 420
 
 
 @attrs.frozen
-class Stun:
+class StunMessage:
     """One message. ``attributes``: by number; the first counts where one stands twice, but XOR-PEER-ADDRESS is a list
     of all. Their values: a ``Place`` for addresses, text, int, ``(code, reason)`` for an error, a tuple of numbers,
     True for a flag, and bytes for what this module does not know. ``signed``: how many bytes MESSAGE-INTEGRITY is
@@ -149,7 +149,7 @@ def _numbers(size: str) -> tuple[Write, Read]:
 
 
 Write = Callable[[Any, bytes], bytes]
-"""From a value, and the transaction id, to bytes. Any: as in ``Stun.attributes``."""
+"""From a value, and the transaction id, to bytes. Any: as in ``StunMessage.attributes``."""
 Read = Callable[[bytes, bytes], Any]
 """The other way. Raises ``ValueError`` or ``struct.error``."""
 
@@ -201,7 +201,7 @@ def is_stun(datagram: bytes) -> bool:
     return len(datagram) >= HEADER.size and datagram[0] < 0x40 and datagram[4:8] == COOKIE
 
 
-def encode(message: Stun, key: bytes = b"", fingerprint: bool = True) -> bytes:
+def encode(message: StunMessage, key: bytes = b"", fingerprint: bool = True) -> bytes:
     """``message`` as bytes; with ``key`` signed by MESSAGE-INTEGRITY."""
     body = b"".join(
         _attribute(number, each, message.transaction)
@@ -217,7 +217,7 @@ def encode(message: Stun, key: bytes = b"", fingerprint: bool = True) -> bytes:
     return _head(message, len(body)) + body
 
 
-def decode(datagram: bytes, bytes_max: int = MESSAGE_BYTES_MAX) -> Stun:
+def decode(datagram: bytes, bytes_max: int = MESSAGE_BYTES_MAX) -> StunMessage:
     """The message in ``datagram``. Raises ``RemoteProtocolError`` for everything else."""
     if not is_stun(datagram) or len(datagram) > bytes_max:
         raise RemoteProtocolError("not a STUN message")
@@ -246,10 +246,10 @@ def decode(datagram: bytes, bytes_max: int = MESSAGE_BYTES_MAX) -> Stun:
             if number == MESSAGE_INTEGRITY:
                 signed = at
         at += ATTRIBUTE.size + size + -size % 4
-    return Stun(method, kind, transaction, attributes, signed)
+    return StunMessage(method, kind, transaction, attributes, signed)
 
 
-def is_signed(datagram: bytes, message: Stun, key: bytes) -> bool:
+def is_signed(datagram: bytes, message: StunMessage, key: bytes) -> bool:
     """Whether ``message``, which was decoded from ``datagram``, was signed with ``key``."""
     if not message.signed:
         return False
@@ -258,15 +258,15 @@ def is_signed(datagram: bytes, message: Stun, key: bytes) -> bool:
     return hmac.compare_digest(expected, message.attributes[MESSAGE_INTEGRITY])
 
 
-def unknown_in(message: Stun) -> tuple[int, ...]:
+def unknown_in(message: StunMessage) -> tuple[int, ...]:
     """The attributes for which a request has to be refused."""
     return tuple(number for number in message.attributes if number < OPTIONAL and number not in CODECS)
 
 
-def reply(asked: Stun, attributes: dict[int, Any], key: bytes = b"") -> bytes:  # Any: as in Stun
+def reply(asked: StunMessage, attributes: dict[int, Any], key: bytes = b"") -> bytes:  # Any: as in Stun
     """The answer to a request: an error if it has such a code; with a fingerprint if the request has one."""
     kind = ERROR if ERROR_CODE in attributes else SUCCESS
-    return encode(Stun(asked.method, kind, asked.transaction, attributes), key, FINGERPRINT in asked.attributes)
+    return encode(StunMessage(asked.method, kind, asked.transaction, attributes), key, FINGERPRINT in asked.attributes)
 
 
 def plain(source: tuple[Any, ...]) -> Place:  # Any: host and port, and for IPv6 two numbers more
@@ -280,7 +280,7 @@ def written(host: str) -> str:
     return str(ip_address(host))
 
 
-def _head(message: Stun, length: int) -> bytes:
+def _head(message: StunMessage, length: int) -> bytes:
     method, kind = message.method, message.kind
     type_ = (method & 0xF80) << 2 | (method & 0x70) << 1 | method & 0xF | (kind & 2) << 7 | (kind & 1) << 4
     return HEADER.pack(type_, length, COOKIE, message.transaction)

@@ -14,8 +14,8 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from relay.config.proxy import Acme
-from relay.http.message import TEXT, Refused, Response
-from relay.nat.proxy.programs import Ended, run
+from relay.http.message import TEXT, HttpError, Response
+from relay.nat.proxy.child_process import ProcessResult, run
 
 log = Logger(namespace="relay.proxy")
 
@@ -27,9 +27,9 @@ _TOKEN: Final = re.compile(r"[A-Za-z0-9_-]{1,200}")
 
 
 def challenge(acme: Acme, path: str) -> Response:
-    """The answer for ``path``, which begins with ``CHALLENGES``. Raises ``Refused``."""
+    """The answer for ``path``, which begins with ``CHALLENGES``. Raises ``HttpError``."""
     token = path.removeprefix(CHALLENGES)
-    missing = Refused(HTTPStatus.NOT_FOUND, "there is no such challenge")
+    missing = HttpError(HTTPStatus.NOT_FOUND, "there is no such challenge")
     if not _TOKEN.fullmatch(token):
         raise missing
     try:
@@ -39,7 +39,7 @@ def challenge(acme: Acme, path: str) -> Response:
         raise missing from None
 
 
-class Orders:
+class AcmeRunner:
     """Runs the program, for one host at a time. ``covered(host)``: it has a certificate that is good for long enough;
     ``done()`` is called after a run that succeeded."""
 
@@ -50,7 +50,7 @@ class Orders:
         self._tried: dict[str, float] = {}
         self._runs: deque[tuple[float, bool]] = deque()
         """When each of the last hour began, and whether it was for a tunnel."""
-        self._running: Deferred[Ended] | None = None
+        self._running: Deferred[ProcessResult] | None = None
 
     def look(self, acme: Acme, own: Iterable[str], tunnels: Iterable[str] = ()) -> None:
         """Begin a run, if a host needs it and the limits allow. Users choose the hosts of ``tunnels``: those come after
@@ -81,7 +81,7 @@ class Orders:
             running.cancel()
         return running
 
-    def _ended(self, ended: Ended, host: str) -> None:
+    def _ended(self, ended: ProcessResult, host: str) -> None:
         self._running = None
         if ended.good:
             log.info("proxy.acme.command has run for {host}", host=host)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Literal, Protocol
 from twisted.internet import protocol
 from twisted.python.failure import Failure
 
-from relay.nat.proxy.ways import Way
+from relay.nat.proxy.connectors import DynamicBackend
 
 if TYPE_CHECKING:
     from typing import Any
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 State = Literal["up", "starting", "resting", "down", "draining", "removed"]
 
 
-class User(Protocol):
+class ConnectionUser(Protocol):
     """Who has a link for now."""
 
     def received(self, data: bytes) -> None:
@@ -30,14 +30,14 @@ class User(Protocol):
         """The link has ended; ``clean``: because the backend closed it in order."""
 
 
-class Link(protocol.Protocol):
+class BackendConnection(protocol.Protocol):
     """A connection to a backend. Without a ``user`` it waits in ``Backend.idle``, as it has ``since``."""
 
     transport: Any  # Any: whatever its way gives
 
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
-        self.user: User | None = None
+        self.user: ConnectionUser | None = None
         self.since = 0.0
         self.used = False
         self.usable = True
@@ -83,7 +83,7 @@ class Backend:
     """``active``: requests under way. ``share``: its weight of the moment. ``mark``: what its cookie says, which is the
     same on all nodes and does not tell its address. ``since``: when it was added or came back."""
 
-    def __init__(self, pool: str, way: Way, since: float) -> None:
+    def __init__(self, pool: str, way: DynamicBackend, since: float) -> None:
         self.way = way
         self.mark = blake2b(f"{pool} {way.name}".encode(), digest_size=8).hexdigest().encode()
         self.since = since
@@ -99,7 +99,7 @@ class Backend:
         self.failures = 0
         self.in_a_row = 0
         self.error = ""
-        self.idle: list[Link] = []
+        self.idle: list[BackendConnection] = []
 
     @property
     def state(self) -> State:
@@ -110,7 +110,7 @@ class Backend:
             return "draining"
         return "down" if self.down else "resting" if self.rests_until else "starting" if self.starting else "up"
 
-    def keep(self, link: Link, now: float, idle_max: int) -> None:
+    def keep(self, link: BackendConnection, now: float, idle_max: int) -> None:
         """``link`` has served a request, and could serve another."""
         link.user = None
         if self.removed or not self.way.shared or len(self.idle) >= idle_max:
@@ -120,7 +120,7 @@ class Backend:
             link.since = now
             self.idle.append(link)
 
-    def forget(self, link: Link) -> None:
+    def forget(self, link: BackendConnection) -> None:
         """``link`` cannot be used any more."""
         if link in self.idle:
             self.idle.remove(link)

@@ -8,10 +8,10 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.python.failure import Failure
 
-from relay.core.wheel import Timed, Wheel
-from relay.http.message import Client
-from relay.nat.proxy.backend import Backend, Link
+from relay.http.message import HttpPeer
+from relay.nat.proxy.backend import Backend, BackendConnection
 from relay.nat.proxy.pool import Pool
+from relay.util.timer_wheel import TimerEntry, TimerWheel
 
 _STATUS: Final = re.compile(rb"HTTP/1\.[01] (\d\d\d)")
 STATUS_BYTES: Final = len(b"HTTP/1.1 200")
@@ -19,12 +19,12 @@ READ_BYTES_MAX: Final = 65_536
 """A page is read to its end, so that the backend does not log a reset; but not further than this."""
 
 
-class Checks:
+class HealthChecker:
     """Those of all pools."""
 
-    def __init__(self, wheel: Wheel) -> None:
+    def __init__(self, wheel: TimerWheel) -> None:
         self._wheel = wheel
-        self._checks: dict[Backend, Check] = {}
+        self._checks: dict[Backend, HealthCheck] = {}
 
     def follow(self, pool: Pool) -> None:
         """``pool`` has changed."""
@@ -32,7 +32,7 @@ class Checks:
             if pool.options.health is None:
                 self.forget(backend)
             elif backend not in self._checks:
-                check = self._checks[backend] = Check(pool, backend, self._wheel)
+                check = self._checks[backend] = HealthCheck(pool, backend, self._wheel)
                 self._wheel.add(check, 0)
 
     def forget(self, backend: Backend) -> None:
@@ -42,15 +42,15 @@ class Checks:
             check.end()
 
 
-class Check(Timed):
+class HealthCheck(TimerEntry):
     """Of one backend. Its deadline is the time-out while it has a link, else the next check."""
 
-    def __init__(self, pool: Pool, backend: Backend, wheel: Wheel) -> None:
+    def __init__(self, pool: Pool, backend: Backend, wheel: TimerWheel) -> None:
         super().__init__()
         self._pool = pool
         self._backend = backend
         self._wheel = wheel
-        self._link: Link | None = None
+        self._link: BackendConnection | None = None
         self._opening: Deferred[Any] | None = None  # Any: nobody looks at it
         self._first = b""
         self._size = 0
@@ -74,12 +74,12 @@ class Check(Timed):
         if self._link is not None:
             self._judge(f"no answer within {health.timeout_s:g} s")
             return
-        link = self._link = Link(self._backend)
+        link = self._link = BackendConnection(self._backend)
         link.user = self
         self._first, self._size = b"", 0
         self._wheel.add(self, health.timeout_s)
         request = f"GET {health.path} HTTP/1.1\r\nHost: {health.host or 'localhost'}\r\nUser-Agent: relay\r\n"
-        opening = self._opening = maybeDeferred(self._backend.way.opener.open, link, Client())
+        opening = self._opening = maybeDeferred(self._backend.way.opener.open, link, HttpPeer())
         opening.addBoth(self._opened, link, request.encode() + b"Connection: close\r\n\r\n")
 
     def received(self, data: bytes) -> None:
@@ -93,7 +93,7 @@ class Check(Timed):
         """As ``User``."""
         self._judge("no answer in HTTP/1.1")
 
-    def _opened(self, result: object, link: Link, request: bytes) -> None:
+    def _opened(self, result: object, link: BackendConnection, request: bytes) -> None:
         if link is not self._link:
             link.drop()  # cancelled
         elif isinstance(result, Failure):

@@ -1,7 +1,7 @@
 """What is in force: the operator's table, and what other parts of the node offer.
 
-Each change makes a new ``Routes`` and puts it in the place of the old one, so a request sees one or the other. Pools
-and backends that stay keep their health and their connections; a backend that goes ends its requests first.
+Each change makes a new ``RouteIndex`` and puts it in the place of the old one, so a request sees one or the other.
+Pools and backends that stay keep their health and their connections; a backend that goes ends its requests first.
 """
 
 from __future__ import annotations
@@ -15,22 +15,22 @@ from twisted.internet.interfaces import IProtocol, IReactorTime
 
 from relay import errors
 from relay.config import proxy as config
-from relay.core.wheel import Wheel
-from relay.nat.proxy import table as tables
+from relay.nat.proxy import validation as tables
 from relay.nat.proxy.backend import Backend
-from relay.nat.proxy.health import Checks
+from relay.nat.proxy.connectors import TUNNEL, Connector, DynamicBackend
+from relay.nat.proxy.health import HealthChecker
 from relay.nat.proxy.pool import Pool
-from relay.nat.proxy.routes import Entry, Routes
-from relay.nat.proxy.ways import TUNNEL, Opener, Way
+from relay.nat.proxy.routes import RouteEntry, RouteIndex
+from relay.util.timer_wheel import TimerWheel
 
 LONG_AGO: Final = float("-inf")
 
 
 @attrs.frozen
-class Offer:
+class DynamicRoute:
     """See ``Proxy.offer``."""
 
-    ways: tuple[Way, ...]
+    ways: tuple[DynamicBackend, ...]
     route: config.Route | None
     policy: config.Policy
 
@@ -44,8 +44,8 @@ class Proxy:
         self,
         options: config.Proxy,
         clock: IReactorTime,
-        wheel: Wheel,
-        opener: Callable[[str], Opener],
+        wheel: TimerWheel,
+        opener: Callable[[str], Connector],
         pass_on: Callable[[Any, IProtocol, bytes], None],  # Any: whatever transport
         https_port: Callable[[], str] = str,
     ) -> None:
@@ -56,20 +56,20 @@ class Proxy:
         self.https_port = https_port
         self.now = clock.seconds()
         self.table = config.Table()
-        self.routes = Routes()
-        self.own = Routes()
+        self.routes = RouteIndex()
+        self.own = RouteIndex()
         """Those of the table alone."""
         self.pools: dict[str, Pool] = {}
-        self.offers: dict[str, Offer] = {}
+        self.offers: dict[str, DynamicRoute] = {}
         self.leaving: list[tuple[Pool, Backend]] = []
         """Backends that were removed, and still have requests."""
         self.watchers: list[Callable[[], None]] = []
         self.refused = 0
         self.spliced = 0
         self._opener = opener
-        self._entries: list[Entry] = []
-        self._offered: dict[tuple[str, str], Entry] = {}
-        self._checks = Checks(wheel)
+        self._entries: list[RouteEntry] = []
+        self._offered: dict[tuple[str, str], RouteEntry] = {}
+        self._checks = HealthChecker(wheel)
         self._ids = os.urandom(8).hex().encode() + b"%016x"
         self._count = 0
 
@@ -85,12 +85,16 @@ class Proxy:
             self._remove(name)
         for options in table.pools:
             self._fill(options)
-        self._entries = [Entry(route, self.pools[route.pool]) for route in table.routes]
-        self.own = Routes(self._entries)
+        self._entries = [RouteEntry(route, self.pools[route.pool]) for route in table.routes]
+        self.own = RouteIndex(self._entries)
         self._swap()
 
     def offer(
-        self, name: str, ways: Sequence[Way], route: config.Route | None = None, policy: config.Policy = "round_robin"
+        self,
+        name: str,
+        ways: Sequence[DynamicBackend],
+        route: config.Route | None = None,
+        policy: config.Policy = "round_robin",
     ) -> None:
         """From now on ``ways`` are what ``name`` stands for: behind ``route``, and as the backend ``tunnel:NAME``.
 
@@ -103,13 +107,13 @@ class Proxy:
         moved = before is None or before.route != route
         if route is not None and moved:
             self._check(label, route)
-        self.offers[name] = Offer(tuple(ways), route, policy)
+        self.offers[name] = DynamicRoute(tuple(ways), route, policy)
         self._fill(config.Pool(name=label, policy=policy, backends=(config.Backend(address=label),)))
         self._refill(label)
         if moved:
             self._unroute(before)
             if route is not None:
-                self._offered[tables.place_of(route)] = Entry(route, self.pools[label])
+                self._offered[tables.place_of(route)] = RouteEntry(route, self.pools[label])
             self._swap()
 
     def withdraw(self, name: str) -> None:
@@ -164,14 +168,14 @@ class Proxy:
         host, path = tables.place_of(route)
         return any(each.route.host == host and (path + "/").startswith(each.below) for each in self.own.of_host(host))
 
-    def _unroute(self, offer: Offer | None) -> None:
+    def _unroute(self, offer: DynamicRoute | None) -> None:
         if offer is not None and offer.route is not None:
             del self._offered[tables.place_of(offer.route)]
 
     def _swap(self) -> None:
         # The table may have got the place of an offer since that was made.
         offered = (each for each in self._offered.values() if not self._taken(each.route))
-        self.routes = Routes([*self._entries, *offered])
+        self.routes = RouteIndex([*self._entries, *offered])
         self._changed()
 
     def _changed(self) -> None:
@@ -208,10 +212,12 @@ class Proxy:
         pool.use(options, backends)
         self._checks.follow(pool)
 
-    def _ways(self, wanted: config.Backend, old: dict[str, Backend]) -> Iterator[Way]:
+    def _ways(self, wanted: config.Backend, old: dict[str, Backend]) -> Iterator[DynamicBackend]:
         address = wanted.address
         if not address.startswith(TUNNEL):
-            yield Way(address, old[address].way.opener if address in old else self._opener(address), wanted.weight)
+            yield DynamicBackend(
+                address, old[address].way.opener if address in old else self._opener(address), wanted.weight
+            )
             return
         offer = self.offers.get(address.removeprefix(TUNNEL))
         for way in () if offer is None else offer.ways:

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, unquote
 
 from relay.config.proxy import Route
-from relay.core.limits import Networks
-from relay.http.message import Refused
-from relay.nat.proxy.table import place_of
+from relay.http.message import HttpError
+from relay.nat.proxy.validation import place_of
+from relay.util.limits import NetworkFilter
 
 if TYPE_CHECKING:
     from relay.nat.proxy.pool import Pool
@@ -55,15 +55,15 @@ def host_of(header: bytes) -> str:
 
 
 def plain_path(path: str) -> str:
-    """``path`` as it is compared. Raises ``Refused``."""
+    """``path`` as it is compared. Raises ``HttpError``."""
     if "%" in path:
         path = unquote(path, "latin-1")
     if "." in path and _DOTS.search(path):
-        raise Refused(HTTPStatus.BAD_REQUEST, "the path has . or .. as a segment")
+        raise HttpError(HTTPStatus.BAD_REQUEST, "the path has . or .. as a segment")
     return _SLASHES.sub("/", path) if "//" in path else path
 
 
-class Entry:
+class RouteEntry:
     """A route with its pool."""
 
     __slots__ = ("below", "networks", "pool", "prefix", "rank", "route")
@@ -74,7 +74,7 @@ class Entry:
         self.prefix = place_of(route)[1]
         self.below = self.prefix + "/"
         self.rank = rank_of(route)
-        self.networks = Networks(route.allow, route.deny) if route.allow or route.deny else None
+        self.networks = NetworkFilter(route.allow, route.deny) if route.allow or route.deny else None
 
     def stripped(self, target: str) -> str:
         """The target of a request that it takes, without its path."""
@@ -84,11 +84,11 @@ class Entry:
         return (path[len(self.prefix) :] or "/") + mark + query
 
 
-class Routes:
+class RouteIndex:
     """See the module."""
 
-    def __init__(self, entries: Iterable[Entry] = ()) -> None:
-        self._hosts: dict[str, list[Entry]] = {}
+    def __init__(self, entries: Iterable[RouteEntry] = ()) -> None:
+        self._hosts: dict[str, list[RouteEntry]] = {}
         for entry in sorted(entries, key=lambda each: each.rank, reverse=True):
             self._hosts.setdefault(entry.route.host, []).append(entry)
 
@@ -96,26 +96,26 @@ class Routes:
         """The names that have routes of their own."""
         return [each for each in self._hosts if each[:1] not in ("", "*")]
 
-    def of_host(self, host: str) -> list[Entry]:
+    def of_host(self, host: str) -> list[RouteEntry]:
         """Those that are for ``host``, the highest rank first."""
         found = [entry for pattern in patterns_of(host) for entry in self._hosts.get(pattern, ())]
         found.sort(key=lambda each: each.rank, reverse=True)
         return found
 
 
-def first_for(entries: list[Entry], path: str) -> Entry | None:
-    """The first of ``entries`` that takes ``path``. Raises ``Refused``."""
+def first_for(entries: list[RouteEntry], path: str) -> RouteEntry | None:
+    """The first of ``entries`` that takes ``path``. Raises ``HttpError``."""
     plain = plain_path(path)
     entry = _first(entries, plain)
     if ";" in plain:
         # A backend may take parameters off before it decodes, or after.
         for bare in (plain_path(_PARAMETERS.sub("", path)), _SLASHES.sub("/", _PARAMETERS.sub("", plain))):
             if _first(entries, bare) is not entry:
-                raise Refused(HTTPStatus.BAD_REQUEST, "the path has ; in a segment that chooses its route")
+                raise HttpError(HTTPStatus.BAD_REQUEST, "the path has ; in a segment that chooses its route")
     return entry
 
 
-def _first(entries: list[Entry], path: str) -> Entry | None:
+def _first(entries: list[RouteEntry], path: str) -> RouteEntry | None:
     for entry in entries:
         if path.startswith(entry.below) or path == entry.prefix:
             return entry

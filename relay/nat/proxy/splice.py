@@ -8,21 +8,21 @@ from typing import Any, Final
 from twisted.internet import protocol
 from twisted.python.failure import Failure
 
-from relay.core.wheel import Timed, Wheel
-from relay.nat.proxy.backend import Link
+from relay.nat.proxy.backend import BackendConnection
+from relay.util.timer_wheel import TimerEntry, TimerWheel
 
 CLOSE_S: Final = 30.0
 """For one side to take the last bytes of the other."""
 
 
-class Splice(Timed, protocol.Protocol):
+class Splice(TimerEntry, protocol.Protocol):
     """The protocol of the client's connection, and the user of ``link``. ``ended()`` is called once, when the client's
     connection is gone."""
 
     transport: Any  # Any: whatever carries it
 
-    def __init__(self, link: Link, wheel: Wheel, silence_s: float, ended: Callable[[], None]) -> None:
-        Timed.__init__(self)
+    def __init__(self, link: BackendConnection, wheel: TimerWheel, silence_s: float, ended: Callable[[], None]) -> None:
+        TimerEntry.__init__(self)
         self._link = link
         self._wheel = wheel
         self._silence_s = silence_s

@@ -29,22 +29,22 @@ class Version(msgspec.Struct, frozen=True):
     table: Table
 
 
-class Kept(msgspec.Struct, frozen=True):
+class SavedVersions(msgspec.Struct, frozen=True):
     """``configured``: the table that the configuration had last."""
 
     configured: Table = Table()
     versions: tuple[Version, ...] = (Version(0, 0.0, BY_FILE, "no routes", Table()),)
 
 
-class Versions:
+class TableHistory:
     """``file`` None: nothing is written. Raises ``ConfigError`` for a file that cannot be read."""
 
     def __init__(self, file: Path | None) -> None:
         self._file = file
-        self.kept = Kept()
+        self.kept = SavedVersions()
         if file is not None and file.exists():
             try:
-                self.kept = msgspec.json.decode(file.read_bytes(), type=Kept)
+                self.kept = msgspec.json.decode(file.read_bytes(), type=SavedVersions)
             except (OSError, msgspec.DecodeError) as error:
                 raise errors.ConfigError(f"{file}: {error}; remove it to go by the configuration alone") from None
 
@@ -66,7 +66,7 @@ class Versions:
         versions = self.kept.versions
         if table != self.newest.table:
             versions = (*versions, Version(self.newest.number + 1, time, by, what, table))[-VERSIONS_MAX - 1 :]
-        kept = Kept(table if by == BY_FILE else self.kept.configured, versions)
+        kept = SavedVersions(table if by == BY_FILE else self.kept.configured, versions)
         if self._file is not None and kept != self.kept:
             try:
                 replace(self._file, msgspec.json.encode(kept))

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from relay import app
-from relay.nat.tunnels.registry import Registry
-from relay.wire.tunnels.terms import PREFIX, Granted, Lease, Number, Short, Wanted
+from relay.nat.tunnels.registry import TunnelRegistry
+from relay.wire.tunnels.messages import PREFIX, Lease, Number, Short, TunnelGrant, TunnelRequest
 
 
 @app.route(PREFIX)
-class Procedures:
+class TunnelProcedures:
     """Each is about the carrier of the session that calls."""
 
-    def __init__(self, registry: Registry) -> None:
+    def __init__(self, registry: TunnelRegistry) -> None:
         self._registry = registry
 
     @app.pull
@@ -20,7 +20,7 @@ class Procedures:
         return self._registry.lease(ctx.session, ticket)
 
     @app.pull
-    def open(self, ctx: app.Context, number: Number, wanted: Wanted) -> Granted:
+    def open(self, ctx: app.Context, number: Number, wanted: TunnelRequest) -> TunnelGrant:
         """Open a tunnel under a number that the client chooses."""
         return self._registry.open(ctx.session, number, wanted)
 

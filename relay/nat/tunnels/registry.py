@@ -14,28 +14,28 @@ import msgspec
 
 from relay import errors
 from relay.config.tunnels import Tunnels
-from relay.nat.tunnels.accounts import Account, Accounts
-from relay.nat.tunnels.carrier import Carrier
-from relay.nat.tunnels.names import Door, Name, Tunnel
+from relay.nat.tunnels.endpoints import Ingress, Tunnel, TunnelEndpoint
+from relay.nat.tunnels.mux_session import ServerMuxSession
+from relay.nat.tunnels.quotas import Account, Accounts
 from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.tunnels.frames import TICKET_BYTES
-from relay.wire.tunnels.pipe import Soon
-from relay.wire.tunnels.terms import PREFIX, Closed, Granted, Lease, Wanted, Windows
+from relay.wire.tunnels.messages import PREFIX, FlowWindows, Lease, TunnelClosedNotice, TunnelGrant, TunnelRequest
+from relay.wire.tunnels.resumable_pipe import Soon
 
 if TYPE_CHECKING:
-    from relay.core.session import Session
-    from relay.core.wheel import Wheel
+    from relay.core.sessions.session import Session
     from relay.interfaces import INode
+    from relay.util.timer_wheel import TimerWheel
 
 NAME_BYTES: Final = 5
 """Of a name that the node chooses: not to be guessed by trying."""
 
-MakeDoor = Callable[[Name, Iterable[int]], Door]
+MakeDoor = Callable[[TunnelEndpoint, Iterable[int]], Ingress]
 """Opens the door of a name, on the first of these ports that is free if it needs one. Raises ``RelayError``."""
 
 
-class Registry:
+class TunnelRegistry:
     """As a plugin it hears of sessions that end. ``stopping()``: whether the node sends its clients away."""
 
     name = "tunnels"
@@ -44,22 +44,22 @@ class Registry:
         self,
         config: Tunnels,
         node: INode,
-        wheel: Wheel,
+        wheel: TimerWheel,
         soon: Soon,
         make_door: MakeDoor,
         random_bytes: Callable[[int], bytes],
         stopping: Callable[[], bool],
     ) -> None:
         self.accounts = Accounts(config)
-        self.names: dict[str, Name] = {}
-        self.carriers: dict[str, Carrier] = {}
+        self.names: dict[str, TunnelEndpoint] = {}
+        self.carriers: dict[str, ServerMuxSession] = {}
         self._node = node
         self._wheel = wheel
         self._soon = soon
         self._make_door = make_door
         self._random_bytes = random_bytes
         self._stopping = stopping
-        self._of: dict[Session, Carrier] = {}
+        self._of: dict[Session, ServerMuxSession] = {}
 
     def lease(self, session: Session, ticket: str) -> Lease:
         """The carrier with that ticket, if it is this user's; else a new one. Raises ``RelayError``."""
@@ -74,9 +74,9 @@ class Registry:
             before.close("the session has asked for another carrier")
         if carrier is None:
             self._check_room(session)
-            windows = Windows(config.streams_max, config.window_bytes_max, config.windows_bytes_max)
+            windows = FlowWindows(config.streams_max, config.window_bytes_max, config.windows_bytes_max)
             lease = Lease(self._random_bytes(TICKET_BYTES // 2).hex(), config.away_s, windows)
-            carrier = self.carriers[lease.ticket] = Carrier(
+            carrier = self.carriers[lease.ticket] = ServerMuxSession(
                 lease, session, self._wheel.clock.seconds, self._soon, self._ended
             )
         if carrier.session is not None:
@@ -85,19 +85,19 @@ class Registry:
         self._check(carrier, session)
         return msgspec.structs.replace(carrier.lease, tunnels=tuple(carrier.tunnels))
 
-    def greeted(self, ticket: bytes) -> Carrier | None:
+    def greeted(self, ticket: bytes) -> ServerMuxSession | None:
         """The carrier that a connection with this ticket may serve."""
         carrier = self.carriers.get(ticket.decode("latin-1"))
         return carrier if carrier is not None and carrier.session is not None else None
 
-    def carrier_of(self, session: Session) -> Carrier:
+    def carrier_of(self, session: Session) -> ServerMuxSession:
         """Raises ``NotFound``."""
         carrier = self._of.get(session)
         if carrier is None:
             raise errors.NotFound(f"this session has no carrier: call {PREFIX}.carrier first", temporary=True)
         return carrier
 
-    def open(self, session: Session, number: int, wanted: Wanted) -> Granted:
+    def open(self, session: Session, number: int, wanted: TunnelRequest) -> TunnelGrant:
         """Open the tunnel ``number`` of a session's carrier; again, if it is open. Raises ``RelayError``."""
         carrier = self.carrier_of(session)
         tunnel = carrier.tunnels.get(number)
@@ -113,7 +113,7 @@ class Registry:
                 self.close(each, "another client of this user has taken the name")
             name.door.changed()
         door = tunnel.name.door
-        return Granted(tunnel.wanted.name, door.url, door.port, door.secret_for(tunnel))
+        return TunnelGrant(tunnel.wanted.name, door.url, door.port, door.secret_for(tunnel))
 
     def close(self, tunnel: Tunnel, why: str = "") -> None:
         """No more visitors for it; with ``why`` its client is told."""
@@ -127,7 +127,7 @@ class Registry:
             del self.names[name.wanted.name]
             name.door.close()
         if why and session is not None and not session.ended:
-            body = msgspec.json.encode(Closed(tunnel.number, why))
+            body = msgspec.json.encode(TunnelClosedNotice(tunnel.number, why))
             self._node.push_session(session, Message(kinds.PUSH, f"{PREFIX}.closed", body, kinds.JSON))
 
     def sweep(self, unix_s: float) -> None:
@@ -167,14 +167,14 @@ class Registry:
             text = f"at most {account.quota.clients_max} clients with tunnels (clients_max of the quota)"
             raise errors.LimitExceeded(text, temporary=True)
 
-    def _ended(self, carrier: Carrier) -> None:
+    def _ended(self, carrier: ServerMuxSession) -> None:
         del self.carriers[carrier.lease.ticket]
         if carrier.session is not None:
             del self._of[carrier.session]
         for tunnel in list(carrier.tunnels.values()):
             self.close(tunnel)
 
-    def _check(self, carrier: Carrier, session: Session) -> None:
+    def _check(self, carrier: ServerMuxSession, session: Session) -> None:
         """The session may have become another user, or have lost a permission."""
         if session.user != carrier.identity.user:
             carrier.close("the session has become another user's")
@@ -184,7 +184,7 @@ class Registry:
             if not session.identity.permissions.allows("expose", tunnel.wanted.name):
                 self.close(tunnel, f"no permission `expose` for {tunnel.wanted.name} any more")
 
-    def _allowed(self, session: Session, account: Account, wanted: Wanted) -> Wanted:
+    def _allowed(self, session: Session, account: Account, wanted: TunnelRequest) -> TunnelRequest:
         """``wanted`` with a name and a host. Raises ``Denied`` or ``BadBody``."""
         permissions, domain = session.identity.permissions, self.accounts.config.domain
         name = wanted.name or self._random_bytes(NAME_BYTES).hex()
@@ -206,7 +206,7 @@ class Registry:
             raise errors.Denied(f"the host {host} is not among this user's (hosts of its quota, permission `expose`)")
         return msgspec.structs.replace(wanted, name=name, host=host, path=wanted.path.rstrip("/"))
 
-    def _name(self, carrier: Carrier, account: Account, wanted: Wanted) -> Name:
+    def _name(self, carrier: ServerMuxSession, account: Account, wanted: TunnelRequest) -> TunnelEndpoint:
         """The name that ``wanted`` is to be a tunnel of, made if there is none. Raises ``RelayError``."""
         name = self.names.get(wanted.name)
         if name is not None and name.owner != carrier.owner:
@@ -236,10 +236,12 @@ class Registry:
         # Not the lowest: that may have been another user's a moment ago, whose visitors still come.
         start = int.from_bytes(self._random_bytes(4)) % (len(ports) or 1)
         ports = ports[start:] + ports[:start]
-        name = self.names[wanted.name] = Name(wanted, carrier.owner, lambda made: self._make_door(made, ports))
+        name = self.names[wanted.name] = TunnelEndpoint(
+            wanted, carrier.owner, lambda made: self._make_door(made, ports)
+        )
         return name
 
 
-def _terms(wanted: Wanted) -> object:
+def _terms(wanted: TunnelRequest) -> object:
     """What all tunnels of a name have in common."""
     return wanted.kind, wanted.host, wanted.path, wanted.balance, wanted.allow, wanted.deny

@@ -19,29 +19,29 @@ import msgspec
 from twisted.internet.defer import Deferred, fail
 from zope.interface import implementer
 
-from relay.admin.table.cluster import ClusterShown
-from relay.cluster.messages.batches import Error, error_of, error_row
-from relay.cluster.messages.exchange import Exchange
-from relay.cluster.messages.far_history import PIECE_BYTES
-from relay.cluster.messages.queue_links import QueueLinks
-from relay.cluster.messages.telling import Telling
-from relay.cluster.messages.work import Answer, Work
-from relay.cluster.slots.slots import slot_number
-from relay.core.channels.learnt_values import STEP
+from relay.admin.schema.cluster import ClusterShown
+from relay.cluster.routing.codec import Error, error_of, error_row
+from relay.cluster.routing.exchange import MessageExchange
+from relay.cluster.routing.history_fanout import HistoryFanout
+from relay.cluster.routing.internal_rpc import Answer, InternalRpc
+from relay.cluster.routing.queue_transport import QueueTransport
+from relay.cluster.routing.remote_history import PIECE_BYTES
+from relay.cluster.slots.manager import slot_number
+from relay.core.channels.replicated_last_values import STEP
 from relay.errors import RelayError, Unavailable
-from relay.interfaces import IQueueNodes
-from relay.lasting import ISessionHolder, ISharedSessions
-from relay.records import Change, Held, LastValue, StoredSession
+from relay.interfaces import IQueueRouting
+from relay.interfaces.records import LastValue, OwnedSession, SessionChange, StoredSession
+from relay.interfaces.storage import ISessionHolder, ISharedSessions
 
 if TYPE_CHECKING:
-    from relay.node.cluster_member import ClusterMember
+    from relay.node.cluster.service import ClusterNodeService
 
 Device = tuple[str, str, str]
 CHANGE_BYTES: Final = 1024
 """Of a change beside its parts and messages, about."""
 
 
-class State(msgspec.Struct, frozen=True):
+class ClusterSnapshot(msgspec.Struct, frozen=True):
     """What worker 0 tells the others. ``groups``: by slot; ``leaders``: of each, with the term; ``leader``,
     ``members``: of the cluster; ``troubled``: as of ``ISharedSessions``."""
 
@@ -52,16 +52,21 @@ class State(msgspec.Struct, frozen=True):
     troubled: bool = False
 
 
-class ForWorkers:
+class ClusterServer:
     """Worker 0's side; ``count``: how many workers there are."""
 
     def __init__(
-        self, member: ClusterMember, work: Work, count: int, telling: Telling, soon: Callable[..., object]
+        self,
+        member: ClusterNodeService,
+        work: InternalRpc,
+        count: int,
+        telling: HistoryFanout,
+        soon: Callable[..., object],
     ) -> None:
         self._member = member
         self._work = work
         self._count = count
-        self._state = State()
+        self._state = ClusterSnapshot()
         member.exchange.follow(lambda node: soon(self.look), lambda node: soon(self.look))
         stores = member.stores
         if stores is None:
@@ -71,16 +76,16 @@ class ForWorkers:
         sessions = stores.sessions
         sessions.on_lost.append(partial(work.tell_all, count, "lost"))
 
-        def change(worker: int, asked: tuple[str, list[Change]], answer: Answer) -> None:
+        def change(worker: int, asked: tuple[str, list[SessionChange]], answer: Answer) -> None:
             sessions.change(asked[1], partial(answer, None), asked[0])
 
         def claim(worker: int, device: Device, answer: Answer) -> None:
-            def found(held: Held | RelayError | None) -> None:
+            def found(held: OwnedSession | RelayError | None) -> None:
                 answer((None, error_row(held)) if isinstance(held, RelayError) else (held, None), None)
 
             sessions.claim(device, found)
 
-        work.take("sessions", tuple[str, list[Change]], change)
+        work.take("sessions", tuple[str, list[SessionChange]], change)
         work.take("claim", Device, claim)
 
     def _values(self, what: str, values: Sequence[LastValue]) -> None:
@@ -103,24 +108,24 @@ class ForWorkers:
     def look(self) -> None:
         """Tell what has changed."""
         member, stores = self._member, self._member.stores
-        state = State(leader=member.leader(), members=tuple(member.members()))
+        state = ClusterSnapshot(leader=member.leader(), members=tuple(member.members()))
         if stores is not None:
             leaders = {each.number: (each.group.leader, each.group.term) for each in stores.slots}
-            state = State(stores.slots.table, leaders, state.leader, state.members, stores.sessions.troubled)
+            state = ClusterSnapshot(stores.slots.table, leaders, state.leader, state.members, stores.sessions.troubled)
         if state != self._state:
             self._state = state
             self._work.tell_all(self._count, "state", state)
 
 
-class Known:
+class ClusterView:
     """The cluster as another worker knows it: ``Leaders``. ``changed`` is called when others may lead."""
 
-    def __init__(self, work: Work, changed: Callable[[], object]) -> None:
-        self.state = State()
+    def __init__(self, work: InternalRpc, changed: Callable[[], object]) -> None:
+        self.state = ClusterSnapshot()
         self._changed = changed
-        work.take("state", State, self._told)
+        work.take("state", ClusterSnapshot, self._told)
 
-    def _told(self, worker: int, state: State, answer: Answer) -> None:
+    def _told(self, worker: int, state: ClusterSnapshot, answer: Answer) -> None:
         self.state = state
         self._changed()
 
@@ -134,10 +139,10 @@ class Known:
         return self.state.leaders.get(group, (0, 0))
 
 
-class FarMember:
-    """For ``relay.admin.cluster``: what is about the cluster is carried out by worker 0, or by the leader."""
+class RemoteClusterBackend:
+    """For ``relay.admin.handlers.cluster``: what is about the cluster is carried out by worker 0, or by the leader."""
 
-    def __init__(self, known: Known) -> None:
+    def __init__(self, known: ClusterView) -> None:
         self._known = known
 
     def members(self) -> Iterable[int]:
@@ -159,28 +164,28 @@ class FarMember:
     change = hand_over
 
 
-@implementer(IQueueNodes)
-class FarQueues(QueueLinks):
+@implementer(IQueueRouting)
+class RemoteQueues(QueueTransport):
     """Another worker leads no queue."""
 
-    def __init__(self, exchange: Exchange, known: Known) -> None:
+    def __init__(self, exchange: MessageExchange, known: ClusterView) -> None:
         super().__init__(exchange.delivery.node, exchange)
         self._known = known
 
     def leader(self, realm: str, queue: str) -> int:
-        """As ``IQueueNodes``."""
+        """As ``IQueueRouting``."""
         return self._known.leader(self._known.group(realm, queue))[0]
 
     def leads(self, realm: str, queue: str) -> bool:
-        """As ``IQueueNodes``."""
+        """As ``IQueueRouting``."""
         return False
 
 
 @implementer(ISharedSessions)
-class FarSessions:
+class RemoteSessions:
     """Of another worker, whose life is ``holder``. Sessions are adopted by worker 0, and move on from there."""
 
-    def __init__(self, work: Work, known: Known, holder: str, first: int) -> None:
+    def __init__(self, work: InternalRpc, known: ClusterView, holder: str, first: int) -> None:
         self.first = first
         self._work = work
         self._known = known
@@ -195,19 +200,19 @@ class FarSessions:
         """As ``ISharedSessions``."""
         return self._known.state.troubled
 
-    def claim(self, device: Device, done: Callable[[Held | RelayError | None], object]) -> None:
+    def claim(self, device: Device, done: Callable[[OwnedSession | RelayError | None], object]) -> None:
         """As ``ISharedSessions``."""
 
-        def found(held: tuple[Held | None, Error | None] | None, error: RelayError | None) -> None:
+        def found(held: tuple[OwnedSession | None, Error | None] | None, error: RelayError | None) -> None:
             done(error if held is None else held[0] or error_of(held[1]))
 
-        self._work.ask(0, "claim", device, tuple[Held | None, Error | None], found)
+        self._work.ask(0, "claim", device, tuple[OwnedSession | None, Error | None], found)
 
     def take(self) -> Sequence[StoredSession]:
         """It has none of its own."""
         return ()
 
-    def change(self, batch: Sequence[Change], done: Callable[[RelayError | None], None]) -> None:
+    def change(self, batch: Sequence[SessionChange], done: Callable[[RelayError | None], None]) -> None:
         """As ``ISharedSessions``."""
         *pieces, last = _pieces(batch)
         failed: list[RelayError | None] = []
@@ -218,9 +223,9 @@ class FarSessions:
         )
 
 
-def _pieces(batch: Sequence[Change]) -> Iterator[list[Change]]:
+def _pieces(batch: Sequence[SessionChange]) -> Iterator[list[SessionChange]]:
     """For one request each; a long change goes on in the next, with further messages."""
-    piece: list[Change] = []
+    piece: list[SessionChange] = []
     size = 0
     for each in batch:
         if size > PIECE_BYTES:
@@ -231,7 +236,7 @@ def _pieces(batch: Sequence[Change]) -> Iterator[list[Change]]:
         for place, frame in each.messages:
             if size > PIECE_BYTES:
                 yield piece
-                piece, size = [Change(each.number, messages=[], ends_ms=each.ends_ms)], 0
+                piece, size = [SessionChange(each.number, messages=[], ends_ms=each.ends_ms)], 0
             piece[-1].messages.append((place, frame))
             size += len(frame)
     yield piece

@@ -17,23 +17,23 @@ from twisted.internet.protocol import Factory
 
 from relay.cluster.links.frames import LANES
 from relay.cluster.links.handshake import MESSAGES, NONCE_BYTES, REFUSED_NODE, VERSION, Hello
-from relay.cluster.links.log_lines import LinkLines
+from relay.cluster.links.log_throttle import LinkLog
 from relay.cluster.links.transport import AcceptFactory, LinkOptions, TcpTransport
-from relay.cluster.messages.neighbour import options_for
-from relay.cluster.messages.work import Work
+from relay.cluster.routing.internal_rpc import InternalRpc
+from relay.cluster.routing.peer import options_for
 from relay.config.cluster_messages import ClusterMessages
-from relay.core.occurrences import Occurrence, in_trace
-from relay.node.authentication import Authenticators
-from relay.node.capability import Capabilities, Capability
-from relay.node.cluster_seen import Linked
-from relay.node.core import Core
-from relay.node.exchange import join
-from relay.node.message_metrics import MessageCollector
-from relay.node.sharing import Sharing
-from relay.node.workers.pages import ADDRESS as PAGES
-from relay.node.workers.pages import ArrivingFactory
-from relay.node.workers.tables import Tables
-from relay.wire.remote import node_of, process_of, worker_of
+from relay.core.lifecycle_events import LifecycleEvent, in_trace
+from relay.node.auth import AuthService
+from relay.node.cluster.exchange import join
+from relay.node.cluster.routing_metrics import MessageCollector
+from relay.node.cluster.shared_tables import SharedTableSync
+from relay.node.cluster.status import MeshStatus
+from relay.node.core import CoreService
+from relay.node.service import NodeService, NodeServices
+from relay.node.workers.http_handoff import ADDRESS as PAGES
+from relay.node.workers.http_handoff import HandoffFactory
+from relay.node.workers.shared_tables import WorkerTables
+from relay.wire.internode import node_of, process_of, worker_of
 
 NAME: Final = "workers"
 TOLD_S: Final = 0.2
@@ -43,15 +43,15 @@ PAGES_BYTES: Final = 16 << 20
 ADDRESS: Final = "unix:{}/{}"
 
 
-class Links(Capability):
+class WorkerLinkService(NodeService):
     """Where a node has several workers. On the links, worker 0 is node 1."""
 
-    def __init__(self, node: Capabilities) -> None:
+    def __init__(self, node: NodeServices) -> None:
         assert node.place is not None
         self._place = node.place
         self._reactor = node.reactor
         self._ports: list[Any] = []  # Any: IListeningPort
-        self._entrances = node[Core].entrances
+        self._entrances = node[CoreService].entrances
         self._node = node.place.number + 1
         self._boot = int.from_bytes(os.urandom(BOOT_BYTES), "big") + 1
         section = node.config.cluster
@@ -65,14 +65,14 @@ class Links(Capability):
             ),
             MESSAGES,
         )  # fmt: skip
-        sharing = Sharing(node[Core].hub, node[Core].sessions, node[Authenticators].revocations)
-        self.tables = Tables(node.place.number, node.place.count, sharing.tables, lambda: self.work)
+        sharing = SharedTableSync(node[CoreService].hub, node[CoreService].sessions, node[AuthService].revocations)
+        self.tables = WorkerTables(node.place.number, node.place.count, sharing.tables, lambda: self.work)
         self._owns = section is None or not node.keeps_data
         """Whether the exchange is not the cluster's member's."""
         self._meet: Callable[[], object] = _nothing
         if section is None:
             self.exchange = join(node, self._node, self._boot, links, options, self.tables)
-            self.work = Work(self.exchange)
+            self.work = InternalRpc(self.exchange)
             self.tables.serve(self.work)
             links.use(self.exchange.neighbours)
         else:
@@ -80,36 +80,36 @@ class Links(Capability):
         self._lost: list[Callable[[int], object]] = [self.work.lost]
         self._back: list[Callable[[int], object]] = [self.work.back, self.tables.greet]
         self.exchange.follow(partial(_each, self.work, self._lost), partial(_each, self.work, self._back))
-        self.member = Linked("workers", "", self.exchange)
+        self.member = MeshStatus("workers", "", self.exchange)
         if self._owns:
-            self.collectors = (MessageCollector(self.exchange, node[Core].hub.moves),)
+            self.collectors = (MessageCollector(self.exchange, node[CoreService].hub.moves),)
 
-    def _join_cluster(self, node: Capabilities) -> None:
+    def _join_cluster(self, node: NodeServices) -> None:
         """The workers of all nodes are neighbours."""
-        from relay.cluster.messages.processes import FurtherProcess
-        from relay.node.cluster_member import ClusterMember, message_options
+        from relay.cluster.routing.worker_transport import SecondaryWorkerTransport
+        from relay.node.cluster.service import ClusterNodeService, message_options
 
         place, section = self._place, node.config.cluster
         assert section is not None
         if self._owns:
-            processes = FurtherProcess(place.node, self._links)
+            processes = SecondaryWorkerTransport(place.node, self._links)
             number = process_of(place.node, place.number)
             self.exchange = join(node, number, self._boot, processes, message_options(node.config), self.tables)
             processes.start(self.exchange.neighbours)
             self._meet = partial(self.exchange.delivery.meeting.begin, processes.expected, section.messages.meeting_s)
             self._links.use(processes.workers)
         else:
-            self.exchange = node[ClusterMember].exchange
+            self.exchange = node[ClusterNodeService].exchange
             place.node = self.exchange.delivery.node
-            self._links.use(node[ClusterMember].processes.join(self._links))
-        self.work = Work(
+            self._links.use(node[ClusterNodeService].processes.join(self._links))
+        self.work = InternalRpc(
             self.exchange, partial(process_of, place.node),
             lambda process: worker_of(process) if node_of(process) == place.node else -1,
         )  # fmt: skip
         if self._owns:
             self.tables.serve(self.work)
         else:
-            self.tables.serve_cluster(self.work, node[ClusterMember].shared)
+            self.tables.serve_cluster(self.work, node[ClusterNodeService].shared)
 
     def follow(self, lost: Callable[[int], object], back: Callable[[int], object]) -> None:
         """``lost(worker)`` is called for each that ends or is silent, ``back(worker)`` for each that comes."""
@@ -126,7 +126,7 @@ class Links(Capability):
         Path(folder, str(own)).unlink(missing_ok=True)  # of a worker that was killed
         self._listen(ADDRESS.format(folder, own), AcceptFactory(self._links))
         if not own:
-            self._listen(PAGES.format(folder), ArrivingFactory(self._entrances))
+            self._listen(PAGES.format(folder), HandoffFactory(self._entrances))
         for number in range(self._place.count):
             if number != own:
                 self._links.add(number + 1, ADDRESS.format(folder, number))
@@ -149,9 +149,9 @@ class Links(Capability):
         return stopped if self._place.number else stopped.addBoth(self._remove)
 
     @staticmethod
-    def occurred(node: Capabilities, occurrence: Occurrence) -> None:
+    def occurred(node: NodeServices, occurrence: LifecycleEvent) -> None:
         """Something that worker 0 tells webhooks."""
-        node[Links].work.tell(0, "occurred", in_trace(occurrence))
+        node[WorkerLinkService].work.tell(0, "occurred", in_trace(occurrence))
 
     def _remove(self, _: object) -> None:
         shutil.rmtree(self._place.folder, ignore_errors=True)
@@ -171,7 +171,7 @@ class _Transport(TcpTransport):
         self.lines = _Lines(self.reactor.seconds, self.options.repeat_s)
 
 
-class _Lines(LinkLines):
+class _Lines(LinkLog):
     __slots__ = ()
 
     def not_reached(self, node: int, address: str, why: str) -> None:
@@ -181,7 +181,7 @@ class _Lines(LinkLines):
         """It came, or is gone."""
 
 
-def _each(work: Work, functions: list[Callable[[int], object]], node: int) -> None:
+def _each(work: InternalRpc, functions: list[Callable[[int], object]], node: int) -> None:
     worker = work.who_is(node)
     for each in functions if worker >= 0 else ():
         each(worker)

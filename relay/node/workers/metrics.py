@@ -12,9 +12,9 @@ from twisted.python.failure import Failure
 
 from relay.core.hub import Hub
 from relay.errors import RelayError
-from relay.node.capability import Capabilities
-from relay.node.core import Core
-from relay.node.workers.links import Links
+from relay.node.core import CoreService
+from relay.node.service import NodeServices
+from relay.node.workers.links import WorkerLinkService
 
 Row = tuple[str, str, str, list[tuple[str, dict[str, str], float]]]
 """Name, text, kind, and samples of a family."""
@@ -26,15 +26,15 @@ FIRST: Final = ("process_start_time_seconds", "relay_last_values", "relay_last_v
 """Every worker has the same, or worker 0 speaks for all."""
 
 
-class Everywhere:
+class MetricsAggregator:
     """Of one worker. ``families`` gives its own."""
 
-    def __init__(self, node: Capabilities, families: Callable[[], Iterable[Metric]]) -> None:
+    def __init__(self, node: NodeServices, families: Callable[[], Iterable[Metric]]) -> None:
         assert node.place is not None
         self._count = node.place.count
         self._reactor = node.reactor
-        self._links = node[Links]
-        self._hub = node[Core].hub
+        self._links = node[WorkerLinkService]
+        self._hub = node[CoreService].hub
         self._families = families
         self._links.work.take("metrics", None, self._asked)
 

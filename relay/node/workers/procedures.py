@@ -9,19 +9,19 @@ from typing import Any
 from zope.interface import implementer
 
 from relay import errors
-from relay.app_routes import routes_of
-from relay.cluster.messages.work import Answer, Work
-from relay.cluster.procedures import PREFIX, ClusterProcedures, KeyValueProcedures
+from relay.app.routing import routes_of
+from relay.cluster.coordination.procedures import PREFIX, ClusterProcedures, KeyValueProcedures
+from relay.cluster.routing.internal_rpc import Answer, InternalRpc
 from relay.config.auth import Permit
 from relay.core.hub import Hub
 from relay.core.identity import Identity
-from relay.core.own_procedures import Door
 from relay.core.permissions import permissions_for
 from relay.core.realm import LocalDirectory, Realm
-from relay.core.session import Session
-from relay.interfaces import IAnswer, ILocalProvider
-from relay.node.app_config import PREFIX as CONFIG_PREFIX
-from relay.node.app_config import AppConfig
+from relay.core.rpc.system_access import SystemProcedureGuard
+from relay.core.sessions.session import Session
+from relay.interfaces import ILocalProvider, IResponder
+from relay.node.cluster.app_config import PREFIX as CONFIG_PREFIX
+from relay.node.cluster.app_config import AppConfig
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -31,20 +31,20 @@ Said = tuple[bytes, int]
 
 
 @implementer(ILocalProvider)
-class FarProcedures:
+class ProcedureProxy:
     """``local``: whether clients of this machine may call them."""
 
-    def __init__(self, hub: Hub, work: Work, local: bool) -> None:
+    def __init__(self, hub: Hub, work: InternalRpc, local: bool) -> None:
         self._work = work
-        self._open: dict[int, IAnswer] = {}
+        self._open: dict[int, IResponder] = {}
         self._count = 0
-        hub.doors |= {each: Door(each, local) for each in (PREFIX, CONFIG_PREFIX)}
+        hub.doors |= {each: SystemProcedureGuard(each, local) for each in (PREFIX, CONFIG_PREFIX)}
         for kind in (KeyValueProcedures, ClusterProcedures, AppConfig):
             found = routes_of(object.__new__(kind), "", True)  # for the names only
             hub.provide({name: self for each in found for name in each.names})
         work.take("raft goes on", tuple[int, Said], self._more)
 
-    def pull(self, session: Session, message: Message, answer: IAnswer) -> None:
+    def pull(self, session: Session, message: Message, answer: IResponder) -> None:
         """As ``ILocalProvider``."""
         self._count = number = self._count + 1
         self._open[number] = answer
@@ -65,7 +65,7 @@ class FarProcedures:
             self._say(self._open[told[0]], told[1], True)
 
     @staticmethod
-    def _say(answer: IAnswer, said: Said | errors.RelayError | None, more: bool) -> None:
+    def _say(answer: IResponder, said: Said | errors.RelayError | None, more: bool) -> None:
         try:
             if isinstance(said, tuple):
                 answer.reply(*said, more)
@@ -75,7 +75,7 @@ class FarProcedures:
             answer.fail(error)
 
 
-@implementer(IAnswer)
+@implementer(IResponder)
 class _Back:
     """The way back to another worker."""
 
@@ -103,10 +103,10 @@ class _Back:
             self.on_cancel()
 
 
-class ProceduresForWorkers:
+class ProcedureServer:
     """Worker 0's side."""
 
-    def __init__(self, hub: Hub, work: Work) -> None:
+    def __init__(self, hub: Hub, work: InternalRpc) -> None:
         self._hub = hub
         self._work = work
         self._open: dict[tuple[int, int], _Back] = {}
@@ -125,7 +125,7 @@ class ProceduresForWorkers:
     def _asked(self, worker: int, asked: Asked, answer: Answer) -> None:
         number, name, body, codec, realm, user, permit = asked
         door = self._hub.doors[name.partition(".")[0]]
-        assert isinstance(door, Door)
+        assert isinstance(door, SystemProcedureGuard)
         if door.closed:
             raise errors.Unavailable(door.closed)
 

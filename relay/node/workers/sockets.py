@@ -18,8 +18,8 @@ import msgspec
 from twisted.internet.endpoints import AdoptedStreamServerEndpoint, serverFromString
 
 from relay.config import Listener
-from relay.protocols.datagrams import bound_socket
-from relay.protocols.listen import endpoint_words, shared_socket, unix_socket
+from relay.protocols.datagram.sockets import bound_socket
+from relay.protocols.listener import endpoint_words, shared_socket, unix_socket
 
 FREE_PORT: Final = 1024
 """Ports below are for who is privileged."""
@@ -29,7 +29,7 @@ Key = tuple[str, str]
 """Label and address of a listener."""
 
 
-class Sockets:
+class SharedSockets:
     """Of one process: worker 0 makes those of all ``count``; another one has what it was ``given``."""
 
     def __init__(self, count: int = 0, given: dict[Key, socket.socket] | None = None) -> None:

@@ -15,7 +15,7 @@ No real time, thread or socket, and no random but that of the seed: the same see
 
 ==============  ======================================================================================================
 schedule        the events in order of time, and the clock of a node
-disk            ``relay.test.simulated_files`` with faults; the steps of the log's threads, one by one
+disk            ``relay.test.support.faults.simulated_files`` with faults; the steps of the log's threads, one by one
 network         links and what happens to frames
 node            one node: what ``relay.cluster.service`` and ``relay.tap`` put together, without a process
 clients         operations, and the history of what became of them

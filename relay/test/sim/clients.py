@@ -3,7 +3,7 @@
 ==============  ======================================================================================================
 a write         how it is repeated
 ==============  ======================================================================================================
-of the node     under the node's session (``KeyValue.execute``), which repeats what ended as unknown
+of the node     under the node's session (``KeyValueClient.execute``), which repeats what ended as unknown
 of a client     under a session of its own, at another node when the end is unknown (``execute_for``)
 bare            never, and without a number: no session hides what the group itself did twice, or was wrong about
 ==============  ======================================================================================================
@@ -25,11 +25,11 @@ from typing import TYPE_CHECKING, Any, Final
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
-from relay.cluster.keyvalue import KeyValue, check
-from relay.cluster.kv.commands import Compare, Get, Grant, Keep, Open, Pair, Put, Result, Txn
+from relay.cluster.coordination.kv_client import KeyValueClient, check
+from relay.cluster.kv.commands import Compare, Get, Grant, KeepAlive, OpenSession, Pair, Put, Result, Txn
 from relay.errors import NotFound, RelayError, Unavailable
-from relay.test.linearizability import Operation, linearizable
 from relay.test.sim.faults import DRIFT
+from relay.test.support.models.linearizability import Operation, linearizable
 
 if TYPE_CHECKING:
     from relay.test.sim.world import World
@@ -225,7 +225,7 @@ class Clients:
         if seconds > 0:
             self._world.schedule.later(POLL_S, None, self.poll, seconds - POLL_S)
 
-    def _poll(self, keys: KeyValue) -> None:
+    def _poll(self, keys: KeyValueClient) -> None:
         keys.barrier().addErrback(lambda failure: failure.trap(RelayError))
 
     def must_succeed(self, number: int) -> None:
@@ -238,7 +238,7 @@ class Clients:
                 self._keys[key] = group
                 self._go(write(keys, self._call(key, "put", (new,), number), Txn((Get(key), Put(key, new)))))
 
-    def _operation(self, number: int, keys: KeyValue, group: int, key: str) -> None:
+    def _operation(self, number: int, keys: KeyValueClient, group: int, key: str) -> None:
         dice = self._dice
         chance = dice.random()
         if chance < 0.35:
@@ -278,7 +278,7 @@ class Clients:
 
     # --- operations -----------------------------------------------------------------------------------------------
 
-    async def _get(self, keys: KeyValue, call: _Call) -> None:
+    async def _get(self, keys: KeyValueClient, call: _Call) -> None:
         try:
             await keys.barrier()
         except RelayError:
@@ -286,7 +286,7 @@ class Clients:
             return
         self._done(call, _look(keys, call.key))
 
-    async def _write(self, keys: KeyValue, call: _Call, operation: Txn) -> None:
+    async def _write(self, keys: KeyValueClient, call: _Call, operation: Txn) -> None:
         try:
             result = await keys.execute(operation)
         except RelayError as error:
@@ -303,7 +303,7 @@ class Clients:
             try:
                 keys = self._keys_of(number, client.group)
                 if not client.session:
-                    client.session = (await self._at(number, keys.execute(Open()))).ids[0]
+                    client.session = (await self._at(number, keys.execute(OpenSession()))).ids[0]
                 command = keys.execute_for(operation, client.session, seq, seq - 1)
                 result = await self._at(number, command)
             except RelayError as error:
@@ -327,7 +327,7 @@ class Clients:
         else:
             self._failed(call)
 
-    def _keys_of(self, number: int, group: int) -> KeyValue:
+    def _keys_of(self, number: int, group: int) -> KeyValueClient:
         keys = self._world.nodes[number].keys.get(group)
         if keys is None:
             raise Unavailable("nobody listens there")
@@ -349,7 +349,7 @@ class Clients:
         finally:
             del self._gates[gate]
 
-    async def _bare(self, keys: KeyValue, call: _Call, operation: Txn) -> None:
+    async def _bare(self, keys: KeyValueClient, call: _Call, operation: Txn) -> None:
         waiting: Deferred[Result] = Deferred()
 
         def done(result: Result, error: RelayError | None) -> None:
@@ -363,7 +363,7 @@ class Clients:
             return
         self._done(call, _before(result))
 
-    async def _lease(self, number: int, keys: KeyValue, ttl_ms: int, renew: bool) -> None:
+    async def _lease(self, number: int, keys: KeyValueClient, ttl_ms: int, renew: bool) -> None:
         """A key that goes with its lease, and not before."""
         schedule, clock = self._world.schedule, keys.clock
         since_s = schedule.now_s
@@ -374,7 +374,7 @@ class Clients:
             if renew:
                 await deferLater(clock, ttl_ms / 2000 * self._dice.random())
                 renewed_s = schedule.now_s
-                gone = bool((await keys.execute(Keep((lease,)))).ids)
+                gone = bool((await keys.execute(KeepAlive((lease,)))).ids)
                 since_s = since_s if gone else renewed_s
             if not gone:
                 await deferLater(clock, 0.7 * ttl_ms / 1000 * self._world.nodes[number].rate)
@@ -435,7 +435,7 @@ class Clients:
         """Operations under way."""
         return len(self._calls)
 
-    def last_reads(self, keys: dict[int, KeyValue]) -> None:
+    def last_reads(self, keys: dict[int, KeyValueClient]) -> None:
         """Read every key, after all has come to rest; what is still under way has no outcome."""
         for call in list(self._calls):
             self._unknown(call)
@@ -468,7 +468,7 @@ def _break(gate: Deferred[Any]) -> None:
         gate.errback(Unavailable("the connection broke", outcome="unknown"))
 
 
-def _look(keys: KeyValue, key: str) -> Value:
+def _look(keys: KeyValueClient, key: str) -> Value:
     pair = keys.state.keys.get(key)
     return NEW if pair is None else (pair.value, pair.version)
 

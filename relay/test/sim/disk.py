@@ -1,7 +1,7 @@
 """The disk of a node, and what the threads of its log and its snapshots do, one step at a time.
 
 ==============  ======================================================================================================
-step            what ``relay.store.wal_thread`` does in a thread
+step            what ``relay.store.wal.threads`` does in a thread
 ==============  ======================================================================================================
 take and write  when the log has work; again until there is a segment
 sync            ``sync_s`` later; a fault makes it slow, or fail
@@ -22,9 +22,9 @@ from random import Random
 from typing import Any
 
 from relay.errors import RelayError
-from relay.store.wal import WriteAheadLog
-from relay.store.wal_writer import Batch
-from relay.test.simulated_files import SimulatedCrash, SimulatedFiles
+from relay.store.wal.log import WriteAheadLog
+from relay.store.wal.writer import Batch
+from relay.test.support.faults.simulated_files import SimulatedCrash, SimulatedFiles
 
 HOP_S = 0.00005  # between the loop and a thread
 BACKGROUND_S = 0.0005

@@ -25,8 +25,8 @@ from typing import TYPE_CHECKING, Any
 
 from relay.cluster.links.frames import RAFT, URGENT, decode_raft
 from relay.cluster.raft.types import LEADER, MSG_APP_RESP, MSG_VOTE_RESP
-from relay.store.wal import WriteAheadLog
-from relay.store.wal_format import LogDamaged
+from relay.store.wal.format import LogDamaged
+from relay.store.wal.log import WriteAheadLog
 from relay.test.sim.promises import Promises
 
 if TYPE_CHECKING:

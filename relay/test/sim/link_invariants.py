@@ -19,13 +19,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
-from relay.cluster.messages.directory import Names
-from relay.cluster.messages.interest import CHANNEL, HERE, USER, WATCHED, Key
+from relay.cluster.routing.directory import NameIndex
+from relay.cluster.routing.interest import CHANNEL, HERE, USER, WATCHED, Key
 from relay.wire.names import GROUP_PREFIX, is_pattern
 
 if TYPE_CHECKING:
-    from relay.cluster.messages.exchange import Exchange
-    from relay.cluster.messages.neighbour import Neighbour
+    from relay.cluster.routing.exchange import MessageExchange
+    from relay.cluster.routing.peer import PeerNode
     from relay.test.sim.slow_links import SlowCluster
 
 REALM: Final = "default"
@@ -90,7 +90,7 @@ class LinkInvariants:
         if wrong:
             self._violated(f"node {node}, behind a frame of {source}: {wrong}")
 
-    def _link(self, node: int, exchange: Exchange, neighbour: Neighbour) -> str:
+    def _link(self, node: int, exchange: MessageExchange, neighbour: PeerNode) -> str:
         if not exchange.neighbours.usable & neighbour.known.bit:
             return "" if neighbour.away else "it is not used, and nothing will be compared when it is back"
         if neighbour.lost_at is not None:
@@ -102,7 +102,7 @@ class LinkInvariants:
             return f"it is taken to know version {neighbour.heard}, and knows {self._known[other, boot]}"
         return ""
 
-    def _knowledge(self, exchange: Exchange, neighbour: Neighbour) -> str:
+    def _knowledge(self, exchange: MessageExchange, neighbour: PeerNode) -> str:
         known = neighbour.known
         bits = {key: each for key, each in known.bits.items() if key not in known.stale} if known.stale else known.bits
         if known.version and bits != self._had.get((known.boot, known.version)):
@@ -117,7 +117,7 @@ class LinkInvariants:
                     return f"the table and what it told differ in {name}"
         return ""
 
-    def _members(self, exchange: Exchange, neighbour: Neighbour) -> str:
+    def _members(self, exchange: MessageExchange, neighbour: PeerNode) -> str:
         dead, known = self._dead[neighbour.node], neighbour.known
         for realm, name in exchange.mirror.of(known.bit) if dead and neighbour.away else ():
             found = exchange.mirror.others(realm, name, ~known.bit).get(known.bit)
@@ -125,7 +125,7 @@ class LinkInvariants:
                 return f"it has begun another life, and members of the last are still in {name}"
         return ""
 
-    def _interest(self, node: int, exchange: Exchange) -> str:
+    def _interest(self, node: int, exchange: MessageExchange) -> str:
         users = [each.user for each in self._cluster.cores[node].hub.sessions.values()]
         for user in (*users, *(user for _, user, _ in exchange.delivery.claims)):
             if (USER, REALM, user) not in exchange.interest.bits:
@@ -133,7 +133,7 @@ class LinkInvariants:
         return ""
 
 
-def _names(table: Names, bit: int) -> set[str]:
+def _names(table: NameIndex, bit: int) -> set[str]:
     return {name for name, nodes in table.names.items() if nodes & bit}
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from relay import errors
-from relay.test.core_fixture import Guest
+from relay.test.support.fixtures.core import Guest
 from relay.wire import kinds
 from relay.wire.handshake import Resume, Welcome, read
 from relay.wire.message import Message

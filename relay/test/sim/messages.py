@@ -39,8 +39,8 @@ from relay.test.sim.message_client import Client, matches
 from relay.test.sim.seeds import main
 from relay.test.sim.slow_links import SlowCluster
 from relay.wire import kinds
+from relay.wire.internode import OPERATE, Target
 from relay.wire.message import Message
-from relay.wire.remote import OPERATE, Target
 
 NODES: Final = 4
 ROUNDS: Final = 5

@@ -8,8 +8,8 @@ unless it has died with a node.
 
 While no link breaks (``strict``): no move waits for a deadline; a mark counts only from a node that was asked for it,
 and knows the session's new place; a session arrives only behind those that were leaving when it left
-(``relay.core.moves.order``); a node that stops waits for its sessions to arrive, and one that starts serves clients
-only when it knows all others.
+(``relay.core.sessions.migration.barrier``); a node that stops waits for its sessions to arrive, and one that starts
+serves clients only when it knows all others.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from typing import TYPE_CHECKING
 
 import attrs
 
-from relay.core.moves.arriving import Arriving
-from relay.core.moves.leaving import LEAVE_S, Leaving
-from relay.core.moves.moves import Moves
-from relay.core.occurrences import Occurrence
+from relay.core.lifecycle_events import LifecycleEvent
+from relay.core.sessions.migration.incoming import IncomingMigration
+from relay.core.sessions.migration.manager import MigrationManager
+from relay.core.sessions.migration.outgoing import LEAVE_S, OutgoingMigration
+from relay.wire.internode import MARK, Target
 from relay.wire.message import Message
-from relay.wire.remote import MARK, Target
 
 if TYPE_CHECKING:
     from relay.test.sim.slow_links import SlowCluster
@@ -36,14 +36,14 @@ class Move:
     sessions were about to leave when this one's left."""
 
     node: int
-    moves: Moves
-    arriving: Arriving
+    moves: MigrationManager
+    arriving: IncomingMigration
     since_s: float
     old: int = 0
-    leaving: Leaving | None = None
+    leaving: OutgoingMigration | None = None
     departs: bool = False
     marks: set[int] = attrs.Factory(set)
-    before: list[Leaving] | None = None
+    before: list[OutgoingMigration] | None = None
 
 
 class MoveInvariants:
@@ -53,8 +53,8 @@ class MoveInvariants:
         self._cluster = cluster
         self._violated = violated
         self._names: set[str] = set()
-        self._open: dict[Arriving, Move] = {}
-        self._gone: list[tuple[Moves, Leaving]] = []
+        self._open: dict[IncomingMigration, Move] = {}
+        self._gone: list[tuple[MigrationManager, OutgoingMigration]] = []
         self.reported: set[tuple[str, str]] = set()
         """Sessions and channels, as hooks have heard of them."""
         self.dead: set[str] = set()
@@ -74,7 +74,7 @@ class MoveInvariants:
         moves.told = overheard  # type: ignore[method-assign]  # it is passed on
         moves.hub.on_occurrence = self._occurred
 
-    def _occurred(self, what: Occurrence) -> None:
+    def _occurred(self, what: LifecycleEvent) -> None:
         """As ``Hub.on_occurrence``."""
         if what.event in ("joined", "left"):
             (self.reported.add if what.event == "joined" else self.reported.discard)((what.session, what.channel))
@@ -101,7 +101,7 @@ class MoveInvariants:
     def dies(self, node: int) -> None:
         """``node`` is about to be gone."""
         sessions = self._cluster.cores[node].hub.sessions
-        self.dead.update(name for name, each in sessions.items() if not isinstance(each.moving, Arriving))
+        self.dead.update(name for name, each in sessions.items() if not isinstance(each.moving, IncomingMigration))
         self.dead.update(_moves(self._cluster, node).gone)
         for move in list(self._open.values()):
             if move.node == node:
@@ -122,7 +122,7 @@ class MoveInvariants:
             if moves.gone.get(each.session.id, {}).get(each.name) is not each:
                 self._violated(f"move {each.name} is not over, and its old node has forgotten it")
 
-    def _follow(self, move: Move, departing: list[Leaving]) -> str:
+    def _follow(self, move: Move, departing: list[OutgoingMigration]) -> str:
         strict, arriving = self._cluster.strict, move.arriving
         if not _under_way(move):
             del self._open[arriving]
@@ -149,15 +149,15 @@ class MoveInvariants:
                     return f"nodes mark the moment before the members of {name} are known"
         return self._marks(move, leaving) if strict else ""
 
-    def _find(self, move: Move) -> Leaving | None:
+    def _find(self, move: Move) -> OutgoingMigration | None:
         name = move.arriving.name
         for node, core in self._cluster.cores.items():
             for session in core.hub.sessions.values():
-                if isinstance(session.moving, Leaving) and session.moving.name == name:
+                if isinstance(session.moving, OutgoingMigration) and session.moving.name == name:
                     move.old, move.leaving = node, session.moving
         return move.leaving
 
-    def _marks(self, move: Move, leaving: Leaving) -> str:
+    def _marks(self, move: Move, leaving: OutgoingMigration) -> str:
         messages, session = self._cluster.messages, leaving.session
         marked = {
             each.node
@@ -192,7 +192,7 @@ def at_rest(cluster: SlowCluster) -> list[str]:
     return wrong
 
 
-def _moves(cluster: SlowCluster, node: int) -> Moves:
+def _moves(cluster: SlowCluster, node: int) -> MigrationManager:
     moves = cluster.cores[node].hub.moves
     assert moves is not None
     return moves
@@ -202,6 +202,6 @@ def _under_way(move: Move) -> bool:
     return move.arriving in move.moves.arriving.values()
 
 
-def _departs(leaving: Leaving) -> bool:
+def _departs(leaving: OutgoingMigration) -> bool:
     """Whether its session collects in two places."""
     return bool(leaving._ticket) and not (leaving.gone or leaving._over)

@@ -29,12 +29,12 @@ import attrs
 import msgspec
 
 from relay.config import Config, Limits, Timing
-from relay.core.moves.arriving import Arriving
-from relay.test.core_fixture import Core, Guest
+from relay.core.sessions.migration.incoming import IncomingMigration
 from relay.test.sim import link_invariants, move_invariants
 from relay.test.sim.seeds import main
 from relay.test.sim.slow_links import SlowCluster
 from relay.test.sim.travellers import Traveller
+from relay.test.support.fixtures.core import Core, Guest
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -396,7 +396,7 @@ class World:
         for each in list(self.clients):
             # A session changes hands at its old node: it lives on only where one has it whole.
             whole = [core.hub.sessions.get(each.session) for core in cores.values()]
-            if not any(found is not None and not isinstance(found.moving, Arriving) for found in whole):
+            if not any(found is not None and not isinstance(found.moving, IncomingMigration) for found in whole):
                 self._retire(each)
             elif each.guest is not None and each.guest.core is cores[node]:
                 self.counts["outlived its new node"] += 1

@@ -21,10 +21,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final
 
-import relay
 from relay.test.sim.plants import PLANTS, UNIT_TESTS, WORLDS, Plant, behaviour
+from relay.test.support.paths import DATA, ROOT
+from relay.test.tools.discovery import qualified
 
-FILE: Final = Path(relay.__file__).parent / "test" / "data" / "sim_verdicts.json"
+FILE: Final = DATA / "sim_verdicts.json"
 UNIT_CPU_S_MAX: Final = 240
 SIMULATOR_CPU_S_MAX: Final = 180
 """Of processor time: how long it takes on a busy machine says nothing."""
@@ -64,7 +65,7 @@ def load() -> dict[str, Verdict]:
 
 def fingerprint(plant: Plant) -> str:
     """Of the module with the bug in it, as it is now."""
-    path = Path(relay.__file__).parent.parent / (plant.module.replace(".", "/") + ".py")
+    path = ROOT / (plant.module.replace(".", "/") + ".py")
     return plant.fingerprint(path.read_text("utf-8"))
 
 
@@ -77,7 +78,7 @@ def simulator(layer: str) -> str:
 def _simulator(of_messages: bool) -> str:
     mark = hashlib.sha256()
     for path in sorted(Path(__file__).parent.glob("*.py")):
-        judges = not path.name.startswith("plants") and path.name not in APART
+        judges = not path.name.startswith(("plants", "test_")) and path.name not in APART
         if judges and (path.name in OF_MESSAGES) == of_messages:
             mark.update(behaviour(path.read_text("utf-8")).encode())
     return mark.hexdigest()[:16]
@@ -125,7 +126,7 @@ def _unit(plant: Plant) -> str:
     """The first test that fails, or '' when none does."""
     with tempfile.TemporaryDirectory(prefix="relay-mutant-") as scratch:
         command = [sys.executable, "-c", TRIAL, plant.name, "-x", "--reporter=text", f"--temp-directory={scratch}/t"]
-        command += [f"relay.test.{module}" for module in UNIT_TESTS[plant.layer]]
+        command += [qualified(module) for module in UNIT_TESTS[plant.layer]]
         done = _run(command, UNIT_CPU_S_MAX)
     if not done.returncode:
         return ""

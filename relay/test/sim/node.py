@@ -1,7 +1,7 @@
 """One node: the production code that a process would run, over a simulated disk, network and clock.
 
-It is put together as ``relay.node.cluster`` and ``relay.cluster.service`` do it. A life of a node goes from ``start``
-to ``end``; what was scheduled for an earlier life does not happen.
+It is put together as ``relay.node.cluster.builder`` and ``relay.cluster.service`` do it. A life of a node goes from
+``start`` to ``end``; what was scheduled for an earlier life does not happen.
 """
 
 from __future__ import annotations
@@ -14,27 +14,27 @@ from typing import TYPE_CHECKING, Any
 
 from zope.interface import implementer
 
-from relay.cluster.groups.group import Group
-from relay.cluster.groups.group_start import mark_log, prepare
-from relay.cluster.groups.groups import Groups
-from relay.cluster.groups.ports import Stores
-from relay.cluster.identity import Identity
-from relay.cluster.keyvalue import KeyValue
+from relay.cluster.coordination.kv_client import KeyValueClient
+from relay.cluster.coordination.lease_clock import LeaseClock
+from relay.cluster.identity import NodeIdentity
 from relay.cluster.kv.commands import Limits
 from relay.cluster.kv.machine import KeyValueMachine
-from relay.cluster.timekeeper import Timekeeper
+from relay.cluster.multiraft.group import RaftGroup
+from relay.cluster.multiraft.interfaces import RaftStores
+from relay.cluster.multiraft.manager import MultiRaft
+from relay.cluster.multiraft.startup import mark_log, prepare
 from relay.errors import ConfigError
 from relay.interfaces import IStateMachine
 from relay.store.snapshots import SnapshotStore
-from relay.store.wal import LogStopped, WriteAheadLog
-from relay.store.wal_format import LogDamaged
-from relay.store.wal_queue import LogFull
-from relay.store.wal_writer import GroupWrite, LogOptions
+from relay.store.wal.format import LogDamaged
+from relay.store.wal.log import LogStopped, WriteAheadLog
+from relay.store.wal.queue import LogFull
+from relay.store.wal.writer import GroupWrite, LogOptions
 from relay.test.sim.disk import Background, LogThread, ProcessEnded, SimDisk
 from relay.test.sim.network import SimTransport
 from relay.test.sim.promises import CheckedGroup
 from relay.test.sim.schedule import NodeClock
-from relay.test.simulated_files import SimulatedCrash
+from relay.test.support.faults.simulated_files import SimulatedCrash
 
 if TYPE_CHECKING:
     from relay.test.sim.world import World
@@ -79,7 +79,7 @@ class CheckedMachine(KeyValueMachine):
         self._node.world.invariants.restored(self._node, self._group)
 
 
-class SimIdentity(Identity):
+class SimIdentity(NodeIdentity):
     """The identity file, on a disk that loses nothing: its writing is not what is simulated."""
 
     def save(self) -> None:
@@ -99,9 +99,9 @@ class Node:
         self.life = 0
         self.paused_until_s = 0.0
         self.rate = 1.0
-        self.groups: Groups | None = None
+        self.groups: MultiRaft | None = None
         self.log: WriteAheadLog | None = None
-        self.keys: dict[int, KeyValue] = {}
+        self.keys: dict[int, KeyValueClient] = {}
         self.machines: dict[int, CheckedMachine] = {}
         self.lost = False  # its disk is not to be trusted: it never comes back
         self.erased = False  # its directory was emptied
@@ -165,7 +165,7 @@ class Node:
         try:
             log.open()
             snapshots.open()
-            stores = Stores(log, snapshots, GroupWrite, Background(self.later))
+            stores = RaftStores(log, snapshots, GroupWrite, Background(self.later))
             self._write(log, mark_log(stores, self.number, self.identity.number, used=self.identity.used))
             self.identity.use()
             for number in world.group_numbers:
@@ -211,10 +211,10 @@ class Node:
             while log.run_once():
                 pass
 
-    def _groups(self, stores: Stores) -> Groups:
+    def _groups(self, stores: RaftStores) -> MultiRaft:
         world = self.world
         self.clock = NodeClock(world.schedule, self, self.rate, self.dice.random() * 1000)
-        return Groups(
+        return MultiRaft(
             self.number,
             stores=stores,
             transport=SimTransport(world.network, self),
@@ -225,14 +225,14 @@ class Node:
             on_fatal=self._fatal,
         )
 
-    def _add(self, groups: Groups, number: int) -> None:
+    def _add(self, groups: MultiRaft, number: int) -> None:
         machine = self.machines[number] = CheckedMachine(self, number)
         self.world.invariants.beginning(self, number)
         group = groups.add(number, machine, voters=self.founders if not self.world.operator.changed else ())
         clock: Any = self.clock
         checked: Any = CheckedGroup(group, self.world.invariants.promises[number])
-        keys = self.keys[number] = KeyValue(machine, checked, clock, write_timeout_s=WRITE_TIMEOUT_S)
-        Timekeeper(machine, keys, clock, LIMITS)
+        keys = self.keys[number] = KeyValueClient(machine, checked, clock, write_timeout_s=WRITE_TIMEOUT_S)
+        LeaseClock(machine, keys, clock, LIMITS)
 
     def end(self, *, power: bool) -> None:
         """The process is gone; with ``power`` the machine's memory is, too."""
@@ -296,7 +296,7 @@ class Node:
         self.identity.meet(other.number, other.identity.incarnation)
         return False
 
-    def group(self, number: int) -> Group:
+    def group(self, number: int) -> RaftGroup:
         """A group of this node, which runs."""
         assert self.groups is not None
         return self.groups.groups[number]
@@ -304,4 +304,3 @@ class Node:
     def digest(self, number: int) -> str:
         """Of the state of a group: equal states give equal digests."""
         return hashlib.sha256(b"".join(self.machines[number].snapshot())).hexdigest()
-

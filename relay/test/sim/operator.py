@@ -20,7 +20,7 @@ from relay.cluster.raft.errors import ProposalDropped
 from relay.cluster.raft.types import ADD_NODE, LEADER, NONE, REMOVE_NODE, ConfChangeSingle, ConfChangeV2
 
 if TYPE_CHECKING:
-    from relay.cluster.groups.replica import Replica
+    from relay.cluster.multiraft.replica import Replica
     from relay.test.sim.node import Node
     from relay.test.sim.world import World
 

@@ -41,7 +41,7 @@ _GROUPS: Final = ("test_groups", "test_group_changes", "test_group_start")
 _KV: Final = ("test_kv", "test_kv_model", "test_kv_groups")
 _STORE: Final = ("test_snapshots", "test_wal_groups", "test_wal", "test_wal_crash")
 _MESSAGES: Final = ("test_messages", "test_message_presence", "test_message_pulls")
-_MOVES: Final = ("test_stalled_links", "test_move_races", "test_moves")
+_MOVES: Final = ("test_stalled_links", "test_migration_races", "test_session_migration")
 UNIT_TESTS: Final = {
     "core": (*_CORE, *_GROUPS, *_KV),
     "groups": (*_GROUPS, *_KV),
@@ -50,8 +50,8 @@ UNIT_TESTS: Final = {
     "links": (*_MESSAGES, *_MOVES),
     "directory": (*_MESSAGES, *_MOVES),
     "moves": _MOVES,
-    "slots": ("test_store_view", "test_slots"),
-    "queues": ("test_slot_queues", "test_queue_failover", "test_moves"),
+    "slots": ("test_store_replica", "test_slots"),
+    "queues": ("test_slot_queues", "test_queue_failover", "test_session_migration"),
 }
 """By layer."""
 WORLDS: Final = {

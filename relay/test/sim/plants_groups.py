@@ -7,46 +7,46 @@ from typing import Final
 PLANTS: Final = (
     (
         "vote-written-without-sync",
-        "groups.replica",
+        "multiraft.replica",
         "        if hard_state is not None and (hard_state.term, hard_state.vote) != "
         "self._voted:\n",
         "        if hard_state is not None and hard_state.term > self._voted[0] + 1:\n",
     ),
     (
         "vote-of-same-term-without-sync",
-        "groups.replica",
+        "multiraft.replica",
         "        if hard_state is not None and (hard_state.term, hard_state.vote) != "
         "self._voted:\n",
         "        if hard_state is not None and hard_state.term != self._voted[0]:\n",
     ),
     (
         "snapshot-written-without-sync",
-        "groups.replica",
+        "multiraft.replica",
         "        must_sync = bool(m.entries) or snapshot is not None\n",
         "        must_sync = bool(m.entries)\n",
     ),
     (
         "answers-pass-the-log",
-        "groups.log_queue",
+        "multiraft.log_queue",
         "            if self._under_way:\n",
         "            if False:\n",
     ),
     (
         "answers-of-the-oldest-write",
-        "groups.log_queue",
+        "multiraft.log_queue",
         "                self._under_way[-1].extend(answers)\n",
         "                self._under_way[0].extend(answers)\n",
     ),
     (
         "last-write-decides-sync",
-        "groups.log_queue",
+        "multiraft.log_queue",
         "        if must_sync:\n"
         "            submission.must_sync = True\n",
         "        submission.must_sync = must_sync\n",
     ),
     (
         "full-log-drops-a-write",
-        "groups.log_queue",
+        "multiraft.log_queue",
         "            except Full:\n"
         "                return False\n",
         "            except Full:\n"
@@ -55,7 +55,7 @@ PLANTS: Final = (
     ),
     (
         "full-log-answers",
-        "groups.log_queue",
+        "multiraft.log_queue",
         "            except Full:\n"
         "                return False\n",
         "            except Full:\n"
@@ -64,7 +64,7 @@ PLANTS: Final = (
     ),
     (
         "log-queue-newest-first",
-        "groups.log_queue",
+        "multiraft.log_queue",
         "        taken = self._under_way.popleft()\n"
         "        assert taken is answers",
         "        taken = answers\n"
@@ -72,79 +72,79 @@ PLANTS: Final = (
     ),
     (
         "overwritten-is-done",
-        "groups.requests",
+        "multiraft.requests",
         "                if entry.term == term:\n",
         "                if entry.term >= term:\n",
     ),
     (
         "overwritten-block-is-done",
-        "groups.requests",
+        "multiraft.requests",
         "            if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all of them\n",
         "            if entries[at].term == term or count > 1:\n",
     ),
     (
         "overwritten-any-term",
-        "groups.requests",
+        "multiraft.requests",
         "            if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all of them\n",
         "            if True:\n",
     ),
     (
         "block-ends-in-another-term",
-        "groups.requests",
+        "multiraft.requests",
         "            if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all of them\n",
         "            if entries[at].term == term:\n",
     ),
     (
         "skipped-is-not-done",
-        "groups.requests",
+        "multiraft.requests",
         '            self.fail(block.dones[:count], Unavailable("replaced by a snapshot", outcome="unknown"))\n',
         '            self.fail(block.dones[:count], Unavailable("replaced by a snapshot"))\n',
     ),
     (
         "lost-link-is-not-done",
-        "groups.requests",
+        "multiraft.requests",
         '            self.fail(dones, Unavailable("the connection to the leader was lost", outcome="unknown"))\n',
         '            self.fail(dones, Unavailable("the connection to the leader was lost"))\n',
     ),
     (
         "late-answer-is-not-done",
-        "groups.requests",
+        "multiraft.requests",
         '            self.fail(dones, Unavailable("applied before its place was known", outcome="unknown"))\n',
         '            self.fail(dones, Unavailable("applied before its place was known"))\n',
     ),
     (
         "silent-leader-is-not-done",
-        "groups.requests",
+        "multiraft.requests",
         'DeadlineExceeded("the leader did not answer")',
         'DeadlineExceeded("the leader", outcome="not_done")',
     ),
     (
         "not-committed-is-not-done",
-        "groups.requests",
+        "multiraft.requests",
         'DeadlineExceeded("no majority confirmed it in time")',
         'DeadlineExceeded("not in time", outcome="not_done")',
     ),
     (
         "rest-of-block-is-lost",
-        "groups.requests",
-        "                kept.append(Block(last + 1, block.term, rest, block.tick))\n",
+        "multiraft.requests",
+        "                kept.append(ProposalBlock(last + 1, block.term, rest, block.tick))\n",
         "                pass\n",
     ),
     (
         "rest-of-block-begins-later",
-        "groups.requests",
-        "                kept.append(Block(last + 1, block.term, rest, block.tick))\n",
-        "                kept.append(Block(last + 2, block.term, rest, block.tick))\n",
+        "multiraft.requests",
+        "                kept.append(ProposalBlock(last + 1, block.term, rest, block.tick))\n",
+        "                kept.append(ProposalBlock(last + 2, block.term, rest, block.tick))\n",
     ),
     (
         "late-read-answer",
-        "groups.requests",
+        "multiraft.requests",
         "        if context == self._context() and self._asked:\n",
         "        if self._asked:\n",
     ),
     (
         "read-joins-the-one-under-way",
-        "groups.requests",
+        "multiraft.requests",
         "            if tick - self._asked_tick < again_ticks:\n"
         "                return None\n",
         "            if tick - self._asked_tick < again_ticks:\n"
@@ -153,25 +153,25 @@ PLANTS: Final = (
     ),
     (
         "read-one-entry-early",
-        "groups.requests",
+        "multiraft.requests",
         "        while ready and ready[0][0] <= index:\n",
         "        while ready and ready[0][0] <= index + 1:\n",
     ),
     (
         "read-before-it-is-applied",
-        "groups.requests",
+        "multiraft.requests",
         "        while ready and ready[0][0] <= index:\n",
         "        while ready:\n",
     ),
     (
         "read-of-a-later-index",
-        "groups.replica",
+        "multiraft.replica",
         "                self.reads.applied(self.applier.index)\n",
         "                self.reads.applied(max(self.applier.index, state.index))\n",
     ),
     (
         "read-served-by-candidate",
-        "groups.replica",
+        "multiraft.replica",
         "        if raft.lead == NONE:\n"
         "            return\n"
         "        context",
@@ -182,20 +182,20 @@ PLANTS: Final = (
     ),
     (
         "reads-forgotten-with-leader",
-        "groups.requests",
+        "multiraft.requests",
         "            self._waiting = self._asked + self._waiting\n"
         "            self._waiting_tick = self._since\n",
         "            self._waiting_tick = self._since\n",
     ),
     (
         "placed-one-later",
-        "groups.replica",
+        "multiraft.replica",
         "        return self.raw.raft.log.last_index - len(data) + 1\n",
         "        return self.raw.raft.log.last_index - len(data) + 1 + (len(data) > 4)\n",
     ),
     (
         "placed-in-another-term",
-        "groups.replica",
+        "multiraft.replica",
         "        term = self.raw.raft.term\n"
         "        self.host.out.send_placed",
         "        term = self.raw.raft.log.term_or_zero(self.raw.raft.log.committed)\n"
@@ -203,7 +203,7 @@ PLANTS: Final = (
     ),
     (
         "results-without-empty-entries",
-        "groups.applier",
+        "multiraft.applier",
         "            results.append(members)\n"
         "            if len(self._changes):\n",
         "            if entry.data:\n"
@@ -212,7 +212,7 @@ PLANTS: Final = (
     ),
     (
         "run-after-change-is-lost",
-        "groups.applier",
+        "multiraft.applier",
         "            if run:\n"
         "                results += self._commands(run)\n"
         "                run = []\n"
@@ -224,7 +224,7 @@ PLANTS: Final = (
     ),
     (
         "change-in-a-mixed-run",
-        "groups.applier",
+        "multiraft.applier",
         "            if entry.type != ENTRY_NORMAL:\n"
         "                members",
         "            if entry.type != ENTRY_NORMAL and not results:\n"
@@ -232,7 +232,7 @@ PLANTS: Final = (
     ),
     (
         "applied-index-after-snapshot",
-        "groups.applier",
+        "multiraft.applier",
         "        self._machine.restore(chunks)\n"
         "        self.index = snapshot.index\n",
         "        self._machine.restore(chunks)\n"
@@ -240,32 +240,32 @@ PLANTS: Final = (
     ),
     (
         "machine-is-not-restored",
-        "groups.replica",
+        "multiraft.replica",
         "            self.applier.restore(*self._restored)\n",
         "            self.applier.restore(self._restored[0], self._restored[1]) if "
         "self.applier.index < 2 else None\n",
     ),
     (
         "groups-mixed-up",
-        "groups.outbound",
-        "            self._backs.append(BeatBack(group, message.term, message.context))\n",
-        "            self._backs.append(BeatBack(1, message.term, message.context))\n",
+        "multiraft.outbound",
+        "            self._backs.append(HeartbeatResponse(group, message.term, message.context))\n",
+        "            self._backs.append(HeartbeatResponse(1, message.term, message.context))\n",
     ),
     (
         "removed-node-ends",
-        "groups.replica",
+        "multiraft.replica",
         "                continue  # this node was removed while it wrote",
         "                raise  # this node was removed while it wrote",
     ),
     (
         "passed-on-read-ends-the-link",
-        "groups.inbound",
+        "multiraft.inbound",
         "            sender = node if message.type in SENT_FOR_OTHERS else message.from_\n",
         "            sender = node if message.type == MSG_TRANSFER_LEADER else message.from_\n",
     ),
     (
         "answers-to-all-under-way",
-        "groups.log_queue",
+        "multiraft.log_queue",
         "        self.written += 1\n"
         "        self._answer(answers)\n",
         "        self.written += 1\n"
@@ -274,14 +274,14 @@ PLANTS: Final = (
     ),
     (
         "answers-without-entries-at-once",
-        "groups.log_queue",
+        "multiraft.log_queue",
         "                    self._under_way.append(answers)\n",
         "                    self._under_way.append(answers)\n"
         "                    self._answer([each for each in answers if not each[1].entries])\n",
     ),
     (
         "answers-with-snapshot-at-once",
-        "groups.log_queue",
+        "multiraft.log_queue",
         "                    self._under_way.append(answers)\n",
         "                    self._under_way.append(answers)\n"
         "                    self._answer([each for each in answers if each[1].snapshot is not "
@@ -289,7 +289,7 @@ PLANTS: Final = (
     ),
     (
         "answers-to-votes-at-once",
-        "groups.log_queue",
+        "multiraft.log_queue",
         "                    self._under_way.append(answers)\n",
         "                    self._under_way.append(answers)\n"
         "                    self._answer([each for each in answers if each[1].vote and not "
@@ -297,25 +297,25 @@ PLANTS: Final = (
     ),
     (
         "answers-of-the-write-before",
-        "groups.log_queue",
+        "multiraft.log_queue",
         "                self._under_way[-1].extend(answers)\n",
         "                self._under_way[max(-2, -len(self._under_way))].extend(answers)\n",
     ),
     (
         "answers-when-taken",
-        "groups.log_queue",
+        "multiraft.log_queue",
         "            if self._under_way:\n",
         "            if len(self._under_way) > 1:\n",
     ),
     (
         "two-writes-of-a-group-together",
-        "groups.log_queue",
+        "multiraft.log_queue",
         "            submission.with_entries.add(replica.number)\n",
         "",
     ),
     (
         "nothing-to-write-nothing-to-wait-for",
-        "groups.replica",
+        "multiraft.replica",
         "        self.host.write(self, write, m, must_sync=must_sync)\n",
         "        if write is None:\n"
         "            return self.appended(m)\n"
@@ -323,7 +323,7 @@ PLANTS: Final = (
     ),
     (
         "commit-alone-waits-for-nothing",
-        "groups.replica",
+        "multiraft.replica",
         "        self.host.write(self, write, m, must_sync=must_sync)\n",
         "        if not must_sync:\n"
         "            self.appended(m)\n"
@@ -331,7 +331,7 @@ PLANTS: Final = (
     ),
     (
         "term-alone-is-not-written",
-        "groups.replica",
+        "multiraft.replica",
         "            write = self.host.stores.write(self.number, entries=m.entries, "
         "hard_state=hard_state, restore=snapshot)\n",
         "            kept = hard_state if m.entries or m.vote else None\n"
@@ -340,7 +340,7 @@ PLANTS: Final = (
     ),
     (
         "restore-without-hard-state",
-        "groups.replica",
+        "multiraft.replica",
         "            write = self.host.stores.write(self.number, entries=m.entries, "
         "hard_state=hard_state, restore=snapshot)\n",
         "            kept = hard_state if snapshot is None else None\n"
@@ -349,7 +349,7 @@ PLANTS: Final = (
     ),
     (
         "entries-without-hard-state",
-        "groups.replica",
+        "multiraft.replica",
         "            write = self.host.stores.write(self.number, entries=m.entries, "
         "hard_state=hard_state, restore=snapshot)\n",
         "            kept = None if m.entries else hard_state\n"
@@ -358,7 +358,7 @@ PLANTS: Final = (
     ),
     (
         "beat-commits-own-tail",
-        "groups.replica",
+        "multiraft.replica",
         "NONE, False, 0, beat.context\n"
         "        )\n"
         "        self.raw.step(message)\n"
@@ -374,19 +374,19 @@ PLANTS: Final = (
     ),
     (
         "beat-of-any-term",
-        "groups.replica",
+        "multiraft.replica",
         "MSG_HEARTBEAT, self.host.node, node, beat.term, 0, 0, (), beat.commit,",
         "MSG_HEARTBEAT, self.host.node, node, max(beat.term, raft.term), 0, 0, (), beat.commit,",
     ),
     (
         "beat-back-of-any-term",
-        "groups.replica",
+        "multiraft.replica",
         "MSG_HEARTBEAT_RESP, self.host.node, node, beat.term,",
         "MSG_HEARTBEAT_RESP, self.host.node, node, max(beat.term, self.raw.raft.term),",
     ),
     (
         "only-the-first-entry-is-looked-at",
-        "groups.applier",
+        "multiraft.applier",
         "        for entry in entries:\n"
         "            if not entry.data or entry.type != ENTRY_NORMAL:\n"
         "                self._apply_mixed",
@@ -396,13 +396,13 @@ PLANTS: Final = (
     ),
     (
         "applied-up-to-the-first",
-        "groups.applier",
+        "multiraft.applier",
         "        self.index = entries[-1].index\n",
         "        self.index = entries[0].index\n",
     ),
     (
         "read-asked-again-under-the-same-name",
-        "groups.requests",
+        "multiraft.requests",
         "        self._count += 1\n"
         "        return self._context()\n",
         "        self._count += len(self._asked) == 1\n"
@@ -410,13 +410,13 @@ PLANTS: Final = (
     ),
     (
         "read-answer-of-this-life",
-        "groups.requests",
+        "multiraft.requests",
         "        if context == self._context() and self._asked:\n",
         "        if context[:8] == self._boot and self._asked:\n",
     ),
     (
         "replaced-leader-is-not-done",
-        "groups.requests",
+        "multiraft.requests",
         'the leader was replaced before it answered", outcome="unknown"',
         'the leader was replaced before it answered"',
     ),

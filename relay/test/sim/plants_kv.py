@@ -55,7 +55,7 @@ PLANTS: Final = (
     ),
     (
         "retry-under-another-number",
-        "keyvalue",
+        "coordination.kv_client",
         "                    return await self._propose(encode(Command(operation, client, seq, "
         "ack()))), unknown\n",
         "                    return await self._propose(encode(Command(operation, client, seq + "
@@ -63,7 +63,7 @@ PLANTS: Final = (
     ),
     (
         "retry-without-number",
-        "keyvalue",
+        "coordination.kv_client",
         "                    return await self._propose(encode(Command(operation, client, seq, "
         "ack()))), unknown\n",
         "                    return await self._propose(encode(Command(operation, 0 if unknown "
@@ -71,25 +71,25 @@ PLANTS: Final = (
     ),
     (
         "unknown-is-forgotten",
-        "keyvalue",
+        "coordination.kv_client",
         '                    unknown = unknown or error.outcome == "unknown"\n',
         '                    unknown = error.outcome == "unknown"\n',
     ),
     (
         "unknown-ends-as-not-done",
-        "keyvalue",
+        "coordination.kv_client",
         '                        if unknown and error.outcome != "unknown":\n',
         "                        if False:\n",
     ),
     (
         "ended-session-repeats",
-        "keyvalue",
+        "coordination.kv_client",
         "            if repeated:\n",
         "            if False:\n",
     ),
     (
         "read-without-barrier",
-        "keyvalue",
+        "coordination.kv_client",
         "        self.group.read_index(done)\n",
         "        done(None, None)\n",
     ),
@@ -125,14 +125,14 @@ PLANTS: Final = (
     (
         "history-lost-in-snapshot",
         "kv.snapshot",
-        "History(self.head.compacted, self.events)",
-        "History(self.head.compacted, self.events[1:])",
+        "WatchHistory(self.head.compacted, self.events)",
+        "WatchHistory(self.head.compacted, self.events[1:])",
     ),
     (
         "history-forgets-where-it-begins",
         "kv.snapshot",
-        "History(self.head.compacted, self.events)",
-        "History(0, self.events)",
+        "WatchHistory(self.head.compacted, self.events)",
+        "WatchHistory(0, self.events)",
     ),
     (
         "revision-of-snapshot",
@@ -156,7 +156,7 @@ PLANTS: Final = (
     ),
     (
         "history-goes-on-in-snapshot",
-        "kv.history",
+        "kv.watch_history",
         "        return self._events[self._first :]\n",
         "        return self._events[self._first :] if self._first else self._events\n",
     ),

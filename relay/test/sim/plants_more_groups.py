@@ -8,27 +8,27 @@ PLANTS: Final = (
     (
         # The leader's answers come in another order than its entries stand.
         "blocks-in-order-of-their-terms",
-        "groups.requests",
+        "multiraft.requests",
         "        if not blocks or blocks[-1].first <= first:\n",
         "        if not blocks or blocks[-1].term <= term:\n",
     ),
     (
         # A leader that was cut off comes back to a snapshot, with proposals whose end it does not know.
         "proposals-survive-a-snapshot",
-        "groups.applier",
+        "multiraft.applier",
         "        self._proposals.skipped(snapshot.index)\n",
         "",
     ),
     (
         # A burst that does not fit into one message.
         "rest-of-a-burst-has-the-first-outcomes",
-        "groups.requests",
+        "multiraft.requests",
         "                self.queued, self.queued_dones = queued[at:], dones[at:]\n",
         "                self.queued, self.queued_dones = queued[at:], dones[:-at]\n",
     ),
     (
         "block-of-two-terms-has-the-first-results",
-        "groups.requests",
+        "multiraft.requests",
         "            for done, entry, result in zip(block.dones, entries[at : at + count], "
         "results[at:], "
         "strict=False):\n",
@@ -38,14 +38,14 @@ PLANTS: Final = (
     ),
     (
         "forwards-are-new-in-a-second-life",
-        "groups.requests",
+        "multiraft.requests",
         "        if first <= boots.get(boot, 0):\n",
         "        if first <= boots.get(boot, 0) and next(iter(boots)) == boot:\n",
     ),
     (
         # A node whose disk is slow: reads wait for their index, and others come meanwhile.
         "later-reads-join-one-that-waits",
-        "groups.requests",
+        "multiraft.requests",
         "        self._waiting.append(done)\n"
         "        self.count += 1\n",
         "        (self._ready[-1][1] if self._ready else self._waiting).append(done)\n"
@@ -53,7 +53,7 @@ PLANTS: Final = (
     ),
     (
         "reads-that-wait-are-served-together",
-        "groups.requests",
+        "multiraft.requests",
         "        while ready and ready[0][0] <= index:\n"
         "            self._end(ready.popleft()[1], None)\n",
         "        if ready and ready[0][0] <= index:\n"
@@ -62,14 +62,14 @@ PLANTS: Final = (
     ),
     (
         "read-index-is-what-is-shown",
-        "groups.replica",
+        "multiraft.replica",
         "                self.reads.answered(state.request_ctx, state.index, self.host.ticks)\n",
         "                shown = min(state.index, self.applier.index)\n"
         "                self.reads.answered(state.request_ctx, shown, self.host.ticks)\n",
     ),
     (
         "reads-of-a-busy-leader-at-once",
-        "groups.replica",
+        "multiraft.replica",
         "        if context is not None:\n"
         "            self.raw.read_index(context)\n",
         "        if context is not None and raft.role == LEADER and self.proposals.count:\n"
@@ -79,7 +79,7 @@ PLANTS: Final = (
     ),
     (
         "reads-of-a-leader-heard-lately-at-once",
-        "groups.replica",
+        "multiraft.replica",
         "        if context is not None:\n"
         "            self.raw.read_index(context)\n",
         "        if context is not None and all(pr.recent_active for _, pr in raft.peers):\n"
@@ -89,7 +89,7 @@ PLANTS: Final = (
     ),
     (
         "reads-after-a-change-of-leader-at-once",
-        "groups.replica",
+        "multiraft.replica",
         "        if raft.lead != before:\n"
         "            self.reads.again()\n",
         "        if raft.lead != before:\n"
@@ -98,7 +98,7 @@ PLANTS: Final = (
     ),
     (
         "vote-for-oneself-without-sync",
-        "groups.replica",
+        "multiraft.replica",
         "            self._voted = (hard_state.term, hard_state.vote)\n"
         "            must_sync = True\n",
         "            self._voted = (hard_state.term, hard_state.vote)\n"
@@ -106,7 +106,7 @@ PLANTS: Final = (
     ),
     (
         "vote-for-the-known-leader-without-sync",
-        "groups.replica",
+        "multiraft.replica",
         "            self._voted = (hard_state.term, hard_state.vote)\n"
         "            must_sync = True\n",
         "            must_sync = must_sync or hard_state.vote != self._voted[1]\n"
@@ -114,7 +114,7 @@ PLANTS: Final = (
     ),
     (
         "vote-after-entries-of-its-term-without-sync",
-        "groups.replica",
+        "multiraft.replica",
         "            self._voted = (hard_state.term, hard_state.vote)\n"
         "            must_sync = True\n",
         "            self._voted = (hard_state.term, hard_state.vote)\n"
@@ -122,7 +122,7 @@ PLANTS: Final = (
     ),
     (
         "entries-of-a-second-turn-wait-for-nobody",
-        "groups.log_queue",
+        "multiraft.log_queue",
         "                if submission.must_sync:\n"
         "                    self._log.submit(submission.writes, partial(self._done, answers))\n",
         "                if submission.must_sync:\n"
@@ -132,7 +132,7 @@ PLANTS: Final = (
     ),
     (
         "results-of-a-run-after-a-change-come-first",
-        "groups.applier",
+        "multiraft.applier",
         "        if run:\n"
         "            results += self._commands(run)\n"
         "        self._proposals",
@@ -142,7 +142,7 @@ PLANTS: Final = (
     ),
     (
         "empty-entry-of-a-leader-has-a-result",
-        "groups.applier",
+        "multiraft.applier",
         "            results.append(members)\n",
         "            if entry.data or not results:\n"
         "                results.append(members)\n",
@@ -150,13 +150,13 @@ PLANTS: Final = (
     (
         # A member takes a snapshot, or its disk is slow, while nothing else happens.
         "quiet-with-a-member-that-lags",
-        "groups.replica",
+        "multiraft.replica",
         "        if any(pr.match != last or pr.state != REPLICATE for _, pr in reached):\n",
         "        if any(pr.match != last and pr.state == REPLICATE for _, pr in reached):\n",
     ),
     (
         "reads-of-the-leader-at-once-while-it-commits",
-        "groups.replica",
+        "multiraft.replica",
         "        if context is not None:\n"
         "            self.raw.read_index(context)\n",
         "        if context is not None and raft.role == LEADER and raft.log.last_index > "
@@ -168,13 +168,13 @@ PLANTS: Final = (
     (
         # One answer was lost, or came late.
         "answers-are-taken-in-order",
-        "groups.requests",
+        "multiraft.requests",
         "        waiting = self._forwarded.pop(number, None)\n",
         "        waiting = self._forwarded.pop(next(iter(self._forwarded), number), None)\n",
     ),
     (
         "lost-forwards-are-not-done-when-there-are-more",
-        "groups.requests",
+        "multiraft.requests",
         "            dones = self._forwarded.pop(number)[1]\n"
         '            self.fail(dones, Unavailable("the connection to the leader was lost", '
         'outcome="unknown"))\n',
@@ -185,7 +185,7 @@ PLANTS: Final = (
     ),
     (
         "expired-proposals-are-not-done-without-a-leader",
-        "groups.requests",
+        "multiraft.requests",
         '            self.fail(self._forwarded.pop(number)[1], DeadlineExceeded("the leader did not answer"))\n',
         '            known = "not_done" if self.queued else "unknown"\n'
         '            self.fail(self._forwarded.pop(number)[1], DeadlineExceeded("no answer", '
@@ -193,13 +193,13 @@ PLANTS: Final = (
     ),
     (
         "overwritten-in-the-middle-is-done",
-        "groups.requests",
+        "multiraft.requests",
         "            if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all of them\n",
         "            if entries[at].term == term and (count < 3 or entries[at + 1].term == term):\n",
     ),
     (
         "run-before-a-change-is-applied-again",
-        "groups.applier",
+        "multiraft.applier",
         "            if run:\n"
         "                results += self._commands(run)\n"
         "                run = []\n"
@@ -210,27 +210,27 @@ PLANTS: Final = (
     ),
     (
         "reads-of-the-next-entry-are-served",
-        "groups.applier",
+        "multiraft.applier",
         "            self._reads.applied(self.index)\n",
         "            self._reads.applied(self.index + 1)\n",
     ),
     (
         "passed-blocks-are-told-by-the-newest",
-        "groups.inbound",
+        "multiraft.inbound",
         "            index, applied = placed.index, replica.applier.index\n",
         "            shown = replica.raw.raft.log.unstable.offset - 2\n"
         "            index, applied = placed.index, min(replica.applier.index, shown)\n",
     ),
     (
         "reads-that-wait-too-long-are-served",
-        "groups.requests",
+        "multiraft.requests",
         '            self._end(self._ready.popleft()[1], DeadlineExceeded("not applied in time", '
         'outcome="not_done"))\n',
         "            self._end(self._ready.popleft()[1], None)\n",
     ),
     (
         "expired-proposals-stay-in-the-queue",
-        "groups.requests",
+        "multiraft.requests",
         "            dones, self.queued, self.queued_dones = self.queued_dones, [], []\n"
         '            self.fail(dones, DeadlineExceeded("no leader',
         "            dones, self._queued_tick = self.queued_dones[:], before\n"
@@ -238,7 +238,7 @@ PLANTS: Final = (
     ),
     (
         "results-of-a-run-between-changes-are-lost",
-        "groups.applier",
+        "multiraft.applier",
         "            if run:\n"
         "                results += self._commands(run)\n"
         "                run = []\n"
@@ -250,7 +250,7 @@ PLANTS: Final = (
     ),
     (
         "empty-entries-are-no-entries-of-a-run",
-        "groups.applier",
+        "multiraft.applier",
         "            results.append(members)\n"
         "            if len(self._changes):\n",
         "            results.insert(0, members)\n"
@@ -258,19 +258,19 @@ PLANTS: Final = (
     ),
     (
         "snapshot-restores-up-to-the-log",
-        "groups.applier",
+        "multiraft.applier",
         "        self._proposals.skipped(snapshot.index)\n",
         "        self._proposals.skipped(self._raw.raft.log.applied)\n",
     ),
     (
         "snapshot-without-those-who-learn",
-        "groups.snapshot_taking",
+        "multiraft.snapshots.builder",
         "            if known.issuperset(members):\n",
         "            if known.issuperset(self._replica.raw.raft.configuration.incoming):\n",
     ),
     (
         "blocks-of-a-former-term-are-not-done",
-        "groups.requests",
+        "multiraft.requests",
         "        blocks = self._placed\n"
         "        if not blocks or blocks[-1].first",
         "        blocks = self._placed\n"
@@ -280,34 +280,34 @@ PLANTS: Final = (
     ),
     (
         "changes-of-members-have-no-result",
-        "groups.applier",
+        "multiraft.applier",
         "            results.append(members)\n",
         "            if entry.type == ENTRY_NORMAL:\n"
         "                results.append(members)\n",
     ),
     (
         "reads-wait-for-the-oldest-index",
-        "groups.requests",
+        "multiraft.requests",
         "            self._ready.append((index, self._asked, tick))\n",
         "            oldest = self._ready[0][0] if self._ready else index\n"
         "            self._ready.append((min(index, oldest), self._asked, tick))\n",
     ),
     (
         "not-committed-is-not-done-while-others-wait",
-        "groups.requests",
+        "multiraft.requests",
         '            self.fail(self._placed.popleft().dones, DeadlineExceeded("no majority confirmed it in time"))\n',
         '            known = "not_done" if self.queued else "unknown"\n'
         '            self.fail(self._placed.popleft().dones, DeadlineExceeded("in time", outcome=known))\n',
     ),
     (
         "quiet-leader-tells-those-that-are-silent",
-        "groups.replica",
+        "multiraft.replica",
         "        for node, _ in reached:\n",
         "        for node, _ in raft.peers:\n",
     ),
     (
         "lost-forwards-are-not-done-in-a-burst",
-        "groups.requests",
+        "multiraft.requests",
         '            self.fail(dones, Unavailable("the connection to the leader was lost", outcome="unknown"))\n',
         '            known = "unknown" if len(dones) < 3 else "not_done"\n'
         '            self.fail(dones, Unavailable("the connection to the leader was lost", outcome=known))\n',
@@ -315,7 +315,7 @@ PLANTS: Final = (
     (
         # A later answer of the same leader came first.
         "blocks-behind-a-new-one-are-not-done",
-        "groups.requests",
+        "multiraft.requests",
         "        self._placed = deque(sorted((*blocks, block), key=lambda each: each.first))\n",
         "        while blocks and blocks[-1].first > first:\n"
         "            self.fail(blocks.pop().dones, Unavailable(OVERWRITTEN))\n"
@@ -323,7 +323,7 @@ PLANTS: Final = (
     ),
     (
         "blocks-behind-a-snapshot-are-not-done",
-        "groups.requests",
+        "multiraft.requests",
         "        while self._placed and self._placed[0].first <= index:\n",
         "        while self._placed and self._placed[-1].first > index:\n"
         "            self.fail(self._placed.pop().dones, Unavailable(OVERWRITTEN))\n"
@@ -331,7 +331,7 @@ PLANTS: Final = (
     ),
     (
         "reads-of-a-busy-follower-at-once",
-        "groups.replica",
+        "multiraft.replica",
         "        if context is not None:\n"
         "            self.raw.read_index(context)\n",
         "        if context is not None and raft.role == FOLLOWER and self.proposals.count:\n"

@@ -44,14 +44,14 @@ KV: Final = (
     (
         # The clocks of two nodes were begun at different times.
         "time-of-a-new-leader-is-its-own",
-        "timekeeper",
+        "coordination.lease_clock",
         "            self._ahead_ms = self._machine.state.leases.time_ms - self._clock.seconds() "
         "* 1000\n",
         "",
     ),
     (
         "time-of-a-leader-is-never-behind",
-        "timekeeper",
+        "coordination.lease_clock",
         "            self._ahead_ms = self._machine.state.leases.time_ms - self._clock.seconds() "
         "* 1000\n",
         "            self._ahead_ms = max(0.0, self._machine.state.leases.time_ms - "
@@ -59,7 +59,7 @@ KV: Final = (
     ),
     (
         "time-of-a-former-leadership-goes-on",
-        "timekeeper",
+        "coordination.lease_clock",
         "            self._ahead_ms = self._machine.state.leases.time_ms - self._clock.seconds() "
         "* 1000\n",
         "            ahead_ms = self._machine.state.leases.time_ms - self._clock.seconds() * 1000\n"
@@ -79,13 +79,13 @@ KV: Final = (
     ),
     (
         "barrier-is-left-out-while-writes-are-under-way",
-        "keyvalue",
+        "coordination.kv_client",
         "        self.group.read_index(done)\n",
         "        done(None, None) if self._writes else self.group.read_index(done)\n",
     ),
     (
         "barrier-is-left-out-on-the-leader",
-        "keyvalue",
+        "coordination.kv_client",
         "        self.group.read_index(done)\n",
         "        done(None, None) if self.group.leading else self.group.read_index(done)\n",
     ),

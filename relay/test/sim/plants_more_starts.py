@@ -17,7 +17,7 @@ GROUPS: Final = (
     ),
     (
         "snapshot-is-compacted-to-what-is-applied",
-        "groups.snapshot_taking",
+        "multiraft.snapshots.builder",
         "            write = self._stores.write(number, snapshot=snapshot, compact=oldest)\n",
         "            write = self._stores.write(number, snapshot=snapshot, "
         "compact=self._replica.applier.index)\n",
@@ -28,19 +28,19 @@ STORE: Final = (
     (
         # Whose log it is stands in no segment that is begun in a second life.
         "marker-is-lost-in-a-second-life",
-        "wal_writer",
+        "wal.writer",
         "            head = _Head(hard_state, snapshot if snapshot.index or snapshot.conf_state != "
         "ConfState() else None)\n",
         "            head = _Head(hard_state, snapshot if snapshot.index else None)\n",
     ),
     (
         "marker-is-lost-with-its-segment",
-        "wal_writer",
+        "wal.writer",
         "            if head.snapshot is not None:\n"
-        "                offset = self._put_snapshot(out, offset, Kind.SNAPSHOT, group, "
+        "                offset = self._put_snapshot(out, offset, RecordType.SNAPSHOT, group, "
         "head.snapshot)\n",
         "            if head.snapshot is not None and head.snapshot.index:\n"
-        "                offset = self._put_snapshot(out, offset, Kind.SNAPSHOT, group, "
+        "                offset = self._put_snapshot(out, offset, RecordType.SNAPSHOT, group, "
         "head.snapshot)\n",
     ),
 )

@@ -9,7 +9,7 @@ GROUPS: Final = (
     (
         # Two followers forward, and a frame comes twice.
         "forwards-of-one-node-are-remembered",
-        "groups.requests",
+        "multiraft.requests",
         "        boots = self._boots.setdefault(node, {})\n",
         "        if node not in self._boots:\n"
         "            self._boots = {node: {}}\n"
@@ -18,32 +18,32 @@ GROUPS: Final = (
     (
         # A frame comes twice, the second time to a leadership that began meanwhile.
         "forwards-are-new-to-a-new-leader",
-        "groups.replica",
+        "multiraft.replica",
         "            self.reads.again()\n",
         "            self.reads.again()\n"
         "            if raft.lead == self.host.node:\n"
-        "                self._forwarders = Forwarders()\n",
+        "                self._forwarders = ForwardedProposalFilter()\n",
     ),
     (
         # A frame comes twice, and the first answer not at all.
         "repeated-forward-is-refused",
-        "groups.replica",
+        "multiraft.replica",
         "        if not self._forwarders.is_new(node, frame.boot, frame.number, len(frame.data)):\n",
         "        if not self._forwarders.is_new(node, frame.boot, frame.number, len(frame.data)):\n"
-        "            refused = Placed(self.number, frame.boot, frame.number, len(frame.data), 0, 0)\n"
+        "            refused = ProposeResponse(self.number, frame.boot, frame.number, len(frame.data), 0, 0)\n"
         "            self.host.out.send_placed(node, refused)\n",
     ),
     (
         # The leader's answer is of a term that is over.
         "late-place-is-not-done",
-        "groups.inbound",
+        "multiraft.inbound",
         "            index, applied = placed.index, replica.applier.index\n",
         "            late = placed.term < replica.raw.raft.term\n"
         "            index, applied = 0 if late else placed.index, replica.applier.index\n",
     ),
     (
         "place-is-one-of-the-present-term",
-        "groups.inbound",
+        "multiraft.inbound",
         "            replica.proposals.answered(placed.number, index, placed.term, applied, self._host.ticks)\n",
         "            term = replica.raw.raft.term\n"
         "            replica.proposals.answered(placed.number, index, term, applied, self._host.ticks)\n",
@@ -51,7 +51,7 @@ GROUPS: Final = (
     (
         # The leader has too much that is not committed.
         "place-is-told-before-it-is-taken",
-        "groups.replica",
+        "multiraft.replica",
         "            index = self._append(frame.data)\n",
         "            index = self.raw.raft.log.last_index + 1\n"
         "            self._append(frame.data)\n",
@@ -59,7 +59,7 @@ GROUPS: Final = (
     (
         # Two answers of a leader come in another order than its entries stand.
         "proposals-wait-for-the-place-after-the-last",
-        "groups.requests",
+        "multiraft.requests",
         "        self._placed = deque(sorted((*blocks, block), key=lambda each: each.first))\n",
         "        block.first = blocks[-1].first + len(blocks[-1].dones)\n"
         "        blocks.append(block)\n",
@@ -67,13 +67,13 @@ GROUPS: Final = (
     (
         # What a follower forwards behind a frame of several proposals is taken for a repetition.
         "forwards-are-numbered-by-frames",
-        "groups.requests",
+        "multiraft.requests",
         "        self._number += len(dones)\n",
         "        self._number += 1\n",
     ),
     (
         "reads-under-way-take-what-came-since",
-        "groups.requests",
+        "multiraft.requests",
         "            self._ready.append((index, self._asked, tick))\n"
         "            self._asked = []\n",
         "            self._ready.append((index, self._asked + self._waiting, tick))\n"
@@ -82,7 +82,7 @@ GROUPS: Final = (
     (
         # A follower that is cut off from the others does not know it yet.
         "reads-of-a-quiet-group-at-once",
-        "groups.group",
+        "multiraft.group",
         "        else:\n"
         "            replica.reads.add(done, host.ticks)\n",
         "        elif replica.quiet:\n"
@@ -93,21 +93,21 @@ GROUPS: Final = (
     (
         # The log is full, and what a group writes last goes out before what it wrote earlier.
         "full-log-takes-the-oldest-place",
-        "groups.log_queue",
+        "multiraft.log_queue",
         "        submission = waiting[-1] if waiting else None\n",
         "        submission = waiting[0] if waiting else None\n",
     ),
     (
         # Power is lost between the end of a snapshot and the commit index behind it.
         "start-forgets-what-follows-the-snapshot",
-        "groups.group_start",
+        "multiraft.startup",
         "        snapshot.index > hard_state.commit and log.term(snapshot.index) != snapshot.term\n",
         "        snapshot.index > hard_state.commit\n",
     ),
     (
         # A former leader that was sent a snapshot starts with its own entries in the snapshot's place.
         "start-with-a-snapshot-that-is-too-new",
-        "groups.group_start",
+        "multiraft.startup",
         "        snapshot.index > hard_state.commit and log.term(snapshot.index) != snapshot.term\n"
         "    )\n"
         "    if replaced:\n"
@@ -126,7 +126,7 @@ GROUPS: Final = (
     (
         # Power is lost between the end of a snapshot from the leader and its record in the log.
         "start-from-a-snapshot-with-the-newest-term",
-        "groups.group_start",
+        "multiraft.startup",
         "        return [stores.write(number, restore=snapshot, hard_state=HardState(term, vote, snapshot.index))]\n",
         "        newest = Snapshot(b\"\", snapshot.index, term, snapshot.conf_state)\n"
         "        return [stores.write(number, restore=newest, hard_state=HardState(term, vote, snapshot.index))]\n",
@@ -134,14 +134,14 @@ GROUPS: Final = (
     (
         # A snapshot is taken in the middle of a joint change.
         "snapshot-of-members-that-will-be",
-        "groups.snapshot_taking",
+        "multiraft.snapshots.builder",
         "        term, state = raft.log.term(index), raft.configuration.conf_state()\n",
         "        term, now = raft.log.term(index), raft.configuration.conf_state()\n"
         "        state = ConfState(now.voters, (*now.learners, *now.learners_next))\n",
     ),
     (
         "snapshot-keeps-its-first-members",
-        "groups.snapshot_taking",
+        "multiraft.snapshots.builder",
         "        self.available = snapshot\n"
         "        return True\n",
         "        first = self.available.conf_state if self.available else snapshot.conf_state\n"
@@ -202,7 +202,7 @@ STORE: Final = (
     (
         # A group that is idle from one start to the next but one, while the log goes on with another.
         "vote-is-lost-in-a-second-life",
-        "wal_writer",
+        "wal.writer",
         "            hard_state, _ = log.initial_state()\n",
         "            hard_state, _ = log.initial_state()\n"
         "            hard_state = HardState(hard_state.term, 0, hard_state.commit)\n",

@@ -13,19 +13,19 @@ PLANTS: Final = (
     ),
     (
         "snapshot-labelled-later",
-        "groups.snapshot_taking",
+        "multiraft.snapshots.builder",
         "        index = replica.applier.index\n",
         "        index = raft.log.committed\n",
     ),
     (
         "snapshot-labelled-earlier",
-        "groups.snapshot_taking",
+        "multiraft.snapshots.builder",
         "        index = replica.applier.index\n",
         "        index = max(1, replica.applier.index - 1)\n",
     ),
     (
         "snapshot-content-later",
-        "groups.snapshot_taking",
+        "multiraft.snapshots.builder",
         "        chunks = _cut(replica.machine.snapshot(), "
         "self._host.options.snapshot_chunk_bytes)\n",
         "        later = (each for _ in (0,) for each in replica.machine.snapshot())\n"
@@ -33,38 +33,38 @@ PLANTS: Final = (
     ),
     (
         "snapshot-with-newest-members",
-        "groups.snapshot_taking",
+        "multiraft.snapshots.builder",
         "            if known.issuperset(members):\n",
         "            if True:\n",
     ),
     (
         "snapshot-of-old-members",
-        "groups.snapshot_taking",
+        "multiraft.snapshots.builder",
         "        term, state = raft.log.term(index), raft.configuration.conf_state()\n",
         "        term, state = raft.log.term(index), self.available.conf_state if self.available "
         "else raft.configuration.conf_state()\n",
     ),
     (
         "snapshot-of-newest-term",
-        "groups.snapshot_taking",
+        "multiraft.snapshots.builder",
         "        term, state = raft.log.term(index), raft.configuration.conf_state()\n",
         "        term, state = raft.term, raft.configuration.conf_state()\n",
     ),
     (
         "snapshot-cut-loses-a-piece",
-        "groups.snapshot_taking",
+        "multiraft.snapshots.builder",
         "            for at in range(0, len(chunk), size):\n",
         "            for at in range(0, len(chunk) - 1, size + (len(chunk) > 4 * size)):\n",
     ),
     (
         "chunks-in-any-order",
-        "groups.snapshot_receiving",
+        "multiraft.snapshots.receiver",
         "        if frame.number != receiving.expected:\n",
         "        if frame.number < receiving.expected:\n",
     ),
     (
         "chunks-of-any-snapshot",
-        "groups.snapshot_receiving",
+        "multiraft.snapshots.receiver",
         "        if (frame.index, frame.term) != (snapshot.index, snapshot.term):\n"
         "            return\n"
         "        if frame.number",
@@ -72,7 +72,7 @@ PLANTS: Final = (
     ),
     (
         "received-snapshot-is-not-committed",
-        "groups.snapshot_receiving",
+        "multiraft.snapshots.receiver",
         "            receiving.writer.commit()\n"
         "            identity",
         "            receiving.writer._store.files.rename(receiving.writer._temporary, "
@@ -81,48 +81,48 @@ PLANTS: Final = (
     ),
     (
         "sending-is-never-given-up",
-        "groups.group_snapshots",
+        "multiraft.snapshots.manager",
         "        if self.sending.busy:\n",
         "        if False:\n",
     ),
     (
         "sending-failed-is-not-told",
-        "groups.snapshot_sending",
+        "multiraft.snapshots.sender",
         "        self._stop_sending(sending.node)\n"
         "        self._report(sending.node, failed=True)\n",
         "        self._stop_sending(sending.node)\n",
     ),
     (
         "restore-record-is-not-written",
-        "groups.group_start",
+        "multiraft.startup",
         "    if replaced:\n",
         "    if False:\n",
     ),
     (
         "restore-record-forgets-term",
-        "groups.group_start",
+        "multiraft.startup",
         "        term = max(hard_state.term, snapshot.term)\n",
         "        term = snapshot.term\n",
     ),
     (
         "start-applies-from-the-log",
-        "groups.group_start",
-        "    return Start(ReplicaStorage(log, snapshot.conf_state), snapshot.conf_state, "
+        "multiraft.startup",
+        "    return GroupStartState(ReplicaStorage(log, snapshot.conf_state), snapshot.conf_state, "
         "snapshot.index, snapshot)\n",
-        "    return Start(ReplicaStorage(log, snapshot.conf_state), snapshot.conf_state, "
+        "    return GroupStartState(ReplicaStorage(log, snapshot.conf_state), snapshot.conf_state, "
         "log.first_index() - 1, snapshot)\n",
     ),
     (
         "start-with-founders-members",
-        "groups.group_start",
-        "    return Start(ReplicaStorage(log, snapshot.conf_state), snapshot.conf_state, "
+        "multiraft.startup",
+        "    return GroupStartState(ReplicaStorage(log, snapshot.conf_state), snapshot.conf_state, "
         "snapshot.index, snapshot)\n",
         "    state = ConfState(snapshot.conf_state.voters[:3])\n"
-        "    return Start(ReplicaStorage(log, state), state, snapshot.index, snapshot)\n",
+        "    return GroupStartState(ReplicaStorage(log, state), state, snapshot.index, snapshot)\n",
     ),
     (
         "restore-record-forgets-commit",
-        "groups.group_start",
+        "multiraft.startup",
         "HardState(term, vote, snapshot.index))]\n"
         "    if log",
         "HardState(term, vote, 0))]\n"

@@ -16,8 +16,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from relay.cluster.groups.group import Group
-from relay.cluster.groups.requests import Done
+from relay.cluster.multiraft.group import RaftGroup
+from relay.cluster.multiraft.requests import Done
 from relay.errors import RelayError
 
 
@@ -86,7 +86,7 @@ class Promises:
 class CheckedGroup:
     """A group as its users see it, which compares what it tells."""
 
-    def __init__(self, group: Group, promises: Promises) -> None:
+    def __init__(self, group: RaftGroup, promises: Promises) -> None:
         self._group = group
         self._promises = promises
 

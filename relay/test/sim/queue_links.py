@@ -10,8 +10,8 @@ from random import Random
 from typing import Any, Final
 
 from relay.config.queues import QueueRule
-from relay.test.queue_cluster import Cluster, Node, take_over
 from relay.test.sim.clock import QuickClock
+from relay.test.support.clusters.queue_cluster import Cluster, Node, take_over
 from relay.wire.message import Message
 
 DELAYS_S: Final = (0.0, 0.0, 0.02, 0.08)

@@ -29,9 +29,9 @@ from typing import Any, Final
 import attrs
 
 from relay.config.queues import QueueRule
-from relay.test.core_fixture import Guest
 from relay.test.sim.queue_links import DELAYS_S, LinkedCluster
 from relay.test.sim.seeds import main
+from relay.test.support.fixtures.core import Guest
 from relay.wire import kinds
 from relay.wire.message import Message
 

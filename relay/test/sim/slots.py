@@ -31,10 +31,10 @@ from typing import Any, Final
 import attrs
 
 from relay.errors import RelayError
-from relay.records import Append, Page, Put, Range, Retention
+from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult, QueuePut, Retention
 from relay.test.sim.clock import QuickClock
 from relay.test.sim.seeds import main
-from relay.test.slot_cluster import NOW_MS, SLOT_OPTIONS, SlotCluster
+from relay.test.support.clusters.slot_cluster import NOW_MS, SLOT_OPTIONS, SlotCluster
 
 NODES: Final = 3
 STEPS: Final = 120
@@ -55,15 +55,15 @@ class World:
             self.directory, NODES, seed, slot_options=attrs.evolve(SLOT_OPTIONS, timeout_s=TIMEOUTS_S[seed % 3]),
             clock=QuickClock(), snapshot_log_bytes=self.dice.choice((2000, 1 << 24)),
         )  # fmt: skip
-        self.waiting: dict[int, list[Append]] = defaultdict(list)
+        self.waiting: dict[int, list[HistoryAppend]] = defaultdict(list)
         """What the present life of each node was given."""
         self.last: Counter[str] = Counter()
         """The highest offset that was acknowledged."""
         self.violations: list[str] = []
         self.counts: Counter[str] = Counter()
-        self.published: list[tuple[int, Append]] = []
+        self.published: list[tuple[int, HistoryAppend]] = []
         """With the node, in the order in which they were sent."""
-        self.put_: list[Put] = []
+        self.put_: list[QueuePut] = []
         self.told: list[tuple[int, dict[str, list[tuple[int, bytes]]]]] = []
         """What each life of a node told."""
         self.number = 0
@@ -111,13 +111,13 @@ class World:
                 batch.append(self.append(self.dice.choice(CHANNELS), self.frame(), key, self.number))
         self.send(node, batch)
 
-    def send(self, node: int, batch: list[Append]) -> None:
+    def send(self, node: int, batch: list[HistoryAppend]) -> None:
         """In one turn."""
         self.published += [(node, each) for each in batch]
         self.waiting[node] += batch
         self.cluster.nodes[node].history.append(batch, self._stored)
 
-    def _stored(self, batch: Sequence[Append]) -> None:
+    def _stored(self, batch: Sequence[HistoryAppend]) -> None:
         for each in batch:
             self.check(not each.context, f"{each} is answered twice")
             self.check(each.offset or each.error, f"{each} is answered without an outcome")
@@ -132,23 +132,23 @@ class World:
             return  # it has not heard yet which groups there are
         slot, least = self.cluster.slot(node, channel), self.last[channel]
 
-        def found(page: Page) -> None:
+        def found(page: HistoryResult) -> None:
             self.check(page.error or page.last >= least, f"{channel}: node {node} shows {page.last} of {least}")
 
         def caught_up(error: RelayError | None) -> None:
             if error is None:
-                slot.view.history.read(Range("r", channel, 0, limit=0), found)
+                slot.view.history.read(HistoryQuery("r", channel, 0, limit=0), found)
 
         slot.catch_up(caught_up)
 
-    def append(self, channel: str, frame: bytes, key: str, digest: int) -> Append:
+    def append(self, channel: str, frame: bytes, key: str, digest: int) -> HistoryAppend:
         """One on its way."""
-        return Append("r", channel, frame, NOW_MS, Retention(100_000), key=key, digest=digest, context=[])
+        return HistoryAppend("r", channel, frame, NOW_MS, Retention(100_000), key=key, digest=digest, context=[])
 
     def put(self) -> None:
         """A message for a queue."""
         node = self.dice.choice([*self.cluster.nodes])
-        put = Put("r", self.dice.choice(QUEUES), self.frame(), NOW_MS, context=[])
+        put = QueuePut("r", self.dice.choice(QUEUES), self.frame(), NOW_MS, context=[])
         self.put_.append(put)
         self.cluster.nodes[node].queues.put([put], _answered)
 

@@ -11,12 +11,12 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
-from relay.cluster.messages.neighbours import ALIVE
+from relay.cluster.routing.peers import ALIVE
 from relay.config import Config
-from relay.test.message_cluster import MemoryTransport, MessageCluster
 from relay.test.sim.clock import QuickClock
 from relay.test.sim.link_invariants import LinkInvariants
 from relay.test.sim.move_invariants import MoveInvariants
+from relay.test.support.clusters.message_cluster import MemoryTransport, MessageCluster
 
 DELAYS_S: Final = (0.0, 0.0, 0.005, 0.02, 0.08)
 """There and back is less than anybody waits for an answer: such links are slow, not broken."""

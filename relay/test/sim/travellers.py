@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from relay.test.core_fixture import Core, Guest
+from relay.test.support.fixtures.core import Core, Guest
 from relay.wire import kinds
 from relay.wire.handshake import Resume, Welcome, read
 from relay.wire.message import Message

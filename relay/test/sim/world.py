@@ -16,7 +16,7 @@ from typing import Any
 
 import attrs
 
-from relay.cluster.groups.group_options import GroupOptions
+from relay.cluster.multiraft.options import GroupOptions
 from relay.test.sim.clients import Clients
 from relay.test.sim.faults import KINDS, Faults
 from relay.test.sim.invariants import Invariants, Violation

@@ -95,7 +95,7 @@ def cipher_of(name: str, key: bytes) -> DatagramCipher:
     if name == "null":
         return Null()
     if name == "none":
-        return Checked()
+        return CrcCipher()
     if len(key) != KEY_BYTES:
         raise ConfigError(f"cipher {name} needs a key")
     if name in AUTHENTICATED:
@@ -150,7 +150,7 @@ class Gcm:
             return None
 
 
-class Checked:
+class CrcCipher:
     """The header with a CRC, in clear. Subclasses encrypt all of it."""
 
     overhead = HEADER_BYTES
@@ -180,7 +180,7 @@ class Checked:
         return wire
 
 
-class AesCfb(Checked):
+class AesCfb(CrcCipher):
     """AES in full-block CFB with a fixed vector."""
 
     def __init__(self, key: bytes) -> None:
@@ -197,7 +197,7 @@ class AesCfb(Checked):
         return bytes(context.update(wire) + context.finalize())
 
 
-class Salsa(Checked):
+class Salsa(CrcCipher):
     """Salsa20; the first 8 bytes stay in clear and are its nonce."""
 
     def __init__(self, key: bytes) -> None:
@@ -213,7 +213,7 @@ class Salsa(Checked):
         return self.encrypted(wire)
 
 
-class Xor(Checked):
+class Xor(CrcCipher):
     """XOR with a table made of the key."""
 
     def __init__(self, key: bytes) -> None:
@@ -231,3 +231,7 @@ class Xor(Checked):
 def _xored(left: bytes, right: bytes) -> bytes:
     size = min(len(left), len(right))
     return (int.from_bytes(left[:size], "little") ^ int.from_bytes(right, "little")).to_bytes(size, "little")
+
+
+# Former names, kept for compatibility.
+Checked = CrcCipher

@@ -4,7 +4,7 @@
 ``RoundTrip``      smoothed time and its variation, and the time-out from them     Jacobson; bounds of ``ikcp.c``
 ``Congestion``     segments that may be in flight, when ``nc`` is 0                slow start and avoidance by what was
                                                                                    acknowledged (RFC 3465)
-``Pace``           bytes that may leave now, when there is a cap                   token bucket
+``Pacer``           bytes that may leave now, when there is a cap                   token bucket
 =================  ==============================================================  =====================================
 
 Losses of one window count once (NewReno, RFC 6582). A time-out that an old time stamp proves needless gives the window
@@ -110,7 +110,7 @@ class Congestion:
         self._bytes = window * self._mss
 
 
-class Pace:
+class Pacer:
     """A token bucket of ``rate`` bytes a second. ``budget``: bytes that may leave; less than 0 after a burst."""
 
     __slots__ = ("_at", "_burst", "_rate", "budget")
@@ -132,3 +132,7 @@ class Pace:
     def again_at(self, now: int, budget: int) -> int:
         """When there is something in the bucket again, from ``budget`` on."""
         return now + 1 + -budget * 1000 // self._rate
+
+
+# Former names, kept for compatibility.
+Pace = Pacer

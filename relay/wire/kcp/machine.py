@@ -22,7 +22,7 @@ from __future__ import annotations
 from typing import Final
 
 from relay.errors import RemoteProtocolError
-from relay.wire.kcp.congestion import RTO_MS_MAX, Congestion, Pace, RoundTrip
+from relay.wire.kcp.congestion import RTO_MS_MAX, Congestion, Pacer, RoundTrip
 from relay.wire.kcp.options import KcpOptions
 from relay.wire.kcp.segment import (
     ACK,
@@ -80,7 +80,7 @@ class Kcp:
         self._peer_window = WINDOW_PEER_DEFAULT
         self._round_trip = RoundTrip(options.nodelay, options.interval_ms)
         self._congestion = None if options.nc else Congestion(self._mss)
-        self._pace = Pace(options.rate_bytes_max) if options.rate_bytes_max else None
+        self._pace = Pacer(options.rate_bytes_max) if options.rate_bytes_max else None
         self._pace_at = NEVER
         self._resend_at = NEVER  # not later than the first time-out of what is in flight
         self._fast = False  # whether an ack went past something in flight

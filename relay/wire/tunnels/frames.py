@@ -6,7 +6,7 @@
     then both:  kind u8 · stream u32 · value u32 · payload
 
 ==  ========  =========  ==================  =======================================================================
-1   OPEN      stream     length              a new stream; the payload is an ``Opening`` in MessagePack
+1   OPEN      stream     length              a new stream; the payload is an ``StreamOpenInfo`` in MessagePack
 2   DATA      stream     length
 3   RESET     stream     length              it ends at once; the payload says why
 4   DATAGRAM  flow       length              the tunnel's number u32, then the datagram
@@ -28,7 +28,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
-from relay.wire.tunnels.terms import Port
+from relay.wire.tunnels.messages import Port
 
 PREFACE: Final = b"\xd2RLT"
 TICKET_BYTES: Final = 32
@@ -48,7 +48,7 @@ WINDOW_BYTES: Final = 262_144
 Host = Annotated[str, Meta(max_length=64)]
 
 
-class Opening(msgspec.Struct, frozen=True, array_like=True):
+class StreamOpenInfo(msgspec.Struct, frozen=True, array_like=True):
     """For which tunnel a stream is, who has connected, and to where; '' and 0 where that is not known."""
 
     number: int
@@ -59,4 +59,8 @@ class Opening(msgspec.Struct, frozen=True, array_like=True):
 
 
 write_opening: Final = msgspec.msgpack.Encoder().encode
-read_opening: Final = msgspec.msgpack.Decoder(Opening).decode
+read_opening: Final = msgspec.msgpack.Decoder(StreamOpenInfo).decode
+
+
+# Former names, kept for compatibility.
+Opening = StreamOpenInfo

@@ -13,10 +13,10 @@ import msgspec
 
 from relay.errors import Full, RemoteProtocolError
 from relay.wire.tunnels import frames
-from relay.wire.tunnels.frames import DATA, HEAD, NUMBER, PAYLOAD_BYTES_MAX, WINDOW_BYTES, Opening
-from relay.wire.tunnels.pipe import Pipe, Soon
+from relay.wire.tunnels.frames import DATA, HEAD, NUMBER, PAYLOAD_BYTES_MAX, WINDOW_BYTES, StreamOpenInfo
+from relay.wire.tunnels.messages import FlowWindows
+from relay.wire.tunnels.resumable_pipe import ResumablePipe, Soon
 from relay.wire.tunnels.stream import Sink, Stream
-from relay.wire.tunnels.terms import Windows
 
 CONFIRM_BYTES: Final = 131_072
 """What has arrived is confirmed at least every so many bytes."""
@@ -36,10 +36,10 @@ UNSENT_BYTES_MAX: Final = 131_072
 """What the kernel may hold unsent (TCP_NOTSENT_LOWAT): there, streams cannot take turns any more."""
 
 
-class Listening(Protocol):
+class StreamAcceptor(Protocol):
     """What the other side may begin."""
 
-    def opened(self, stream: Stream, opening: Opening) -> None:
+    def opened(self, stream: Stream, opening: StreamOpenInfo) -> None:
         """A new stream: give it a sink, or reset it."""
 
     def datagram(self, number: int, flow: int, data: bytes) -> None:
@@ -53,9 +53,9 @@ class Mux:
     """``received``: bytes that have come, which a new connection tells the other side. ``heard_at``: when the last did.
     ``now``: seconds, finer than a millisecond."""
 
-    def __init__(self, listening: Listening, windows: Windows, now: Callable[[], float], soon: Soon) -> None:
+    def __init__(self, listening: StreamAcceptor, windows: FlowWindows, now: Callable[[], float], soon: Soon) -> None:
         self._kept_bytes_max = max(2 * windows.stream_bytes_max, 4 * CONFIRM_BYTES)
-        self.pipe = Pipe(soon, self._kept_bytes_max)
+        self.pipe = ResumablePipe(soon, self._kept_bytes_max)
         self.streams: dict[int, Stream] = {}
         self.turns: dict[Stream, None] = {}
         self.received = 0
@@ -89,7 +89,7 @@ class Mux:
         self.pipe.writable(yes)
         self.pump()
 
-    def open(self, opening: Opening, sink: Sink) -> Stream:
+    def open(self, opening: StreamOpenInfo, sink: Sink) -> Stream:
         """A new stream. Raises ``Full``."""
         if len(self.streams) >= self._windows.streams_max:
             raise Full(f"the client has {len(self.streams)} connections, its limit (tunnels.streams_max)")
@@ -261,3 +261,7 @@ class Mux:
 def _text(payload: bytes) -> str:
     """A reason that the other side gave; never ''."""
     return payload[: frames.WHY_BYTES_MAX].decode("utf-8", "replace") or "the other side gave no reason"
+
+
+# Former names, kept for compatibility.
+Listening = StreamAcceptor

@@ -24,7 +24,7 @@ from relay.wire.tunnels.frames import (
     WHY_BYTES_MAX,
     WINDOW_BYTES,
 )
-from relay.wire.tunnels.pipe import Pipe
+from relay.wire.tunnels.resumable_pipe import ResumablePipe
 
 QUEUE_BYTES: Final = 65_536
 """While more than this waits to be sent, the sink is asked to write no more."""
@@ -48,10 +48,10 @@ class Sink(Protocol):
         """It may write again, or should stop."""
 
 
-class Owner(Protocol):
+class StreamOwner(Protocol):
     """What a stream needs of its multiplexer."""
 
-    pipe: Pipe
+    pipe: ResumablePipe
     turns: dict[Stream, None]
     """The streams that have something to send and credit for it, in the order of their turns."""
 
@@ -65,7 +65,7 @@ class Owner(Protocol):
         """It is over."""
 
 
-class Nobody:
+class NullSink:
     """The sink of a stream that has none yet, or none any more."""
 
     def data(self, data: bytes) -> None:
@@ -81,7 +81,7 @@ class Nobody:
         """Nobody writes."""
 
 
-NOBODY: Final = Nobody()
+NOBODY: Final = NullSink()
 
 
 class Stream:
@@ -92,7 +92,7 @@ class Stream:
         "_queued", "_stopped", "_taken", "_their_last", "_told", "id", "over", "sink", "window",
     )  # fmt: skip
 
-    def __init__(self, owner: Owner, id_: int, sink: Sink = NOBODY) -> None:
+    def __init__(self, owner: StreamOwner, id_: int, sink: Sink = NOBODY) -> None:
         self.id = id_
         self.sink = sink
         self.over = False
@@ -255,3 +255,8 @@ class Stream:
             self.sink.ended()
         if self._last_sent == CLOSE or (self._last_sent and self._told):
             self.finish("")
+
+
+# Former names, kept for compatibility.
+Nobody = NullSink
+Owner = StreamOwner

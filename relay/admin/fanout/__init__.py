@@ -1,0 +1,1 @@
+"""Runs an admin operation on every node and merges the replies."""

@@ -1,0 +1,232 @@
+"""Any node of a cluster answers for all: each is asked, within a time, and their answers become one.
+
+    Desk ─▶ Everywhere ─┬─▶ the part of this node
+                        └─▶ ``errands`` ══▶ the same on each other node
+                ◀── ``merging``: sums, lists, and which nodes did not answer
+
+The table says for each operation which nodes carry it out (``nodes``), and for each field of a reply how it is merged;
+``joined_pages`` makes one page of those of all nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import attrs
+import msgspec
+from msgspec import structs
+from twisted.internet.defer import Deferred, fail
+from twisted.internet.task import deferLater
+
+from relay import errors
+from relay.admin.fanout.merge import merged, placed
+from relay.admin.fanout.merge_pages import join
+from relay.admin.fanout.remote_requests import ask, question, tell_older
+from relay.admin.schema.base import FromNodes, Missing, Operation, Reply, Request
+from relay.wire.internode import ERRANDS, NodeInfo, node_of, worker_of
+
+if TYPE_CHECKING:
+    from relay.admin.dispatcher import Caller
+    from relay.config.api import Api
+    from relay.core.hub import Hub
+
+Asked = TypeVar("Asked", bound=Request)
+Answered = TypeVar("Answered", bound=Reply)
+Part = Callable[[Any, "Caller"], Any]  # Any: each operation's own request and reply
+Answers = dict[int, Reply | errors.RelayError]
+"""By the node's number. An error says why one did not answer, or ``NotFound``: it has nothing of what was asked."""
+
+ALL: Final = "all"
+HERE: Final = "here"
+PROCESS: Final = "process"
+LEADER: Final = "leader"
+
+
+class FanoutCoordinator:
+    """One per node. ``members`` gives the numbers of all nodes that should be there, as far as that is known.
+    ``first``: the node has workers, and that one speaks for it; 0: it has none. Without ``cluster`` all others are
+    workers, which are shown as nodes; in one, the workers of a node go by its number. ``leader`` gives the
+    number of the one that leads, 0 where none is known."""
+
+    def __init__(
+        self,
+        hub: Hub,
+        config: Api,
+        members: Callable[[], Iterable[int]],
+        first: int = 0,
+        leader: Callable[[], int] = lambda: 0,
+        cluster: bool = False,
+    ) -> None:
+        self._cluster = cluster
+        self._first = first
+        self._hub = hub
+        self._config = config
+        self._members = members
+        self._leader = leader
+
+    def configure(self, config: Api) -> None:
+        """Take other limits."""
+        self._config = config
+
+    def alone(self, operation: Operation[Any, Any], request: Request) -> bool:  # Any: one of all
+        """Whether this process carries it out without the others."""
+        if operation.nodes == PROCESS:
+            return not self._first and not getattr(request, "node", "")
+        if operation.nodes == LEADER:
+            elsewhere = self._hub.elsewhere
+            return elsewhere is None or self._leader() in (0, elsewhere.node)
+        return operation.nodes == HERE and (operation.permission == "publish" or not self._passes())
+
+    def _passes(self) -> bool:
+        """Whether this is a worker, and another one speaks for the node."""
+        elsewhere = self._hub.elsewhere
+        return self._first > 0 and elsewhere is not None and elsewhere.node != self._first
+
+    async def carry_out(
+        self, operation: Operation[Asked, Answered], request: Asked, caller: Caller, part: Part
+    ) -> Answered:
+        """The reply of all nodes that are meant. ``part`` does what concerns this one. Raises ``RelayError``."""
+        own, nodes = self.chosen(operation, request)
+        errand = FanoutRequest(self._hub, self._config.nodes_timeout_s, operation, caller, part, own)
+        answers = await errand.ask(nodes, request)
+        replies = _replies(answers, own)
+        reply: Any  # the operation's own
+        if operation.pages is None or len(replies) == 1:
+            reply = merged(replies)
+        else:
+            reply = await join(
+                operation.pages, request, answers, errand.ask_again, lambda: deferLater(self._hub.clock, 0)
+            )
+        if isinstance(reply, FromNodes):
+            missing = tuple(
+                Missing(node=str(node), why=why) for node, why in _missing(answers).items()
+            )  # fmt: skip
+            reply = structs.replace(reply, answered=len(set(map(node_of, answers))) - len(missing), missing=missing)
+        settled: Answered = reply.settled()
+        return settled
+
+    def chosen(self, operation: Operation[Any, Any], request: Request) -> tuple[int, dict[int, NodeInfo | None]]:
+        """This node's number, 0 where there are no others, and the nodes that are meant, None for this one.
+
+        Raises ``NotFound``, and ``BadBody`` for all where only one can be asked.
+        """
+        named, elsewhere = getattr(request, "node", ""), self._hub.elsewhere
+        own = 0 if elsewhere is None else elsewhere.node
+        if elsewhere is not None and operation.nodes == LEADER:
+            leader = self._leader()
+            return own, {
+                leader: next((each for each in elsewhere.others() if each.node == leader), NodeInfo(leader, 0, ()))
+            }
+        together = operation.nodes in (ALL, PROCESS) or issubclass(operation.reply, FromNodes)
+        if self._first and not named and together and operation.nodes in ("one", PROCESS):
+            named = str(self._first) if self._cluster else ALL if operation.nodes == "one" else ""  # all its workers
+        known: dict[int, NodeInfo | None] = {}
+        if elsewhere is not None and not named and operation.nodes in (HERE, "one") and self._passes():
+            found = next((each for each in elsewhere.others() if each.node == self._first), None)
+            return own, {self._first: found or NodeInfo(self._first, 0, ())}
+        if elsewhere is not None and (named or operation.nodes in (ALL, PROCESS)):
+            known |= {each: NodeInfo(each, 0, ()) for each in self._members()}
+            # A worker that is gone is started anew, or its node is missing.
+            known |= {each.node: each for each in elsewhere.others() if each.bit or not worker_of(each.node)}
+        known[own] = None
+        if named == ALL and not issubclass(operation.reply, FromNodes):
+            raise errors.BadBody(f"node: {operation.name} is about one node at a time")
+        if named not in ("", ALL):
+            known = {
+                node: each for node, each in known.items()
+                if str(node_of(node)) == named and (together or not worker_of(node))
+            }  # fmt: skip
+            if not known:
+                raise errors.NotFound(f"there is no node {named}; cluster.show lists them")
+        return own, known
+
+
+class FanoutRequest:
+    """One operation, for one caller, on any nodes. ``own``: the number of this one."""
+
+    def __init__(
+        self, hub: Hub, timeout_s: float, operation: Operation[Any, Any], caller: Caller, part: Part, own: int
+    ) -> None:
+        self._hub = hub
+        self._timeout_s = timeout_s
+        self._operation = operation
+        self._caller = caller
+        self._part = part
+        self._own = own
+        self._nodes: Mapping[int, NodeInfo | None] = {}
+
+    async def ask(self, nodes: Mapping[int, NodeInfo | None], request: Request) -> Answers:
+        """What each of ``nodes`` answers, all asked at once. Raises what this one refuses."""
+        self._nodes = nodes
+        return await self.ask_again(dict.fromkeys(nodes, (request, ())))
+
+    async def ask_again(self, requests: Mapping[int, tuple[Request, tuple[str, ...]]]) -> Answers:
+        """The same with a request for each node, and of a list the rows that are wanted; none: as the request says."""
+        waiting = {
+            node: self._begin(other, *requests[node]) for node in requests if (other := self._nodes[node]) is not None
+        }
+        answers: Answers = {}
+        try:
+            if self._own in requests:
+                answers[self._own] = await self._here(*requests[self._own])
+            for node, deferred in waiting.items():
+                answers[node] = await self._answer(node, deferred)
+        finally:
+            for deferred in waiting.values():
+                # Where this node refuses, nobody wants the others' answers, or their errors.
+                deferred.addErrback(lambda failure: None).cancel()
+        return answers
+
+    async def _here(self, request: Request, only: tuple[str, ...]) -> Reply | errors.RelayError:
+        caller = attrs.evolve(self._caller, only=only) if only else self._caller
+        try:
+            found = self._part(request, caller)
+            reply: Reply = found if isinstance(found, self._operation.reply) else await found
+        except errors.NotFound as error:
+            return error
+        return placed(reply, str(node_of(self._own))) if self._own else reply
+
+    def _begin(self, other: NodeInfo, request: Request, only: tuple[str, ...]) -> Deferred[Any]:  # Any: as ``_answer``
+        operation, caller = self._operation, self._caller
+        if not other.bit:
+            return fail(errors.Unavailable("this node has no link to it"))
+        if ERRANDS not in other.knows:
+            return tell_older(self._hub, other.bit, operation, request, caller.realm)
+        asked = question(operation, request, caller, only)
+        return ask(self._hub, other.bit, asked, self._timeout_s, not operation.reads)
+
+    async def _answer(self, node: int, deferred: Deferred[Any]) -> Reply | errors.RelayError:  # Any: packed or not
+        try:
+            found = await deferred
+            reply: Reply = found
+            if not isinstance(found, Reply):
+                reply = msgspec.msgpack.decode(found, type=self._operation.reply)
+        except errors.RelayError as error:
+            return error
+        except msgspec.MsgspecError as error:
+            return errors.Unsupported(f"it runs another version, whose answer cannot be read: {error}")
+        return placed(reply, str(node_of(node)))
+
+
+def _replies(answers: Answers, own: int) -> list[Reply]:
+    """Those that have something, this node's first. Raises ``RelayError`` when there is none."""
+    found = [answers[node] for node in sorted(answers, key=lambda node: (node != own, node))]
+    replies = [each for each in found if isinstance(each, Reply)]
+    if replies:
+        return replies
+    missing = list(map(str, _missing(answers)))
+    (error, *_) = (each for each in found if isinstance(each, errors.RelayError))
+    if len(answers) == 1 or not missing:
+        raise error
+    raise errors.NotFound(f"{error}; no answer from node {', '.join(missing)}")
+
+
+def _missing(answers: Answers) -> dict[int, str]:
+    """Nodes that did not answer, or not with all their workers, and why."""
+    found: dict[int, str] = {}
+    for process, each in sorted(answers.items()):
+        if not isinstance(each, Reply | errors.NotFound):
+            worker = worker_of(process)
+            found.setdefault(node_of(process), f"its worker {worker}: {each}" if worker else str(each))
+    return found

@@ -1,0 +1,127 @@
+"""What the answers of several nodes become: one, by the rule that each field of a reply has (``table.row.Merged``)."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain, zip_longest
+from typing import Any, Final, TypeVar
+
+import msgspec.inspect as inspect
+from msgspec.structs import force_setattr
+
+from relay.admin.schema.base import NODE, NODES, Reply
+
+R = TypeVar("R", bound=Reply)
+Key = tuple[Any, str]  # Any: mostly a name
+Rule = Callable[[Sequence[Any]], Any]  # Any: the values of one field
+
+
+def merged(replies: Sequence[R]) -> R:
+    """One of ``replies``, at least one; the first that has something counts where a field has one value."""
+    first = replies[0]
+    if len(replies) == 1:
+        return first
+    return type(first)(**{name: rule([getattr(each, name) for each in replies]) for name, rule in _rules(type(first))})
+
+
+def placed(reply: R, node: str) -> R:
+    """``reply``, which nobody else has, with the node that gave it in its rows."""
+    for name, inner in _places(type(reply)):
+        value = getattr(reply, name)
+        if inner is None:
+            force_setattr(reply, name, node if isinstance(value, str) else (node,))
+        elif isinstance(value, Reply):
+            placed(value, node)
+        else:
+            for each in value:
+                placed(each, node)
+    return reply
+
+
+@functools.cache
+def _rules(kind: type[Reply]) -> tuple[tuple[str, Rule], ...]:
+    return tuple((each.name, _RULES[_extra(each).get("merged", "first")]) for each in _fields(kind))
+
+
+@functools.cache
+def _places(kind: type[Reply]) -> tuple[tuple[str, type[Reply] | None], ...]:
+    """Fields that name the node (None), and those with structs that have some."""
+    found: list[tuple[str, type[Reply] | None]] = []
+    for each in _fields(kind):
+        if _extra(each)["number"] == _NUMBER:
+            found.append((each.name, None))
+            continue
+        shape: Any = each.type  # Any: whatever it is
+        while not isinstance(shape, inspect.StructType):
+            shape = getattr(shape, "type", None) or getattr(shape, "item_type", None)
+            if shape is None:
+                break
+        else:
+            kind_of_row: Any = shape.cls  # Any: a Reply, as all structs of the table
+            if _places(kind_of_row):
+                found.append((each.name, kind_of_row))
+    return tuple(found)
+
+
+def _fields(kind: type[Reply]) -> tuple[inspect.Field, ...]:
+    found = inspect.type_info(kind)
+    assert isinstance(found, inspect.StructType)
+    return found.fields
+
+
+def _extra(field: inspect.Field) -> dict[str, Any]:  # Any: of ``table.row.field``
+    assert isinstance(field.type, inspect.Metadata)
+    return field.type.extra or {}
+
+
+assert NODE.extra is not None and NODES.extra is not None
+_NUMBER: Final = NODE.extra["number"]
+
+
+# --- the rules ----------------------------------------------------------------------------------------------------
+
+
+def _first(values: Sequence[Any]) -> Any:  # Any: as above
+    return next((each for each in values if each), values[0])
+
+
+def _series(fold: Callable[[Iterable[Any]], Any]) -> Rule:  # Any: numbers
+    """``fold`` for numbers, and for series of them one by one from their ends."""
+
+    def rule(values: Sequence[Any]) -> Any:  # Any: as above
+        if not isinstance(values[0], tuple):
+            return fold(values)
+        return tuple(map(fold, zip_longest(*map(reversed, values), fillvalue=0)))[::-1]
+
+    return rule
+
+
+def _least(values: Sequence[Any]) -> Any:  # Any: as above
+    return min(filter(None, values), default=values[0])
+
+
+def _all(values: Sequence[Any]) -> Any:  # Any: as above
+    return tuple(chain.from_iterable(values))
+
+
+def _rows(values: Sequence[Any]) -> Any:  # Any: as above
+    groups: dict[Key, list[Any]] = {}
+    for row in chain.from_iterable(values):
+        groups.setdefault(key(row), []).append(row)
+    return tuple(map(merged, groups.values()))
+
+
+def key(row: Reply) -> Key:
+    """Rows of several nodes that have the same are about the same thing."""
+    return getattr(row, row.__struct_fields__[0]), getattr(row, "realm", "")
+
+
+def same_rows(kind: type[Reply], name: str) -> bool:
+    """Whether what stands in a list may be on several nodes."""
+    return dict(_rules(kind))[name] is _rows
+
+
+_RULES: Final[dict[str, Rule]] = {
+    "first": _first, "sum": _series(sum), "least": _least, "most": _series(max), "all": _all, "rows": _rows,
+}  # fmt: skip

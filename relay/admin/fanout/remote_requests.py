@@ -1,0 +1,243 @@
+"""What nodes ask one another for operators: an operation and its request, carried out there for who asks here.
+
+    Everywhere ── ``ask`` ─▶ IElsewhere.pull (target ``operate``) ══▶ IHere.pull ─▶ Errands.pull ─▶ Desk
+              ◀── the reply as MessagePack, in pieces, or an error ═══════════════════════◀─┘
+
+Who may is decided where it is asked; what the caller may see goes along. Nodes of earlier versions say nothing of
+``ERRANDS`` when they introduce themselves, and are asked only what they know: to change sessions, as
+``RemoteRequestHandler.tell``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.logger import Logger
+from zope.interface import implementer
+
+from relay import errors
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.schema.base import Operation, Reply, Request
+from relay.admin.schema.catalog import OPERATIONS
+from relay.admin.schema.sessions import SessionsChanged
+from relay.config.auth import Permit
+from relay.core.hub import error_message
+from relay.core.permissions import ACTIONS, permissions_for
+from relay.interfaces import IRemoteAdmin
+from relay.wire import internode, kinds
+from relay.wire.internode import Target
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+
+log = Logger(namespace="relay.admin.errands")
+
+PIECE_BYTES: Final = 131_072
+"""Of a reply in one frame: messages of clients wait behind it on the same link."""
+REALM: Final = "-"
+"""A link wants one; that of the caller is in the errand, and may be empty."""
+
+Heard = Callable[[Message], object]
+
+
+class RemoteRequest(msgspec.Struct, array_like=True, frozen=True):
+    """The body of a question. ``may``: the caller's permit, for ``user``. ``only``: of a list, the rows with these
+    names, however it goes on. Later versions may add to it."""
+
+    request: msgspec.Raw
+    who: str
+    address: str
+    realm: str
+    may: dict[str, tuple[str, ...]]
+    user: str
+    only: tuple[str, ...] = ()
+
+
+_ERRAND: Final = msgspec.msgpack.Decoder(RemoteRequest)
+_encode: Final = msgspec.msgpack.encode
+
+
+def question(operation: Operation[Any, Any], request: Request, caller: Caller, only: tuple[str, ...] = ()) -> Message:
+    """What other nodes are asked. Any: one of all."""
+    permit, user = caller.may.permit, caller.may.user
+    may: dict[str, tuple[str, ...]] = {action: getattr(permit, action) for action in ACTIONS}
+    errand = RemoteRequest(msgspec.Raw(_encode(request)), caller.who, caller.address, caller.realm, may, user, only)
+    return Message(kinds.PULL, operation.name, _encode(errand), kinds.MSGPACK)
+
+
+def ask(hub: Hub, node: int, message: Message, timeout_s: float, whole: bool) -> Deferred[bytes]:
+    """The reply of ``node``, a bit. Fails with a ``RelayError``. ``whole``: it is not to stop when nobody waits."""
+    elsewhere = hub.elsewhere
+    assert elsewhere is not None
+    pieces: list[bytes] = []
+
+    def heard(answer: Message | None) -> None:
+        if found.called:
+            return
+        if answer is None:
+            fail(errors.Unavailable("the link to it was lost"))
+        elif answer.kind == kinds.ERROR:
+            fail(error_in(answer))
+        else:
+            pieces.append(answer.body)
+            if not answer.flags & kinds.MORE:
+                late.cancel()
+                found.callback(b"".join(pieces))
+
+    def fail(error: errors.RelayError) -> None:
+        late.cancel()
+        found.errback(error)
+
+    def give_up() -> None:
+        if not whole:
+            stop()
+        found.errback(errors.DeadlineExceeded(f"no answer within {timeout_s:g} s (api.nodes_timeout_s)"))
+
+    def cancelled(_: Deferred[bytes]) -> None:
+        late.cancel()
+        if not whole:
+            stop()
+
+    found: Deferred[bytes] = Deferred(cancelled)
+    late = hub.wheel.after(timeout_s, give_up)
+    stop = elsewhere.pull(node, REALM, Target(internode.OPERATE, message.name), message, None, heard)
+    return found
+
+
+def follow(
+    hub: Hub,
+    node: int,
+    message: Message,
+    each: Callable[[bytes], object],
+    ended: Callable[[errors.RelayError | None], object],
+) -> Callable[[], None]:
+    """Have ``node``, a bit, carry out what goes on. ``ended`` hears when it does not, None: its link is lost."""
+
+    def heard(answer: Message | None) -> None:
+        if answer is None:
+            ended(None)
+        elif answer.kind == kinds.ERROR:
+            ended(error_in(answer))
+        else:
+            each(answer.body)
+
+    assert hub.elsewhere is not None
+    return hub.elsewhere.pull(node, REALM, Target(internode.OPERATE, message.name), message, None, heard)
+
+
+def error_in(answer: Message) -> errors.RelayError:
+    """What a frame of the kind error says."""
+    return errors.from_wire(
+        answer.get(kinds.ERROR_CODE, 0), answer.body.decode("utf-8", "replace"),
+        temporary=answer.get(kinds.TEMPORARY, False), outcome=answer.get(kinds.OUTCOME, "unknown"),
+    )  # fmt: skip
+
+
+@implementer(IRemoteAdmin)
+class RemoteRequestHandler:
+    """Carries out what other nodes ask. ``workers``: they are processes of this one."""
+
+    def __init__(self, desk: AdminDispatcher, workers: bool = False) -> None:
+        self._desk = desk
+        self._workers = workers
+
+    def pull(self, message: Message, reply: Heard) -> Callable[[], None]:
+        """Carry out an operation; what stops that. Raises ``RelayError``."""
+        operation = OPERATIONS.get(message.name)
+        if operation is None or (operation.nodes == "here" and not self._workers):
+            raise errors.Unsupported(f"this node's version does not carry out {message.name!r} for other nodes")
+        try:
+            errand = _ERRAND.decode(message.body)
+            request = msgspec.msgpack.decode(errand.request, type=operation.request)
+        except msgspec.MsgspecError as error:
+            raise errors.BadBody(f"this node's version does not understand the request: {error}") from None
+        caller = Caller(
+            who=errand.who, address=errand.address, realm=errand.realm, relayed=True, only=errand.only,
+            may=permissions_for(Permit(**{each: errand.may.get(each, ()) for each in ACTIONS}), errand.user),
+        )  # fmt: skip
+        work: Deferred[None] = Deferred.fromCoroutine(self._carry_out(operation, request, caller, reply))
+        return work.cancel if operation.reads else _nothing
+
+    async def _carry_out(
+        self, operation: Operation[Any, Any], request: Request, caller: Caller, reply: Heard
+    ) -> None:  # Any: one of all
+        try:
+            if operation.follows:
+                # One reply after the other, until nobody listens.
+                async with aclosing(self._desk.follow(operation, request, caller)) as replies:
+                    async for each in replies:
+                        reply(Message(kinds.REPLY, "", _encode(each), kinds.MSGPACK, kinds.MORE))
+                return
+            body = _encode(await self._desk.carry_out(operation, request, caller))
+        except errors.RelayError as error:
+            reply(error_message(error, 0))
+        except CancelledError:
+            return
+        except Exception:  # noqa: BLE001 - it costs this question alone
+            log.failure("{operation} for another node", operation=operation.name)
+            reply(error_message(errors.InternalError(), 0))
+        else:
+            last = max(0, len(body) - 1) // PIECE_BYTES * PIECE_BYTES
+            for at in range(0, last + 1, PIECE_BYTES):
+                flags = kinds.MORE if at < last else 0
+                reply(Message(kinds.REPLY, "", body[at : at + PIECE_BYTES], kinds.MSGPACK, flags))
+
+    def tell(self, realm: str, name: str, text: str) -> Deferred[int]:
+        """The same for a node of an earlier version: how many sessions were changed."""
+
+        async def change() -> int:
+            operation = OPERATIONS.get(name)
+            if operation is None or operation.reply is not SessionsChanged:
+                raise errors.Unsupported(f"this node's version does not carry out {name!r} for other nodes")
+            request = msgspec.json.decode(text, type=operation.request)
+            reply: SessionsChanged = await self._desk.carry_out(
+                operation, request, Caller(who="another node", realm=realm, relayed=True)
+            )
+            return reply.sessions
+
+        return Deferred.fromCoroutine(change())
+
+
+def tell_older(
+    hub: Hub, node: int, operation: Operation[Any, Any], request: Request, realm: str
+) -> Deferred[Reply]:  # Any: one of all
+    """Have a node of an earlier version change its sessions, one realm after the other where all are meant."""
+
+    async def change() -> Reply:
+        if operation.reply is not SessionsChanged:
+            raise errors.Unsupported(
+                f"it runs an earlier version, which does not carry out {operation.name} for other nodes"
+            )
+        text, changed = msgspec.json.encode(request).decode(), 0
+        for each in [realm] if realm else {"default", *hub.realms}:
+            changed += await _tell(hub, each, Target(internode.OPERATE, operation.name, text=text, node=node))
+        return SessionsChanged(sessions=changed)
+
+    return Deferred.fromCoroutine(change())
+
+
+def _tell(hub: Hub, realm: str, target: Target) -> Deferred[int]:
+    found: Deferred[int] = Deferred()
+
+    def heard(tally: internode.DeliveryTally) -> None:
+        if tally.error is not None:
+            found.errback(tally.error)
+        elif tally.unsure:
+            found.errback(errors.DeadlineExceeded("no answer in time"))
+        else:
+            found.callback(tally.reached)
+
+    assert hub.elsewhere is not None
+    # As a push: a node that has no room for one refuses it, and drops others.
+    if not hub.elsewhere.tell(realm, target, Message(kinds.PUSH, target.name), None, heard):
+        found.errback(errors.Unavailable("it cannot be reached"))
+    return found
+
+
+def _nothing() -> None:
+    """What changes something is done to its end."""

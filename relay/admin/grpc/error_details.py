@@ -1,0 +1,58 @@
+"""Errors with what programs need to decide: as trailers, and as ``google.rpc.ErrorInfo``, which the libraries of most
+languages read by themselves.
+
+Source: https://github.com/googleapis/googleapis, ``google/rpc/status.proto`` and ``error_details.proto``; its bytes
+travel in the trailer ``grpc-status-details-bin``.
+"""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from typing import Final
+
+from relay import errors
+from relay.admin.rest import problems
+from relay.admin.rest.problems import Problem
+from relay.http2 import status
+from relay.wire.protobuf import Field, File, GeneratedClasses, MessageDefinition
+
+DOMAIN: Final = "relay"
+INFO: Final = "type.googleapis.com/google.rpc.ErrorInfo"
+
+CODES: Final[dict[str, int]] = {
+    errors.Unsupported.label: status.FAILED_PRECONDITION, errors.Cancelled.label: status.CANCELLED,
+    errors.Conflict.label: status.ALREADY_EXISTS, errors.LimitExceeded.label: status.RESOURCE_EXHAUSTED,
+    errors.ApplicationError.label: status.UNKNOWN,
+}  # fmt: skip
+"""Where gRPC has a better word than that for the HTTP status."""
+
+_INFO: Final = MessageDefinition("ErrorInfo", (
+    Field(1, "reason", "string"), Field(2, "domain", "string"), Field(3, "metadata", "string", "map"),
+))  # fmt: skip
+FILE: Final = File("google/rpc/error_details.proto", "google.rpc", (_INFO,), None)
+"""For reflection: tools show the details by it."""
+_STATUS: Final = (
+    MessageDefinition("Status", (
+        Field(1, "code", "int32"), Field(2, "message", "string"), Field(3, "details", "Any", "repeated"),
+    )),
+    MessageDefinition("Any", (Field(1, "type_url", "string"), Field(2, "value", "bytes"))),
+)  # fmt: skip
+_classes: Final = GeneratedClasses(FILE, File("google/rpc/status.proto", "google.rpc", _STATUS, None))
+
+
+def ended(problem: Problem) -> status.GrpcError:
+    """A problem as gRPC says it."""
+    name = problem.type.removeprefix(problems.ERROR)
+    code = CODES.get(name) or status.OF_HTTP.get(problem.status, status.INTERNAL)
+    said = {
+        "code": str(problem.code or ""), "temporary": "true" * problem.temporary, "outcome": problem.outcome,
+        "at": problem.at,
+    }  # fmt: skip
+    said = {key: value for key, value in said.items() if value}
+    info = _classes["ErrorInfo"](reason=name.upper(), domain=DOMAIN, metadata=said).SerializeToString()
+    whole = _classes["Status"](code=code, message=problem.detail, details=[{"type_url": INFO, "value": info}])
+    return status.GrpcError(code, problem.detail, [
+        (b"relay-error", name.encode()),
+        *((f"relay-{key}".encode(), status.escaped(value)) for key, value in said.items()),
+        (b"grpc-status-details-bin", b64encode(whole.SerializeToString())),
+    ])  # fmt: skip

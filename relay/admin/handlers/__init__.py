@@ -1,0 +1,1 @@
+"""Implements the admin operations that ``relay.admin.schema`` declares, under the same file names."""

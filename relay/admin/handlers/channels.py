@@ -1,0 +1,170 @@
+"""Operations on channels: listed, looked into, read, and users made members of them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from twisted.internet.defer import Deferred
+
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.handlers.bodies import value_of
+from relay.admin.handlers.router_requests import RouterRequester
+from relay.admin.pagination import chosen, named, page
+from relay.admin.schema import channels as table
+from relay.admin.schema.channels import (
+    AskChannel,
+    AskHistory,
+    AskPresence,
+    ChannelPage,
+    ChannelSeen,
+    ChannelShown,
+    HistoryPage,
+    HistoryPurged,
+    ListChannels,
+    Member,
+    MembershipChanged,
+    MembersShown,
+    MessageShown,
+    PurgeHistory,
+    Remove,
+    Removed,
+    Subscribe,
+)
+from relay.core.sessions.internal_session import SEQ
+from relay.errors import Denied, RelayError, Unsupported
+from relay.wire import kinds, names
+from relay.wire.handshake import HistoryEnd, HistoryOptions, Members, PresenceOptions, read, write
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.core.channels.memberships import Memberships
+    from relay.core.hub import Hub
+    from relay.core.permissions import Action
+    from relay.core.router import Router
+
+
+class ChannelOperations:
+    """Takes the operations whose names begin with ``channel.``."""
+
+    def __init__(
+        self, desk: AdminDispatcher, hub: Hub, router: Router, memberships: Memberships, asking: RouterRequester
+    ) -> None:
+        self._hub = hub
+        self._router = router
+        self._memberships = memberships
+        self._asking = asking
+        desk.take(table.LIST_CHANNELS, self._list)
+        desk.take(table.SHOW_CHANNEL, self._show)
+        desk.take(table.PRESENCE, self._presence)
+        desk.take(table.HISTORY, self._history)
+        desk.take(table.PURGE, self._purge)
+        desk.take(table.SUBSCRIBE, self._subscribe)
+        desk.take(table.UNSUBSCRIBE, self._unsubscribe)
+        desk.take(table.REMOVE, self._remove)
+
+    async def _list(self, wanted: ListChannels, caller: Caller) -> ChannelPage:
+        realm = self._hub.realms.get(caller.realm or "default")
+        known = {} if realm is None else realm.channels
+
+        fits = chosen(wanted.pattern, wanted.search)
+
+        def members(name: str) -> int:
+            channel = known.get(name)
+            return 0 if channel is None else len(channel.members)
+
+        found, after = await page(
+            self._hub.clock, named(known, wanted.pattern, caller.only),
+            lambda name: fits(name) and caller.may.allows("subscribe", name), wanted.after,
+            wanted.limit, members if wanted.order == "members" else None,
+        )  # fmt: skip
+        shown = [ChannelShown(channel=each, members=len(known[each].members)) for each in found if each in known]
+        return ChannelPage(channels=tuple(shown), next=after)
+
+    def _show(self, wanted: AskChannel, caller: Caller) -> ChannelSeen:
+        name = wanted.channel
+        _check(caller, "subscribe", name)
+        realm = self._hub.realms.get(caller.realm or "default")
+        channel = None if realm is None else realm.channels.get(name)
+        members = 0 if channel is None else len(channel.members)
+        if names.is_pattern(name):
+            return ChannelSeen(members=members, history="", presence=False)
+        rule = self._hub.rule(name)
+        return ChannelSeen(
+            members=members, history="" if rule.history is None else rule.history.kind, presence=rule.presence
+        )
+
+    async def _presence(self, wanted: AskPresence, caller: Caller) -> MembersShown:
+        asked = write(kinds.PRESENCE, PresenceOptions(wanted.count_only), SEQ)
+        asked.name = wanted.channel
+        answer = self._asking.ask(caller, self._router.presence.ask, asked)
+        found = read(answer if isinstance(answer, Message) else await answer, Members)
+        return msgspec.convert(found, MembersShown, from_attributes=True)
+
+    async def _history(self, wanted: AskHistory, caller: Caller) -> HistoryPage:
+        options = HistoryOptions(wanted.after, wanted.before, wanted.since_time, wanted.limit, wanted.backwards)
+        asked = write(kinds.HISTORY, options, SEQ)
+        asked.name = wanted.channel
+        parts: list[Message] = []
+        answer = self._asking.ask(caller, self._router.table[kinds.HISTORY], asked, parts)
+        end = read(answer if isinstance(answer, Message) else await answer, HistoryEnd)
+        return HistoryPage(
+            messages=tuple(map(self._shown, parts)), epoch=end.epoch, first=end.first, last=end.last, next=end.next
+        )
+
+    async def _purge(self, wanted: PurgeHistory, caller: Caller) -> HistoryPurged:
+        name = wanted.channel
+        _check(caller, "manage", name)
+        histories = self._router.histories
+        plan = histories.plan(name)
+        if plan is None:
+            raise Unsupported(f"channel {name} keeps no history; set `history` in its rule in `channels`")
+        purged: Deferred[None] = Deferred()
+
+        def done(error: RelayError | None) -> None:
+            if error is None:
+                purged.callback(None)
+            else:
+                purged.errback(error)
+
+        histories.store(plan).purge(caller.realm or "default", name, done)
+        await purged
+        return HistoryPurged()
+
+    def _shown(self, message: Message) -> MessageShown:
+        get = message.get
+        plain = self._hub.plain(message) if get(kinds.FILTERS) else message
+        value: dict[str, Any] = value_of(plain.body, plain.codec)  # Any: by the codec
+        return MessageShown(
+            offset=get(kinds.OFFSET, 0), at_ms=get(kinds.ACCEPTED_AT, 0), user=get(kinds.FROM_USER, ""),
+            session=get(kinds.FROM_SESSION, ""), metadata=get(kinds.METADATA, {}), tags=get(kinds.TAGS, {}), **value,
+        )  # fmt: skip
+
+    def _subscribe(self, wanted: Subscribe, caller: Caller) -> MembershipChanged:
+        """The same role again changes nothing."""
+        _check(caller, "subscribe", wanted.channel)
+        realm = caller.realm or "default"
+        before = self._memberships.kept(realm, wanted.user).get(wanted.channel)
+        self._memberships.join(realm, wanted.user, wanted.channel, wanted.role)
+        return MembershipChanged(changed=before != wanted.role)
+
+    def _unsubscribe(self, wanted: Member, caller: Caller) -> MembershipChanged:
+        _check(caller, "subscribe", wanted.channel)
+        return MembershipChanged(changed=self._memberships.part(caller.realm or "default", wanted.user, wanted.channel))
+
+    def _remove(self, wanted: Remove, caller: Caller) -> Removed:
+        """Their clients are told."""
+        _check(caller, "subscribe", wanted.channel)
+        realm = self._hub.realms.get(caller.realm or "default")
+        found = [] if realm is None else list(realm.users.get(wanted.user, ()))
+        why = Denied("unsubscribed by the server")
+        revoke = self._router.channels.revoke
+        return Removed(sessions=sum(
+            revoke(each, wanted.channel, why) for each in found if wanted.session in ("", each.id)
+        ))  # fmt: skip
+
+
+def _check(caller: Caller, action: Action, channel: str) -> None:
+    """Raises ``Denied`` for a channel, or a pattern of them, that the caller's names do not cover."""
+    if not caller.may.allows(action, channel):
+        raise caller.may.denied(action, f"no permission `{action}` for channel {channel}")

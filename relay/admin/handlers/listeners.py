@@ -1,0 +1,46 @@
+"""Operations that start and stop listeners."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Iterable
+from typing import Protocol
+
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.handlers.bodies import whole
+from relay.admin.schema import listeners as table
+from relay.admin.schema.listeners import ListenersShown, ListenerState, ListListeners, StartListener, StopListener
+
+
+class ListenerBackend(Protocol):
+    """Those of the node; its methods raise ``RelayError``."""
+
+    def states(self) -> Iterable[ListenerState]:
+        """All of them."""
+
+    def start(self, name: str, settings: object) -> ListenerState:
+        """Start one again, or with ``settings`` (None: none) a new one."""
+
+    def stop(self, name: str, over_s: float) -> Awaitable[ListenerState]:
+        """Stop one; its clients are asked to leave within ``over_s``."""
+
+
+class ListenerOperations:
+    """Takes the operations whose names begin with ``listener.``."""
+
+    def __init__(self, desk: AdminDispatcher, listeners: ListenerBackend) -> None:
+        self._listeners = listeners
+        desk.take(table.LIST_LISTENERS, self._list)
+        desk.take(table.START_LISTENER, self._start)
+        desk.take(table.STOP_LISTENER, self._stop)
+
+    def _list(self, wanted: ListListeners, caller: Caller) -> ListenersShown:
+        caller.check_of_node()
+        return ListenersShown(listeners=tuple(self._listeners.states()))
+
+    def _start(self, wanted: StartListener, caller: Caller) -> ListenerState:
+        caller.check_of_node()
+        return self._listeners.start(wanted.listener, whole(wanted.settings))
+
+    async def _stop(self, wanted: StopListener, caller: Caller) -> ListenerState:
+        caller.check_of_node()
+        return await self._listeners.stop(wanted.listener, wanted.over_s)

@@ -1,0 +1,95 @@
+"""Operations on the levels of the log."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Final, Protocol
+
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.schema import loggers as table
+from relay.admin.schema.loggers import ListLoggers, LoggerShown, LoggersShown, ResetLogger, SetLogger
+from relay.errors import LimitExceeded
+
+if TYPE_CHECKING:
+    from twisted.internet.interfaces import IReactorTime
+
+    from relay.config import Log
+
+CHANGED_MAX: Final = 1000
+"""Loggers with a level that an operator has set."""
+
+
+class LevelOverride(Protocol):
+    """A level that was set."""
+
+    @property
+    def level(self) -> str:
+        """Its name."""
+
+    @property
+    def until_s(self) -> float | None:
+        """When it ends, by the reactor's time; None: when the node stops."""
+
+
+class LogLevelBackend(Protocol):
+    """Which levels are written; ``log``: the configuration's."""
+
+    log: Log
+
+    @property
+    def changed(self) -> Mapping[str, LevelOverride]:
+        """What was set over it, by the beginning of names."""
+
+    def change(self, name: str, level: str, until_s: float | None = None) -> None:
+        """Use this level; '': the configuration's."""
+
+    def names(self) -> Iterable[str]:
+        """Of loggers that have written something, or would have."""
+
+
+class LoggerOperations:
+    """Takes the operations whose names begin with ``logger.``."""
+
+    def __init__(
+        self, desk: AdminDispatcher, levels: LogLevelBackend, clock: IReactorTime, wall: Callable[[], float]
+    ) -> None:
+        self._levels = levels
+        self._clock = clock
+        self._wall = wall
+        desk.take(table.LIST_LOGGERS, self._list)
+        desk.take(table.SET_LOGGER, self._set)
+        desk.take(table.RESET_LOGGER, self._reset)
+
+    def _list(self, wanted: ListLoggers, caller: Caller) -> LoggersShown:
+        caller.check_of_node()
+        return self._shown()
+
+    def _set(self, wanted: SetLogger, caller: Caller) -> LoggersShown:
+        caller.check_of_node()
+        changed = self._levels.changed
+        if len(changed) >= CHANGED_MAX and wanted.logger not in changed:
+            raise LimitExceeded(f"{CHANGED_MAX} loggers have a level of their own, the limit; reset some")
+        self._levels.change(wanted.logger, wanted.level, self._clock.seconds() + wanted.for_s if wanted.for_s else None)
+        return self._shown()
+
+    def _reset(self, wanted: ResetLogger, caller: Caller) -> LoggersShown:
+        caller.check_of_node()
+        self._levels.change(wanted.logger, "")
+        return self._shown()
+
+    def _shown(self) -> LoggersShown:
+        levels = self._levels
+        configured = {"": levels.log.level, **levels.log.levels}
+        now_s, now = self._clock.seconds(), self._wall()
+        rows = []
+        for name in sorted({*configured, *levels.changed}):
+            changed = levels.changed.get(name)
+            until_s = None if changed is None else changed.until_s
+            rows.append(
+                LoggerShown(
+                    logger=name, level=configured[name] if changed is None else changed.level,
+                    configured=configured.get(name, ""),
+                    until_at_ms=0 if until_s is None else int((now + until_s - now_s) * 1000),
+                )
+            )  # fmt: skip
+        return LoggersShown(loggers=tuple(rows), names=tuple(levels.names()))

@@ -1,0 +1,233 @@
+"""Operations that send messages: publish, push, call, and many of them at once, on behalf of whoever asks.
+
+Each is one request of an ``Agent``, which goes the way of all clients' requests; what the caller may is its permit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import msgspec
+from msgspec import UNSET, UnsetType
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.task import deferLater
+from twisted.python.failure import Failure
+
+from relay import errors
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.handlers.bodies import value_of
+from relay.admin.handlers.router_requests import RouterRequester, then
+from relay.admin.schema import messages as table
+from relay.admin.schema.base import Failed
+from relay.admin.schema.messages import (
+    Batch,
+    Batched,
+    Broadcast,
+    Broadcasted,
+    Call,
+    Called,
+    Content,
+    Missed,
+    Publish,
+    Published,
+    Push,
+    Pushed,
+    Step,
+    Stepped,
+)
+from relay.core.sessions.internal_session import SEQ
+from relay.util.coroutines import run
+from relay.wire import kinds
+from relay.wire.message import Fields, Message
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.router import Router
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+TURN: Final = 50
+"""Messages that are sent before others have their turn: about a millisecond."""
+
+Table = tuple[tuple[int, ...], Callable[[Content], tuple[Any, ...]]]  # Any: by the field
+
+
+def _table(*rows: tuple[str, int]) -> Table:
+    """Fields of a request, and the protocol's of the same meaning; empty ones are left out."""
+    all_rows = (
+        ("metadata", kinds.METADATA), ("ttl_ms", kinds.TTL_MS), ("idempotency_key", kinds.IDEMPOTENCY_KEY), *rows,
+    )  # fmt: skip
+    return tuple(number for _, number in all_rows), attrgetter(*(name for name, _ in all_rows))
+
+
+_COMMON: Final = _table()
+_PUBLISH: Final = _table(("tags", kinds.TAGS), ("conflation_key", kinds.CONFLATION_KEY))
+_PUSH: Final = _table(
+    ("user", kinds.USER), ("device", kinds.DEVICE), ("session", kinds.SESSION), ("everybody", kinds.ALL),
+    ("queue", kinds.QUEUE), ("deliver_at", kinds.DELIVER_AT), ("ordering_key", kinds.ORDERING_KEY),
+)  # fmt: skip
+_CALL: Final = _table(("user", kinds.USER), ("session", kinds.SESSION), ("deadline_ms", kinds.DEADLINE_MS))
+
+
+class MessageOperations:
+    """Takes what sends messages."""
+
+    def __init__(self, desk: AdminDispatcher, hub: Hub, router: Router, asking: RouterRequester) -> None:
+        self._hub = hub
+        self._router = router
+        self._asking = asking
+        desk.take(table.PUBLISH, self._publish)
+        desk.take(table.PUSH, self._push)
+        desk.take(table.CALL, self._call)
+        desk.take(table.BROADCAST, self._broadcast)
+        desk.take(table.BATCH, self._batch)
+
+    def _publish(self, wanted: Publish, caller: Caller) -> Published | Awaitable[Published]:
+        """To the members of a channel."""
+        body, codec = content(wanted)
+        flags = kinds.RETAINED if wanted.retained else 0
+        asked = Message(kinds.PUBLISH, wanted.channel, body, codec, flags, SEQ, _fields(wanted, _PUBLISH))
+        found = self._asking.ask(caller, self._router.channels.publish, asked)
+        return _published(found) if isinstance(found, Message) else then(_published, found)
+
+    def _push(self, wanted: Push, caller: Caller) -> Pushed | Awaitable[Pushed]:
+        """To whom it names: one of several would be passed over."""
+        if wanted.queue or wanted.everybody or wanted.device:
+            _check_target(wanted)
+        fields = _fields(wanted, _PUSH) or {}
+        for number, value in ((kinds.LEVEL, wanted.level), (kinds.PRIORITY, wanted.priority)):
+            if value is not None:
+                fields[number] = value
+        body, codec = content(wanted)
+        asked = Message(kinds.PUSH, wanted.name, body, codec, 0, SEQ, fields or None)
+        found = self._asking.ask(caller, self._router.push, asked)
+        return _pushed(found) if isinstance(found, Message) else then(_pushed, found)
+
+    def _call(self, wanted: Call, caller: Caller) -> Called | Awaitable[Called]:
+        """A question, and its answer."""
+        body, codec = content(wanted)
+        asked = Message(kinds.PULL, wanted.name, body, codec, 0, SEQ, _fields(wanted, _CALL))
+        found = self._asking.ask(caller, self._router.procedures.pull, asked)
+        return self._called(found) if isinstance(found, Message) else then(self._called, found)
+
+    def _called(self, answer: Message) -> Called:
+        plain = self._hub.for_handler(answer)
+        return Called(**value_of(plain.body, plain.codec))
+
+    # --- many at once ---------------------------------------------------------------------------------------------
+
+    async def _broadcast(self, wanted: Broadcast, caller: Caller) -> Broadcasted:
+        """One message to many channels; what one of them refuses does not keep it from the others."""
+        body, codec = content(wanted)
+        fields = _fields(wanted, _COMMON)
+
+        async def to(channel: str) -> int | Missed:
+            # A copy: a hook or a history may add to it.
+            asked = Message(kinds.PUBLISH, channel, body, codec, 0, SEQ, None if fields is None else dict(fields))
+            try:
+                found = self._asking.ask(caller, self._router.channels.publish, asked)
+                answer = found if isinstance(found, Message) else await found
+            except errors.RelayError as error:
+                return Missed(channel=channel, error=failed(error))
+            reached: int = answer.get(kinds.REACHED, 0)
+            return reached
+
+        found = await self._all(to, wanted.channels)
+        missed = tuple(each for each in found if isinstance(each, Missed))
+        return Broadcasted(reached=sum(each for each in found if isinstance(each, int)), missed=missed)
+
+    async def _batch(self, wanted: Batch, caller: Caller) -> Batched:
+        """Begun in their order, and answered in it."""
+
+        async def one(step: Step) -> Stepped:
+            publish, push, call = step.publish, step.push, step.call
+            if (publish is UNSET) + (push is UNSET) + (call is UNSET) != 2:
+                return Stepped(error=failed(errors.BadBody("give exactly one of publish, push and call")))
+            try:
+                # Fast path: what is answered at once.
+                if not isinstance(publish, UnsetType):
+                    published = self._publish(publish, caller)
+                    return Stepped(publish=published if isinstance(published, Published) else await published)
+                if not isinstance(push, UnsetType):
+                    pushed = self._push(push, caller)
+                    return Stepped(push=pushed if isinstance(pushed, Pushed) else await pushed)
+                assert not isinstance(call, UnsetType)
+                called = self._call(call, caller)
+                return Stepped(call=called if isinstance(called, Called) else await called)
+            except errors.RelayError as error:
+                return Stepped(error=failed(error))
+
+        return Batched(replies=tuple(await self._all(one, wanted.steps)))
+
+    async def _all(self, function: Callable[[T], Coroutine[Any, Any, R]], wanted: Sequence[T]) -> list[R]:
+        """What ``function`` gives for each of ``wanted``. Any: what Deferreds yield and take."""
+        found: list[R | Deferred[R]] = []
+        try:
+            for number, each in enumerate(wanted):
+                if number and number % TURN == 0:
+                    await deferLater(self._hub.clock, 0)
+                found.append(run(function(each)))
+            return [await each if isinstance(each, Deferred) else each for each in found]
+        finally:
+            for answer in found:
+                if isinstance(answer, Deferred) and not answer.called:
+                    answer.addErrback(_forget).cancel()
+
+
+def _check_target(wanted: Push) -> None:
+    """Raises ``BadBody``."""
+    one = wanted.user or wanted.session or wanted.device
+    if (wanted.queue and (one or wanted.everybody)) or (wanted.everybody and one):
+        raise errors.BadBody("give only one target: user, session, everybody or queue")
+    if wanted.device and not wanted.user:
+        raise errors.BadBody("device needs the user whose device it is")
+
+
+def _published(answer: Message) -> Published:
+    get = answer.get
+    return Published(
+        reached=get(kinds.REACHED, 0), offset=get(kinds.OFFSET, 0), epoch=get(kinds.EPOCH, ""),
+        repeated=get(kinds.REPEATED, False),
+    )  # fmt: skip
+
+
+def _pushed(answer: Message) -> Pushed:
+    get = answer.get
+    return Pushed(
+        addressed=get(kinds.ADDRESSED, 0), reached=get(kinds.REACHED, 0), offset=get(kinds.OFFSET, 0),
+        repeated=get(kinds.REPEATED, False),
+    )  # fmt: skip
+
+
+def _forget(failure: Failure) -> None:
+    failure.trap(CancelledError)
+
+
+def failed(error: errors.RelayError) -> Failed:
+    """An error as a part of a reply."""
+    return Failed(
+        error=error.label, code=errors.number_of(error), detail=str(error), temporary=error.temporary,
+        outcome=error.outcome,
+    )  # fmt: skip
+
+
+def content(wanted: Content) -> tuple[bytes, int]:
+    """Body and codec of a message. Raises ``BadBody``."""
+    data, text, body = wanted.data, wanted.text, wanted.body
+    if (data is not UNSET) + (text is not UNSET) + (body is not UNSET) > 1:
+        raise errors.BadBody("give only one of body, text and data")
+    if not isinstance(data, UnsetType):
+        return data, kinds.CODEC_NUMBERS[wanted.codec]
+    if not isinstance(text, UnsetType):
+        return text.encode(), kinds.TEXT
+    return (b"", kinds.RAW) if body is UNSET else (msgspec.json.encode(body), kinds.JSON)
+
+
+def _fields(wanted: Content, table: Table) -> Fields | None:
+    numbers, values_of = table
+    values = values_of(wanted)
+    # Fast path: most messages have none of them.
+    return {number: value for number, value in zip(numbers, values, strict=True) if value} if any(values) else None

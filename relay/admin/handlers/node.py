@@ -1,0 +1,112 @@
+"""Operations on the node itself: what it is, and what it did lately."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.metrics import resident_bytes
+from relay.admin.monitoring.log_buffer import LogBuffer
+from relay.admin.monitoring.rejection_log import RejectionLog
+from relay.admin.monitoring.timeseries import Sample, TimeSeries
+from relay.admin.schema import node as table
+from relay.admin.schema.node import (
+    AskFigures,
+    AskLog,
+    AskRefusals,
+    FiguresShown,
+    ListenerShown,
+    LogShown,
+    NodeShown,
+    RefusalsShown,
+    ShowNode,
+)
+from relay.util.version import release
+
+if TYPE_CHECKING:
+    from relay.config import Listener
+    from relay.core.sessions.admission import ConnectionAdmission
+
+Listeners = Callable[[], Mapping[str, tuple["Listener", int]]]
+"""By label: each listener, and how many connections it has."""
+
+
+class NodeOperations:
+    """Takes most operations whose names begin with ``node.``. ``draining``: whether it stops."""
+
+    def __init__(
+        self,
+        desk: AdminDispatcher,
+        gate: ConnectionAdmission,
+        node: str,
+        listeners: Listeners,
+        draining: Callable[[], bool],
+        refusals: RejectionLog,
+        lines: LogBuffer,
+    ) -> None:
+        self._gate = gate
+        self._hub = gate.hub
+        self._node = node
+        self._listeners = listeners
+        self._draining = draining
+        self._started_at = gate.hub.wall()
+        self.figures = TimeSeries(self._sample)
+        self._refusals = refusals
+        self._lines = lines
+        desk.take(table.SHOW_NODE, self._show)
+        desk.take(table.FIGURES, self._figures)
+        desk.take(table.REFUSALS, self._refused)
+        desk.take(table.LOG, self._log)
+
+    def _sample(self) -> Sample:
+        hub = self._hub
+        metrics = hub.metrics
+        # Only who takes nothing now has something waiting for long.
+        waiting = sum(outbox.queued_bytes for outbox in hub.flusher.stalled)
+        return Sample(
+            sum(metrics.frames_in), sum(metrics.frames_out), sum(metrics.errors.values()),
+            sum(metrics.refused.values()), len(hub.sessions), len(self._gate.connections), waiting,
+            metrics.lag_s * 1000,
+        )  # fmt: skip
+
+    def _show(self, wanted: ShowNode, caller: Caller) -> NodeShown:
+        gate, hub = self._gate, self._hub
+        realms = hub.realms.values()
+        listeners = tuple(
+            ListenerShown(
+                name=label, address=each.address, transport=each.transport, protocols=each.protocols, connections=count
+            )
+            for label, (each, count) in self._listeners().items()
+        )
+        return NodeShown(
+            node=self._node, version=release(), started_at_ms=int(self._started_at * 1000), draining=self._draining(),
+            sessions=len(hub.sessions), detached=gate.sessions.detached, connections=len(gate.connections),
+            users=sum(len(each.users) for each in realms), channels=sum(len(each.channels) for each in realms),
+            procedures=sum(len(each.procedures) for each in realms), queues=len(gate.router.queues.desk.queues),
+            resident_bytes=resident_bytes(), listeners=listeners,
+        )  # fmt: skip
+
+    def _figures(self, wanted: AskFigures, caller: Caller) -> FiguresShown:
+        samples = list(self.figures.seconds if wanted.span == "minutes" else self.figures.minutes)
+        columns = zip(*samples, strict=True) if samples else [()] * len(Sample._fields)
+        rows: dict[str, Any] = {name: tuple(column) for name, column in zip(Sample._fields, columns, strict=True)}
+        return FiguresShown(
+            step_s=1 if wanted.span == "minutes" else 60, end_at_ms=int(self._hub.wall() * 1000), **rows
+        )
+
+    def _refused(self, wanted: AskRefusals, caller: Caller) -> RefusalsShown:
+        part = wanted.search.casefold()
+        found = (
+            each
+            for each in self._refusals
+            if wanted.what in ("", each.what)
+            and (caller.of_node if not each.realm else caller.realm in ("", each.realm))
+            and part in f"{each.text}\n{each.error}\n{each.name}\n{each.user}\n{each.address}".casefold()
+        )
+        return RefusalsShown(refusals=tuple(found))
+
+    def _log(self, wanted: AskLog, caller: Caller) -> LogShown:
+        caller.check_of_node()
+        lines = self._lines.find(wanted.level, wanted.search, wanted.after, wanted.limit)
+        return LogShown(lines=lines, next=self._lines.count)

@@ -1,0 +1,100 @@
+"""Operations on procedures: which there are, who provides one, and who waits for an answer."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.pagination import chosen, named, page
+from relay.admin.schema import procedures as table
+from relay.admin.schema.procedures import (
+    AskProcedure,
+    CallShown,
+    ListProcedures,
+    ProcedurePage,
+    ProcedureSeen,
+    ProcedureShown,
+    ProviderShown,
+)
+from relay.core.rpc.pending_calls import RoutedCall
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from relay.core.hub import Hub
+    from relay.core.realm import Procedure, Registration
+
+SHOWN_MAX: Final = 100
+"""Sessions that are named of one procedure, and calls."""
+
+
+class ProcedureOperations:
+    """Takes the operations whose names begin with ``procedure.``."""
+
+    def __init__(self, desk: AdminDispatcher, hub: Hub) -> None:
+        self._hub = hub
+        desk.take(table.LIST_PROCEDURES, self._list)
+        desk.take(table.SHOW_PROCEDURE, self._show)
+
+    def _known(self, caller: Caller) -> dict[str, Procedure]:
+        realm = self._hub.realms.get(caller.realm or "default")
+        return {} if realm is None else realm.procedures
+
+    async def _list(self, wanted: ListProcedures, caller: Caller) -> ProcedurePage:
+        known = self._known(caller)
+        fits = chosen(wanted.pattern, wanted.search)
+
+        def rank(name: str) -> int:
+            procedure = known.get(name)
+            if procedure is None:
+                return 0
+            return len(procedure.providers) if wanted.order == "providers" else _pending(procedure)
+
+        found, after = await page(
+            self._hub.clock, named(known, wanted.pattern, caller.only),
+            lambda name: fits(name) and caller.may.allows("call", name), wanted.after,
+            wanted.limit, None if wanted.order == "name" else rank,
+        )  # fmt: skip
+        shown = [
+            ProcedureShown(
+                procedure=each.name, policy=each.policy, pending=_pending(each), provided=len(each.providers),
+                providers=tuple(one.session.id for one in each.providers[:SHOWN_MAX]),
+            )
+            for each in (known.get(name) for name in found)
+            if each is not None
+        ]  # fmt: skip
+        return ProcedurePage(procedures=tuple(shown), next=after)
+
+    def _show(self, wanted: AskProcedure, caller: Caller) -> ProcedureSeen:
+        procedure = self._known(caller).get(wanted.procedure)
+        if procedure is None or not caller.may.allows("call", wanted.procedure):
+            return ProcedureSeen(policy="", providers=(), calls=())
+        providers = procedure.providers[:SHOWN_MAX]
+        return ProcedureSeen(
+            policy=procedure.policy, providers=tuple(map(_provider, providers)),
+            calls=tuple(islice((call for each in providers for call in _calls(procedure, each)), SHOWN_MAX)),
+        )  # fmt: skip
+
+
+def _pending(procedure: Procedure) -> int:
+    return sum(each.pending for each in procedure.providers)
+
+
+def _provider(registration: Registration) -> ProviderShown:
+    session = registration.session
+    return ProviderShown(
+        session=session.id, user=session.user, device=session.device, connected=session.peer is not None,
+        since_at_ms=registration.since_ms, pending=registration.pending, weight=registration.weight,
+    )  # fmt: skip
+
+
+def _calls(procedure: Procedure, registration: Registration) -> Iterator[CallShown]:
+    provider = registration.session
+    for pending in provider.pending.values():
+        if isinstance(pending, RoutedCall) and pending.registration is registration:
+            caller = pending.caller
+            yield CallShown(
+                procedure=procedure.name, caller="" if caller is None else caller.id,
+                user="" if caller is None else caller.user, provider=provider.id,
+            )  # fmt: skip

@@ -1,0 +1,117 @@
+"""Operations on queues: the commands of the protocol's kind ``queue``, and a list of all."""
+
+from __future__ import annotations
+
+from base64 import b64decode
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.handlers.bodies import value_of
+from relay.admin.handlers.router_requests import RouterRequester
+from relay.admin.pagination import chosen, named, page
+from relay.admin.schema import queues as table
+from relay.admin.schema.queues import (
+    DeadOnes,
+    ListQueues,
+    MessagesChanged,
+    OneQueue,
+    Paused,
+    Peek,
+    Peeked,
+    QueuedShown,
+    QueuePage,
+    QueueShown,
+)
+from relay.core.sessions.internal_session import SEQ
+from relay.wire import kinds
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.queues.queues import Queues
+
+
+class QueueOperations:
+    """Takes the operations whose names begin with ``queue.``."""
+
+    def __init__(self, desk: AdminDispatcher, hub: Hub, queues: Queues, asking: RouterRequester) -> None:
+        self._hub = hub
+        self._queues = queues
+        self._asking = asking
+        desk.take(table.LIST_QUEUES, self._list)
+        desk.take(table.PEEK, self._peek)
+        desk.take(table.REQUEUE, self._requeue)
+        desk.take(table.REMOVE, self._remove)
+        desk.take(table.PURGE, self._purge)
+        desk.take(table.PAUSE, self._pause)
+        desk.take(table.RESUME, self._resume)
+
+    async def _list(self, wanted: ListQueues, caller: Caller) -> QueuePage:
+        realm, known = caller.realm or "default", self._queues.desk.queues
+        fits = chosen(wanted.pattern, wanted.search)
+
+        def names_of(keys: Sequence[tuple[str, str]]) -> list[str]:
+            return [name for place, name in keys if place == realm]
+
+        def rank(name: str) -> int:
+            queue = known.get((realm, name))
+            return 0 if queue is None else queue.dead if wanted.order == "dead" else queue.waiting
+
+        found, after = await page(
+            self._hub.clock, named(known, wanted.pattern, caller.only, lambda name: (realm, name)),
+            lambda name: fits(name) and caller.may.allows("manage", name), wanted.after, wanted.limit,
+            None if wanted.order == "name" else rank, names_of,
+        )  # fmt: skip
+        shown = tuple(
+            QueueShown(
+                queue=name, waiting=each.waiting, dead=each.dead, bytes=each.bytes, paused=each.paused,
+                consumers=len(each.consumers or ()),
+            )
+            for name, each in ((name, known.get((realm, name))) for name in found)
+            if each is not None
+        )  # fmt: skip
+        return QueuePage(queues=shown, next=after)
+
+    async def _peek(self, wanted: Peek, caller: Caller) -> Peeked:
+        op = "dead" if wanted.dead else "peek"
+        found = await self._command(caller, wanted.queue, op, after=wanted.after, limit=wanted.limit)
+        return Peeked(messages=tuple(map(_shown, found["messages"])), more=found["more"])
+
+    async def _requeue(self, wanted: DeadOnes, caller: Caller) -> MessagesChanged:
+        found = await self._command(caller, wanted.queue, "requeue", offsets=wanted.offsets)
+        return MessagesChanged(messages=found["requeued"])
+
+    async def _remove(self, wanted: DeadOnes, caller: Caller) -> MessagesChanged:
+        found = await self._command(caller, wanted.queue, "remove", offsets=wanted.offsets)
+        return MessagesChanged(messages=found["removed"])
+
+    async def _purge(self, wanted: OneQueue, caller: Caller) -> MessagesChanged:
+        return MessagesChanged(messages=(await self._command(caller, wanted.queue, "purge"))["removed"])
+
+    async def _pause(self, wanted: OneQueue, caller: Caller) -> Paused:
+        return Paused(paused=(await self._command(caller, wanted.queue, "pause"))["paused"])
+
+    async def _resume(self, wanted: OneQueue, caller: Caller) -> Paused:
+        return Paused(paused=(await self._command(caller, wanted.queue, "resume"))["paused"])
+
+    async def _command(self, caller: Caller, queue: str, op: str, **more: Any) -> dict[str, Any]:
+        """The reply to a command of ``relay.core.queues.admin``. Any: JSON."""
+        body = msgspec.json.encode({"op": op, **more})
+        asked = Message(kinds.QUEUE_KIND, queue, body, kinds.JSON, 0, SEQ)
+        found = self._asking.ask(caller, self._queues.handle, asked)
+        answer = found if isinstance(found, Message) else await found
+        reply: dict[str, Any] = msgspec.json.decode(answer.body)
+        return reply
+
+
+def _shown(item: dict[str, Any]) -> QueuedShown:  # Any: JSON
+    get = item.get
+    return QueuedShown(
+        offset=item["offset"], name=get("name", ""), user=get("from_user", ""), at_ms=get("accepted_at", 0),
+        due_ms=get("deliver_at", 0), expires_ms=get("expires_at", 0), priority=get("priority", 0),
+        ordering_key=get("ordering_key", ""), deliveries=get("deliveries", 0), reason=get("reason", ""),
+        **value_of(b64decode(item["data"]), get("codec", kinds.RAW)),
+    )  # fmt: skip

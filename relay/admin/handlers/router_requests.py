@@ -1,0 +1,60 @@
+"""What parts of the administration ask the router, on behalf of whoever asks them."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from relay.core.identity import Identity
+from relay.core.sessions.internal_session import InternalSession
+
+if TYPE_CHECKING:
+    from relay.admin.dispatcher import Caller
+    from relay.core.hub import Hub
+    from relay.core.sessions.session import Session
+    from relay.wire.message import Message
+
+T = TypeVar("T")
+
+SPARE_MAX: Final = 100
+"""Realms for which an agent is kept: making one is a tenth of a publication."""
+METHOD: Final = "operator"
+"""What stands in the place of an authenticator's name."""
+
+
+class RouterRequester:
+    """One per node."""
+
+    def __init__(self, hub: Hub) -> None:
+        self._hub = hub
+        self._spare: dict[str, InternalSession] = {}
+
+    def ask(
+        self,
+        caller: Caller,
+        handle: Callable[[Session, Message], object],
+        message: Message,
+        parts: list[Message] | None = None,
+    ) -> Message | Awaitable[Message]:
+        """The answer to ``message``, which ``caller`` may send; see ``InternalSession.ask``."""
+        if caller.trace:
+            message.fields = {**(message.fields or {}), **caller.trace}
+        realm = caller.realm or "default"
+        agent = self._spare.pop(realm, None)
+        if agent is not None and agent.identity.permissions is caller.may:
+            agent.act_for(None)
+        else:
+            identity = Identity("", realm, caller.may, METHOD)
+            if agent is None:
+                agent = InternalSession(self._hub, identity)
+            else:
+                agent.act_for(identity)
+        found = agent.ask(handle, message, parts)
+        if agent.free and len(self._spare) < SPARE_MAX:
+            self._spare[realm] = agent
+        return found
+
+
+async def then(make: Callable[[Message], T], found: Awaitable[Message]) -> T:
+    """What ``make`` makes of an answer that has not come yet."""
+    return make(await found)

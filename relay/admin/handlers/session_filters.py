@@ -1,0 +1,105 @@
+"""What operators ask of sessions, as tests for one session each: only those that are wanted cost anything.
+
+A hundred thousand sessions are looked at for one list, so each test is a single expression where it can be.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import socket
+from collections.abc import Callable, Mapping
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final
+
+from relay.admin.schema.sessions import ListSessions, Sessions
+from relay.errors import BadBody
+from relay.util.limits import NetworkFilter
+
+if TYPE_CHECKING:
+    from relay.core.sessions.connection import Connection
+    from relay.core.sessions.session import Session
+
+Test = Callable[["Session"], bool]
+Connections = Mapping["Session", "Connection"]
+"""The open one of each session that has one."""
+
+STATES: Final[dict[str, Test]] = {
+    "connected": lambda each: each.peer is not None,
+    "away": lambda each: each.peer is None,
+    "slow": lambda each: each.peer is not None and each.peer.queued_bytes() > 0,
+}
+
+
+def tests(wanted: Sessions, realm: str, connections: Connections) -> list[Test]:
+    """What a session has to pass, the cheapest first; ``realm``: the caller's, '' for all. Raises ``BadBody``."""
+    found: list[Test] = []
+    if realm:
+        found.append(lambda each: each.realm.name == realm)
+    found += [_is(name, value) for name in ("user", "device") if (value := getattr(wanted, name))]
+    found += [
+        _is(f"identity.{name}", value)
+        for name, value in (("method", wanted.method), ("token_id", wanted.token))
+        if value
+    ]
+    # Without a connection there is no peer: such a session has none of these.
+    found += [
+        _of_peer(name, value) for name in ("listener", "dialect", "transport") if (value := getattr(wanted, name, ""))
+    ]
+    if client := wanted.client:
+        found.append(lambda each: each in connections and connections[each].client.startswith(client))
+    if isinstance(wanted, ListSessions):
+        found += _listed(wanted, connections)
+    if wanted.address:
+        found.append(_from(wanted.address))
+    return found
+
+
+def _is(path: str, value: str) -> Test:
+    get = attrgetter(path)
+    return lambda each: get(each) == value
+
+
+def _of_peer(name: str, value: str) -> Test:
+    get = attrgetter(name)
+    return lambda each: each.peer is not None and get(each.peer) == value
+
+
+def _listed(wanted: ListSessions, connections: Connections) -> list[Test]:
+    found: list[Test] = []
+    if wanted.state:
+        found.append(STATES[wanted.state])
+    if idle_s := wanted.idle_s:
+        found.append(lambda each: each in connections and connections[each].idle_s >= idle_s)
+    if part := wanted.search.casefold():
+
+        def contains(each: Session) -> bool:
+            address = "" if each.peer is None else each.peer.address
+            return part in f"{each.user}\n{each.device}\n{address}\n{each.id}".casefold()
+
+        found.append(contains)
+    return found
+
+
+def _from(address: str) -> Test:
+    """Whether a session comes from an address, or from a network."""
+    try:
+        network = ipaddress.ip_network(address, strict=False)
+    except ValueError:
+        raise BadBody(f"address: an address or a network is expected, not {address!r}") from None
+    networks = NetworkFilter(allow=(address,))
+    base, mask = int(network.network_address), int(network.netmask)
+    version_4 = network.version == 4
+
+    def comes(each: Session) -> bool:
+        found = "" if each.peer is None else each.peer.address
+        if not found:
+            return False
+        if version_4:
+            # Fast path: a tenth of what ``ipaddress`` takes.
+            try:
+                return int.from_bytes(socket.inet_aton(found), "big") & mask == base
+            except OSError:
+                pass
+        return networks.admits(found)
+
+    return comes

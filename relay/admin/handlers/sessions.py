@@ -1,0 +1,268 @@
+"""Operations on sessions and their tokens: found by what they are, listed, refreshed, ended, let in no more."""
+
+from __future__ import annotations
+
+import heapq
+import math
+from bisect import insort
+from collections.abc import AsyncIterator, Iterable
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from twisted.internet.task import deferLater
+
+from relay import errors
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.handlers import session_filters
+from relay.admin.pagination import Place, place_after, written
+from relay.admin.schema import sessions as table
+from relay.admin.schema.sessions import (
+    AskSession,
+    EndSessions,
+    ListSessions,
+    RefreshSessions,
+    RevokeToken,
+    SessionPage,
+    SessionsChanged,
+    SessionSeen,
+    SessionShown,
+    counted,
+)
+from relay.core.auth.revocations import TABLE, Revocation, Revocations
+from relay.wire import kinds
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.sessions.manager import SessionManager
+    from relay.core.sessions.session import Session
+
+LOOKED_AT_MAX: Final = 500
+"""Sessions that are looked at before others have their turn: at most a millisecond."""
+SHOWN_MAX: Final = 250
+"""Rows of a list that are made before others have their turn."""
+CHANGED_MAX: Final = 20
+"""Sessions that are changed before others have their turn."""
+NAMES_MAX: Final = 100
+"""Channels and procedures that are named of one session."""
+
+
+class SessionOperations:
+    """Takes the operations whose names begin with ``session.`` and ``token.``."""
+
+    def __init__(self, desk: AdminDispatcher, hub: Hub, sessions: SessionManager, revocations: Revocations) -> None:
+        self._hub = hub
+        self._sessions = sessions
+        self._revocations = revocations
+        desk.take(table.LIST_SESSIONS, self._list)
+        desk.take(table.SHOW_SESSION, self._show)
+        desk.take(table.END_SESSIONS, self._end)
+        desk.take(table.REFRESH_SESSIONS, self._refresh)
+        desk.take(table.REVOKE_TOKEN, self._revoke)
+
+    async def _list(self, wanted: ListSessions, caller: Caller) -> SessionPage:
+        """Sessions, the newest first; from where ``wanted.after`` says on, whatever has ended meanwhile."""
+        newest = NewestSessionsPage(wanted.after, wanted.limit)
+        if wanted.order == "waiting":
+            slow: list[Session] = []
+            async for found in self._find(wanted, caller):
+                slow = heapq.nlargest(wanted.limit, [*slow, *found], _waiting)
+            return SessionPage(sessions=await self._all_shown(slow))
+        async for found in self._find(wanted, caller, newest):
+            for session in found:
+                newest.take(session)
+        return SessionPage(sessions=await self._all_shown(newest.page), next=newest.next)
+
+    def _show(self, wanted: AskSession, caller: Caller) -> SessionSeen:
+        session = self._hub.sessions.get(wanted.session)
+        if session is None or (caller.realm and session.realm.name != caller.realm):
+            raise errors.NotFound(f"there is no session {wanted.session}, or it has ended")
+        return SessionSeen(
+            session=self._shown(session), channels=tuple(islice(session.subscriptions, NAMES_MAX)),
+            procedures=tuple(islice((each.procedure.name for each in session.registrations.values()), NAMES_MAX)),
+            received=session.received, sent=session.sent, calls=len(session.calls), pending=len(session.pending),
+        )  # fmt: skip
+
+    async def _end(self, wanted: EndSessions, caller: Caller) -> SessionsChanged:
+        """Close sessions as ``kicked``."""
+        if wanted.code and wanted.code < table.CODE_MIN:
+            raise errors.BadBody(f"code must be {table.CODE_MIN} to {table.CODE_MAX}")
+        sessions = await self._chosen(wanted, caller)
+        if wanted.code:
+            sessions = list(sessions)
+            for session in sessions:
+                if session.peer is not None and session.peer.machine is not None:
+                    session.peer.machine.dismiss(wanted.code)
+        return await self._close(sessions, kinds.KICKED, wanted.text or "ended by an operator")
+
+    async def _refresh(self, wanted: RefreshSessions, caller: Caller) -> SessionsChanged:
+        """Want new proofs of identity within a time."""
+        sessions = await self._chosen(wanted, caller)
+        changed = 0
+        for number, session in enumerate(sessions, 1):
+            if not session.ended:
+                self._sessions.proofs.expire(session, wanted.within_s)
+                changed += 1
+            if number % CHANGED_MAX == 0:
+                await self._others_turn()
+        return SessionsChanged(sessions=changed)
+
+    async def _revoke(self, wanted: RevokeToken, caller: Caller) -> SessionsChanged:
+        """Remember it, then close what came in with it; who has a new token comes back by itself."""
+        if bool(wanted.token) == bool(wanted.user):
+            raise errors.BadBody("give either token or user")
+        realm = caller.realm or "default"
+        count_max = self._hub.config.auth.revocations_max
+        if wanted.token:
+            sessions = self._sessions.proofs.of_token(realm, wanted.token)
+            known = {each.identity.expires_at for each in sessions}
+            until = wanted.expires_at or (int(known.pop() or 0) + 1 if len(known) == 1 and None not in known else 0)
+            revocation = Revocation(realm=realm, token=wanted.token, until=until)
+        else:
+            place = self._hub.realms.get(realm)
+            sessions = list(place.users.get(wanted.user, ())) if place is not None else []
+            revocation = Revocation(realm=realm, user=wanted.user, issued_before=int(self._hub.wall()))
+        try:
+            if caller.relayed and self._hub.shared is not None:
+                pass  # this node hears of it when a majority has it
+            else:
+                await self._revocations.add(revocation, count_max)
+            if self._hub.shared is not None and not caller.relayed:
+                name = f"{realm}\0{wanted.token}\0{wanted.user}"
+                await self._hub.shared.put(TABLE, name, msgspec.json.encode(revocation))
+        finally:
+            changed = await self._close(sessions, kinds.REVOKED, "the token was revoked")
+        return changed
+
+    # --- inside ---------------------------------------------------------------------------------------------------
+
+    async def _chosen(self, wanted: EndSessions | RefreshSessions, caller: Caller) -> Iterable[Session]:
+        if not wanted.everybody and not any(getattr(wanted, name) for name in table.Sessions.__struct_fields__):
+            raise errors.BadBody("name the sessions, or set everybody")
+        return [each async for found in self._find(wanted, caller) for each in found]
+
+    async def _close(self, sessions: Iterable[Session], reason: int, text: str) -> SessionsChanged:
+        closed = 0
+        for number, session in enumerate(sessions, 1):
+            if not session.ended:
+                self._sessions.close(session, reason, text)
+                closed += 1
+            if number % CHANGED_MAX == 0:
+                await self._others_turn()
+        return SessionsChanged(sessions=closed)
+
+    async def _find(
+        self, wanted: table.Sessions, caller: Caller, newest: NewestSessionsPage | None = None
+    ) -> AsyncIterator[Iterable[Session]]:
+        """The sessions that are meant and have a place in ``newest``, in steps between which others have their turn."""
+        passed = session_filters.tests(wanted, caller.realm, self._sessions.connections)
+        candidates = self._candidates(wanted, caller)
+        for start in range(0, len(candidates), LOOKED_AT_MAX):
+            if start:
+                await self._others_turn()
+            found = candidates[start : start + LOOKED_AT_MAX]
+            if newest is not None:
+                found = newest.having_room(found)
+            for test in passed:
+                found = [each for each in found if test(each)]
+            yield [each for each in found if not each.ended]
+
+    def _candidates(self, wanted: table.Sessions, caller: Caller) -> list[Session]:
+        """Those that may be meant, by the best table there is, the newest first."""
+        hub = self._hub
+        if wanted.session:
+            session = hub.sessions.get(wanted.session)
+            return [] if session is None else [session]
+        if wanted.user or wanted.token:
+            found: list[Session] = []
+            for name in [caller.realm] if caller.realm else list(hub.realms):
+                realm = hub.realms.get(name)
+                if wanted.user and realm is not None:
+                    found += realm.users.get(wanted.user, ())
+                elif not wanted.user:
+                    found += self._sessions.proofs.of_token(name, wanted.token)
+            return found[::-1]
+        return list(hub.sessions.values())[::-1]
+
+    async def _all_shown(self, sessions: list[Session]) -> tuple[SessionShown, ...]:
+        found: list[SessionShown] = []
+        for start in range(0, len(sessions), SHOWN_MAX):
+            if start:
+                await self._others_turn()
+            found += map(self._shown, sessions[start : start + SHOWN_MAX])
+        return tuple(found)
+
+    def _shown(self, session: Session) -> SessionShown:
+        identity, connection = session.identity, self._sessions.connections.get(session)
+        there: dict[str, Any] = {}  # Any: texts and numbers
+        if connection is not None:
+            peer = connection.peer
+            there = {name: getattr(peer, name) for name in ("address", "listener", "transport", "dialect")}
+            there |= {"queued_bytes": peer.queued_bytes(), "client": connection.client, "idle_s": connection.idle_s}
+        return SessionShown(
+            session=session.id, user=session.user, device=session.device, realm=session.realm.name,
+            method=identity.method, token=identity.token_id, started_at_ms=int(session.started_at * 1000),
+            expires_at_ms=int((identity.expires_at or 0) * 1000), connected=connection is not None,
+            subscriptions=len(session.subscriptions), registrations=len(session.registrations), **there,
+        )  # fmt: skip
+
+    async def _others_turn(self) -> None:
+        await deferLater(self._hub.clock, 0)
+
+
+class NewestSessionsPage:
+    """The newest sessions behind a place, a page of them. A node has them about in their order, so that most are passed
+    over by one comparison; but clocks are set, and sessions come back from the disk or from other nodes."""
+
+    def __init__(self, after: str, limit: int) -> None:
+        self._limit = limit
+        self._found: list[tuple[Place, str, Session]] = []
+        self._oldest = -math.inf
+        self._behind = after != ""
+        self._number = 0
+        if " " not in after and after:
+            # The id of a session: where pages ended in earlier versions.
+            self._number, _ = counted(after)
+            if not self._number:
+                raise errors.BadBody(f"after: {after!r} is not the `next` of a page")
+            after = ""
+        self._after = place_after(after, True, counted)
+
+    def having_room(self, sessions: Iterable[Session]) -> list[Session]:
+        """Those that belong to the page, as far as that is known."""
+        oldest = self._oldest
+        found = [each for each in sessions if each.started_at >= oldest]
+        if self._behind:
+            found = [
+                each for each in found
+                if self._after < _place(each) and (not self._number or counted(each.id)[0] > self._number)
+            ]  # fmt: skip
+        return found
+
+    def take(self, session: Session) -> None:
+        """One that has room."""
+        insort(self._found, (_place(session), session.id, session))
+        if len(self._found) > self._limit:
+            del self._found[self._limit + 1 :]
+            self._oldest = self._found[-1][2].started_at
+
+    @property
+    def page(self) -> list[Session]:
+        """The newest first."""
+        return [session for *_, session in self._found[: self._limit]]
+
+    @property
+    def next(self) -> str:
+        """Where the next page begins; '': there is none."""
+        if len(self._found) <= self._limit:
+            return ""
+        place, name, _ = self._found[self._limit - 1]
+        return written(place, name, True)
+
+
+def _place(session: Session) -> Place:
+    return -int(session.started_at * 1000), counted(session.id)
+
+
+def _waiting(session: Session) -> int:
+    return 0 if session.peer is None else session.peer.queued_bytes()

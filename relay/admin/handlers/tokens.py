@@ -1,0 +1,57 @@
+"""Operations on tokens that need no session: making one, and looking into one."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import msgspec
+
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.schema import tokens as table
+from relay.admin.schema.tokens import CheckToken, IssueToken, TokenIssued, TokenSeen
+from relay.config.auth import Jwt
+from relay.core.auth.token_issuer import issuer, make_token
+from relay.core.identity import Identity
+from relay.errors import ConfigError, RelayError, Unsupported
+
+
+class TokenOperations:
+    """Takes ``token.issue`` and ``token.check``. ``issuers`` gives ``auth.jwt``, ``identify`` whose a token is,
+    ``wall`` Unix time in seconds."""
+
+    def __init__(
+        self,
+        desk: AdminDispatcher,
+        issuers: Callable[[], tuple[Jwt, ...]],
+        identify: Callable[[str], Awaitable[Identity]],
+        wall: Callable[[], float],
+    ) -> None:
+        self._issuers = issuers
+        self._identify = identify
+        self._wall = wall
+        desk.take(table.ISSUE_TOKEN, self._issue)
+        desk.take(table.CHECK_TOKEN, self._check)
+
+    def _issue(self, wanted: IssueToken, caller: Caller) -> TokenIssued:
+        try:
+            entry = issuer(self._issuers(), wanted.issuer)
+        except ConfigError as error:
+            raise Unsupported(str(error)) from None
+        realm = "" if caller.realm in ("", "default") else caller.realm
+        token, claims = make_token(
+            entry, wanted.user, wanted.permissions, wanted.lifetime_s, self._wall(), realm
+        )
+        return TokenIssued(token=token, id=claims["jti"], expires_at_ms=claims["exp"] * 1000)
+
+    async def _check(self, wanted: CheckToken, caller: Caller) -> TokenSeen:
+        try:
+            found = await self._identify(wanted.token)
+        except RelayError as error:
+            return TokenSeen(valid=False, why=str(error))
+        if caller.realm not in ("", found.realm):
+            return TokenSeen(valid=False, why="the token belongs to another realm")
+        return TokenSeen(
+            valid=True, user=found.user, realm=found.realm, issuer=found.method, id=found.token_id, role=found.role,
+            expires_at_ms=int((found.expires_at or 0) * 1000), subscriptions=found.subscriptions,
+            permissions=msgspec.to_builtins(found.permissions.permit),
+        )  # fmt: skip

@@ -1,0 +1,64 @@
+"""Operations on users: who is here, and one of them, here or not."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from twisted.internet.defer import Deferred
+
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.pagination import chosen, named, page
+from relay.admin.schema import users as table
+from relay.admin.schema.users import AskUser, ListUsers, MembershipShown, UserPage, UserSeen, UserShown
+from relay.core.queues.enqueue import inbox_of
+from relay.errors import RelayError
+
+if TYPE_CHECKING:
+    from relay.core.channels.memberships import Memberships
+    from relay.core.hub import Hub
+    from relay.core.router import Router
+    from relay.wire.handshake import UserPresence
+
+
+class UserOperations:
+    """Takes the operations whose names begin with ``user.``."""
+
+    def __init__(self, desk: AdminDispatcher, hub: Hub, router: Router, memberships: Memberships) -> None:
+        self._hub = hub
+        self._users = router.presence.users
+        self._queues = router.queues.desk
+        self._memberships = memberships
+        desk.take(table.LIST_USERS, self._list)
+        desk.take(table.SHOW_USER, self._show)
+
+    async def _list(self, wanted: ListUsers, caller: Caller) -> UserPage:
+        realm = self._hub.realms.get(caller.realm or "default")
+        known = {} if realm is None else realm.users
+        rank = (lambda user: len(known.get(user, ()))) if wanted.order == "sessions" else None
+        found, after = await page(
+            self._hub.clock, named(known, "", caller.only), chosen("", wanted.search), wanted.after, wanted.limit, rank
+        )
+        shown = [
+            UserShown(
+                user=user, sessions=len(known[user]), connected=sum(each.peer is not None for each in known[user]),
+                since_at_ms=int(min(each.started_at for each in known[user]) * 1000),
+            )
+            for user in found
+            if known.get(user)
+        ]  # fmt: skip
+        return UserPage(users=tuple(shown), next=after)
+
+    async def _show(self, wanted: AskUser, caller: Caller) -> UserSeen:
+        realm = caller.realm or "default"
+        asked: Deferred[UserPresence | RelayError] = Deferred()
+        self._users.find(realm, wanted.user, asked.callback)
+        found = await asked
+        if isinstance(found, RelayError):
+            raise found
+        inbox = self._queues.find(realm, inbox_of(wanted.user))
+        memberships = self._memberships.kept(realm, wanted.user)
+        return UserSeen(
+            online=found.online, sessions=found.sessions, last_seen_at_ms=found.last_seen,
+            memberships=tuple(MembershipShown(channel=channel, role=role) for channel, role in memberships.items()),
+            inbox=0 if inbox is None else inbox.waiting, inbox_dead=0 if inbox is None else inbox.dead,
+        )  # fmt: skip

@@ -1,0 +1,1 @@
+"""Collects message traces, time series, recent log lines and recent rejections for operators."""

@@ -1,0 +1,62 @@
+"""The last lines of the log, kept for operators who have no shell on the machine."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from twisted.logger import ILogObserver, LogEvent, formatEvent
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from relay.admin.schema.node import LineShown
+
+LINE_LETTERS_MAX: Final = 4096
+"""Of one entry, a traceback included: a thousand of them stay under a few MB."""
+LEVELS: Final = ("debug", "info", "warn", "error", "critical")
+
+
+@implementer(ILogObserver)
+class LogBuffer:
+    """``count_max`` lines; ``admits`` says which events are lines at all."""
+
+    def __init__(self, count_max: int, admits: Callable[[LogEvent], bool]) -> None:
+        self._admits = admits
+        self._lines: deque[LineShown] = deque(maxlen=count_max)
+        self.count = 0
+
+    def resize(self, count_max: int) -> None:
+        """Keep so many from now on."""
+        if count_max != self._lines.maxlen:
+            self._lines = deque(self._lines, maxlen=count_max)
+
+    def __call__(self, event: LogEvent) -> None:
+        """One more line."""
+        if not self._admits(event):
+            return
+        self.count += 1
+        level, failure = event.get("log_level"), event.get("log_failure")
+        text = formatEvent(event)
+        if isinstance(failure, Failure):
+            text = f"{text}\n{failure.getTraceback()}"
+        if len(text) > LINE_LETTERS_MAX:
+            # The end of a traceback says what went wrong.
+            text = f"{text[: LINE_LETTERS_MAX // 2]}\n…\n{text[-LINE_LETTERS_MAX // 2 :]}"
+        self._lines.append(
+            LineShown(
+                number=self.count, at_ms=int(event.get("log_time", 0.0) * 1000), text=text,
+                level="info" if level is None else str(level.name), logger=event.get("log_namespace") or "",
+            )
+        )  # fmt: skip
+
+    def find(self, level: str, search: str, after: int, limit: int) -> tuple[LineShown, ...]:
+        """The newest lines of ``level`` and above behind number ``after`` that contain ``search``, the newest last."""
+        levels, part = LEVELS[LEVELS.index(level) :], search.casefold()
+        found: deque[LineShown] = deque()
+        for line in reversed(self._lines):
+            if line.number <= after or len(found) == limit:
+                break
+            if line.level in levels and (not part or part in f"{line.logger}: {line.text}".casefold()):
+                found.appendleft(line)
+        return tuple(found)

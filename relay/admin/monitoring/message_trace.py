@@ -1,0 +1,422 @@
+"""Following messages through the node: which steps each takes, and for how long.
+
+    Hub.on_accepted ─▶ a ``MessageTrace`` on the message, in its field ``FOLLOWED``, forwarded with it
+    hooks, Hub.on_stored, on_delivered, on_sent ─▶ a step of that way
+    the answer, an error, or nothing for ``PATIENCE_S`` ─▶ its end: handed to who follows
+
+A message that goes to another node has the mark of its way, so that its steps there are found again.
+
+While nobody follows, none of these is set, and a message costs nothing more. While somebody does, so many messages a
+second are looked at (``api.traced_per_s_max``), and so many wait for one that follows (``WAITING_MAX``); the others are
+counted.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+from twisted.internet.defer import Deferred
+
+from relay.admin.dispatcher import Caller
+from relay.admin.handlers.bodies import value_of
+from relay.admin.monitoring.trace_assembly import TraceFragment
+from relay.admin.schema.traces import Follow, StepShown, TraceShown
+from relay.core.observers import MessageObserver
+from relay.errors import LimitExceeded
+from relay.wire import kinds
+from relay.wire.names import matches
+from relay.wire.trace_context import read_parent
+
+if TYPE_CHECKING:
+    from relay.config.api import Api
+    from relay.core.hub import Hub
+    from relay.core.sessions.session import Session
+    from relay.util.timer_wheel import TimerCall
+    from relay.wire.message import Message
+
+PATIENCE_S: Final = 10.0
+"""A way without an end is shown as it is after this."""
+WAITING_MAX: Final = 1000
+"""Of one that follows, and does not take them."""
+BODY_BYTES_MAX: Final = 4096
+"""A longer body is not shown."""
+LOOK_S: Final = 1.0
+
+CHANNEL_KINDS: Final = frozenset((kinds.PUBLISH, kinds.EVENT, kinds.SUBSCRIBE, kinds.UNSUBSCRIBE, kinds.HISTORY))
+PROCEDURE_KINDS: Final = frozenset((kinds.PULL, kinds.PUSH, kinds.REGISTER, kinds.UNREGISTER))
+QUEUE_KINDS: Final = frozenset((kinds.CONSUME, kinds.UNCONSUME, kinds.ACK, kinds.NACK, kinds.QUEUE_KIND))
+SHOWN: Final = (kinds.USER, kinds.SESSION, kinds.QUEUE, kinds.TRACEPARENT)
+KINDS: Final = CHANNEL_KINDS | PROCEDURE_KINDS | QUEUE_KINDS | {kinds.PRESENCE, kinds.BIND}
+"""What is followed; answers are steps of what they answer."""
+READS: Final = frozenset((kinds.HISTORY, kinds.PRESENCE, kinds.QUEUE_KIND))
+"""Not followed when they come from the API: the console itself asks them, again and again."""
+LABELS: Final = {**kinds.KINDS, kinds.PULL: "call"}
+
+StepName = Literal["accepted", "hook", "stored", "nodes", "delivered", "sent", "answered", "refused"]
+
+
+class MessageTrace:
+    """One message on its way. It has what of the message is shown, and never the message, which holds it."""
+
+    __slots__ = (
+        "at_ms", "body", "codec", "done", "fields", "first", "followers", "kind", "last", "mark", "name", "nodes",
+        "offset", "seq", "session", "steps", "user", "with_others",
+    )  # fmt: skip
+
+    def __init__(self, message: Message, user: str, session: str, at_ms: int, now: float) -> None:
+        self.kind = message.kind
+        self.name = message.name
+        self.body = message.body
+        self.codec = message.codec
+        self.seq = message.seq
+        self.fields = {each: message.get(each, "") for each in SHOWN}
+        self.user = user
+        self.session = session
+        self.at_ms = at_ms
+        self.last = now
+        self.steps: list[StepShown] = []
+        self.followers: list[TraceSubscriber] = []
+        self.with_others: list[TraceSubscriber] = []  # who wants it only with what other nodes have seen
+        self.mark = ""
+        self.first = False  # it was accepted here
+        self.nodes = 0  # how many others got it
+        self.offset = message.get(kinds.OFFSET, 0)
+        self.done = False
+
+    def __str__(self) -> str:
+        """By what other nodes know it."""
+        return self.mark
+
+    def step(self, now: float, name: StepName, about: str = "", count: int = 0) -> None:
+        """One more step, which ended now."""
+        self.steps.append(StepShown(step=name, took_us=round((now - self.last) * 1e6), about=about, count=count))
+        self.last = now
+
+
+class TraceSubscriber:
+    """One who follows: what is wanted, and what waits to be taken."""
+
+    def __init__(self, wanted: Follow, caller: Caller, hub: Hub) -> None:
+        self._wanted = wanted
+        self._realm = caller.realm or "default"
+        self._may = caller.may
+        self._hub = hub
+        self._waiting: Deferred[None] | None = None
+        self.ways: deque[MessageTrace] = deque()
+        self.skipped = 0
+
+    def wants(self, realm: str, message: Message, user: str, session: str) -> bool:
+        """Whether a message that this session sends is wanted."""
+        wanted, get = self._wanted, message.get
+        if realm != self._realm:
+            return False
+        if wanted.user and wanted.user not in (user, get(kinds.USER)):
+            return False
+        if wanted.session and wanted.session not in (session, get(kinds.SESSION)):
+            return False
+        return self._names(message)
+
+    def belongs(self, realm: str, message: Message) -> bool:
+        """Whether one that somebody follows on another node may be a part of what is wanted."""
+        return realm == self._realm and self._names(message)
+
+    def reaches(self, realm: str, message: Message, receivers: Iterable[Session]) -> bool:
+        """Whether one is wanted because of who gets it."""
+        wanted = self._wanted
+        if realm != self._realm or not self._names(message):
+            return False
+        if wanted.session:
+            session = self._hub.sessions.get(wanted.session)
+            return session is not None and session in receivers
+        if wanted.user:
+            place = self._hub.realms.get(realm)
+            return place is not None and any(each in receivers for each in place.users.get(wanted.user, ()))
+        return False
+
+    def _names(self, message: Message) -> bool:
+        """Whether a message belongs to the channel, procedure or queue that is wanted."""
+        wanted, kind, name = self._wanted, message.kind, message.name
+        if wanted.channel and not (kind in CHANNEL_KINDS and _fits(wanted.channel, name)):
+            return False
+        if wanted.procedure and not (
+            kind in PROCEDURE_KINDS and _fits(wanted.procedure, message.get(kinds.PROCEDURE, name))
+        ):
+            return False
+        if wanted.queue and not _fits(wanted.queue, name if kind in QUEUE_KINDS else message.get(kinds.QUEUE, "")):
+            return False
+        return not name or self._may.allows("subscribe", name)
+
+    def take(self, way: MessageTrace) -> None:
+        """One more to show."""
+        if len(self.ways) >= WAITING_MAX:
+            self.skipped += 1
+            return
+        self.ways.append(way)
+        self.wake()
+
+    def wake(self) -> None:
+        """There is something to show."""
+        if self._waiting is not None:
+            # Not now: this is called in the middle of a delivery.
+            self._hub.clock.callLater(0, self._wake, self._waiting)
+            self._waiting = None
+
+    @staticmethod
+    def _wake(waiting: Deferred[None]) -> None:
+        if not waiting.called:
+            waiting.callback(None)
+
+    def more(self) -> Deferred[None]:
+        """Fires when there is something."""
+        self._waiting = Deferred()
+        return self._waiting
+
+
+class MessageTracer(MessageObserver):
+    """One per node. ``now`` gives seconds, as fine as the machine has them."""
+
+    def __init__(self, hub: Hub, config: Api, now: Callable[[], float]) -> None:
+        self._hub = hub
+        self.config = config
+        self.now = now
+        self._followers: list[TraceSubscriber] = []
+        self._open: dict[tuple[Session, int], MessageTrace] = {}
+        """Those that wait for an answer, by who asked and its ``seq``."""
+        self._others: deque[MessageTrace] = deque()
+        """Those that get none."""
+        self._left = 0
+        self._marked = 0
+        self._look: TimerCall | None = None
+
+    def check(self) -> None:
+        """Raises ``LimitExceeded`` when nobody else may follow."""
+        if len(self._followers) >= self.config.traces_max:
+            raise LimitExceeded(
+                f"{len(self._followers)} traces run already, the limit (api.traces_max)", temporary=True
+            )
+
+    # --- somebody looks -------------------------------------------------------------------------------------------
+
+    def begin(self, follower: TraceSubscriber) -> None:
+        """Look for this one, too. Raises ``LimitExceeded``."""
+        self.check()
+        self._followers.append(follower)
+        if len(self._followers) > 1:
+            return
+        self._left = self.config.traced_per_s_max
+        self._look = self._hub.wheel.after(LOOK_S, self._tick)
+        self._hub.witnesses.add(self)
+
+    def end(self, follower: TraceSubscriber) -> None:
+        """The opposite."""
+        if follower not in self._followers:
+            return
+        self._followers.remove(follower)
+        if self._followers:
+            return
+        self._hub.witnesses.remove(self)
+        if self._look is not None:
+            self._look.cancel()
+            self._look = None
+        self._open.clear()
+        self._others.clear()
+
+    def _tick(self) -> None:
+        """A second has passed: others may be looked at, and what has no end is shown as it is."""
+        self._look = self._hub.wheel.after(LOOK_S, self._tick)
+        self._left = self.config.traced_per_s_max
+        latest = self.now() - PATIENCE_S
+        for key, way in list(self._open.items()):
+            if way.last < latest:
+                del self._open[key]
+                self._finish(way)
+        while self._others and (self._others[0].done or self._others[0].last < self.now() - LOOK_S):
+            self._finish(self._others.popleft())
+
+    # --- the seams ------------------------------------------------------------------------------------------------
+
+    def accepted(self, session: Session, message: Message) -> None:
+        if message.kind not in KINDS or (not session.id and message.kind in READS):
+            return
+        realm, user, id_ = session.realm.name, session.user, session.id
+        left = self._left
+        way = self._way(message, user, id_, lambda each: each.wants(realm, message, user, id_))
+        if way is None and left > 0:
+            return
+        # None: it came too fast, and is not to be counted again where it is delivered.
+        message.fields = {**(message.fields or {}), kinds.FOLLOWED: way}
+        if way is None:
+            return
+        way.first = True
+        elsewhere = self._hub.elsewhere
+        if elsewhere is not None:
+            self._marked += 1
+            way.mark = f"{elsewhere.node} {way.at_ms} {self._marked}"
+        way.step(way.last, "accepted")
+        if message.seq:
+            self._open[session, message.seq] = way
+        else:
+            self._others.append(way)
+
+    def hooked(self, label: str, args: tuple[Any, ...], result: object, seconds: float) -> None:  # Any: hooks' own
+        for each in args:
+            way = getattr(each, "fields", None) and each.fields.get(kinds.FOLLOWED)
+            if way:
+                way.step(self.now(), "hook", label)
+                fields = getattr(result, "fields", way.fields)
+                if result is not None and (fields is None or kinds.FOLLOWED not in fields):
+                    # The hook has made another message of it.
+                    result.fields = {**(fields or {}), kinds.FOLLOWED: way}  # type: ignore[attr-defined]  # a Message
+
+    def stored(self, event: Message) -> None:
+        way = self._way_of(event, (), "")
+        if way is not None:
+            way.offset = event.get(kinds.OFFSET, 0)
+            way.step(self.now(), "stored", count=way.offset)
+
+    def passed(self, message: Message, nodes: int) -> None:
+        way = message.get(kinds.FOLLOWED)
+        if way is not None and nodes:
+            way.nodes += nodes
+            way.step(self.now(), "nodes", count=nodes)
+
+    def delivered(self, message: Message, receivers: Iterable[Session], reached: int) -> None:
+        way = self._way_of(message, receivers, "")
+        if way is None:
+            return
+        way.step(self.now(), "delivered", count=reached)
+        if not way.seq:
+            self._hub.clock.callLater(0, self._finish, way)
+
+    def _way_of(self, message: Message, receivers: Iterable[Session], realm: str) -> MessageTrace | None:
+        """The way of one that goes to ``receivers``, if anybody wants it; ``realm`` where it has no sender."""
+        if message.sender is not None:
+            realm = message.sender.realm
+        fields = message.fields
+        found = None if fields is None else fields.get(kinds.FOLLOWED)
+        if isinstance(found, MessageTrace):
+            self._join(found, message, receivers, realm)
+            return found
+        if found is None and fields is not None and kinds.FOLLOWED in fields:
+            return None
+        way = self._unasked(message, receivers, realm, found or "")
+        if found:
+            # It came from another node; what else becomes of it here belongs together.
+            message.fields = {**(fields or {}), kinds.FOLLOWED: way}
+        return way
+
+    def _join(self, way: MessageTrace, message: Message, receivers: Iterable[Session], realm: str) -> None:
+        """Who follows one of the receivers sees it, too."""
+        others = [each for each in self._followers if each not in way.followers]
+        way.followers += [each for each in others if each.reaches(realm, message, receivers)]
+
+    def _unasked(self, message: Message, receivers: Iterable[Session], realm: str, mark: str) -> MessageTrace | None:
+        """A way for what no client here has sent, if anybody wants it; ``mark``: that of another node."""
+        if message.kind not in KINDS:
+            return None
+        sender = message.sender
+        if sender is None:  # or it was stored, with these
+            user, id_ = message.get(kinds.FROM_USER, ""), message.get(kinds.FROM_SESSION, "")
+        else:
+            user, id_ = sender.user, sender.session
+        first = next(iter(receivers), None)
+        place = realm or (first.realm.name if first is not None else "")
+        way = self._way(
+            message, user, id_,
+            lambda each: each.wants(place, message, user, id_) or each.reaches(place, message, receivers),
+            (lambda each: each.belongs(place, message)) if mark else None,
+        )  # fmt: skip
+        if way is not None:
+            way.seq = 0  # nobody here waits for an answer
+            way.mark = mark
+        return way
+
+    def sent(self, session: Session, message: Message) -> None:
+        if message.kind in (kinds.REPLY, kinds.ERROR):
+            self._answered(session, message)
+            return
+        way = self._way_of(message, (session,), session.realm.name)
+        if way is None:
+            return
+        if not way.seq:
+            self._hub.clock.callLater(0, self._finish, way)
+        way.step(self.now(), "sent", f"{session.user} {session.id}".strip(), 1)
+
+    def _answered(self, session: Session, message: Message) -> None:
+        if message.flags & kinds.MORE:
+            return
+        if message.seq:
+            way = self._open.get((session, message.seq))
+        else:
+            mine = (each for each in self._others if (each.session, each.name) == (session.id, message.name))
+            way = next(mine, None)
+        if way is None:
+            return
+        if message.kind == kinds.ERROR:
+            way.step(self.now(), "refused", message.body.decode("utf-8", "replace"))
+        else:
+            way.offset = message.get(kinds.OFFSET, way.offset)
+            way.step(self.now(), "answered", count=message.get(kinds.OFFSET, 0))
+        self._open.pop((session, message.seq), None)
+        self._finish(way)
+
+    # --- inside ---------------------------------------------------------------------------------------------------
+
+    def _way(
+        self, message: Message, user: str, session: str, wants: Callable[[TraceSubscriber], bool],
+        belongs: Callable[[TraceSubscriber], bool] | None = None,
+    ) -> MessageTrace | None:  # fmt: skip
+        """A new way, if anybody wants it, or what ``belongs`` to that of another node, and there is room this
+        second."""
+        followers = [each for each in self._followers if wants(each)]
+        others = [each for each in self._followers if each not in followers and belongs(each)] if belongs else []
+        if not followers and not others:
+            return None
+        if self._left <= 0:
+            for each in followers:
+                each.skipped += 1
+            return None
+        self._left -= 1
+        way = MessageTrace(message, user, session, int(self._hub.wall() * 1000), self.now())
+        way.followers, way.with_others = followers, others
+        return way
+
+    def _finish(self, way: MessageTrace) -> None:
+        if not way.done:
+            way.done = True
+            for each in {*way.followers, *way.with_others}:
+                each.take(way)
+
+    def part(self, follower: TraceSubscriber) -> TraceFragment:
+        """The next one that it has not taken."""
+        way = follower.ways.popleft()
+        skipped, follower.skipped = follower.skipped, 0
+        marks = (way.mark,) if way.nodes or not way.first else ()
+        if way.offset:
+            # On all nodes it has the same place in a history, or in a queue.
+            marks = (*marks, f"{way.fields[kinds.QUEUE] or way.name} {way.offset}")
+        return TraceFragment(
+            shown=self._shown(way, skipped), marks=tuple(filter(None, marks)), first=way.first,
+            wanted=follower in way.followers, nodes=way.nodes,
+        )  # fmt: skip
+
+    def _shown(self, way: MessageTrace, skipped: int) -> TraceShown:
+        last = way.steps[-1].step if way.steps else "accepted"
+        outcome: Literal["done", "refused", "waiting"] = "refused" if last == "refused" else "done"
+        if way.seq and last not in ("answered", "refused"):
+            outcome = "waiting"
+        value: dict[str, Any] = value_of(way.body, way.codec) if len(way.body) <= BODY_BYTES_MAX else {}  # Any: JSON
+        parent = read_parent(way.fields[kinds.TRACEPARENT])
+        return TraceShown(
+            number=0, at_ms=way.at_ms, kind=LABELS.get(way.kind, "message"), name=way.name, user=way.user,
+            session=way.session, to_user=way.fields[kinds.USER], to_session=way.fields[kinds.SESSION],
+            queue=way.fields[kinds.QUEUE], size=len(way.body), steps=tuple(way.steps), outcome=outcome,
+            took_us=sum(each.took_us for each in way.steps), skipped=skipped,
+            trace_id=parent.trace_id if parent is not None else "", **value,
+        )  # fmt: skip
+
+
+def _fits(pattern: str, name: str) -> bool:
+    return name == pattern or matches(pattern, name)

@@ -1,0 +1,165 @@
+"""The API as an OpenAPI 3.1 document, made from the table of operations."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import msgspec
+
+from relay.admin.rest.problems import Problem
+from relay.admin.schema.base import NAME_PATTERN, Operation
+from relay.admin.schema.catalog import OPERATIONS
+from relay.admin.schema.listeners import StartListener
+from relay.admin.schema.messages import Call, Content, Publish, Push, Step
+from relay.admin.schema.sessions import Sessions
+from relay.config import Listener
+from relay.config.types import NAME_BYTES_MAX
+from relay.util.version import release
+
+Schema = dict[str, Any]  # Any: JSON
+TEMPLATE: Final = "#/components/schemas/{name}"
+ABOUT: Final = (
+    "Ask and tell a relay node what its operators may. Every operation takes an object and gives one; "
+    "errors are problem details (RFC 9457)."
+)
+NAME_SCHEMA: Final = {"pattern": NAME_PATTERN, "maxLength": NAME_BYTES_MAX}
+BODIES: Final = (("body", "text"), ("body", "data"), ("text", "data"))
+"""Fields that exclude one another."""
+PARAMETER_LETTERS_MAX: Final = 4096
+"""A field that may be longer has no room in an address."""
+
+
+def _given(*names: str) -> Schema:
+    """Where all of these fields say something."""
+    return {"required": list(names), "properties": {each: {"minLength": 1} for each in names}}
+
+
+def _stored(level: int) -> Schema:
+    return {"required": ["level"], "properties": {"level": {"type": "integer", "minimum": level}}}
+
+
+_TO_INBOX: Final = {**_given("user"), "not": {"anyOf": [_given("session"), _given("device")]}}
+_EVERYBODY: Final[Schema] = {"required": ["everybody"], "properties": {"everybody": {"const": True}}}
+_WHICH: Final[Schema] = {"anyOf": [*(_given(each) for each in Sessions.__struct_fields__), _EVERYBODY]}
+_ONE: Final = ("user", "session", "device")
+_SEVERAL: Final[Schema] = {
+    "anyOf": [
+        *(_given("queue", each) for each in _ONE),
+        {"allOf": [_EVERYBODY, {"anyOf": [_given(each) for each in ("queue", *_ONE)]}]},
+    ]
+}
+"""Targets of a push of which one would be passed over."""
+RULES: Final[dict[str, Schema]] = {
+    "session.end": _WHICH,
+    "session.refresh": _WHICH,
+    "token.revoke": {"oneOf": [_given("token"), _given("user")]},
+    "push": {
+        "allOf": [
+            {"if": _stored(2), "then": _given("idempotency_key")},
+            {"if": _stored(1), "then": {"anyOf": [_given("queue"), _TO_INBOX]}},
+            {"if": _given("device"), "then": _given("user")},
+            {"not": _SEVERAL},
+        ]
+    }
+}
+"""What fields of a request have to do with one another, as far as the core refuses it."""
+EXAMPLES: Final[dict[str, Schema]] = {
+    "publish": {"channel": "room.1", "body": {"text": "hi"}},
+    "push": {"name": "order.ready", "user": "ann", "body": {"order": 17}},
+    "call": {"name": "price.of", "body": {"item": "tea"}},
+}
+
+
+def document(short: Mapping[str, str]) -> bytes:
+    """The document. ``short``: operations with a short form, and the field that its path holds.
+
+    Those that go on are not in it: OpenAPI 3.1 has no words for an answer without an end.
+    """
+    rows = [each for each in OPERATIONS.values() if not each.follows]
+    types = [*(each.request for each in rows), *(each.reply for each in rows), Problem, Listener]
+    references, schemas = msgspec.json.schema_components(types, ref_template=TEMPLATE)
+    # One step of a batch that is refused fails alone: the batch is answered.
+    step = schemas[Step.__name__]["properties"]
+    for name, kind in (("publish", Publish), ("push", Push), ("call", Call)):
+        schemas[f"{kind.__name__}{Step.__name__}"] = dict(schemas[kind.__name__])
+        step[name]["$ref"] = TEMPLATE.format(name=f"{kind.__name__}{Step.__name__}")
+    for operation in rows:
+        if issubclass(operation.request, Content):
+            schemas[operation.request.__name__]["not"] = {"anyOf": [{"required": list(each)} for each in BODIES]}
+        schemas[operation.request.__name__].update(RULES.get(operation.name, {}))
+    # The command line sends text; everybody else had better send what can be checked.
+    settings = schemas[StartListener.__name__]["properties"]["settings"]
+    settings["anyOf"] = [{"type": "null"}, references[-1]]
+    paths: dict[str, Schema] = {}
+    for number, operation in enumerate(rows):
+        asked, answered = references[number], references[len(rows) + number]
+        schema = schemas[operation.request.__name__]
+        path = paths[f"/{operation.name}"] = {"post": _post(operation, schema, asked, answered)}
+        if operation.reads:
+            path["get"] = _get(operation, schema, answered)
+        if operation.name in short:
+            place = short[operation.name]
+            paths[f"/{operation.name}/{{{place}}}"] = {"post": _short(operation, place, answered)}
+    return msgspec.json.encode(
+        {
+            "openapi": "3.1.0",
+            "info": {"title": "relay", "version": release(), "description": ABOUT},
+            "servers": [{"url": "/api/v1"}],
+            "security": [{"key": []}, {}],
+            "paths": paths,
+            "components": {
+                "schemas": schemas,
+                "securitySchemes": {"key": {"type": "http", "scheme": "bearer", "description": "A key of `api.keys`."}},
+            },
+        }
+    )
+
+
+def _common(operation: Operation[Any, Any], answered: Schema, suffix: str = "") -> Schema:  # Any: one of all
+    content = {"application/json": {"schema": answered}, "application/msgpack": {"schema": answered}}
+    problem = {"application/problem+json": {"schema": {"$ref": TEMPLATE.format(name=Problem.__name__)}}}
+    return {
+        "operationId": operation.name + suffix,
+        "summary": operation.about,
+        "description": f"Needs the role `{operation.permission}`.",
+        "tags": [operation.name.partition(".")[0]],
+        "responses": {
+            "200": {"description": operation.reply.__doc__, "content": content},
+            "default": {"description": "What is wrong.", "content": problem},
+        },
+    }
+
+
+def _post(operation: Operation[Any, Any], schema: Schema, asked: Schema, answered: Schema) -> Schema:  # Any: as above
+    media: Schema = {"schema": asked}
+    example = EXAMPLES.get(operation.name)
+    if example is not None:
+        media = {**media, "example": example}
+    needed = bool(schema.get("required")) or operation.name in RULES
+    body = {"required": needed, "content": {"application/json": media, "application/msgpack": {"schema": asked}}}
+    return {**_common(operation, answered), "requestBody": body}
+
+
+def _get(operation: Operation[Any, Any], schema: Schema, answered: Schema) -> Schema:  # Any: as above
+    parameters = [
+        {"name": name, "in": "query", "required": name in schema.get("required", ()), "schema": each}
+        for name, each in schema["properties"].items()
+        if each.get("type") != "object" and each.get("maxLength", 0) <= PARAMETER_LETTERS_MAX
+    ]
+    return {**_common(operation, answered, ".get"), "parameters": parameters}
+
+
+def _short(operation: Operation[Any, Any], place: str, answered: Schema) -> Schema:  # Any: as above
+    example = EXAMPLES[operation.name]["body"]
+    return {
+        **_common(operation, answered, ".short"),
+        "parameters": [{"name": place, "in": "path", "required": True, "schema": {"type": "string", **NAME_SCHEMA}}],
+        "requestBody": {
+            "description": "The message itself: JSON, text or bytes, as the content type says.",
+            "content": {
+                "application/json": {"schema": {}, "example": example},
+                "text/plain": {"schema": {"type": "string"}},
+            },
+        },
+    }

@@ -1,0 +1,60 @@
+"""The operations as procedures ``$admin.NAME``: for clients, the command line and the console.
+
+The body is the request as a json or msgpack object, the answer the reply. A session may call what a pattern of its
+``call`` permission allows that begins with ``$admin``: ``$admin.**``, or ``$admin.session.list`` alone; it acts in its
+own realm. While anonymous sessions are let in, those from this machine may, too: they can be anybody as it is.
+"""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Any
+
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.schema.base import Operation, Reply, Request
+from relay.admin.schema.catalog import OPERATIONS, PREFIX
+from relay.app import Application, Context
+from relay.wire.trace_context import continued
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Awaitable, Callable
+
+
+def add_procedures(application: Application, desk: AdminDispatcher) -> None:
+    """A procedure for each operation; there has to be a door to ``PREFIX`` in ``Hub.doors``."""
+    for operation in OPERATIONS.values():
+        made = _stream(desk, operation) if operation.follows else _procedure(desk, operation)
+        application.add_own(f"{PREFIX}.{operation.name}", made)
+
+
+def _procedure(
+    desk: AdminDispatcher, operation: Operation[Any, Any]
+) -> Callable[..., Awaitable[Reply]]:  # Any: one of all
+    async def procedure(ctx: Context, request: Request) -> Reply:
+        reply: Reply = await desk.carry_out(operation, request, _caller(ctx))
+        return reply
+
+    # What the body is read as.
+    procedure.__annotations__ = {"ctx": Context, "request": operation.request}
+    return procedure
+
+
+def _stream(
+    desk: AdminDispatcher, operation: Operation[Any, Any]
+) -> Callable[..., AsyncGenerator[Reply, None]]:  # Any: as above
+    async def procedure(ctx: Context, request: Request) -> AsyncGenerator[Reply, None]:
+        async with aclosing(desk.follow(operation, request, _caller(ctx))) as replies:
+            async for reply in replies:
+                yield reply
+
+    procedure.__annotations__ = {"ctx": Context, "request": operation.request}
+    return procedure
+
+
+def _caller(ctx: Context) -> Caller:
+    session = ctx.session
+    who = f"{session.user or 'nobody'} (session {session.id})"
+    return Caller(
+        who=who, address=session.peer.address if session.peer else "", realm=session.realm.name,
+        trace=continued(None, ctx.message.fields),
+    )  # fmt: skip

@@ -1,0 +1,1 @@
+"""What may be asked and told: one module of declarations a subject, put together in ``relay.admin.schema.catalog``."""

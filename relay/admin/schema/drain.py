@@ -1,0 +1,81 @@
+"""Draining: the node's clients are sent to other nodes, so that it can be stopped or changed without haste."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal, Self
+
+import msgspec
+
+from relay.admin.schema.base import ANOTHER, Operation, Reply, Request, field
+
+OVER_S_DEFAULT: Final = 30.0
+OVER_S_MAX: Final = 86_400.0
+ADDRESS: Final = r"^$|^(tcp|tls|ws|wss|udp|kcp|quic|auto)://[^\u0000-\u0020\u007f-\u009f]+$"
+
+
+class StartDrain(Request, frozen=True, kw_only=True):
+    """Let no further clients in, and ask those that are here to connect to another node."""
+
+    over_s: Annotated[
+        float, field(1, "ask them one after the other over this many seconds; 0: all at once", ge=0, le=OVER_S_MAX)
+    ] = OVER_S_DEFAULT
+    to: Annotated[
+        str,
+        field(
+            2, "address that clients are to prefer, such as wss://b.example; empty: they know others, or a load "
+            "balancer finds one", pattern=ADDRESS, max_length=1000,
+        ),
+    ] = ""  # fmt: skip
+    node: Annotated[str, ANOTHER] = ""
+
+
+class ShowDrain(Request, frozen=True, kw_only=True):
+    """How far it is."""
+
+    node: Annotated[str, ANOTHER] = ""
+
+
+class CancelDrain(Request, frozen=True, kw_only=True):
+    """Let clients in again, and ask no more of them to leave."""
+
+    node: Annotated[str, ANOTHER] = ""
+
+
+class DrainShown(Reply, frozen=True, kw_only=True):
+    """How far it is."""
+
+    state: Annotated[
+        Literal["open", "draining", "drained"],
+        field(1, "open: clients may connect; draining: they are leaving; drained: all have left"),
+    ]
+    total: Annotated[int, field(2, "clients that were connected at the start", "sum")] = 0
+    left: Annotated[int, field(3, "clients that are still connected", "sum")] = 0
+    started_at_ms: Annotated[int, field(4, "when it started, Unix time in ms; 0: the node is open", "least")] = 0
+    until_at_ms: Annotated[int, field(5, "when the last client is asked to leave, Unix time in ms", "most")] = 0
+    waiting: Annotated[
+        int, field(6, "sessions without a connection that their clients can still resume, here or elsewhere", "sum")
+    ] = 0
+
+    def settled(self) -> Self:
+        """Of several workers: some have no clients left, others still have some."""
+        if self.state == "open":
+            return self
+        return msgspec.structs.replace(self, state="draining" if self.left else "drained")
+
+
+START_DRAIN: Final = Operation(
+    name="drain.start", about="Let no clients in, and ask those that are here to connect to another node.",
+    request=StartDrain, reply=DrainShown, permission="admin", repeatable=True, nodes="process",
+)  # fmt: skip
+SHOW_DRAIN: Final = Operation(
+    name="drain.show", about="Show how many clients have still to leave a node that drains.",
+    request=ShowDrain, reply=DrainShown, permission="read", repeatable=True, nodes="process",
+)  # fmt: skip
+FOLLOW_DRAIN: Final = Operation(
+    name="drain.follow", about="Follow a drain until all clients have left, or it is cancelled.",
+    request=ShowDrain, reply=DrainShown, permission="read", repeatable=True, follows=True,
+)  # fmt: skip
+CANCEL_DRAIN: Final = Operation(
+    name="drain.cancel", about="Let clients in again; those that were not asked to leave yet, stay.",
+    request=CancelDrain, reply=DrainShown, permission="admin", repeatable=True, nodes="process",
+)  # fmt: skip

@@ -1,0 +1,93 @@
+"""Listeners: the ports and sockets of the node, started and stopped while it runs."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final, Literal
+
+from msgspec import structs
+
+from relay.admin.schema.base import ANOTHER, Operation, Reply, Request, field
+
+STOP_S_MAX: Final = 3600.0
+PLAIN: Final = ("name", "address", "transport", "protocols", "realm")
+"""Settings of a listener that the log may show."""
+
+
+class ListListeners(Request, frozen=True, kw_only=True):
+    """All listeners, those that were stopped too."""
+
+    node: Annotated[str, ANOTHER] = ""
+
+
+class StartListener(Request, frozen=True, kw_only=True):
+    """Listen: with the settings of the configuration, or with others."""
+
+    listener: Annotated[
+        str, field(1, "name of a stopped listener, or of a new one; empty: the new one's address", max_length=255)
+    ] = ""
+    settings: Annotated[
+        Any,  # Any: what the configuration takes, checked by the same code
+        field(
+            2, "settings of a new listener, as in `listeners` of the configuration: an object, or the same as YAML, "
+            "such as {address: tcp:9000, protocols: [relay]}",
+        ),
+    ] = None  # fmt: skip
+    node: Annotated[str, ANOTHER] = ""
+
+    def shown(self) -> StartListener:
+        """Without the settings that may hold a key or a password; of a text none can be told apart."""
+        settings = self.settings
+        if isinstance(settings, dict):
+            settings = {name: value if name in PLAIN else "…" for name, value in settings.items()}
+        elif settings is not None:
+            settings = "…"
+        return structs.replace(self, settings=settings)
+
+
+class StopListener(Request, frozen=True, kw_only=True):
+    """Accept no more connections, and ask clients to connect elsewhere."""
+
+    listener: Annotated[str, field(1, "its name, or its address if it has none", min_length=1, max_length=1000)]
+    over_s: Annotated[
+        float, field(2, "ask its clients one after the other over this many seconds", ge=0, le=STOP_S_MAX)
+    ] = 5.0
+    node: Annotated[str, ANOTHER] = ""
+
+
+class ListenerState(Reply, frozen=True, kw_only=True):
+    """A listener."""
+
+    listener: Annotated[str, field(1, "its name, or its address if it has none")]
+    address: Annotated[str, field(2, "its address, as in the configuration")]
+    port: Annotated[int, field(3, "the port that it listens on; 0: none")] = 0
+    transport: Annotated[str, field(4, "stream, udp, kcp, quic or stun")]
+    protocols: Annotated[tuple[str, ...], field(5, "protocols that clients may use")]
+    state: Annotated[
+        Literal["listening", "stopping", "stopped", "failed"],
+        field(6, "stopping: some connections are still open; failed: see `error`"),
+    ]
+    connections: Annotated[int, field(7, "open connections", "sum")] = 0
+    started_by: Annotated[
+        Literal["configuration", "operator"], field(8, "operator: it was started while the node runs")
+    ] = "configuration"
+    error: Annotated[str, field(9, "why it does not listen")] = ""
+
+
+class ListenersShown(Reply, frozen=True, kw_only=True):
+    """All listeners."""
+
+    listeners: Annotated[tuple[ListenerState, ...], field(1, "those of the configuration first", "rows")]
+
+
+LIST_LISTENERS: Final = Operation(
+    name="listener.list", about="List the node's listeners, including stopped ones.",
+    request=ListListeners, reply=ListenersShown, permission="read", repeatable=True, nodes="process",
+)  # fmt: skip
+START_LISTENER: Final = Operation(
+    name="listener.start", about="Start a stopped listener, or a new one, until the node stops.",
+    request=StartListener, reply=ListenerState, permission="admin", repeatable=True, nodes="one",
+)  # fmt: skip
+STOP_LISTENER: Final = Operation(
+    name="listener.stop", about="Stop a listener until the node stops, and ask its clients to connect elsewhere.",
+    request=StopListener, reply=ListenerState, permission="admin", repeatable=True, nodes="one",
+)  # fmt: skip

@@ -1,0 +1,72 @@
+"""Tokens that let clients in: made for somebody who tries things, and looked into."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+
+from msgspec import structs
+
+from relay.admin.schema.base import PATTERN_PATTERN, Operation, Reply, Request, field, name
+from relay.config.types import NAME_BYTES_MAX, SECONDS_MAX
+
+Action = Literal[
+    "publish", "subscribe", "push", "call", "register", "broadcast", "presence", "bind", "consume", "manage", "direct",
+    "expose",
+]  # fmt: skip
+Pattern = Annotated[str, field(0, "a name or pattern", pattern=PATTERN_PATTERN, max_length=NAME_BYTES_MAX)]
+PATTERNS_MAX: Final = 100
+
+
+class IssueToken(Request, frozen=True, kw_only=True):
+    """Make a token with the secret that the configuration has."""
+
+    user: Annotated[str, name(1, "the user who logs in with it", True)]
+    lifetime_s: Annotated[float, field(2, "lifetime in seconds", ge=1, le=SECONDS_MAX)] = 3600.0
+    permissions: Annotated[
+        dict[Action, Annotated[tuple[Pattern, ...], field(0, "names and patterns", max_length=PATTERNS_MAX)]],
+        field(3, "names and patterns by action; none: the permissions of the issuer's tokens"),
+    ] = {}
+    issuer: Annotated[str, field(4, "the entry of auth.jwt; needed where several have a secret")] = ""
+
+
+class TokenIssued(Reply, frozen=True, kw_only=True):
+    """A new token."""
+
+    token: Annotated[str, field(1, "what the client sends")]
+    id: Annotated[str, field(2, "id, with which it can be revoked (its claim jti)")]
+    expires_at_ms: Annotated[int, field(3, "when it expires, Unix time in ms")]
+
+
+class CheckToken(Request, frozen=True, kw_only=True):
+    """Look into a token."""
+
+    token: Annotated[str, field(1, "the token")]
+
+    def shown(self) -> CheckToken:
+        """Without what lets somebody in."""
+        return structs.replace(self, token="…")
+
+
+class TokenSeen(Reply, frozen=True, kw_only=True):
+    """What a token is good for."""
+
+    valid: Annotated[bool, field(1, "true: a client can log in with it")]
+    why: Annotated[str, field(2, "why it is not valid")] = ""
+    user: Annotated[str, field(3, "the user who logs in with it")] = ""
+    realm: Annotated[str, field(4, "the realm")] = ""
+    issuer: Annotated[str, field(5, "the entry of auth.jwt that accepts it")] = ""
+    id: Annotated[str, field(6, "id, with which it can be revoked (its claim jti)")] = ""
+    expires_at_ms: Annotated[int, field(7, "when it expires, Unix time in ms; 0: never")] = 0
+    role: Annotated[str, field(8, "its role in the HTTP API; empty: none")] = ""
+    permissions: Annotated[dict[str, tuple[str, ...]], field(9, "names and patterns, by action")] = {}
+    subscriptions: Annotated[tuple[str, ...], field(10, "channels that its sessions join automatically")] = ()
+
+
+ISSUE_TOKEN: Final = Operation(
+    name="token.issue", about="Make a token for a user, with the secret in the configuration.",
+    request=IssueToken, reply=TokenIssued, permission="admin", repeatable=False,
+)  # fmt: skip
+CHECK_TOKEN: Final = Operation(
+    name="token.check", about="Show who can log in with a token, and with which permissions.",
+    request=CheckToken, reply=TokenSeen, permission="operate", repeatable=True,
+)  # fmt: skip

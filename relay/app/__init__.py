@@ -1,0 +1,456 @@
+"""Application handlers: classes whose methods answer pulls and take pushes, in the node itself.
+
+    class Home:                                  prefix "group" ─▶ group.home.test, group.home.count, group.home.ask
+        def test(self, text: str) -> str
+        async def count(self, upto: int): yield …            several replies
+        async def ask(self, ctx: Context) -> str             asks its own caller: await ctx.pull("name?")
+
+    pull ─▶ arguments out of the body ─▶ method ─┬─ result ─────────────────▶ reply
+                                                 ├─ coroutine that waits ───▶ (cancelled with its caller) ─▶ reply
+                                                 └─ asynchronous generator ─▶ reply, more … reply
+
+The first step of a coroutine runs at once; a Deferred is made only for one that waits. A ``RelayError`` (for one's own:
+``ApplicationError``) reaches the caller with its code, any other exception as ``internal``: its traceback is in the
+log. See ``docs/handlers.md``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from contextlib import aclosing
+from functools import partial
+from inspect import isasyncgenfunction
+from types import CoroutineType
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import attrs
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from relay.app.arguments import ArgumentDecoder, encode
+from relay.app.context import Context as Context
+from relay.app.context import check_plain
+from relay.app.routing import CLASS_ROUTE, RouteSpec, marks_of, routes_of
+from relay.config import Handlers
+from relay.errors import Cancelled, ConfigError, InternalError, NoProvider, RelayError, Unavailable
+from relay.interfaces import IDirectProvider, ILocalProvider, INode, IResponder
+from relay.util.call_timing import CallTimer
+from relay.util.coroutines import MISTAKES, run
+from relay.wire import kinds
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.core.metrics import Metrics
+    from relay.core.sessions.session import Session
+
+# A generator that never waits gives way to others after so many replies, for so long.
+REPLIES_PER_TURN_MAX: Final = 64
+GIVE_WAY_S: Final = 0.001
+
+# A generator is asked for more when the caller has less than this waiting: well below ``slow.queue_bytes_max``.
+QUEUED_BYTES_MAX: Final = 65_536
+BEHIND_CHECK_S: Final = 0.02
+
+F = TypeVar("F", bound=Callable[..., Any])
+Decorated = TypeVar("Decorated", bound=Any)
+
+
+# --- decorators ---------------------------------------------------------------------------------------------------
+
+
+def pull(function: F) -> F:
+    """The method answers pulls only; a push to the same name may have a method of its own."""
+    marks_of(function).pull = True
+    return function
+
+
+def push(function: F) -> F:
+    """The method takes pushes only."""
+    marks_of(function).push = True
+    return function
+
+
+def unknown(function: F) -> F:
+    """The method takes what no other route and no client provides, below the class's own name (all, without one)."""
+    marks_of(function).unknown = True
+    return function
+
+
+def route(name: str) -> Callable[[Decorated], Decorated]:
+    """``name`` instead of the method's or the class's own; '' leaves it out."""
+
+    def decorate(target: Decorated) -> Decorated:
+        if isinstance(target, type):
+            setattr(target, CLASS_ROUTE, name)
+        else:
+            marks_of(target).route = name
+        return target
+
+    return decorate
+
+
+def alias(*names: str) -> Callable[[F], F]:
+    """Further names of the method, in full."""
+
+    def decorate(function: F) -> F:
+        marks = marks_of(function)
+        marks.aliases = (*marks.aliases, *names)
+        return function
+
+    return decorate
+
+
+# --- what a handler may give back ---------------------------------------------------------------------------------
+
+
+@attrs.frozen
+class Reply:
+    """A result that says its codec (``relay.wire.kinds``) and metadata itself; ``body`` is sent as it is."""
+
+    body: bytes
+    codec: int = kinds.RAW
+    metadata: dict[str, str] | None = None
+
+
+# --- what the core calls ------------------------------------------------------------------------------------------
+
+
+class Method:
+    """One method, ready to be called."""
+
+    __slots__ = ("arguments", "function", "label", "stream", "takes_context", "where")
+
+    def __init__(self, found: RouteSpec) -> None:
+        self.label = found.names[0] or "**"
+        self.where = found.where
+        self.function = found.function
+        self.stream = found.stream
+        self.arguments = ArgumentDecoder(found.function, Context, found.where)
+        self.takes_context = bool(self.arguments.context)
+
+
+@implementer(IDirectProvider)
+class Route:
+    """What answers under one name: a method for pulls, one for pushes, either may be missing."""
+
+    __slots__ = ("_application", "_name", "puller", "pusher")
+
+    def __init__(self, application: Application, name: str) -> None:
+        self._application = application
+        self._name = name
+        self.puller: Method | None = None
+        self.pusher: Method | None = None
+
+    def pull(self, session: Session, message: Message, answer: IResponder) -> None:
+        method = self.puller or self._application.unknown_method(self._name, "puller")
+        if method is None:
+            answer.fail(NoProvider(f"{self._name} answers no calls", temporary=False))
+        else:
+            self._application.pull(method, session, message, answer)
+
+    def direct(self, bytes_max: int) -> Callable[[bytes, int], object] | None:
+        method = self.puller
+        if method is None or method.takes_context:
+            return None
+        return _direct(self._application, method, bytes_max)
+
+    def push(self, session: Session, message: Message) -> None:
+        method = self.pusher or self._application.unknown_method(self._name, "pusher")
+        if method is None:
+            raise NoProvider(f"{self._name} accepts no pushes", temporary=False)
+        self._application.push(method, session, message)
+
+
+@implementer(ILocalProvider)
+class UnknownRoutes:
+    """What takes names that nobody provides."""
+
+    __slots__ = ("_application",)
+
+    def __init__(self, application: Application) -> None:
+        self._application = application
+
+    def pull(self, session: Session, message: Message, answer: IResponder) -> None:
+        name = message.get(kinds.PROCEDURE, message.name)
+        method = self._application.unknown_method(name, "puller")
+        if method is None:
+            answer.fail(NoProvider(f"there is no procedure {name}"))
+        else:
+            self._application.pull(method, session, message, answer)
+
+    def push(self, session: Session, message: Message) -> None:
+        name = message.get(kinds.PROCEDURE, message.name)
+        method = self._application.unknown_method(name, "pusher")
+        if method is None:
+            raise NoProvider(f"there is no procedure {name}")
+        self._application.push(method, session, message)
+
+
+class Application:
+    """All handlers of a node. ``calls``, ``seconds`` and ``errors`` are by route, for the metrics."""
+
+    def __init__(self, node: INode, config: Handlers, clock: IReactorTime, metrics: Metrics) -> None:
+        self.node = node
+        self.clock = clock
+        self._running_max = config.running_max
+        self._operations = CallTimer(clock, config.slow_operation_ms)
+        self._operations.seconds = metrics.handler_seconds
+        self._routes: dict[str, Route] = {}
+        self._unknown: dict[str, Route] = {}
+        self._running: set[Deferred[Any]] = set()  # Any: nobody looks at the results
+        self._stopping = False
+        self.calls = metrics.handler_calls
+        self.seconds = metrics.handler_seconds
+        self.errors = self._operations.errors
+
+    # --- what there is --------------------------------------------------------------------------------------------
+
+    def use(self, plugins: Iterable[Any]) -> None:  # Any: IRelayPlugin's routes is optional
+        """Add what ``routes()`` of each plugin gives; an object's attribute ``prefix`` begins its names."""
+        for plugin in plugins:
+            for instance in plugin.routes() if hasattr(plugin, "routes") else ():
+                self.add(instance, getattr(instance, "prefix", ""))
+
+    def add(self, instance: object, prefix: str = "", own: bool = False) -> None:
+        """Add the methods of one object. ``own``: a part of relay, whose names begin with $; there has to be a door to
+        them in ``Hub.doors``. Raises ``ConfigError``, for instance when a name is taken."""
+        for found in routes_of(instance, prefix, own):
+            self._put(found)
+
+    def add_own(self, name: str, function: Callable[..., Any]) -> None:  # Any: a handler
+        """Add a function that answers pulls to ``name``; a part of relay, as in ``add``."""
+        where = f"{function.__module__}.{function.__qualname__}"
+        stream = isasyncgenfunction(function)
+        self._put(RouteSpec((name,), function, pull=True, push=False, unknown=False, stream=stream, where=where))
+
+    def _put(self, found: RouteSpec) -> None:
+        method = Method(found)
+        table = self._unknown if found.unknown else self._routes
+        for name in found.names:
+            there = table.get(name) or table.setdefault(name, Route(self, name))
+            for kind, wanted in (("puller", found.pull), ("pusher", found.push)):
+                other = getattr(there, kind)
+                if wanted and other is not None:
+                    raise ConfigError(f"two handlers for {name or 'unknown names'}: {other.where} and {found.where}")
+                if wanted:
+                    setattr(there, kind, method)
+
+    def providers(self) -> dict[str, ILocalProvider]:
+        """All routes by name."""
+        return dict(self._routes)
+
+    def unknown(self) -> ILocalProvider | None:
+        """What takes names that nobody else provides; None without such handlers."""
+        return UnknownRoutes(self) if self._unknown else None
+
+    def unknown_method(self, name: str, kind: str) -> Method | None:
+        """The ``@unknown`` method (kind ``puller`` or ``pusher``) for that name: that of the longest base."""
+        base = name
+        while base:
+            base = base.rpartition(".")[0]
+            found = self._unknown.get(base)
+            method: Method | None = None if found is None else getattr(found, kind)
+            if method is not None:
+                return method
+        return None
+
+    @property
+    def running(self) -> int:
+        """Handlers that wait for something."""
+        return len(self._running)
+
+    def stop(self) -> None:
+        """Cancel what is under way: its callers are told that the node stops."""
+        self._stopping = True
+        for each in list(self._running):
+            each.cancel()
+
+    # --- calling --------------------------------------------------------------------------------------------------
+
+    def pull(self, method: Method, session: Session, message: Message, answer: IResponder) -> None:
+        """Call ``method`` and answer with what comes of it. Never raises."""
+        operations = self._operations
+        started_at = operations.now()
+        try:
+            context = self._begin(method, session, message)
+            result = method.arguments.call(method.function, message.body, message.codec, context)
+            # Fast path: the result is there, and needs no encoding.
+            if type(result) is bytes:
+                answer.reply(result, kinds.RAW)
+                operations.spent(method.label, operations.now() - started_at)
+                return
+        except MISTAKES as error:
+            operations.spent(method.label, operations.now() - started_at)
+            answer.fail(self._told(method, error, answer))
+            return
+        self._conclude(method, result, message.codec, started_at, session, answer)
+
+    def _conclude(
+        self, method: Method, result: Any, codec: int, started_at: float, session: Session, answer: IResponder
+    ) -> None:  # Any: what a handler gives
+        """Answer with ``result``, now or when it is there."""
+        operations = self._operations
+        try:
+            if method.stream:
+                result = run(self._stream(result, session, answer, codec), operations, method.label)
+            elif isinstance(result, CoroutineType):
+                result = run(result, operations, method.label)
+            if not hasattr(result, "__await__"):
+                if not method.stream:
+                    _reply(answer, result, codec)
+                operations.spent(method.label, operations.now() - started_at)
+                return
+            operations.spent(method.label, operations.now() - started_at)
+        except MISTAKES as error:
+            operations.spent(method.label, operations.now() - started_at)
+            answer.fail(self._told(method, error, answer))
+            return
+        waiting = self._wait(result)
+        answer.on_cancel = waiting.cancel
+        waiting.addCallbacks(self._answered, self._failed, (method, codec, answer), {}, (method, answer))
+        if answer.done:
+            waiting.cancel()
+
+    def push(self, method: Method, session: Session, message: Message) -> None:
+        """Call ``method``. Raises ``RelayError`` for what goes wrong before it waits for the first time."""
+        started_at = self._operations.now()
+        try:
+            context = self._begin(method, session, message)
+            result = method.arguments.call(method.function, message.body, message.codec, context)
+            if isinstance(result, CoroutineType):
+                result = run(result, self._operations, method.label)
+        except MISTAKES as error:
+            raise self._told(method, error) from error
+        finally:
+            self._operations.spent(method.label, self._operations.now() - started_at)
+        if hasattr(result, "__await__"):
+            waiting = self._wait(result)
+            # It was taken; what happens later is for the log, not for the sender.
+            waiting.addErrback(self._failed, method, None)
+
+    def _begin(self, method: Method, session: Session, message: Message) -> Context | None:
+        """Count the call; the context, for a method that takes one. Raises ``RelayError`` when it may not be."""
+        if self._stopping or len(self._running) >= self._running_max:
+            raise _unavailable(self)
+        if message.fields is not None:
+            check_plain(message)
+        self.calls[method.label] += 1
+        return Context(self, session, message, method.label) if method.takes_context else None
+
+    def _wait(self, result: Awaitable[Any]) -> Deferred[Any]:  # Any: what the handler gives
+        """A Deferred for ``result`` that is counted, and cancelled when the node stops."""
+
+        async def wait() -> Any:  # Any: as above
+            return await result
+
+        waiting = Deferred.fromCoroutine(wait())
+        if not waiting.called:
+            self._running.add(waiting)
+
+            def over(outcome: Any) -> Any:  # Any: as above, or a Failure
+                self._running.discard(waiting)
+                return outcome
+
+            waiting.addBoth(over)
+        return waiting
+
+    async def _stream(
+        self, generator: AsyncGenerator[Any, None], session: Session, answer: IResponder, codec: int
+    ) -> None:
+        """Send what the generator yields, each as a reply that others follow, then the end."""
+        sent = 0
+        async with aclosing(generator) as values:
+            async for value in values:
+                if answer.done:
+                    return
+                _reply(answer, value, codec, more=True)
+                sent += 1
+                if sent % REPLIES_PER_TURN_MAX == 0:
+                    await deferLater(self.clock, GIVE_WAY_S)
+                while _is_behind(session) and not answer.done:
+                    await deferLater(self.clock, BEHIND_CHECK_S)
+        answer.reply(b"", kinds.RAW)
+
+    def _answered(self, result: Any, method: Method, codec: int, answer: IResponder) -> None:  # Any: as above
+        if method.stream:
+            return
+        try:
+            _reply(answer, result, codec)
+        except MISTAKES as error:  # a result that cannot be written is the handler's mistake
+            answer.fail(self._told(method, error, answer))
+
+    def _failed(self, failure: Failure, method: Method, answer: IResponder | None) -> None:
+        told = self._told(method, failure.value, answer, failure)
+        if answer is not None:
+            answer.fail(told)
+
+    def _told(
+        self,
+        method: Method,
+        error: BaseException | None,
+        answer: IResponder | None = None,
+        failure: Failure | None = None,
+    ) -> RelayError:
+        """What the caller is told of ``error``, which is handled now or in ``failure``."""
+        if isinstance(error, RelayError):
+            return error
+        if isinstance(error, CancelledError):
+            if self._stopping:
+                return Unavailable("the node is stopping", outcome="unknown")
+            if answer is not None and answer.done:
+                return Cancelled()  # nobody hears it
+        self._operations.failed(method.label, "the handler", failure)
+        return InternalError("the handler failed")
+
+
+def _reply(answer: IResponder, result: Any, codec: int, more: bool = False) -> None:  # Any: what a handler gives
+    if isinstance(result, Reply):
+        fields = {kinds.METADATA: result.metadata} if result.metadata else None
+        answer.reply(result.body, result.codec, more, fields)
+    else:
+        answer.reply(*encode(result, codec), more)
+
+
+def _direct(application: Application, method: Method, bytes_max: int) -> Callable[[bytes, int], object]:
+    """As ``IDirectProvider.direct``, for a method that takes no context."""
+    label, function, call, bare = method.label, method.function, method.arguments.call, method.arguments.bare
+    operations, calls = application._operations, application.calls
+    ticks, seconds, slow_s = operations.ticks, operations.seconds, operations.slow_s
+
+    def direct(body: bytes, codec: int) -> object:
+        began = ticks()
+        try:
+            if application._stopping or len(application._running) >= application._running_max:
+                raise _unavailable(application)
+            calls[label] += 1
+            result = function(body) if bare else call(function, body, codec, None)
+        except MISTAKES as error:
+            operations.spent(label, ticks() - began)
+            return partial(_fail, application._told(method, error))
+        took_s = ticks() - began
+        # Fast path; it counts as ``spent`` does, as a call more costs 60 ns.
+        if type(result) is bytes and len(result) <= bytes_max and took_s < slow_s:
+            seconds[label] += took_s
+            return result
+        return partial(application._conclude, method, result, codec, operations.now() - took_s)
+
+    return direct
+
+
+def _unavailable(application: Application) -> Unavailable:
+    if application._stopping:
+        return Unavailable("the node is stopping")
+    return Unavailable(f"{application._running_max} handlers are running, the limit (handlers.running_max)")
+
+
+def _fail(error: RelayError, session: Session, answer: IResponder) -> None:
+    answer.fail(error)
+
+
+def _is_behind(session: Session) -> bool:
+    """Whether the caller does not take what was sent to it, or is away."""
+    peer = session.peer
+    return peer is None or peer.queued_bytes() > QUEUED_BYTES_MAX

@@ -1,0 +1,180 @@
+"""From a message's body to a handler's arguments, and from its result to a body.
+
+    parameters            the body
+    ────────────────────  ─────────────────────────────────────────────────────────────────────────────────────────
+    none                  not looked at
+    one, ``bytes``        as it is, whatever its codec
+    one, ``str``          raw and text as UTF-8, json and msgpack when they hold a string
+    one, anything else    the whole body, json or msgpack, as that type; an empty body is the default, or ``{}``
+    several               a json or msgpack object with the parameters as keys; keys beside them are ignored. Of a WAMP
+                          client: its args in order, and its kwargs
+
+Types are whatever msgspec understands. A parameter of the context type is not part of the body.
+"""
+
+from __future__ import annotations
+
+import inspect
+import typing
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+
+from relay.errors import BadBody, ConfigError
+from relay.wire import kinds
+from relay.wire.bodies import decode_body
+
+CONTEXT_NAMES: Final = ("ctx", "context")
+"""Names of a parameter without type that is taken for the context."""
+
+_DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
+
+
+class _Wamp(msgspec.Struct):
+    """A body of a WAMP client."""
+
+    args: list[msgspec.Raw] = []
+    kwargs: dict[str, msgspec.Raw] = {}
+
+
+class ArgumentDecoder:
+    """What a handler takes. ``function`` is bound; ``where`` names it in errors. Raises ``ConfigError``."""
+
+    __slots__ = ("_alone", "_default", "_json", "_msgpack", "_several", "_type", "_whole", "bare", "context")
+
+    def __init__(self, function: Callable[..., Any], context_type: type, where: str) -> None:
+        self.context = ""
+        """The name of the parameter that is given the context; '' when there is none."""
+        self._whole = ""
+        self._several = False
+        self._type: Any = None  # Any: a type that msgspec understands, or None
+        self._default: Any = inspect.Parameter.empty  # Any: as the handler has it
+        body: list[tuple[str, Any, Any]] = []  # Any: type and default, as the handler has them
+        for name, type_, default in _parameters(function, where):
+            if type_ is context_type or (type_ is Any and name in CONTEXT_NAMES):
+                self.context = name
+            else:
+                body.append((name, type_, default))
+        if len(body) == 1:
+            self._whole, self._type, self._default = body[0]
+        elif body:
+            self._several = True
+            self._type = _struct(body)
+        # What the fast path of ``call`` asks: one parameter, given by position; and nothing to be done to the body.
+        self._alone = bool(self._whole) and not self.context and _by_position(function)
+        self.bare = self._alone and self._type is bytes and self._default is inspect.Parameter.empty
+        try:
+            self._json = msgspec.json.Decoder(self._type)
+            self._msgpack = msgspec.msgpack.Decoder(self._type)
+        except TypeError as error:
+            raise ConfigError(f"{where}: {error}") from None
+
+    def call(self, function: Callable[..., Any], body: bytes, codec: int, context: object) -> Any:  # Any: its result
+        """``function`` with these arguments; the same as ``function(**self.read(…))``. Raises ``BadBody``."""
+        # Fast path: saves the dictionary, 0.15 us.
+        if self.bare:
+            return function(body)
+        if self._alone:
+            return function(self._one(body, codec))
+        return function(**self.read(body, codec, context))
+
+    def read(self, body: bytes, codec: int, context: object) -> dict[str, Any]:  # Any: what the handler takes
+        """The keyword arguments. Raises ``BadBody``."""
+        arguments: dict[str, Any] = {}
+        if self._several:
+            found = self._decode(body, codec)
+            arguments = {name: getattr(found, name) for name in found.__struct_fields__}
+        elif self._whole:
+            arguments[self._whole] = self._one(body, codec)
+        if self.context:
+            arguments[self.context] = context
+        return arguments
+
+    def _one(self, body: bytes, codec: int) -> Any:  # Any: as above
+        if self._type is bytes:
+            return body if body or self._default is inspect.Parameter.empty else self._default
+        if not body and self._default is not inspect.Parameter.empty:
+            return self._default
+        if self._type is str and codec in (kinds.RAW, kinds.TEXT):
+            try:
+                return body.decode()
+            except UnicodeDecodeError as error:
+                raise BadBody(f"text body: {error}") from None
+        return self._decode(body, codec)
+
+    def _from_wamp(self, body: bytes) -> bytes:
+        """The args by position and the kwargs by name as one object; for one parameter what there is of both."""
+        given = msgspec.json.decode(body, type=_Wamp)
+        if self._several:
+            names = self._type.__struct_fields__
+            if len(given.args) > len(names):
+                raise BadBody(f"the body has {len(given.args)} args; the handler takes at most {len(names)}")
+            return msgspec.json.encode(dict(zip(names, given.args, strict=False)) | given.kwargs)
+        return body if given.args and given.kwargs else msgspec.json.encode(given.args or given.kwargs)
+
+    def _decode(self, body: bytes, codec: int) -> Any:  # Any: as above
+        try:
+            if not body:
+                return self._json.decode(b"{}")
+            if codec == kinds.JSON:
+                return self._json.decode(body)
+            if codec == kinds.MSGPACK:
+                return self._msgpack.decode(body)
+            if codec == kinds.WAMP:
+                return self._json.decode(self._from_wamp(body))
+        except _DECODE_ERRORS as error:
+            raise BadBody(f"the body does not fit the handler: {error}") from None
+        if self._several:
+            raise BadBody("the body must be a json or msgpack object")
+        return decode_body(body, codec, self._type)
+
+
+def encode(value: Any, codec: int) -> tuple[bytes, int]:  # Any: what a handler returns
+    """A result as body and codec: bytes as raw; else in the caller's codec where that is json or msgpack, a string as
+    text, anything else as json. Raises what msgspec raises for a value that cannot be written."""
+    # Fast path: bytes are sent as they are, whatever the caller's codec.
+    if type(value) is bytes:
+        return value, kinds.RAW
+    if codec == kinds.MSGPACK and not isinstance(value, (bytes, bytearray, memoryview)):
+        return msgspec.msgpack.encode(value), kinds.MSGPACK
+    if isinstance(value, str) and codec != kinds.JSON:
+        return value.encode(), kinds.TEXT
+    if isinstance(value, (bytes, bytearray, memoryview)):
+        return bytes(value), kinds.RAW
+    return msgspec.json.encode(value), kinds.JSON
+
+
+def _parameters(function: Callable[..., Any], where: str) -> list[tuple[str, Any, Any]]:  # Any: type, default
+    """Name, type (Any without annotation) and default of each parameter."""
+    try:
+        hints = typing.get_type_hints(function, include_extras=True)
+    except (NameError, TypeError) as error:
+        raise ConfigError(f"{where}: its type annotations cannot be resolved: {error}") from None
+    found = []
+    for parameter in inspect.signature(function).parameters.values():
+        if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
+            raise ConfigError(f"{where}: the parameter {parameter} cannot be a key of the body")
+        found.append((parameter.name, hints.get(parameter.name, Any), parameter.default))
+    return found
+
+
+def _by_position(function: Callable[..., Any]) -> bool:
+    """Whether its first parameter may be given without its name."""
+    first = next(iter(inspect.signature(function).parameters.values()))
+    return first.kind is first.POSITIONAL_OR_KEYWORD
+
+
+def _struct(parameters: list[tuple[str, Any, Any]]) -> type[msgspec.Struct]:  # Any: as above
+    fields = [
+        (name, type_)
+        if default is inspect.Parameter.empty
+        else (name, type_, msgspec.field(default_factory=_giving(default)))
+        for name, type_, default in parameters
+    ]
+    return msgspec.defstruct("Body", fields, kw_only=True)
+
+
+def _giving(value: Any) -> Callable[[], Any]:  # Any: a parameter's default
+    """Python's own rule for defaults: one object for all calls. msgspec would refuse mutable ones."""
+    return lambda: value

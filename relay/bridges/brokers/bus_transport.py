@@ -1,0 +1,206 @@
+"""Links between nodes over a bus that may lose, double and delay packets: ``IRaftTransport``, without I/O.
+
+::
+
+    kind u8 · node u64 · mine u32 · yours u32 · round u32 · again u32 · sent u64 · received u64 · bytes     big-endian
+
+    HERE    to all, at each look: the node lives            STATE   to one: the numbers alone
+    BYE     to all: it stops                                PART    to one: a piece of a frame; LAST: its last one
+
+``mine`` is a number that a node takes anew each time it meets another, ``yours`` the other's as far as it is known. A
+link is such a pair: it is up when the other has named it, and ends when either number changes. So no packet of an
+earlier link counts, and both ends know of the same losses.
+
+Pieces are numbered (``sent``) and kept until the other has them (``received``). Who finds a gap says in ``again`` in
+which ``round`` it was; the sender then begins the next round with the first piece that is missing. Nothing is sent
+again for a timer's sake, so a broker that is only slow is not sent more. What is sent while the broker is away arrives
+when it is back, unless a node has given up the other by then.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from struct import Struct
+from typing import Final
+
+from zope.interface import implementer
+
+from relay.bridges.brokers.interfaces import ALL
+from relay.errors import RemoteProtocolError
+from relay.interfaces import IRaftReceiver, IRaftTransport
+
+HERE, BYE, STATE, PART, LAST = range(1, 6)
+_HEAD: Final = Struct(">BQIIIIQQ")
+PIECE_BYTES_MAX: Final = 256 << 10
+"""NATS and Kafka take a megabyte by default."""
+PACKET_BYTES_MAX: Final = PIECE_BYTES_MAX + _HEAD.size
+
+
+class BusPeer:
+    """To one other node."""
+
+    __slots__ = (
+        "again", "coming", "heard_at", "kept", "kept_bytes", "mine", "node", "owes", "received", "round", "sent", "up",
+        "yours",
+    )  # fmt: skip
+
+    def __init__(self, node: int, mine: int, yours: int, now: float) -> None:
+        self.node = node
+        self.mine = mine
+        self.yours = yours
+        self.heard_at = now
+        self.up = False
+        self.sent = 0
+        self.kept: deque[tuple[int, bytes]] = deque()  # kind and piece; the last has the number ``sent``
+        self.kept_bytes = 0
+        self.round = 1
+        self.received = 0
+        self.coming: list[bytes] = []  # the pieces of a frame so far
+        self.again = 0  # the other's round that had a gap
+        self.owes = False  # the other has not been told of ``received``
+
+
+@implementer(IRaftTransport)
+class BusTransport:
+    """See the module. ``node``: drawn for this life of the process, never 0. ``say(to, packet)`` calls nothing back;
+    ``warn(text)`` hears what is amiss. At most ``queue_bytes_max`` bytes are kept for each node, and no frame is
+    larger. ``echo_at``: when this node last heard itself."""
+
+    def __init__(
+        self, node: int, say: Callable[[int, bytes], None], now: Callable[[], float], warn: Callable[[str], None],
+        queue_bytes_max: int, silent_s: float, nodes_max: int,
+    ) -> None:  # fmt: skip
+        self.node = node
+        self.echo_at = now()
+        self._say = say
+        self._now = now
+        self._warn = warn
+        self._queue_bytes_max = queue_bytes_max
+        self._silent_s = silent_s
+        self._nodes_max = nodes_max
+        self._receiver: IRaftReceiver
+        self._links: dict[int, BusPeer] = {}
+        self._meetings = 0
+
+    def use(self, receiver: IRaftReceiver) -> None:
+        """Tell ``receiver`` of links and frames; before anything else."""
+        self._receiver = receiver
+
+    def look(self) -> None:
+        """Say that this node is there, and look who is not; several times within ``silent_s``."""
+        self._say(ALL, _HEAD.pack(HERE, self.node, 0, 0, 0, 0, 0, 0))
+        for link in list(self._links.values()):
+            if self._now() - link.heard_at > self._silent_s:
+                self.drop(link.node)
+            else:
+                self._tell(link, STATE, link.sent)
+
+    def acknowledge(self) -> None:
+        """Tell those who have been sent nothing since what has come from them."""
+        for link in self._links.values():
+            if link.owes:
+                self._tell(link, STATE, link.sent)
+
+    def leave(self) -> None:
+        """Say goodbye."""
+        self._say(ALL, _HEAD.pack(BYE, self.node, 0, 0, 0, 0, 0, 0))
+
+    def heard(self, packet: bytes) -> None:
+        """From the bus."""
+        if len(packet) < _HEAD.size or not HERE <= packet[0] <= LAST:
+            self._warn("it has a message that no node sends")
+            return
+        kind, node, yours, mine, round_, again, sent, received = _HEAD.unpack_from(packet)
+        if node == self.node:
+            self.echo_at = self._now()
+            return
+        if kind == BYE:
+            self.drop(node)
+            return
+        link = self._meet(node, yours, mine)
+        if link is None or kind == HERE or (yours, mine) != (link.yours, link.mine):
+            return
+        link.heard_at = self._now()
+        if not link.up:
+            link.up = True
+            self._tell(link, STATE, 0)
+            self._receiver.linked(node)
+        self._taken(link, received, again)
+        if kind != STATE and sent == link.received + 1:
+            self._piece(link, kind, packet[_HEAD.size :])
+        elif sent > link.received and link.again < round_:
+            link.again = round_
+            self._tell(link, STATE, link.sent)
+
+    # --- IRaftTransport ---------------------------------------------------------------------------------------------
+
+    def send(self, node: int, lane: int, frame: bytes) -> bool:
+        link = self._links.get(node)
+        if link is None or not link.up or link.kept_bytes + len(frame) > self._queue_bytes_max:
+            return False
+        link.kept_bytes += len(frame)
+        for at in range(0, len(frame), PIECE_BYTES_MAX):
+            end = at + PIECE_BYTES_MAX
+            kind, piece = PART if end < len(frame) else LAST, frame[at:end]
+            link.kept.append((kind, piece))
+            link.sent += 1
+            self._tell(link, kind, link.sent, piece)
+        return True
+
+    def waiting_bytes(self, node: int, lane: int) -> int:
+        """What ``node`` has not acknowledged."""
+        link = self._links.get(node)
+        return 0 if link is None else link.kept_bytes
+
+    def drop(self, node: int) -> None:
+        """Forget it; when it is heard again, that is another link."""
+        link = self._links.pop(node, None)
+        if link is not None and link.up:
+            self._receiver.unlinked(node)
+
+    # ---
+
+    def _meet(self, node: int, yours: int, mine: int) -> BusPeer | None:
+        """The link to a node that calls it ``yours``, and this end ``mine``; None: there are too many."""
+        link = self._links.get(node)
+        if link is not None and yours <= link.yours:
+            return link
+        if link is None and len(self._links) >= self._nodes_max:
+            self._warn(f"more than {self._nodes_max} other nodes are on it (bus.nodes_max); the others are ignored")
+            return None
+        if link is None:
+            self._meetings += 1
+        self.drop(node)
+        # Its own number stays when only the other's changes, or they would take new ones in turn for ever.
+        link = self._links[node] = BusPeer(node, self._meetings if link is None else link.mine, yours, self._now())
+        if mine != link.mine:
+            self._tell(link, STATE, 0)
+        return link
+
+    def _tell(self, link: BusPeer, kind: int, sent: int, piece: bytes = b"") -> None:
+        link.owes = False
+        head = _HEAD.pack(kind, self.node, link.mine, link.yours, link.round, link.again, sent, link.received)
+        self._say(link.node, head + piece)
+
+    def _taken(self, link: BusPeer, received: int, again: int) -> None:
+        while link.kept and link.sent - len(link.kept) < received:
+            link.kept_bytes -= len(link.kept.popleft()[1])
+        if again == link.round:
+            link.round += 1
+            for number, (kind, piece) in enumerate(link.kept, link.sent - len(link.kept) + 1):
+                self._tell(link, kind, number, piece)
+
+    def _piece(self, link: BusPeer, kind: int, piece: bytes) -> None:
+        link.received += 1
+        link.owes = True
+        link.coming.append(piece)
+        try:
+            if not piece or (len(link.coming) - 1) * PIECE_BYTES_MAX > self._queue_bytes_max:
+                raise RemoteProtocolError("a frame that is empty, or larger than bus.messages allows")
+            if kind == LAST:
+                frame, link.coming = b"".join(link.coming), []
+                self._receiver.received(link.node, frame)
+        except RemoteProtocolError as error:
+            self._warn(f"a node has sent an unreadable message: {error}")
+            self.drop(link.node)

@@ -1,0 +1,80 @@
+"""Ways to a broker: a Twisted endpoint with or without TLS, and a thread for libraries that block."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from queue import SimpleQueue
+from typing import Any, TypeVar
+
+from cryptography import x509
+from OpenSSL import crypto
+from twisted.internet import ssl
+from twisted.internet.defer import Deferred
+from twisted.internet.endpoints import HostnameEndpoint, connectProtocol, wrapClientTLS
+from twisted.internet.error import ConnectError, ConnectingCancelledError, DNSLookupError
+from twisted.python.failure import Failure
+
+from relay.bridges.brokers.interfaces import BrokerError, ConnectionParams
+
+T = TypeVar("T")
+
+
+def tls_options(site: ConnectionParams) -> Any:  # Any: Twisted's IOpenSSLClientConnectionCreator
+    """For the server whose turn it is. Raises ``BrokerError``."""
+    tls = site.broker.tls
+    assert tls is not None
+    trust = own = None
+    try:
+        if tls.ca:
+            found = x509.load_pem_x509_certificates(Path(tls.ca).read_bytes())
+            trust = ssl.trustRootFromCertificates([ssl.Certificate(crypto.X509.from_cryptography(c)) for c in found])
+        if tls.certificate:
+            both = Path(tls.certificate).read_bytes() + b"\n" + Path(tls.key).read_bytes()
+            own = ssl.PrivateCertificate.loadPEM(both)
+    except (OSError, ValueError, crypto.Error) as error:
+        raise BrokerError(f"the files of `tls` cannot be used: {error}") from None
+    return ssl.optionsForClientTLS(site.server[0], trust, own)
+
+
+def endpoint_of(site: ConnectionParams, tls: bool = True) -> Any:  # Any: IStreamClientEndpoint
+    """The server whose turn it is. Without ``tls`` the protocol begins that itself."""
+    endpoint = HostnameEndpoint(site.reactor, *site.server)
+    return wrapClientTLS(tls_options(site), endpoint) if tls and site.broker.tls is not None else endpoint
+
+
+async def connect(site: ConnectionParams, protocol: Any, tls: bool = True) -> None:  # Any: a Protocol
+    """Connect ``protocol``. Raises ``BrokerError``."""
+    try:
+        await connectProtocol(endpoint_of(site, tls), protocol)
+    except (ConnectError, ConnectingCancelledError, DNSLookupError, ValueError) as error:
+        raise BrokerError(str(error).rstrip(".")) from None
+
+
+class WorkerThread:
+    """One thread, which does one thing after the other. It does not keep the process from ending: a library may wait
+    for a broker for longer than a node's stop may take."""
+
+    def __init__(self, reactor: Any, name: str) -> None:  # Any: IReactorFromThreads
+        self._reactor = reactor
+        self._work: SimpleQueue[tuple[Callable[[], Any], Deferred[Any], bool]] = SimpleQueue()  # Any: results
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+
+    def call(self, function: Callable[[], T], last: bool = False) -> Deferred[T]:
+        """What ``function`` gives there; cancelling only ends the wait. After the ``last`` the thread ends."""
+        result: Deferred[T] = Deferred()
+        self._work.put((function, result, last))
+        if self._thread.ident is None:
+            self._thread.start()
+        return result
+
+    def _run(self) -> None:
+        last = False
+        while not last:
+            function, result, last = self._work.get()
+            try:
+                outcome = function()
+            except Exception:  # noqa: BLE001 - it is the caller's
+                outcome = Failure()
+            self._reactor.callFromThread(result.callback, outcome)

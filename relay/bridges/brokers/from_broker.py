@@ -1,0 +1,132 @@
+"""A record of a broker as a publication, a message in a queue, or a push to a user."""
+
+from __future__ import annotations
+
+from functools import partial
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Final
+
+from twisted.internet.defer import Deferred
+
+from relay import errors
+from relay.bridges.brokers.interfaces import CONTENT_TYPE, ORIGIN, BrokerRecord, BrokerType
+from relay.bridges.brokers.templates import IN_SOURCES, Template, TemplateContext
+from relay.config.bridges import Source
+from relay.core.auth.grant import check_user
+from relay.core.idempotency import KEY_BYTES_MAX
+from relay.core.queues.enqueue import inbox_of
+from relay.dialects.payloads import checked, is_json, text_or_raw
+from relay.interfaces.records import QueuePut
+from relay.wire import kinds, names, trace_context
+from relay.wire.message import Fields, Message
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.node_api import NodeApi
+    from relay.core.queues.queues import Queues
+
+CAME_FROM: Final = "bridge.from"
+"""The key in metadata with the broker and the topic, as ``came_from`` writes them."""
+
+
+def came_from(bridge: int, topic: str) -> str:
+    """``bridge``: its place in the configuration."""
+    return f"{bridge}:{topic}"
+
+
+class RecordImporter:
+    """Of one source of the bridge number ``bridge``."""
+
+    def __init__(self, config: Source, bridge: int, kind: BrokerType, hub: Hub, node: NodeApi, queues: Queues) -> None:
+        self._config = config
+        self._bridge = bridge
+        self._hub = hub
+        self._node = node
+        self._queues = queues
+        whole = partial(names.to_name, separator=kind.separator)
+        name = config.channel or config.route
+        self._name = Template(name, IN_SOURCES, names.to_segment, whole)
+        self._queue = Template(config.queue, IN_SOURCES, names.to_segment, whole)
+        self._user = Template(config.user, IN_SOURCES)
+
+    def take(self, record: BrokerRecord, keyed: bool = True) -> Deferred[object] | None:
+        """Pass it on; a Deferred where it has to be stored. ``keyed``: only once for its id. Raises, or fails with,
+        ``RelayError``."""
+        config = self._config
+        facts = TemplateContext({"topic": record.topic, "key": record.key}, record.headers, record.value)
+        fields = self._fields(record)
+        message = Message(kinds.PUSH, _open(self._name.fill(facts)), record.value, self._codec(record), 0, 0, fields)
+        key = self._key(record) if keyed else ""
+        if config.channel:
+            message.kind = kinds.PUBLISH
+            message.flags = kinds.RETAINED if record.retained else 0
+            if key:
+                fields[kinds.IDEMPOTENCY_KEY] = key
+            reached = self._node.publish(config.realm, message)
+            return reached if isinstance(reached, Deferred) else None
+        if config.queue:
+            return self._put(_open(self._queue.fill(facts)), message, key)
+        user = self._user.fill(facts)
+        check_user(user)
+        if config.inbox:
+            return self._put(inbox_of(user), message, key)
+        self._node.push_user(config.realm, user, "", message)
+        return None
+
+    def _put(self, queue: str, message: Message, key: str) -> Deferred[object]:
+        if not self._queues.opened:
+            raise errors.Unavailable("the node is still reading its queues")
+        stored: Deferred[object] = Deferred()
+
+        def done(put: QueuePut) -> None:
+            if put.error is None:
+                stored.callback(None)
+            else:
+                stored.errback(put.error)
+
+        self._queues.put(self._config.realm, queue, self._hub.check_made(message), done, key)
+        return stored
+
+    def _fields(self, record: BrokerRecord) -> Fields:
+        headers = record.headers
+        metadata = {name: value for name, value in headers.items() if name != ORIGIN and not name.startswith("relay.")}
+        metadata[CAME_FROM] = came_from(self._bridge, record.topic)
+        fields: Fields = {}
+        if "traceparent" in headers:
+            fields = trace_context.fields_of(headers["traceparent"], headers.get("tracestate", ""))
+        fields[kinds.METADATA] = metadata
+        if record.key and self._config.queue:
+            fields[kinds.ORDERING_KEY] = _short(record.key)
+        return fields
+
+    def _key(self, record: BrokerRecord) -> str:
+        """Two sources may lead the same record to the same place. No client's key in a queue is without a newline."""
+        return _short(f"{self._config.name}/{record.id}".replace("\n", " ")) if record.id else ""
+
+    def _codec(self, record: BrokerRecord) -> int:
+        body, wanted = record.value, self._config.codec
+        if wanted == "json":
+            checked(body)
+            return kinds.JSON
+        if wanted == "raw" or not body:
+            return kinds.RAW
+        said = record.headers.get(CONTENT_TYPE, "").partition(";")[0]
+        if wanted == "auto" and (said == "application/json" if said else body[0] in b"{[") and is_json(body):
+            return kinds.JSON
+        codec = text_or_raw(body)
+        if wanted == "text" and codec == kinds.RAW:
+            raise errors.BadBody("the body is no text in UTF-8")
+        return codec
+
+
+def _open(name: str) -> str:
+    """``name``, if clients may use it, too."""
+    names.check_name(name)
+    names.refuse_own(name)
+    return name
+
+
+def _short(key: str) -> str:
+    """``key``, or its digest when it is too long for relay."""
+    written = key.encode()
+    return key if len(written) <= KEY_BYTES_MAX else blake2b(written, digest_size=16).hexdigest()

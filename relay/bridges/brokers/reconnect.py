@@ -1,0 +1,195 @@
+"""A service that stays connected to a broker, and what connections of all brokers wait with."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import Any, Final, TypeVar
+
+import attrs
+from twisted.application.service import Service
+from twisted.internet.defer import CancelledError, Deferred, succeed
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from relay.bridges.brokers.interfaces import IDLE_S, BrokerError, BrokerRecord, ConnectionParams
+from relay.bridges.outbox.outbox import backoff_s
+from relay.core.metrics import DeliveryCounts
+from relay.util.log_throttle import LogThrottle, and_others
+
+log = Logger(namespace="relay.bridges.brokers")
+
+T = TypeVar("T")
+
+CLOSE_S: Final = 2.0
+"""A goodbye to a broker is a courtesy: neither the next connection nor the node's end waits longer for it."""
+REPORT_S: Final = 10.0
+"""Between two lines in the log about the same."""
+
+
+class ReconnectingService(Service):
+    """Runs ``serve`` again and again. ``label``: for the log. ``up``: it is connected; ``error``: why it was not."""
+
+    def __init__(self, site: ConnectionParams, label: str, retry_s_min: float, retry_s_max: float) -> None:
+        self.site = site
+        self.label = label
+        self.counts = DeliveryCounts()
+        self.up = False
+        self.error = ""
+        self._retry_s = retry_s_min, retry_s_max
+        self._failures = 0
+        self._seldom = LogThrottle(site.reactor, REPORT_S)
+        self._staying: Deferred[None] | None = None
+
+    async def serve(self) -> None:
+        """Connect and work, until that fails with ``BrokerError``."""
+        raise NotImplementedError
+
+    @asynccontextmanager
+    async def connected(self, make: Callable[[ConnectionParams], Any]) -> AsyncIterator[Any]:  # Any: an IConnection
+        """An open connection for the length of a block."""
+        connection = make(self.site)
+        try:
+            await self.in_time(connection.open())
+            yield connection
+        finally:
+            with suppress(BrokerError):
+                await self.in_time(connection.close(), CLOSE_S)
+
+    def in_time(self, answer: Awaitable[T], limit_s: float = 0.0) -> Deferred[T]:
+        """``answer``, or ``BrokerError`` after ``limit_s``, by default the broker's ``timeout_s``."""
+        limit_s = limit_s or self.site.broker.timeout_s
+
+        def late(result: object, after_s: float) -> T:
+            raise BrokerError(f"no answer for {after_s:g} s")
+
+        async def wait() -> T:
+            return await answer
+
+        return Deferred.fromCoroutine(wait()).addTimeout(limit_s, self.site.reactor, late)
+
+    def works(self) -> None:
+        """The connection has done what it is for."""
+        if self.error:
+            log.info("{label}: connected again", label=self.label)
+        self.up, self.error, self._failures = True, "", 0
+
+    def pause(self, failures: int) -> Deferred[None]:
+        """Wait after so many failures in a row."""
+        return deferLater(self.site.reactor, backoff_s(*self._retry_s, failures, random.random()))
+
+    def report(self, about: str, text: str) -> None:
+        """Say what is wrong, seldom for each ``about``."""
+        others = self._seldom.due(about)
+        if others is not None:
+            log.warn("{label}: {text}{others}", label=self.label, text=text, others=and_others(others))
+
+    async def _stay(self) -> None:
+        while self.running:
+            try:
+                await self.serve()
+            except BrokerError as error:
+                self.error = str(error)
+                if self.running:
+                    self.report("connection", f"{', '.join(self.site.broker.servers)}: {error}; trying again")
+            except CancelledError:
+                return
+            except Exception:  # noqa: BLE001 - our mistake or a library's: it costs this connection
+                self.error = "internal error"
+                log.failure("{label} has failed", label=self.label)
+            finally:
+                self.up = False
+            self.counts.failed += 1
+            self._failures += 1
+            self.site = attrs.evolve(self.site, attempt=self.site.attempt + 1)
+            if self.running:
+                with suppress(CancelledError):
+                    await self.pause(self._failures)
+
+    # --- IService
+
+    def startService(self) -> None:
+        """Connect, and go on doing so."""
+        Service.startService(self)
+        self._staying = Deferred.fromCoroutine(self._stay())
+
+    def stopService(self) -> Deferred[None]:
+        """Give up what is under way; fires when the connection is closed."""
+        Service.stopService(self)
+        staying, self._staying = self._staying, None
+        if staying is None:
+            return succeed(None)
+        staying.cancel()
+        return staying
+
+
+class Wakeup:
+    """Wakes one who waits, in a later turn: so who rings is never entered again, and a turn's work is one batch."""
+
+    def __init__(self, clock: IReactorTime) -> None:
+        self._clock = clock
+        self._call: Any = None  # Any: the IDelayedCall of who waits
+        self._rung = False
+
+    def ring(self) -> None:
+        """There is something to look at."""
+        if not self._rung:
+            self._rung = True
+            if self._call is not None and self._call.active():
+                self._call.reset(0)
+
+    def clear(self) -> None:
+        """All that it has rung for is looked at now."""
+        self._rung = False
+
+    def wait(self) -> Deferred[None]:
+        """Fires when it has rung since ``clear``, or after ``IDLE_S``."""
+        waiting: Deferred[None] = Deferred(lambda _: call.cancel())
+        call = self._call = self._clock.callLater(0 if self._rung else IDLE_S, waiting.callback, None)
+        return waiting
+
+
+class ReceiveBuffer:
+    """What a broker sends unasked, until it is read. ``error``: why the connection is lost."""
+
+    WAITING_BATCHES_MAX: Final = 50
+    """Brokers hold back what has to be acknowledged. Of the rest so much waits; more is lost, as they allow."""
+
+    def __init__(self, clock: IReactorTime, batch_max: int) -> None:
+        self.error = ""
+        self._batch_max = batch_max
+        self._records: list[BrokerRecord] = []
+        self._bell = Wakeup(clock)
+
+    def add(self, record: BrokerRecord) -> None:
+        """One more. When too many wait the connection is given up, so that the loss is counted and in the log."""
+        if len(self._records) >= self._batch_max * self.WAITING_BATCHES_MAX:
+            self.lost(f"more than {len(self._records)} messages wait (batch_max); some of them are lost")
+        elif not self.error:
+            self._records.append(record)
+            self._bell.ring()
+
+    def lost(self, why: str) -> None:
+        """Nothing comes any more; the first reason counts."""
+        self.error = self.error or why
+        self._bell.ring()
+
+    def wake(self) -> None:
+        """Let ``read`` return, also without records."""
+        self._bell.ring()
+
+    def check(self) -> None:
+        """Raises ``BrokerError`` when the connection is lost."""
+        if self.error:
+            raise BrokerError(self.error)
+
+    async def read(self) -> list[BrokerRecord]:
+        """As ``IReader``."""
+        if not self._records and not self.error:
+            await self._bell.wait()
+        self.check()
+        self._bell.clear()
+        records, self._records = self._records[: self._batch_max], self._records[self._batch_max :]
+        return records

@@ -1,0 +1,108 @@
+"""A publication, a message in a queue, or an event of the node as a record for a broker."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from relay import errors
+from relay.bridges.brokers.from_broker import CAME_FROM, came_from
+from relay.bridges.brokers.interfaces import CONTENT_TYPE, ID, KINDS, ORIGIN, BrokerRecord
+from relay.bridges.brokers.sink import UNSENDABLE, plain_headers
+from relay.bridges.brokers.templates import IN_SINKS, Template, TemplateContext
+from relay.config.bridges import Bridge, Sink
+from relay.core.lifecycle_events import LifecycleEvent
+from relay.wire import kinds, names
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+
+TYPES: Final = {kinds.JSON: "application/json", kinds.TEXT: "text/plain"}
+KEY_CHARS_MAX: Final = 1000
+TOPIC_BYTES_MAX: Final = 1000
+"""Less than the line of a command in NATS."""
+ID_BYTES: Final = 9
+
+
+class RecordExporter:
+    """Of one sink of the bridge ``number``."""
+
+    def __init__(self, config: Sink, bridge: Bridge, number: int, hub: Hub) -> None:
+        self._config = config
+        self._group = bridge.group
+        self._number = number
+        self._hub = hub
+        kind = KINDS[bridge.kind]
+        whole = partial(names.to_text, separator=kind.separator, forbidden=kind.forbidden)
+        self._topic = Template(config.topic, IN_SINKS, lambda text: whole(names.to_segment(text)), whole)
+        self._key = Template(config.key, IN_SINKS)
+        self._prefix = os.urandom(ID_BYTES).hex()
+        self._count = 0
+
+    def published(self, realm: str, event: Message) -> BrokerRecord | None:
+        """None: it is not for this sink. What is for chosen receivers is not, nor what came from its very topic."""
+        config = self._config
+        if realm != config.realm or event.name.startswith("$") or not names.matches(config.channel, event.name):
+            return None
+        if event.get(kinds.AUDIENCE) is not None:
+            return None
+        record = self._record(event, event.name, event.name, self._new_id())
+        # A client could say so, too, and keep its message out of the broker.
+        came = None if event.sender is not None else event.get(kinds.METADATA, {}).get(CAME_FROM)
+        return None if came == came_from(self._number, record.topic) else record
+
+    def queued(self, message: Message, number: int, at_ms: int) -> BrokerRecord:
+        """Of the sink's queue, where it has that ``number`` since ``at_ms``."""
+        config = self._config
+        id_ = f"{config.name}-{at_ms:x}-{number:x}"
+        return self._record(message, config.queue, message.get(kinds.ORDERING_KEY, ""), id_)
+
+    def occurred(self, occurrence: LifecycleEvent) -> BrokerRecord | None:
+        """None: it is not for this sink. The value is the event as webhooks get it."""
+        topic = self._config.events.get(occurrence.event)
+        if topic is None or occurrence.realm != self._config.realm:
+            return None
+        id_ = self._new_id()
+        value = f'{{"id":"{id_}",'.encode() + msgspec.json.encode(occurrence)[1:]
+        headers = {ID: id_, ORIGIN: self._group, CONTENT_TYPE: TYPES[kinds.JSON]}
+        return BrokerRecord(topic, value, occurrence.channel or occurrence.user or occurrence.session, headers, id_)
+
+    def _new_id(self) -> str:
+        self._count += 1
+        return f"{self._prefix}-{self._count:x}"
+
+    def _record(self, message: Message, name: str, key: str, id_: str) -> BrokerRecord:
+        """Without a topic when none can be made."""
+        metadata: dict[str, str] = message.get(kinds.METADATA, {})
+        user = message.get(kinds.FROM_USER, "") if message.sender is None else message.sender.user
+        headers = {
+            each: value for each, value in metadata.items()
+            if each != CAME_FROM and not each.lower().startswith(("relay-", "relay."))
+        }  # fmt: skip
+        headers |= {ID: id_, ORIGIN: self._group, "relay-name": message.name}
+        more = {
+            "relay-user": user, CONTENT_TYPE: TYPES.get(message.codec), "traceparent": message.get(kinds.TRACEPARENT)
+        }  # fmt: skip
+        headers |= {each: value for each, value in more.items() if value}
+        record = BrokerRecord("", message.body, key, plain_headers(headers), id_, message.get(kinds.KEPT, False))
+        try:
+            if message.get(kinds.FILTERS) is not None:
+                record.value = self._hub.plain(message).body
+            facts = TemplateContext({"name": name, "user": user}, metadata, record.value)
+            record.key = (self._key.fill(facts) or key)[:KEY_CHARS_MAX]
+            record.topic = self._checked(self._topic.fill(facts))
+        except errors.RelayError as error:
+            record.headers[UNSENDABLE] = str(error)
+        return record
+
+    def _checked(self, topic: str) -> str:
+        """Brokers have their own names under ``$`` and ``_``: only the configuration may lead there."""
+        if topic.startswith(("$", "_")) and self._config.topic.startswith("{"):
+            raise errors.BadName(f"the topic {topic!r} is one of the broker's own")
+        if not topic.isprintable() or len(topic.encode()) > TOPIC_BYTES_MAX:
+            raise errors.BadName(f"the topic is not printable, or longer than {TOPIC_BYTES_MAX} bytes")
+        return topic

@@ -1,0 +1,1 @@
+"""Exports message spans to OpenTelemetry."""

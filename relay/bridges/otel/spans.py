@@ -1,0 +1,426 @@
+"""Spans of OpenTelemetry for messages on their way through the node.
+
+    who sent it (traceparent) ─▶ accept ─┬─ hook, store, link, deliver        in this node
+                                         ├─ handler ─▶ what it sends          in this node
+                                         ├─ deliver                           in others, and later from a queue
+                                         └─ the receivers' own spans
+
+``accept`` lasts until the sender is answered. A message that is recorded goes on with the ``traceparent`` of that span,
+so everything that follows from it, wherever it happens, finds its place. Who began a trace decides whether it is
+recorded; of messages without one a part begins some (``tracing.one_in``). The others go on as they came.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from opentelemetry.context import Context
+from opentelemetry.trace import (
+    Link,
+    NonRecordingSpan,
+    Span,
+    SpanContext,
+    SpanKind,
+    Status,
+    StatusCode,
+    TraceFlags,
+    TraceState,
+    set_span_in_context,
+)
+from zope.interface import implementer
+
+from relay.config.tracing import Tracing
+from relay.core.observers import CURRENT, MessageObserver
+from relay.errors import RelayError
+from relay.interfaces import ILocalProvider, IResponder
+from relay.wire import kinds
+from relay.wire.message import Fields, Message
+from relay.wire.trace_context import TraceParent, continued, read_parent, write_parent
+
+if TYPE_CHECKING:
+    from relay.bridges.otel.exporter import OtlpPipeline
+    from relay.core.hub import Hub
+    from relay.core.sessions.session import Session
+
+ANSWERS: Final = frozenset((kinds.REPLY, kinds.ERROR, kinds.CANCEL))
+"""Parts of what they answer."""
+ROOTS: Final = frozenset((kinds.PUBLISH, kinds.PUSH, kinds.PULL))
+"""What begins a trace by itself."""
+LABELS: Final = {**kinds.KINDS, kinds.PULL: "call"}
+PATIENCE_S: Final = 60.0
+"""An ``accept`` without an answer ends after this."""
+TRACE_FIELDS: Final = (kinds.TRACEPARENT, kinds.TRACESTATE)
+
+Attributes = dict[str, str | int]
+
+
+class MessageSpan:
+    """One recorded message, while it is under way here. ``last``: the time of its last step, as Unix time in ns;
+    ``began``: in which second of ``SpanRecorder``."""
+
+    __slots__ = ("asked", "began", "context", "last", "span")
+
+    def __init__(self, span: Span, last: int, began: int, asked: tuple[Session, int] | None) -> None:
+        self.span = span
+        self.context = set_span_in_context(span, Context())
+        self.began = began
+        self.last = last
+        self.asked = asked
+
+
+class SpanRecorder(MessageObserver):
+    """One per node, while it is traced."""
+
+    def __init__(
+        self, config: Tracing, collector: OtlpPipeline, hub: Hub, random: Callable[[], float],
+        now: Callable[[], int] = time.time_ns,
+    ) -> None:  # fmt: skip
+        self._config = config
+        self._collector = collector
+        self._hub = hub
+        self._random = random
+        self._now = now
+        self._second = 0
+        """Counted, as clocks are set."""
+        self._left = config.traced_per_s_max
+        self._gap = self._next_gap()
+        """How many messages without a ``traceparent`` are left until one begins a trace."""
+        self._open: dict[str, MessageSpan] = {}
+        """By the ``traceparent`` that the message goes on with; the oldest first."""
+        self._asked: dict[tuple[Session, int], str] = {}
+        """Those that wait for an answer, by who asked and its ``seq``."""
+        self._untold: deque[str] = deque()
+        """Those that get none."""
+
+    def begin(self) -> None:
+        """From now on. All procedures of the node are there."""
+        hub = self._hub
+        hub.witnesses.add(self)
+        for name, provider in hub.local.items():
+            hub.local[name] = TracedProvider(name, provider, self)
+        if hub.local_unknown is not None:
+            hub.local_unknown = TracedProvider("unknown", hub.local_unknown, self)
+
+    def end(self) -> None:
+        """No more."""
+        hub = self._hub
+        hub.witnesses.remove(self)
+        for name, provider in hub.local.items():
+            if isinstance(provider, TracedProvider):
+                hub.local[name] = provider.provider
+        if isinstance(hub.local_unknown, TracedProvider):
+            hub.local_unknown = hub.local_unknown.provider
+        for each in list(self._open):
+            self._over(each)
+
+    def tick(self) -> None:
+        """A second has passed: others may be recorded, and what has no end gets one."""
+        self._left = self._config.traced_per_s_max
+        while self._untold:
+            self._over(self._untold.popleft())
+        self._second += 1
+        while self._open:
+            first = next(iter(self._open))
+            if self._open[first].began > self._second - PATIENCE_S:
+                return
+            self._over(first)
+
+    # --- Witness --------------------------------------------------------------------------------------------------
+
+    def wants(self, message: Message) -> bool:
+        if message.fields is not None and kinds.TRACEPARENT in message.fields:
+            return True
+        return message.kind in ROOTS and self._begins()
+
+    def accepted(self, session: Session, message: Message) -> None:
+        fields = message.fields or {}
+        given: str = fields.get(kinds.TRACEPARENT, "")
+        parent = read_parent(given) if given else None
+        if given and parent is None:
+            given = ""
+            message.fields = {key: value for key, value in fields.items() if key not in TRACE_FIELDS} or None
+            fields = message.fields or {}
+        CURRENT.set(given)
+        if message.kind in ANSWERS:
+            return
+        if parent is None:
+            if message.kind not in ROOTS or not self._begins():
+                return
+            self._gap = self._next_gap()
+        elif not parent.sampled:
+            return
+        if not self._may():
+            return
+        now = self._now()
+        label = LABELS.get(message.kind, "message")
+        attributes: Attributes = {
+            "messaging.system": "relay", "messaging.operation.name": label, "messaging.destination.name": message.name,
+            "messaging.message.body.size": len(message.body), "relay.realm": session.realm.name,
+        }  # fmt: skip
+        if session.id:  # else it comes from the API, or from code in the node
+            attributes |= {"relay.session": session.id, "enduser.id": session.user}
+        span = self._collector.tracer.start_span(
+            f"accept {label}", _context(parent, fields), SpanKind.SERVER, attributes, start_time=now
+        )
+        place = span.get_span_context()
+        if not span.is_recording():
+            return  # the SDK's own variables have switched it off
+        text = _written(place)
+        message.fields = {**fields, kinds.TRACEPARENT: text}
+        CURRENT.set(text)
+        self._open[text] = MessageSpan(span, now, self._second, (session, message.seq) if message.seq else None)
+        if message.seq:
+            self._asked[session, message.seq] = text
+        else:
+            self._untold.append(text)
+
+    def hooked(self, label: str, args: tuple[Any, ...], result: object, seconds: float) -> None:  # Any: hooks' own
+        for each in args:
+            fields = each.fields if isinstance(each, Message) else None
+            if fields and kinds.TRACEPARENT in fields:
+                self._step(fields, f"hook {label}", {}, self._now() - int(seconds * 1e9))
+                if isinstance(result, Message) and (result.fields is None or kinds.TRACEPARENT not in result.fields):
+                    # The hook has made another message of it.
+                    result.fields = continued(result.fields, fields)
+
+    def stored(self, event: Message) -> None:
+        if event.fields and kinds.TRACEPARENT in event.fields:
+            self._step(event.fields, "store", {"relay.offset": event.fields.get(kinds.OFFSET, 0)})
+
+    def passed(self, message: Message, nodes: int) -> None:
+        if nodes and message.fields and kinds.TRACEPARENT in message.fields:
+            self._step(message.fields, "link", {"relay.nodes": nodes})
+
+    def delivered(self, message: Message, receivers: Iterable[Session], reached: int) -> None:
+        if message.fields and kinds.TRACEPARENT in message.fields:
+            self._step(message.fields, "deliver", {"relay.reached": reached})
+
+    def sent(self, session: Session, message: Message) -> None:
+        kind = message.kind
+        if kind in (kinds.REPLY, kinds.ERROR):
+            if self._asked and not message.flags & kinds.MORE:
+                text = self._asked.get((session, message.seq))
+                if text is not None:
+                    self._answered(text, message)
+        elif kind in (kinds.PUSH, kinds.PULL) and message.fields and kinds.TRACEPARENT in message.fields:
+            self._step(message.fields, "deliver", {"relay.session": session.id, "enduser.id": session.user})
+
+    # --- others ---------------------------------------------------------------------------------------------------
+
+    def start(self, name: str, fields: Fields, kind: SpanKind, attributes: Attributes) -> tuple[Span, str] | None:
+        """A span that the caller ends, as a part of what ``fields`` say, and the ``traceparent`` of what follows from
+        it; None: it is not recorded."""
+        context = self._within(fields)
+        if context is None:
+            return None
+        span = self._collector.tracer.start_span(name, context, kind, attributes)
+        place = span.get_span_context()
+        return (span, _written(place)) if span.is_recording() else None
+
+    def posting(self, webhook: str, events: list[bytes]) -> WebhookSpan | None:
+        """A request that tells a webhook of ``events``: a part of what the first caused that was recorded, with links
+        to the others."""
+        found = dict.fromkeys(msgspec.json.decode(each, type=WebhookTraceContext).traceparent for each in events)
+        parents = [each for each in map(read_parent, found) if each is not None and each.sampled]
+        if not parents or not self._may():
+            return None
+        links = [Link(_place(each, {})) for each in parents[1:]]
+        attributes: Attributes = {"relay.webhook": webhook, "relay.events": len(events)}
+        span = self._collector.tracer.start_span(
+            "webhook", _context(parents[0], {}), SpanKind.CLIENT, attributes, links
+        )
+        return WebhookSpan(span) if span.is_recording() else None
+
+    # --- inside ---------------------------------------------------------------------------------------------------
+
+    def _begins(self) -> bool:
+        """Whether a message without a ``traceparent`` begins a trace: one in so many."""
+        if self._gap > 1:
+            self._gap -= 1
+            return False
+        return True
+
+    def _next_gap(self) -> float:
+        """On average ``one_in``, by chance: of what comes at a steady pace some is recorded, too."""
+        one_in = self._config.one_in
+        return 1 + int(self._random() * (2 * one_in - 1)) if one_in else math.inf
+
+    def _may(self) -> bool:
+        """Whether one more message of this second is recorded."""
+        if self._left <= 0 or self._collector.resting:
+            return False
+        self._left -= 1
+        return True
+
+    def _within(self, fields: Fields) -> Context | None:
+        """What a span of a message with ``fields`` is a part of; None: it is not recorded."""
+        text = fields[kinds.TRACEPARENT]
+        passage = self._open.get(text)
+        if passage is not None:
+            return passage.context
+        parent = read_parent(text)
+        return _context(parent, fields) if parent is not None and parent.sampled and self._may() else None
+
+    def _step(self, fields: Fields, name: str, attributes: Attributes, began: int = 0) -> None:
+        """One span that ends now. It began then, or when the step before it ended."""
+        context = self._within(fields)
+        if context is None:
+            return
+        now = self._now()
+        passage = self._open.get(fields[kinds.TRACEPARENT])
+        if passage is not None:
+            began = began or passage.last
+            passage.last = now
+        span = self._collector.tracer.start_span(name, context, attributes=attributes, start_time=began or now)
+        span.end(now)
+
+    def _answered(self, text: str, answer: Message) -> None:
+        span = self._open[text].span
+        if answer.kind == kinds.ERROR:
+            span.set_attribute("error.type", answer.get(kinds.ERROR_NAME, "") or str(answer.get(kinds.ERROR_CODE, 0)))
+            span.set_status(Status(StatusCode.ERROR, answer.body.decode("utf-8", "replace")))
+        elif answer.fields is not None and kinds.OFFSET in answer.fields and kinds.EPOCH not in answer.fields:
+            # A queue has it: no history, which would have said so.
+            self._step({kinds.TRACEPARENT: text}, "store", {"relay.offset": answer.fields[kinds.OFFSET]})
+        self._open[text].last = self._now()
+        self._over(text)
+
+    def _over(self, text: str) -> None:
+        passage = self._open.pop(text, None)
+        if passage is not None:
+            if passage.asked is not None and self._asked.get(passage.asked) == text:
+                del self._asked[passage.asked]
+            passage.span.end(passage.last)
+
+
+def _context(parent: TraceParent | None, fields: Fields) -> Context:
+    """A place in a trace that somebody else has begun; None: none."""
+    if parent is None:
+        return Context()
+    return set_span_in_context(NonRecordingSpan(_place(parent, fields)), Context())
+
+
+def _written(place: SpanContext) -> str:
+    return write_parent(place.trace_id, place.span_id, place.trace_flags)
+
+
+def _place(parent: TraceParent, fields: Fields) -> SpanContext:
+    state = fields.get(kinds.TRACESTATE)
+    return SpanContext(
+        int(parent.trace_id, 16), int(parent.span_id, 16), True, TraceFlags(parent.flags),
+        TraceState.from_header([state]) if state else None,
+    )  # fmt: skip
+
+
+class WebhookTraceContext(msgspec.Struct, frozen=True):
+    """What an event of a webhook says of its trace."""
+
+    traceparent: str = ""
+
+
+class WebhookSpan:
+    """A request to a webhook."""
+
+    def __init__(self, span: Span) -> None:
+        place = span.get_span_context()
+        self._span = span
+        self.traceparent = _written(place)
+
+    def over(self, status: int, why: str = "") -> None:
+        """It was answered, or there is no answer (0)."""
+        if status:
+            self._span.set_attribute("http.response.status_code", status)
+        if not 200 <= status <= 299:
+            self._span.set_status(Status(StatusCode.ERROR, why or f"status {status}"))
+        self._span.end()
+
+
+@implementer(ILocalProvider)
+class TracedProvider:
+    """A procedure that is code in this node, with a span for each call."""
+
+    def __init__(self, name: str, provider: ILocalProvider, spans: SpanRecorder) -> None:
+        self._name = f"handler {name}"
+        self._spans = spans
+        self.provider = provider
+
+    def pull(self, session: Session, message: Message, answer: IResponder) -> None:
+        """As ``ILocalProvider.pull``."""
+        found = self._start(message)
+        if found is None:
+            self.provider.pull(session, message, answer)
+        else:
+            self.provider.pull(session, found[1], TracedResponder(answer, found[0]))
+
+    def push(self, session: Session, message: Message) -> None:
+        """As ``ILocalProvider.push``."""
+        found = self._start(message)
+        if found is None:
+            self.provider.push(session, message)
+            return
+        try:
+            self.provider.push(session, found[1])
+        except RelayError as error:
+            _failed(found[0], error)
+            raise
+        finally:
+            found[0].end()
+
+    def _start(self, message: Message) -> tuple[Span, Message] | None:
+        fields = message.fields
+        if not fields or kinds.TRACEPARENT not in fields:
+            return None
+        found = self._spans.start(self._name, fields, SpanKind.INTERNAL, {})
+        if found is None:
+            return None
+        span, text = found
+        return span, msgspec.structs.replace(message, fields={**fields, kinds.TRACEPARENT: text})
+
+
+@implementer(IResponder)
+class TracedResponder:
+    """The way back for a call, which ends its span."""
+
+    __slots__ = ("_answer", "_span")
+
+    def __init__(self, answer: Any, span: Span) -> None:  # Any: IAnswer
+        self._answer = answer
+        self._span = span
+
+    @property
+    def done(self) -> bool:
+        """As ``IResponder.done``."""
+        return bool(self._answer.done)
+
+    @property
+    def on_cancel(self) -> Callable[[], None] | None:
+        """As ``IResponder.on_cancel``."""
+        found: Callable[[], None] | None = self._answer.on_cancel
+        return found
+
+    @on_cancel.setter
+    def on_cancel(self, function: Callable[[], None] | None) -> None:
+        self._answer.on_cancel = function
+
+    def reply(self, body: bytes, codec: int, more: bool = False, fields: Fields | None = None) -> None:
+        """As ``IResponder.reply``."""
+        if not more and self._span.is_recording():
+            self._span.end()
+        self._answer.reply(body, codec, more, fields)
+
+    def fail(self, error: RelayError) -> None:
+        """As ``IResponder.fail``."""
+        if self._span.is_recording():
+            _failed(self._span, error)
+            self._span.end()
+        self._answer.fail(error)
+
+
+def _failed(span: Span, error: RelayError) -> None:
+    span.set_attribute("error.type", error.label)
+    span.set_status(Status(StatusCode.ERROR, str(error)))

@@ -1,0 +1,186 @@
+"""Histories in a Redis that nodes share: ``IHistory``, with one log, one epoch and one order for all of them.
+
+    append ─▶ one script for a turn's publications ─▶ stored, told to all nodes in the same step ─▶ ``done``
+                                                            │
+    each node ◀── ``told``: in the order of offsets ────────┘
+
+Acknowledged is: in the memory of the primary. Whether a Redis that was started again, or a replica that took over, has
+all of it, nobody knows; so its run id is a part of every epoch, and who comes back to another one hears ``recovered:
+false``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import accumulate, pairwise
+from struct import Struct
+from typing import Any, Final
+from zlib import crc32
+
+import msgspec
+from twisted.python.failure import Failure
+from txredisapi import RedisError, ResponseError
+from zope.interface import implementer
+
+from relay.bridges.redis.connection import RedisConnection
+from relay.bridges.redis.scripts import APPEND, PURGE, READ
+from relay.errors import Conflict, Full, RelayError, Unavailable
+from relay.interfaces import ISharedHistory
+from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult, Publication
+
+EPOCH_BYTES: Final = 6
+RUN_LETTERS: Final = 8
+READ_BYTES_MAX: Final = 8_388_608
+"""Of a page without a bound of its own, about."""
+FORGOTTEN_BITS: Final = 24
+AWAY: Final = "the redis with the histories is not connected"
+_TOLD: Final = Struct(">dddHHH")
+_LENGTH: Final = Struct(">I")
+_pack: Final = msgspec.msgpack.Encoder().encode
+
+
+@implementer(ISharedHistory)
+class RedisHistory:
+    """``names`` begins all keys. ``idle_ms``: an empty channel is forgotten after this."""
+
+    def __init__(
+        self,
+        connection: RedisConnection,
+        names: str,
+        idle_ms: int,
+        now_ms: Callable[[], int],
+        random_bytes: Callable[[int], bytes],
+    ) -> None:
+        self.run = ""
+        """Which life of which Redis it is; '': not connected."""
+        self.told_at = f"{names}:history"
+        self._connection = connection
+        self._names = f"{names}:h:"
+        self._forgotten = f"{names}:forgotten"
+        self._idle_ms = idle_ms
+        self._now_ms = now_ms
+        self._random_bytes = random_bytes
+
+    # --- the connection ---------------------------------------------------------------------------------------------
+
+    def up(self, protocol: Any) -> None:  # Any: txredisapi's
+        """It is connected: find out which one it is."""
+
+        def found(info: bytes) -> None:
+            lines = dict(line.partition(b":")[::2] for line in info.splitlines())
+            self.run = lines[b"run_id"][:RUN_LETTERS].decode()
+
+        def failed(failure: Failure) -> None:
+            self._connection.failed(failure.getErrorMessage())
+            self._connection.abort()
+
+        self._connection.ask("INFO", "server").addCallback(found).addErrback(failed)
+
+    def down(self) -> None:
+        """The opposite."""
+        self.run = ""
+
+    # --- IHistory ---------------------------------------------------------------------------------------------------
+
+    def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
+        """One script for all."""
+        if not self.run:
+            for each in batch:
+                each.error = Unavailable(AWAY)
+            done(batch)
+            return
+        fresh = self._random_bytes(EPOCH_BYTES).hex()
+        packed = _pack([
+            (
+                each.realm, each.channel, each.at_ms, each.expires_ms, each.retention.messages_max,
+                each.retention.bytes_max, each.retention.age_ms_max, each.retained, each.key, each.key_until_ms,
+                str(each.digest), _slot(each.realm, each.channel),
+            )
+            for each in batch
+        ])  # fmt: skip
+
+        def stored(answers: Sequence[Any]) -> None:
+            for each, (offset, epoch, how) in zip(batch, answers, strict=True):
+                each.offset, each.epoch, each.repeated = offset, epoch.decode(), how == 1
+                if how == 2:
+                    each.error = Conflict("another message was stored under that idempotency key")
+            done(batch)
+
+        def failed(failure: Failure) -> None:
+            error = _error_of(failure)
+            for each in batch:
+                each.error = error
+            done(batch)
+
+        self._connection.ask(
+            "EVAL", APPEND, 0, packed, self._names, self.run, self._idle_ms, self.told_at, self._forgotten, fresh,
+            *[each.frame for each in batch],
+        ).addCallbacks(stored, failed)
+
+    def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
+        """By a script, too."""
+        if not self.run:
+            done(HistoryResult("", 1, 0, error=Unavailable(AWAY)))
+            return
+        now_ms = self._now_ms()
+        # Redis forgets by itself, too, but no channel within this time.
+        period = now_ms // (self._idle_ms + 1) << FORGOTTEN_BITS
+
+        def found(answer: Sequence[Any]) -> None:
+            epoch, first, last, publications, retained, forgotten = answer
+            done(HistoryResult(
+                epoch.decode(), first, last, tuple(Publication(*each) for each in publications),
+                Publication(*retained) if retained else None, None, 0 if wanted.after else period + forgotten,
+            ))  # fmt: skip
+
+        def failed(failure: Failure) -> None:
+            done(HistoryResult("", 1, 0, error=_error_of(failure)))
+
+        self._connection.ask(
+            "EVAL", READ, 0, f"{self._names}{wanted.realm}\0{wanted.channel}", now_ms, self._idle_ms, self.run,
+            f"({wanted.after}-0" if wanted.after else "-", f"({wanted.before}-0" if wanted.before else "+",
+            wanted.since_ms, wanted.limit, wanted.bytes_max or READ_BYTES_MAX, int(wanted.backwards),
+            self._forgotten, _slot(wanted.realm, wanted.channel),
+        ).addCallbacks(found, failed)  # fmt: skip
+
+    def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
+        """The hash has the epoch, so the next publication begins another."""
+        name = f"{self._names}{realm}\0{channel}"
+        self._connection.ask("EVAL", PURGE, 0, name, self._forgotten, _slot(realm, channel)).addCallbacks(
+            lambda _: done(None), lambda failure: done(_error_of(failure))
+        )
+
+
+def told(content: bytes) -> list[tuple[str, str, str, Publication]]:
+    """Realm, channel, epoch and publication of each that a script has told. Raises ``ValueError``."""
+    found, at = [], 0
+    while at < len(content):
+        (length,) = _LENGTH.unpack_from(content, at)
+        at += _LENGTH.size
+        offset, at_ms, expires_ms, realm, channel, epoch = _TOLD.unpack_from(content, at)
+        texts, end = at + _TOLD.size, at + length
+        ends = tuple(accumulate((realm, channel, epoch), initial=texts))
+        names = [content[one:other].decode() for one, other in pairwise(ends)]
+        publication = Publication(int(offset), int(at_ms), int(expires_ms), content[ends[-1] : end])
+        found.append((names[0], names[1], names[2], publication))
+        at = end
+    return found
+
+
+def _slot(realm: str, channel: str) -> int:
+    return crc32(f"{realm}\0{channel}".encode()) & 0xFF
+
+
+def _error_of(failure: Failure) -> RelayError:
+    """What became of a command: refused by redis, or nobody knows."""
+    text = failure.getErrorMessage()
+    if failure.check(ResponseError):
+        full = "OOM" in text
+        error: RelayError = Full(f"redis: {text}") if full else Unavailable(f"redis: {text}")
+        error.outcome = "not_done"
+        return error
+    if not failure.check(RedisError):
+        failure.raiseException()
+    error = Unavailable(f"redis: {text}")
+    error.outcome = "unknown"
+    return error

@@ -1,0 +1,324 @@
+"""Links between nodes by the publish and subscribe of a Redis: ``IRaftTransport`` for ``relay.cluster.routing``.
+
+::
+
+    PREFIX:DATABASE:nodes      every node says here, once a second, who it is and where it hears
+    PREFIX:DATABASE:to:EAR     frames for the node that hears there: ``node u64 · mouth u32 · frame``, big-endian
+
+A node has two connections: by one it publishes (its mouth), by the other it is subscribed (its ear). Each ear has a
+name of its own, drawn when the connection is made, so whoever goes on sending to one that was lost reaches nobody, and
+Redis says so. That is how frames keep the promise of a link: in order, at most once, and lost only together with all
+later ones. Frames of a mouth that was given up do not count once a later one has spoken.
+
+A node hears what it says of itself, too: when that stays away, it makes both connections anew.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from struct import Struct
+from types import MappingProxyType
+from typing import Any, Final
+
+import msgspec
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import LoopingCall
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+from txredisapi import ConnectionError as NotConnected
+from zope.interface import implementer
+
+from relay.bridges.redis.connection import RedisConnection
+from relay.errors import RemoteProtocolError
+from relay.interfaces import IRaftReceiver, IRaftTransport
+from relay.util.log_throttle import LogThrottle
+
+log = Logger(namespace="relay.bridges.redis_links")
+
+LOOK_S: Final = 1.0
+VERSION: Final = 1
+EAR_BYTES: Final = 9
+_HEAD: Final = Struct(">QI")
+
+
+class NodeAnnouncement(msgspec.Struct, array_like=True, frozen=True):
+    """What a node says of itself. ``ear`` '': it stops. Later versions may add to it."""
+
+    version: int
+    node: int
+    ear: str
+
+
+class RedisPeer:
+    """Another node."""
+
+    __slots__ = ("ear", "heard_at", "mouth", "up")
+
+    def __init__(self) -> None:
+        self.ear = ""
+        self.heard_at = 0.0
+        self.mouth = 0
+        self.up = False
+
+
+class RedisSubscription:
+    """The subscribed connection. ``name`` '': it hears nothing. ``hears(so)`` is called when that has changed."""
+
+    def __init__(
+        self, connect: Callable[..., RedisConnection], names: str, random_bytes: Callable[[int], bytes],
+        hears: Callable[[bool], object], message: Callable[[bytes, bytes], object], others: Iterable[bytes],
+    ) -> None:  # fmt: skip
+        self.name = ""
+        self.connection = connect(self._subscribe, self._lost, message)
+        self._names = names
+        self._random_bytes = random_bytes
+        self._hears = hears
+        self._others = others
+
+    def _subscribe(self, protocol: Any) -> None:  # Any: txredisapi's
+        name = self._random_bytes(EAR_BYTES).hex()
+
+        def hears(_: object) -> None:
+            self.name = name
+            self._hears(True)
+
+        def refused(failure: Failure) -> None:
+            if self.connection.protocol is protocol:
+                self.connection.failed(failure.getErrorMessage())
+                self.connection.abort()
+
+        channels = [f"{self._names}:nodes", f"{self._names}:to:{name}", *self._others]
+        protocol.subscribe(channels).addCallbacks(hears, refused)
+
+    def _lost(self) -> None:
+        self.name = ""
+        self._hears(False)
+
+
+@implementer(IRaftTransport)
+class RedisTransport:
+    """See the module. ``node``: a number that no other node has, drawn for this life of the process.
+
+    ``connect(up, down, message)`` makes a ``RedisConnection``. At most ``queue_bytes_max`` bytes wait until Redis has
+    acknowledged them, for all nodes together. ``others``: what else is heard, by its channel; ``hears`` is told when
+    that begins and ends.
+    """
+
+    def __init__(
+        self,
+        node: int,
+        connect: Callable[..., RedisConnection],
+        names: str,
+        clock: IReactorTime,
+        random_bytes: Callable[[int], bytes],
+        queue_bytes_max: int,
+        silent_s: float,
+        nodes_max: int = 64,
+        others: Mapping[bytes, Callable[[bytes], object]] = MappingProxyType({}),
+        hears: Callable[[bool], object] = lambda _: None,
+    ) -> None:
+        self.node = node
+        self._receiver: IRaftReceiver | None = None
+        self.waiting = 0
+        self.strays = 0  # frames of links that were given up, or of nobody who is known
+        self._mouth = connect(self._can_speak, self._cannot_speak)
+        self._names = names
+        self._others = others
+
+        def listening(so: bool) -> None:
+            if so:
+                self._begin()
+            hears(so)
+
+        self._ear = RedisSubscription(connect, names, random_bytes, listening, self._received, others)
+        self._clock = clock
+        self._queue_bytes_max = queue_bytes_max
+        self._silent_s = silent_s
+        self._nodes_max = nodes_max
+        self._peers: dict[int, RedisPeer] = {}
+        self._mouths = 0
+        self._heard_at = clock.seconds()
+        self._stopped = False
+        self._seldom = LogThrottle(clock, 60.0)
+        self._looks = LoopingCall(self._look)
+        self._looks.clock = clock
+
+    def use(self, receiver: IRaftReceiver) -> None:
+        """Tell ``receiver`` of links and frames; before ``start``."""
+        self._receiver = receiver
+
+    # --- life -----------------------------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Connect."""
+        self._mouth.start()
+        self._ear.connection.start()
+        # More often than it may be silent, or one late word would be a silence.
+        self._looks.start(min(LOOK_S, self._silent_s / 4), now=False)
+
+    def stop(self) -> None:
+        """Say goodbye, and end."""
+        if self._looks.running:
+            self._looks.stop()
+        self._stopped = True
+        self._say()
+        for each in (self._mouth, self._ear.connection):
+            each.stop().addErrback(lambda failure: log.failure("closing the connection to redis", failure=failure))
+
+    # --- IRaftTransport ---------------------------------------------------------------------------------------------
+
+    def send(self, node: int, lane: int, frame: bytes) -> bool:
+        """Publish ``frame`` for ``node``; False when there is no link, or too much waits."""
+        peer = self._peers.get(node)
+        if peer is None or not peer.up or self.waiting + len(frame) > self._queue_bytes_max:
+            return False
+        size = len(frame)
+        self.waiting += size
+        self._publish(f"to:{peer.ear}", _HEAD.pack(self.node, self._mouths) + frame).addCallbacks(
+            partial(self._taken, node, peer.ear, size), partial(self._refused, size)
+        )
+        return True
+
+    def waiting_bytes(self, node: int, lane: int) -> int:
+        """What Redis has not acknowledged, for all nodes: they share the connection."""
+        peer = self._peers.get(node)
+        return self.waiting if peer is not None and peer.up else 0
+
+    def drop(self, node: int) -> None:
+        """Nobody is removed: who stops is forgotten."""
+
+    def _publish(self, name: str, content: bytes) -> Any:  # Any: txredisapi's Deferred
+        return self._mouth.protocol.publish(f"{self._names}:{name}", content)
+
+    def _taken(self, node: int, ear: str, size: int, heard: int) -> None:
+        """Redis says how many hear there."""
+        self.waiting -= size
+        if heard == 0:
+            self._unlink(node, ear)
+
+    def _refused(self, size: int, failure: Failure) -> None:
+        self.waiting -= size
+        if not failure.check(NotConnected) and self._seldom.due("refused") is not None:
+            log.error("redis does not publish: {why}", why=failure.getErrorMessage())
+
+    # --- the mouth --------------------------------------------------------------------------------------------------
+
+    def _can_speak(self, protocol: object) -> None:
+        self._mouths += 1
+        self._begin()
+
+    def _begin(self) -> None:
+        """A connection works: once both do, there are links."""
+        self._heard_at = self._clock.seconds()
+        self._say()
+        for node in list(self._peers):
+            self._link(node)
+
+    def _cannot_speak(self) -> None:
+        for node, peer in list(self._peers.items()):
+            self._unlink(node, peer.ear)
+
+    def _say(self) -> None:
+        """Who this node is, and where it hears."""
+        if self._mouth.protocol is not None and self._ear.name:
+            content = msgspec.msgpack.encode(
+                NodeAnnouncement(VERSION, self.node, "" if self._stopped else self._ear.name)
+            )
+            self._publish("nodes", content).addErrback(partial(self._refused, 0))
+
+    # --- the ear ----------------------------------------------------------------------------------------------------
+
+    def _received(self, channel: bytes, content: bytes) -> None:
+        take = self._others.get(channel)
+        if take is not None:
+            take(content)
+            return
+        if channel.endswith(b":nodes"):
+            self._met(content)
+            return
+        if len(content) <= _HEAD.size:
+            self.strays += 1
+            return
+        node, mouth = _HEAD.unpack_from(content)
+        peer = self._peer(node)
+        if peer is None or mouth < peer.mouth or self._receiver is None:
+            self.strays += 1
+            return
+        peer.mouth = mouth
+        try:
+            self._receiver.received(node, content[_HEAD.size :])
+        except RemoteProtocolError as error:
+            if self._seldom.due("frame") is not None:
+                log.error("a node that shares the redis sent an unreadable message: {error}", error=error)
+            self._ear.connection.abort()  # another ear, another beginning
+
+    # --- the other nodes --------------------------------------------------------------------------------------------
+
+    def _met(self, content: bytes) -> None:
+        try:
+            here = msgspec.msgpack.decode(content, type=NodeAnnouncement)
+        except msgspec.DecodeError as error:
+            if self._seldom.due("here") is not None:
+                name = f"{self._names}:nodes"
+                log.error("{name} in redis has a message that no node sends: {error}", name=name, error=error)
+            return
+        if here.node == self.node:
+            self._heard_at = self._clock.seconds()
+            return
+        peer = self._peer(here.node)
+        if peer is None:
+            return
+        if peer.ear != here.ear:
+            self._unlink(here.node, peer.ear)
+            peer.ear = here.ear
+            if not here.ear:
+                del self._peers[here.node]  # it stops
+                return
+            self._say()  # so that it need not wait until this node says so by itself
+        self._link(here.node)
+
+    def _peer(self, node: int) -> RedisPeer | None:
+        """Who says something; None: there are too many."""
+        peer = self._peers.get(node)
+        if peer is None:
+            if len(self._peers) >= self._nodes_max:
+                if self._seldom.due("many") is not None:
+                    log.error(
+                        "more than {most} other nodes share the redis (redis.nodes_max); this node ignores the others",
+                        most=self._nodes_max,
+                    )
+                return None
+            peer = self._peers[node] = RedisPeer()
+        peer.heard_at = self._clock.seconds()
+        return peer
+
+    def _link(self, node: int) -> None:
+        peer = self._peers[node]
+        speaks = self._mouth.protocol is not None and self._ear.name
+        if speaks and peer.ear and not peer.up and self._receiver is not None:
+            peer.up = True
+            self._receiver.linked(node)
+
+    def _unlink(self, node: int, ear: str) -> None:
+        """Nobody hears at ``ear`` any more."""
+        peer = self._peers.get(node)
+        if peer is not None and peer.ear == ear and peer.up:
+            peer.up = False
+            peer.ear = "" if self._mouth.protocol is not None else ear
+            if self._receiver is not None:
+                self._receiver.unlinked(node)
+
+    def _look(self) -> None:
+        """Say that this node is there, and look who is not."""
+        now = self._clock.seconds()
+        if now - self._heard_at > self._silent_s:
+            for connection in (self._mouth, self._ear.connection):
+                if connection.protocol is not None:
+                    connection.failed(f"no answer for {self._silent_s:g} s")
+                    connection.abort()
+        self._say()
+        for node, peer in list(self._peers.items()):
+            if now - peer.heard_at > self._silent_s:
+                self._unlink(node, peer.ear)
+                del self._peers[node]

@@ -1,0 +1,186 @@
+"""Users as a back end keeps them in a Redis: the channels of each, with roles, and passwords.
+
+::
+
+    JOIN_PREFIX:USER   a hash, channel → role      HSET cable-user-join::ann room.1 member
+    AUTH_PREFIX USER   a text, the password        SET cable-user-auth:ann secret
+
+A user's channels are read before the session begins, and looked at again while there is one: so the back end decides
+who is where, and relay only reads.
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final
+
+import msgspec
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import LoopingCall
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+from txredisapi import RedisError
+from zope.interface import implementer
+
+from relay.bridges.redis.connection import RedisConnection
+from relay.config.redis import RedisUsers
+from relay.core.auth.grant import Grant, identity_of
+from relay.core.channels.memberships import Memberships
+from relay.core.identity import Identity
+from relay.errors import AuthUnavailable, RelayError, Unauthenticated
+from relay.interfaces import IAuthenticator, IPeer
+from relay.util.log_throttle import LogThrottle
+from relay.wire.handshake import Hello
+
+log = Logger(namespace="relay.bridges.redis_users")
+
+LOOK_S: Final = 1.0
+STEP: Final = 200
+"""Users read by one command."""
+READ: Final = """local found = {}
+for at, key in ipairs(KEYS) do found[at] = redis.pcall('HGETALL', key) end
+return found"""
+WRONG: Final = "wrong user or password"
+
+
+class CachedUser(msgspec.Struct):
+    """A user's channels with their roles, as Redis had them, and until when a user without sessions is remembered."""
+
+    channels: dict[str, str]
+    until: float
+
+
+@implementer(IAuthenticator)
+class RedisUserDirectory:
+    """One per node. ``online(user)``: whether there is a session."""
+
+    name = "redis"
+
+    def __init__(
+        self,
+        config: RedisUsers,
+        connection: RedisConnection,
+        memberships: Memberships,
+        online: Callable[[str], bool],
+        clock: IReactorTime,
+    ) -> None:
+        self._config = config
+        self._connection = connection
+        self._memberships = memberships
+        self._online = online
+        self._clock = clock
+        self._seldom = LogThrottle(clock, 60.0)
+        self._known: dict[str, CachedUser] = {}
+        self._next: list[str] = []
+        """Users who are to be looked at in this round."""
+        self._looks = LoopingCall(self._look)
+        self._looks.clock = clock
+
+    def __len__(self) -> int:
+        return len(self._known)
+
+    def start(self) -> None:
+        """Follow the users."""
+        self._looks.start(LOOK_S, now=False)
+
+    def stop(self) -> None:
+        """The opposite."""
+        if self._looks.running:
+            self._looks.stop()
+
+    # --- passwords --------------------------------------------------------------------------------------------------
+
+    def authenticate(self, hello: Hello, peer: IPeer) -> Awaitable[Identity | None] | None:
+        """Takes every hello that names a user, unless it has a token."""
+        if not self._config.auth_prefix or not hello.user or (hello.token and not hello.password):
+            return None
+        if not hello.password:
+            raise Unauthenticated(f"user {hello.user} needs a password")
+        return self._verify(hello)
+
+    async def _verify(self, hello: Hello) -> Identity:
+        stored: bytes | None = None
+        try:
+            stored = await self._connection.ask("GET", self._config.auth_prefix + hello.user)
+        except RedisError as error:
+            raise AuthUnavailable() from error
+        given = hello.password.encode("utf-8", "surrogatepass")
+        if not hmac.compare_digest(stored or b"", given) or not stored:
+            raise Unauthenticated(WRONG)
+        grant = Grant(hello.user, self._config.realm)
+        return identity_of(grant, method=self.name, permit=self._config.permissions)
+
+    # --- channels ---------------------------------------------------------------------------------------------------
+
+    async def let_in(self, found: Identity | Awaitable[Identity]) -> Identity:
+        """Who was found, once the user's channels are known. Without Redis they are those known before, or come
+        later."""
+        identity = found if isinstance(found, Identity) else await found
+        user = identity.user
+        if user and identity.realm == self._config.realm and self._config.join_prefix:
+            until = self._clock.seconds() + self._config.follow_s
+            self._known.setdefault(user, CachedUser({}, until)).until = until
+            try:
+                self._read([user], await self._ask([user]))
+            except RedisError as error:
+                self._away(Failure(error))
+        return identity
+
+    def _ask(self, users: Sequence[str]) -> Any:  # Any: a Deferred of what redis answers
+        keys = [f"{self._config.join_prefix}:{user}" for user in users]
+        return self._connection.ask("EVAL", READ, len(keys), *keys)
+
+    def _look(self) -> None:
+        """Look at a part of the users, so that each had its turn within ``follow_s``."""
+        now = self._clock.seconds()
+        part = len(self._known) * LOOK_S / self._config.follow_s + 1
+        if not self._next:
+            self._next = list(self._known)
+        there = []
+        for _ in range(min(int(part), len(self._next))):
+            user = self._next.pop()
+            known = self._known.get(user)
+            if known is None:
+                continue
+            if self._online(user) or known.until > now:
+                there.append(user)
+            else:
+                self._take(user, {})
+                del self._known[user]
+        for at in range(0, len(there), STEP):
+            users = there[at : at + STEP]
+            self._ask(users).addCallback(lambda found, users=users: self._read(users, found)).addErrback(self._away)
+
+    def _read(self, users: Sequence[str], found: Sequence[Any]) -> None:  # Any: lists of bytes, or errors
+        for user, hashed in zip(users, found, strict=True):
+            if not isinstance(hashed, list):
+                self._wrong(user, hashed)
+                continue
+            texts = [each.decode("utf-8", "replace") for each in hashed]
+            self._take(user, dict(zip(texts[::2], texts[1::2], strict=True)))
+
+    def _take(self, user: str, channels: dict[str, str]) -> None:
+        """The user is in these from now on, and in those that other code gave."""
+        known = self._known.get(user)
+        if known is None or known.channels == channels:
+            return
+        before, known.channels = known.channels, channels
+        realm = self._config.realm
+        for name in before.keys() - channels.keys():
+            self._memberships.part(realm, user, name)
+        for name, role in channels.items():
+            if before.get(name) != role:
+                try:
+                    self._memberships.join(realm, user, name, role)
+                except RelayError as error:
+                    self._wrong(user, error)
+
+    def _wrong(self, user: str, error: object) -> None:
+        if self._seldom.due("wrong") is not None:
+            key = f"{self._config.join_prefix}:{user}"
+            log.error("redis, {key}: {error}", key=key, error=error)
+
+    def _away(self, failure: Failure) -> None:
+        if self._seldom.due("away") is not None:
+            log.warn("channels of users stay as they are: redis: {error}", error=failure.getErrorMessage())

@@ -1,0 +1,132 @@
+"""Questions to a registry over HTTP: with the reactor, or blocking before a node has one."""
+
+from __future__ import annotations
+
+import re
+import ssl
+import urllib.request
+from collections.abc import Awaitable, Callable, Sequence
+from http.client import HTTPException
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import msgspec
+from twisted.internet import defer
+from twisted.internet.error import ConnectingCancelledError
+from twisted.internet.ssl import Certificate, trustRootFromCertificates
+from twisted.web.client import Agent, BrowserLikePolicyForHTTPS, HTTPConnectionPool
+from twisted.web.http_headers import Headers
+
+from relay.config.registry import Registry
+from relay.errors import ConfigError, Unavailable
+from relay.util.http_fetch import FetchFailed, FetchResponse, fetch
+
+T = TypeVar("T")
+Send = Callable[[bytes, str, dict[bytes, bytes], bytes | None], Awaitable[FetchResponse]]
+"""Method, URL, headers and body. Raises ``FetchFailed``."""
+
+SAID_LETTERS_MAX: Final = 200
+KEPT_S: Final = 1.0
+"""An idle connection is closed before any usual server would close it under a request."""
+_CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
+
+
+def authorities(ca: str, setting: str) -> Any:  # Any: a trust root of Twisted's, or None for the system's
+    """Of a PEM file. Raises ``ConfigError``."""
+    if not ca:
+        return None
+    from OpenSSL.crypto import Error
+
+    try:
+        found = [Certificate.loadPEM(each) for each in _CERTIFICATE.findall(Path(ca).read_text("latin-1"))]
+    except (OSError, Error) as error:
+        raise ConfigError(f"{setting}: {ca}: {getattr(error, 'strerror', None) or 'cannot be read'}") from None
+    if not found:
+        raise ConfigError(f"{setting}: {ca}: expected certificates in PEM")
+    return trustRootFromCertificates(found)
+
+
+class RegistryHttpClient:
+    """Keeps connections for a moment, and asks nothing twice that may not be. ``trust``: of ``authorities``."""
+
+    def __init__(self, reactor: Any, trust: Any, timeout_s: float, bytes_max: int) -> None:  # Any: as above
+        self._reactor = reactor
+        self._timeout_s = timeout_s
+        self._bytes_max = bytes_max
+        self._pool = HTTPConnectionPool(reactor)
+        self._pool.cachedConnectionTimeout = KEPT_S  # type: ignore[assignment]  # twisted's default is whole
+        self._pool.maxPersistentPerHost = 64
+        self._agent = Agent(reactor, BrowserLikePolicyForHTTPS(trust), pool=self._pool)
+
+    async def send(self, method: bytes, url: str, headers: dict[bytes, bytes], body: bytes | None) -> FetchResponse:
+        """As ``Send``."""
+        return await fetch(
+            self._agent, self._reactor, method, url, headers=headers, body=body, timeout_s=self._timeout_s,
+            bytes_max=self._bytes_max,
+        )  # fmt: skip
+
+    async def close(self) -> None:
+        """End the idle connections."""
+        await self._pool.closeCachedConnections()
+
+
+def blocking(section: Registry) -> Send:
+    """One whose coroutines end in their first step. Like the other it knows no proxy and follows no redirect."""
+
+    async def send(method: bytes, url: str, headers: dict[bytes, bytes], body: bytes | None) -> FetchResponse:
+        texts = {name.decode(): value.decode() for name, value in headers.items()}
+        try:
+            opener = urllib.request.OpenerDirector()
+            opener.add_handler(urllib.request.HTTPHandler())
+            context = ssl.create_default_context(cafile=section.ca or None)
+            opener.add_handler(urllib.request.HTTPSHandler(context=context))
+            request = urllib.request.Request(url, body, texts, method=method.decode())
+            with opener.open(request, timeout=section.timeout_s) as answer:
+                found = answer.read(section.answer_bytes_max + 1)
+        except (OSError, HTTPException, ValueError) as error:
+            raise FetchFailed(str(getattr(error, "reason", error))) from None
+        problem = f"the answer has more than {section.answer_bytes_max} bytes"
+        return FetchResponse(answer.status, found, problem if len(found) > section.answer_bytes_max else "", Headers())
+
+    return send
+
+
+class RegistryServers:
+    """The URLs of one registry. The one that answered last is asked first."""
+
+    def __init__(self, urls: Sequence[str], send: Send) -> None:
+        self._urls = [each.rstrip("/") for each in urls]
+        self._send = send
+
+    async def ask(
+        self, method: bytes, path: str, headers: dict[bytes, bytes], body: object = None, also: Sequence[int] = ()
+    ) -> FetchResponse:
+        """The answer, whose status is 200 or one of ``also``. ``body`` is sent as JSON. Raises ``Unavailable``."""
+        url = self._urls[0]
+        try:
+            answer = await self._send(method, url + path, headers, None if body is None else msgspec.json.encode(body))
+        except FetchFailed as error:
+            why = _why(error)
+        else:
+            if not answer.problem and answer.status in (200, *also):
+                return answer
+            said = answer.body[:SAID_LETTERS_MAX].decode("utf-8", "replace").strip()
+            why = answer.problem or f"status {answer.status}, {said!r}"
+        if self._urls[0] == url:
+            self._urls.append(self._urls.pop(0))
+        raise Unavailable(f"{url}: {why}")
+
+
+def _why(error: FetchFailed) -> str:
+    """Twisted wraps what ends a request that is under way."""
+    causes = [each.value for each in getattr(error.__cause__, "reasons", ())] or [error.__cause__ or error]
+    late = isinstance(causes[0], defer.CancelledError | defer.TimeoutError | ConnectingCancelledError)
+    return "no answer within registry.timeout_s" if late else str(causes[0]) or type(causes[0]).__name__
+
+
+def decoded(answer: FetchResponse, shape: type[T]) -> T:
+    """Raises ``Unavailable``."""
+    try:
+        return msgspec.json.decode(answer.body, type=shape)
+    except (msgspec.MsgspecError, RecursionError) as error:
+        raise Unavailable(f"the registry's answer cannot be read ({error}); is registry.kind right?") from None

@@ -1,0 +1,282 @@
+"""A call as a unary call of gRPC: its body is the request's message, which relay does not read.
+
+Source: https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md. One HTTP/2 connection to each instance, by h2:
+grpcio would bring an event loop of its own. A stream that the instance refuses, or leaves out when it goes away, was
+not begun there (RFC 9113, 8.7).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Container
+from contextlib import suppress
+from typing import Any, Final
+from urllib.parse import unquote
+
+import attrs
+from h2 import events
+from h2.connection import ConnectionInputs, H2Connection, H2ConnectionStateMachine
+from h2.errors import ErrorCodes
+from h2.exceptions import H2Error, StreamClosedError
+from twisted.internet import defer
+from twisted.internet.defer import Deferred
+from twisted.internet.endpoints import HostnameEndpoint, connectProtocol, wrapClientTLS
+from twisted.internet.protocol import Protocol, connectionDone
+from twisted.internet.ssl import optionsForClientTLS
+from twisted.internet.task import deferLater
+from twisted.python.failure import Failure
+
+from relay import errors
+from relay.bridges.services.provider import InstanceUnreachable
+from relay.config.addresses import host_and_port
+from relay.config.registry import OutsideService
+from relay.http2 import status
+from relay.wire import kinds
+from relay.wire.grpc_lengths import PREFIX, framed, taken
+from relay.wire.message import Message
+
+SERVING: Final = b"\x08\x01"
+"""``grpc.health.v1.HealthCheckResponse`` of one that is well."""
+STREAM_ID_MAX: Final = 2**30
+"""A connection that has got so far takes no new calls; at twice as much it could not."""
+AGAIN_S: Final = 0.01
+"""Before a call that was not begun is offered again; twice as long each time, within the time limit of a call."""
+TEMPORARY: Final = (status.UNAVAILABLE, status.RESOURCE_EXHAUSTED)
+
+
+class _NotBegun(InstanceUnreachable):
+    """The instance is there, and may take the call in a moment, or on another connection."""
+
+
+@attrs.define(eq=False)
+class _Call:
+    headers: list[tuple[bytes, bytes]]
+    unsent: memoryview
+    done: Deferred[bytes]
+    stream: int = 0
+    said: dict[bytes, bytes] = attrs.field(factory=dict)
+    held: bytearray = attrs.field(factory=bytearray)
+
+
+class _Draining(H2ConnectionStateMachine):
+    """h2 takes no frame behind a GOAWAY; a server that drains answers its calls behind it."""
+
+    def process_input(self, input_: ConnectionInputs) -> list[events.Event]:
+        """As h2's, but for that."""
+        return [] if input_ is ConnectionInputs.RECV_GOAWAY else super().process_input(input_)
+
+
+class _Connection(Protocol):
+    """To one instance. Calls wait here until it has said its settings, and while it takes no more streams."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self.ending = False  # it takes no new calls
+        self.connecting: Deferred[Any] | None = None  # Any: this protocol
+        self._bytes_max = bytes_max
+        self._engine = H2Connection()
+        self._engine.state_machine = _Draining()
+        self._begun = False
+        self._waiting: list[_Call] = []
+        self._calls: dict[int, _Call] = {}
+
+    def call(self, headers: list[tuple[bytes, bytes]], body: bytes) -> Deferred[bytes]:
+        """The answer's message."""
+        call: _Call = _Call(headers, memoryview(framed(body)), Deferred(lambda _: self._cancel(call)))
+        self._waiting.append(call)
+        self._flush()
+        return call.done
+
+    def end(self) -> None:
+        """When its calls have."""
+        self.ending = True
+        self._flush()
+
+    def lose(self, why: str) -> None:
+        """End all calls."""
+        self.ending = True
+        calls, self._waiting, self._calls = [*self._waiting, *self._calls.values()], [], {}
+        for call in calls:
+            call.done.errback(
+                errors.ProviderLost("the service has not answered") if call.stream else InstanceUnreachable(why)
+            )
+        self._flush()
+
+    # --- Protocol ---------------------------------------------------------------------------------------------------
+
+    def connectionMade(self) -> None:
+        """The preface."""
+        self._engine.initiate_connection()
+        self._flush()
+
+    def dataReceived(self, data: bytes) -> None:
+        """Answers."""
+        try:
+            happened = self._engine.receive_data(data)
+        except H2Error as error:
+            self.lose(f"it does not speak HTTP/2: {error}")
+            return
+        for event in happened:
+            self._take(event)
+        self._flush()
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        """Nothing more is answered."""
+        self.transport = None
+        self.lose(reason.getErrorMessage())
+
+    def _take(self, event: events.Event) -> None:
+        call = self._calls.get(getattr(event, "stream_id", 0))
+        if isinstance(event, events.RemoteSettingsChanged):
+            self._begun = True
+        elif isinstance(event, events.ConnectionTerminated):
+            self._go_away(event.last_stream_id or 0)
+        elif isinstance(event, events.DataReceived):
+            self._engine.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
+            if call is not None:
+                call.held += event.data
+                if len(call.held) > PREFIX.size + self._bytes_max:
+                    self._cancel(call)
+                    call.done.errback(errors.ProviderLost(f"the answer has more than {self._bytes_max} bytes"))
+        elif call is None:
+            return
+        elif isinstance(event, events.ResponseReceived | events.TrailersReceived):
+            call.said |= dict(event.headers)
+        elif isinstance(event, events.StreamEnded):
+            self._cancel(call)  # it may have answered before all was sent
+            defer.execute(_message_of, call, self._bytes_max).chainDeferred(call.done)
+        elif isinstance(event, events.StreamReset):
+            del self._calls[call.stream]
+            begun = event.error_code != ErrorCodes.REFUSED_STREAM
+            call.done.errback(errors.ProviderLost("the service broke off") if begun else _NotBegun("it refuses calls"))
+
+    def _go_away(self, last: int) -> None:
+        """The calls up to ``last`` are still answered."""
+        self.ending = True
+        left, self._waiting = self._waiting, []
+        left += [self._calls.pop(stream) for stream in list(self._calls) if stream > last]
+        for call in left:
+            call.done.errback(_NotBegun("it is going away"))
+
+    def _cancel(self, call: _Call) -> None:
+        if call in self._waiting:
+            self._waiting.remove(call)
+        elif self._calls.pop(call.stream, None) is not None:
+            with suppress(StreamClosedError):  # by a frame that was read, and whose event is still to come
+                self._engine.reset_stream(call.stream, ErrorCodes.CANCEL)
+        self._flush()
+
+    def _flush(self) -> None:
+        engine = self._engine
+        if self.transport is not None:
+            with suppress(StreamClosedError):  # as above: what is left is sent behind that event
+                self._send()
+            self.transport.write(engine.data_to_send())
+        if self.ending and not self._calls and not self._waiting:
+            if self.transport is not None:
+                self.transport.abortConnection()  # type: ignore[attr-defined]  # all stream transports have it
+            elif self.connecting is not None:
+                self.connecting.cancel()
+
+    def _send(self) -> None:
+        engine = self._engine
+        most = engine.remote_settings.max_concurrent_streams
+        while self._begun and self._waiting and engine.open_outbound_streams < most:
+            call = self._waiting.pop(0)
+            call.stream = engine.get_next_available_stream_id()
+            self._calls[call.stream] = call
+            self.ending = self.ending or call.stream > STREAM_ID_MAX
+            engine.send_headers(call.stream, call.headers)
+        for call in self._calls.values():
+            while call.unsent and (room := engine.local_flow_control_window(call.stream)) > 0:
+                size = min(room, engine.max_outbound_frame_size)
+                engine.send_data(call.stream, bytes(call.unsent[:size]), end_stream=len(call.unsent) <= size)
+                call.unsent = call.unsent[size:]
+
+
+def _message_of(call: _Call, bytes_max: int) -> bytes:
+    """Of a call that has ended. Raises ``RelayError``: a status other than 0 is the application's error 1000 + it."""
+    said = call.said.get(b"grpc-status", b"")
+    if not said.isdigit() or len(said) > 2:
+        raise errors.ProviderLost("the service has answered without a status of gRPC")
+    if code := int(said):
+        text = unquote(call.said.get(b"grpc-message", b"")[: status.SENTENCE_BYTES_MAX].decode("latin-1"))
+        number = errors.APPLICATION_CODE_MIN + code
+        raise errors.ApplicationError(text or f"status {code}", app_code=number, temporary=code in TEMPORARY)
+    try:
+        (message,) = taken(call.held, bytes_max)
+    except (errors.RemoteProtocolError, ValueError):
+        raise errors.ProviderLost("the service has not answered with one message, uncompressed") from None
+    return message
+
+
+class GrpcServiceClient:
+    """``Calls`` by gRPC. ``trust``: of ``relay.bridges.registries.http_client.authorities``."""
+
+    def __init__(self, service: OutsideService, trust: Any, reactor: Any) -> None:  # Any: as there; with endpoints
+        self._service = service
+        self._trust = trust
+        self._reactor = reactor
+        self._connections: dict[str, _Connection] = {}
+
+    async def call(self, address: str, path: str, headers: dict[bytes, bytes], message: Message) -> tuple[bytes, int]:
+        """See ``Calls``."""
+        if message.body and message.codec not in (kinds.PROTOBUF, kinds.RAW):
+            raise errors.BadBody(f"{message.name} is a method of gRPC: the body must be protobuf, or its bytes")
+        return await self._ask(address, path, headers, bytes(message.body)), kinds.PROTOBUF
+
+    async def well(self, address: str, path: str) -> bool:
+        """See ``Calls``: by gRPC's health protocol, for the server as a whole."""
+        try:
+            return await self._ask(address, path, {}, b"") == SERVING
+        except (InstanceUnreachable, errors.RelayError):
+            return False
+
+    def keep(self, addresses: Container[str]) -> None:
+        """See ``Calls``."""
+        for address in [each for each in self._connections if each not in addresses]:
+            self._connections.pop(address).end()
+
+    async def close(self) -> None:
+        """See ``Calls``."""
+        self.keep(())
+
+    async def _ask(self, address: str, path: str, more: dict[bytes, bytes], body: bytes) -> bytes:
+        """A server counts a stream until its handler has ended, which is later than its answer; and many end each
+        connection after a time. Neither says that it is not well."""
+        wait_s = AGAIN_S
+        while True:
+            try:
+                return await self._ask_once(address, path, more, body)
+            except _NotBegun:
+                if 2 * wait_s > self._service.timeout_s:
+                    raise
+            await deferLater(self._reactor, wait_s)
+            wait_s *= 2
+
+    async def _ask_once(self, address: str, path: str, more: dict[bytes, bytes], body: bytes) -> bytes:
+        service = self._service
+        headers = [
+            (b":method", b"POST"), (b":scheme", b"https" if service.tls else b"http"), (b":path", path.encode()),
+            (b":authority", address.encode()), (b"te", b"trailers"), (b"content-type", b"application/grpc"),
+            (b"grpc-timeout", b"%dS" % math.ceil(service.timeout_s)), *more.items(),
+        ]  # fmt: skip
+        connection = self._connections.get(address)
+        fresh = connection is None or connection.ending
+        if connection is None or fresh:
+            connection = self._connections[address] = _Connection(service.reply_bytes_max)
+        asked = connection.call(headers, body).addTimeout(service.timeout_s, self._reactor)
+        if fresh:
+            self._connect(address, connection)
+        try:
+            return await asked
+        except defer.TimeoutError:
+            connection.end()  # it may be dead without having said so
+            raise errors.ProviderLost("the service has not answered in time") from None
+
+    def _connect(self, address: str, connection: _Connection) -> None:
+        host, port = host_and_port(address)
+        endpoint: Any = HostnameEndpoint(self._reactor, host, port, self._service.timeout_s)  # Any: or a wrapper
+        if self._service.tls:
+            endpoint = wrapClientTLS(optionsForClientTLS(host, self._trust, acceptableProtocols=[b"h2"]), endpoint)
+        connecting = connection.connecting = connectProtocol(endpoint, connection)
+        connecting.addErrback(lambda failure: connection.lose(failure.getErrorMessage()))

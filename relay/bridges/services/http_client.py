@@ -1,0 +1,70 @@
+"""A call as an HTTP request: its body is posted, and the answer's body is the reply. Codecs are media types."""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from typing import Final
+
+from twisted.internet.error import ConnectError, ConnectingCancelledError, DNSLookupError
+
+from relay import errors
+from relay.bridges.registries.http_client import RegistryHttpClient
+from relay.bridges.services.provider import InstanceUnreachable
+from relay.util.http_fetch import FetchFailed
+from relay.wire import kinds
+from relay.wire.message import Message
+
+TYPES: Final = {
+    kinds.RAW: b"application/octet-stream", kinds.TEXT: b"text/plain; charset=utf-8", kinds.JSON: b"application/json",
+    kinds.MSGPACK: b"application/msgpack", kinds.PROTOBUF: b"application/x-protobuf",
+    kinds.FORM: b"application/x-www-form-urlencoded", kinds.CBOR: b"application/cbor",
+}  # fmt: skip
+_CODECS: Final = {media.partition(b";")[0]: codec for codec, media in TYPES.items()}
+TEMPORARY: Final = (429, 502, 503, 504)
+SAID_BYTES_MAX: Final = 500
+
+
+class HttpServiceClient:
+    """``Calls`` by HTTP/1.1."""
+
+    def __init__(self, client: RegistryHttpClient, tls: bool) -> None:
+        self._client = client
+        self._scheme = "https" if tls else "http"
+
+    async def call(self, address: str, path: str, headers: dict[bytes, bytes], message: Message) -> tuple[bytes, int]:
+        """See ``Calls``. A status other than 2xx is the application's error 1000 + status."""
+        headers = {**headers, b"content-type": TYPES.get(message.codec, TYPES[kinds.RAW])}
+        try:
+            answer = await self._client.send(b"POST", f"{self._scheme}://{address}{path}", headers, bytes(message.body))
+        except FetchFailed as error:
+            if isinstance(error.__cause__, ConnectError | DNSLookupError):
+                raise InstanceUnreachable(str(error)) from None
+            if isinstance(error.__cause__, ConnectingCancelledError):
+                raise errors.ProviderLost("the service has not taken the connection in time") from None
+            raise errors.ProviderLost("the service has not answered") from None
+        if not 200 <= answer.status < 300:
+            said = answer.body[:SAID_BYTES_MAX].decode("utf-8", "replace").strip()
+            raise errors.ApplicationError(
+                said or f"status {answer.status}", app_code=errors.APPLICATION_CODE_MIN + answer.status,
+                temporary=answer.status in TEMPORARY,
+            )  # fmt: skip
+        if answer.problem:
+            raise errors.ProviderLost(f"of the service: {answer.problem}")
+        media = (answer.headers.getRawHeaders(b"content-type") or [b""])[0].partition(b";")[0].strip().lower()
+        codec = kinds.JSON if media.endswith(b"+json") else _CODECS.get(media, kinds.RAW)
+        return answer.body, codec if answer.body else kinds.RAW
+
+    async def well(self, address: str, path: str) -> bool:
+        """See ``Calls``: by a status 2xx."""
+        try:
+            answer = await self._client.send(b"GET", f"{self._scheme}://{address}{path}", {}, None)
+        except FetchFailed:
+            return False
+        return 200 <= answer.status < 300
+
+    def keep(self, addresses: Container[str]) -> None:
+        """Idle connections end by themselves."""
+
+    async def close(self) -> None:
+        """See ``Calls``."""
+        await self._client.close()

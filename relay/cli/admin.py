@@ -1,0 +1,118 @@
+"""Commands made from the table of operations: ``relay session list`` is ``session.list``.
+
+Fields of the request are options. What the operation is about comes without one: the session in ``relay session end
+ID``. A field whose name says for every command who *you* are is called ``--of-…``: ``--of-user ann``.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import click
+import msgspec.inspect as inspect
+
+from relay.admin.schema.base import Operation
+from relay.admin.schema.catalog import OPERATIONS
+from relay.admin.schema.traces import FOLLOW
+from relay.cli.client import connection
+from relay.cli.cluster import status, token
+from relay.cli.param_types import FiniteRange
+from relay.config.loader.schema import bare, description
+
+
+def group(noun: str, about: str) -> click.Group:
+    """The commands for the operations whose names begin with ``noun``."""
+    group = click.Group(noun, help=about)
+    for operation in OPERATIONS.values():
+        first, _, verb = operation.name.partition(".")
+        if first == noun:
+            group.add_command(_command(operation, noun), verb)
+    return group
+
+
+def _command(operation: Operation[Any, Any], noun: str) -> click.Command:  # Any: one of all
+    def command(**options: Any) -> None:  # Any: click's parameters
+        from relay.cli.admin_run import run
+
+        raise SystemExit(run(operation, {name: options.pop(key) for key, name in names.items()}, options))
+
+    made = click.command(operation.name.rpartition(".")[2], help=operation.about)(connection(command))
+    taken = {each.name for each in made.params}
+    names: dict[str, str] = {}
+    options: list[click.Parameter] = []
+    for field in _fields(operation.request):
+        if isinstance(bare(field.type), inspect.DictType):
+            continue  # has no form on a command line: over HTTP, and for clients
+        if field.name == noun:
+            key = f"the_{noun}"
+            metavar = noun.upper() if field.required else f"[{noun.upper()}]"
+            options.append(click.Argument([key], required=field.required, metavar=metavar))
+        else:
+            key = f"of_{field.name}" if field.name in taken else field.name
+            options.append(_option(key, field))
+        names[key] = field.name
+    made.params = [*options, *made.params]
+    return made
+
+
+def _fields(struct: type) -> tuple[inspect.Field, ...]:
+    found = inspect.type_info(struct)
+    assert isinstance(found, inspect.StructType)
+    return found.fields
+
+
+def _option(key: str, field: inspect.Field) -> click.Option:
+    """The option for one field; one that is not given is not sent, so that the node's default holds."""
+    shape, about = bare(field.type), description(field.type)
+    several = isinstance(shape, inspect.VarTupleType)
+    if isinstance(shape, inspect.VarTupleType):
+        shape = bare(shape.item_type)
+        about += "; may be given several times"
+    name = "--" + key.replace("_", "-")
+    help_ = about[:1].upper() + about[1:] + "."
+    if isinstance(shape, inspect.BoolType):
+        return click.Option([name, key], is_flag=True, default=None, help=help_)
+    kind: Any = str  # Any: click's types
+    if isinstance(shape, inspect.IntType):
+        kind = click.IntRange(min=shape.ge, max=shape.le)
+    elif isinstance(shape, inspect.LiteralType):
+        kind = click.Choice([each for each in shape.values if each])
+    elif isinstance(shape, inspect.FloatType):
+        kind = FiniteRange(min=shape.ge, max=shape.le)
+    if not field.required and field.default:
+        help_ += f"  [default: {field.default}]"
+    if field.required:  # without a default: for click, None would be one
+        return click.Option([name, key], type=kind, required=True, multiple=several, help=help_)
+    return click.Option([name, key], type=kind, default=None, multiple=several, help=help_)
+
+
+def everything(*nouns: click.Group) -> click.Group:
+    """All operations but those that send messages, which have commands of their own. ``nouns``: groups of them that
+    there are already."""
+    about = "All that an operator may ask and tell a node, as the HTTP API has it; `relay pub`, `push` and `call` send."
+    made = click.Group("admin", help=about)
+    made.add_command(trace, "trace")
+    known = {each.name: each for each in nouns}
+    for noun in dict.fromkeys(name.partition(".")[0] for name in OPERATIONS if "." in name):
+        made.add_command(known.get(noun) or group(noun, f"Operations that begin with {noun}."))
+    return made
+
+
+trace: Final = _command(FOLLOW, "")
+channel: Final = group("channel", "List and inspect channels, and make users members of them.")
+cluster: Final = group("cluster", "Show the nodes that work together, and who leads.")
+cluster.add_command(status)
+cluster.add_command(token)
+drain: Final = group("drain", "Send a node's clients to other nodes, and let them back.")
+listener: Final = group("listener", "Start and stop listeners while a node runs.")
+logger: Final = group("logger", "Change log levels while a node runs.")
+node: Final = group("node", "Show a node's facts, log, refusals and configuration.")
+procedure: Final = group("procedure", "List the procedures that clients provide.")
+proxy: Final = group("proxy", "Change the reverse proxy's table, and see how its backends are.")
+session: Final = group("session", "List sessions, end them, or ask them for new tokens.")
+tunnel: Final = group("tunnel", "List tunnels, and open and close them on clients.")
+user: Final = group("user", "List users who are here, or look for one.")
+webhook: Final = group("webhook", "List webhooks, and send again what waits for them.")
+admin: Final = everything(
+    channel, cluster, drain, listener, logger, node, procedure, proxy, session, tunnel, user, webhook
+)

@@ -1,0 +1,133 @@
+"""What the commands of ``relay.cli.admin`` do: ask ``$admin.NAME``, and print the reply."""
+
+from __future__ import annotations
+
+import json
+import sys
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from relay.admin.schema.base import Operation
+from relay.admin.schema.catalog import PREFIX
+from relay.cli.client_run import Command, Options, run_command
+from relay.client.aio import Client
+from relay.errors import DeadlineExceeded
+
+TIME: Final = "_at_ms"
+"""How names of points in time end."""
+
+NOTHING: Final = {"live": "nothing changes at once", "restart": "nothing needs a restart"}
+"""Lists whose names say nothing when they are empty."""
+
+FOLLOW_S: Final = 3600.0
+"""After this it is asked anew; the node may have a shorter limit."""
+
+Row = dict[str, Any]  # Any: JSON
+
+
+def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:  # Any: one of all
+    """Run one operation; the exit status."""
+
+    async def command(client: Client, options: Options) -> int:
+        given = {name: value for name, value in request.items() if value is not None}
+        reply: Row = (await client.pull(f"{PREFIX}.{operation.name}", given)).value
+        if options["as_json"]:
+            print(json.dumps(reply, ensure_ascii=False))
+        else:
+            _print(reply)
+        return 0
+
+    options = {**options, "operates": True}
+    return run_command(_followed(operation, request) if operation.follows else command, options, operation.follows)
+
+
+def _followed(operation: Operation[Any, Any], request: Row) -> Command:  # Any: as above
+    """Print each reply of one that goes on, until somebody interrupts it."""
+    given = {name: value for name, value in request.items() if value is not None}
+
+    async def command(client: Client, options: Options) -> int:
+        while True:
+            try:
+                async with client.pull_stream(f"{PREFIX}.{operation.name}", given, timeout_s=FOLLOW_S) as replies:
+                    async for reply in replies:
+                        if reply.body:
+                            row = reply.value
+                            if options["as_json"]:
+                                print(json.dumps(row, ensure_ascii=False), flush=True)
+                            else:
+                                print(way(row) if "steps" in row else summary(row), flush=True)
+                return 0
+            except DeadlineExceeded:
+                continue
+
+    return command
+
+
+def way(row: Row) -> str:
+    """A message and its way (``relay.admin.schema.traces``) as one line."""
+    at = datetime.fromtimestamp(row["at_ms"] / 1000, UTC).strftime("%H:%M:%S.%f")[:-3]
+    who = _text("user", row.get("user", "")) or row.get("session", "") or "the node"
+    steps: list[str] = []
+    for each in row["steps"]:
+        count, about = each.get("count", 0), _text("about", each.get("about", ""))
+        took = f"in {each['took_us']} µs" if steps else ""
+        words = (each["step"], str(count) if count else "", f"({about})" if about else "", took)
+        steps.append(" ".join(filter(None, words)))
+    return f"{at}  {row['kind']} {_text('name', row['name'])} from {who}, {row.get('size', 0)} B: {', '.join(steps)}"
+
+
+def summary(row: Row) -> str:
+    """A reply without lists as one line."""
+    return "  ".join(f"{_heading(name)} {text}" for name, value in row.items() if (text := _text(name, value)))
+
+
+def _print(reply: Row) -> None:
+    """Lists as tables, numbers and texts with their names. Nodes that did not answer are told apart from it."""
+    missing = reply.pop("missing", ())
+    answered = reply.pop("answered", 1)
+    if missing:
+        whys = "; ".join(f"node {each['node']}: {each['why']}" for each in missing)
+        print(f"relay: {answered} of {answered + len(missing)} nodes answered; {whys}", file=sys.stderr)
+    for name, value in reply.items():
+        if isinstance(value, list):
+            if value and not isinstance(value[0], dict):
+                print(f"{_heading(name)}  {', '.join(_text(name, each) for each in value)}")
+                continue
+            for line in table(value):
+                print(line)
+            if not value:
+                print(NOTHING.get(name, f"no {name}"))
+        elif isinstance(value, dict):
+            _print(value)
+        elif name == "next":
+            if value:
+                print(f"relay: more with --after {value}", file=sys.stderr)
+        elif text := _text(name, value) or ("0" if value == 0 and _heading(name) == name else ""):
+            print(f"{_heading(name)}  {text}")
+
+
+def table(rows: list[Row]) -> list[str]:
+    """``rows`` in columns below their names; a column in which nothing stands is left out."""
+    if not rows:
+        return []
+    names = [name for name in rows[0] if any(_text(name, row[name]) for row in rows)]
+    cells = [[_heading(name) for name in names], *([_text(name, row[name]) for name in names] for row in rows)]
+    widths = [max(len(line[column]) for line in cells) for column in range(len(names))]
+    return ["  ".join(map(str.ljust, line, widths)).rstrip() for line in cells]
+
+
+def _heading(name: str) -> str:
+    return "at" if name == TIME[1:] else name.removesuffix(TIME).replace("_", " ")
+
+
+def _text(name: str, value: Any) -> str:  # Any: JSON
+    """A value for people; '' for one that says nothing. Control characters cannot reach the terminal."""
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if name.endswith(TIME) or name == TIME[1:]:
+        return datetime.fromtimestamp(value / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ") if value else ""
+    if isinstance(value, list):
+        return ", ".join(_text("", each) for each in value)
+    if isinstance(value, str):
+        return value if value.isprintable() else json.dumps(value, ensure_ascii=True)
+    return str(value) if value else ""

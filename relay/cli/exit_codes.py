@@ -1,0 +1,58 @@
+"""Exit statuses of the commands, and how an error is shown: one line."""
+
+from __future__ import annotations
+
+import json
+import sys
+from typing import Final
+
+from relay.cli.output import IN_TEXT
+from relay.client.protocol.connection import CannotConnect
+from relay.errors import ConfigError, DeadlineExceeded, Denied, Expired, Refused, RelayError, Unauthenticated, number_of
+
+FAILED: Final = 1
+USAGE: Final = 2
+CANNOT_CONNECT: Final = 3
+REFUSED: Final = 4
+TIMED_OUT: Final = 5
+UNKNOWN: Final = 6
+INTERRUPTED: Final = 130
+
+_STATUSES: Final[tuple[tuple[type[RelayError], int], ...]] = (
+    (ConfigError, USAGE),
+    (CannotConnect, CANNOT_CONNECT),
+    (Unauthenticated, REFUSED),
+    (Denied, REFUSED),
+    (Expired, REFUSED),
+    (Refused, REFUSED),
+    (DeadlineExceeded, TIMED_OUT),
+)
+
+
+CURES: Final = {
+    "Connection refused": "is the node running, and is this its port?",
+    "ConnectionResetError": "does the node have TLS at this port?",
+}
+"""What to look at when a connection fails in this way."""
+
+
+def exit_status(error: RelayError) -> int:
+    """The status with which a command ends that failed with ``error``."""
+    return next((status for type_, status in _STATUSES if isinstance(error, type_)), FAILED)
+
+
+def show_error(error: RelayError, as_json: bool) -> None:
+    """``error`` on the standard error: a line for people, or a JSON object."""
+    text = " ".join(str(error).split())
+    if as_json:
+        facts = {
+            "error": error.label, "code": number_of(error), "message": text, "temporary": error.temporary,
+            "outcome": error.outcome,
+        }  # fmt: skip
+        print(json.dumps(facts, ensure_ascii=False), file=sys.stderr)
+    else:
+        if isinstance(error, CannotConnect):
+            text += next((f"; {cure}" for cause, cure in CURES.items() if text.endswith(cause)), "")
+        label = error.label.replace("_", " ")
+        line = f"relay: {text}" if label in text else f"relay: {label}: {text}"
+        print(line.translate(IN_TEXT), file=sys.stderr)

@@ -1,0 +1,307 @@
+"""One attempt at a direct way between two clients in Python, with sockets and keys of its own.
+
+::
+
+    caller     survey ─ offer ─▶                    $direct.plan ─ method ─▶ punch ─ found ─ "?" ─▶
+    callee                       survey ─ offer ─▶                           punch                  "!" ─ the way stands
+
+Offers carry ephemeral keys (X25519), from which those of probes and records follow. They are as true as the node that
+hands them on: it says who the other side is. The caller chooses the path; the callee takes the one on which the first
+record comes. The socket that found the path carries it.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final, Protocol
+
+import msgspec
+from msgspec import Meta
+
+from relay.client.direct import kcp_link
+from relay.client.direct.interfaces import BEAT_S, SILENT_BEATS, AttemptResult, PathOwner
+from relay.client.direct.sequencing import Line
+from relay.client.direct.sockets import Sockets
+from relay.client.direct.timers import Timers
+from relay.client.runtime import Runtime
+from relay.errors import RelayError, RemoteProtocolError
+from relay.nat.ice.hole_punch import HolePuncher, PeerCandidates, PunchPlan, Word
+from relay.nat.ice.nat_detection import TICK_S, Kind, NatDetector, NatProfile, profile_of
+from relay.nat.ice.strategies import Method, methods_for
+from relay.nat.ice.stun import Place
+from relay.wire.secure import KEY_BYTES, agree, ephemeral_public, expand
+
+ATTEMPT_TICKS_MAX: Final = 1000
+"""25 s: NATs forget a port after 30."""
+ASK_TICKS: Final = 4
+RESEND_S_MIN: Final = 0.005
+
+
+class Offer(msgspec.Struct, frozen=True):
+    """What one side tells the other of itself."""
+
+    key: Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
+    profile: NatProfile
+    local: tuple[tuple[str, int], ...] = ()
+
+
+class Signal(msgspec.Struct, frozen=True):
+    """One of these at a time."""
+
+    offer: Offer | None = None
+    method: Method | None = None
+    word: Word | None = None
+
+
+class PunchSignaling(Protocol):
+    """What an attempt needs of the node and the call. ``seen``: see ``PunchPlan``."""
+
+    calling: bool
+    seen: str
+    held_bytes_max: int
+
+    async def places(self) -> tuple[list[str], list[Place]]:
+        """The node's addresses, and STUN servers."""
+
+    async def method(self, caller: Kind, callee: Kind) -> Method:
+        """What to try now. Raises ``RelayError``."""
+
+    def result(self, caller: Kind, callee: Kind, method: Method, opened: bool) -> None:
+        """For the node's experience."""
+
+
+class PunchSockets:
+    """``relay.nat.ice.hole_punch.PunchIO``."""
+
+    def __init__(self, sockets: Sockets, owner: PathOwner) -> None:
+        self._sockets = sockets
+        self._owner = owner
+
+    def send(self, socket: int, datagram: bytes, place: Place, life: int) -> None:
+        """Send."""
+        self._sockets.send(socket, datagram, place, life)
+
+    def more(self, count: int) -> range:
+        """Open sockets."""
+        return self._sockets.add(count)
+
+    def say(self, word: Word) -> None:
+        """Tell the other side."""
+        self._owner.signal({"word": word})
+
+
+class HolePunchPath:
+    """``relay.client.direct.interfaces.DirectPath``."""
+
+    def __init__(self, runtime: Runtime, guide: PunchSignaling, owner: PathOwner) -> None:
+        self._runtime = runtime
+        self._guide = guide
+        self._owner = owner
+        self._private = runtime.random_bytes(KEY_BYTES)
+        self._sockets = Sockets(runtime, self._receive)
+        self._timers = Timers(runtime)
+        self._began = runtime.now()
+        self._ticks = 0
+        self._local: tuple[Place, ...] = ()
+        self._survey: NatDetector | None = None
+        self._own: Offer | None = None
+        self._other: Offer | None = None
+        self._method: Method | None = None
+        self._puncher: HolePuncher | None = None
+        self._link: kcp_link.SecureKcpLink | None = None
+        self._path: tuple[int, Place] | None = None
+        self._stands = False
+        self._silent = 0
+        self._resend_at: int | None = None
+        self._closed = False
+
+    def start(self) -> None:
+        """Begin."""
+        self._timers.after("tick", TICK_S, self._tick)
+        self._timers.keep("survey", self._runtime.spawn(self._begin()))
+
+    def signalled(self, signal: dict[str, Any]) -> None:  # Any: JSON
+        """The other side says so. Raises ``RemoteProtocolError``."""
+        try:
+            said = msgspec.convert(signal, Signal)
+        except msgspec.ValidationError as error:
+            raise RemoteProtocolError(str(error)) from None
+        if said.offer is not None and self._other is None:
+            self._other = said.offer
+            if self._guide.calling and self._own is not None:
+                self._timers.keep("plan", self._runtime.spawn(self._plan(self._own.profile, said.offer.profile)))
+        elif said.method is not None and not self._guide.calling and self._puncher is None:
+            self._punch(said.method)
+        elif said.word is not None and self._puncher is not None and self._path is None:
+            self._puncher.told(said.word)
+
+    def write(self, line: Line) -> bool:
+        """Send it with the next ``flush``."""
+        assert self._link is not None
+        self._link.write(line)
+        return True
+
+    def flush(self) -> None:
+        """Send what is due."""
+        if self._closed or self._link is None or self._path is None:
+            return
+        now = int(self._runtime.now() * 1000)
+        try:
+            at = self._link.flush(now)
+        except RemoteProtocolError:
+            self._fail()
+            return
+        if at is not None and (self._resend_at is None or not now < self._resend_at <= at):
+            self._resend_at = at
+            self._timers.after("resend", max(RESEND_S_MIN, (at - now) / 1000), self._resend)
+
+    def close(self) -> None:
+        """End it."""
+        if not self._closed:
+            self._closed = True
+            if self._link is not None and self._path is not None:
+                self._link.say(kcp_link.END)
+            self._timers.stop()
+            self._sockets.close()
+
+    # --- finding the path -----------------------------------------------------------------------------------------
+
+    async def _begin(self) -> None:
+        try:
+            hosts, servers = await self._guide.places()
+            self._sockets.add(1)
+        except (RelayError, OSError):  # no name service or no socket now: the next attempt may have them
+            self._timers.after("tick", 0, self._fail)
+            return
+        self._local = self._sockets.local(hosts)
+        self._survey = NatDetector(servers, lambda *what: self._sockets.send(0, *what), self._runtime.random_bytes)
+        self._survey.start()
+        self._advance()
+
+    async def _plan(self, own: NatProfile, other: NatProfile) -> None:
+        try:
+            method = await self._guide.method(own.kind, other.kind)
+            self._owner.signal({"method": method})
+            self._punch(method)
+        except RelayError:  # the node is away, or the other side's key is none
+            self._timers.after("tick", 0, self._fail)
+
+    def _punch(self, method: Method) -> None:
+        own, other, calling = self._own, self._other, self._guide.calling
+        if own is None or other is None or self._survey is None:
+            raise RemoteProtocolError("a plan before the offers")
+        if method != "dial" and method not in methods_for(*self._kinds()):
+            raise RemoteProtocolError(f"the method {method} is of no use between these networks")
+        secret = agree(self._private, other.key, own.key + other.key if calling else other.key + own.key)
+
+        def side(offer: Offer) -> PeerCandidates:
+            return PeerCandidates(
+                offer.key[:4].hex(), expand(secret, b"probes" + offer.key, 20), offer.profile, offer.local
+            )
+
+        sending, receiving = (expand(secret, b"direct records" + each.key, KEY_BYTES) for each in (own, other))
+        self._link = kcp_link.SecureKcpLink(sending, receiving, self._send, self._guide.held_bytes_max)
+        self._method = method
+        plan = PunchPlan(calling, method, self._guide.seen, self._survey.life)
+        outlets = PunchSockets(self._sockets, self._owner)
+        self._puncher = HolePuncher(side(own), side(other), plan, outlets, self._runtime.random_bytes)
+        self._puncher.start()
+
+    def _tick(self) -> None:
+        self._ticks += 1
+        self._timers.after("tick", TICK_S, self._tick)
+        if self._link is not None and self._path is not None:
+            if not self._ticks % ASK_TICKS:
+                self._link.say(kcp_link.ASK)
+        elif self._puncher is not None:
+            self._puncher.tick()
+        elif self._survey is not None and self._own is None:
+            self._survey.tick()
+        self._advance()
+
+    def _advance(self) -> None:
+        """Take the next step if it is due."""
+        puncher = self._puncher
+        if self._ticks > ATTEMPT_TICKS_MAX or (puncher is not None and puncher.missed and self._path is None):
+            self._fail()
+        elif self._own is None and self._survey is not None and self._survey.done:
+            self._own = Offer(ephemeral_public(self._private), profile_of(self._survey.seen, self._local), self._local)
+            self._owner.signal({"offer": self._own})
+        elif puncher is not None and puncher.found is not None and self._guide.calling and self._path is None:
+            self._choose(puncher.found.socket, puncher.found.place)
+
+    def _choose(self, socket: int, place: Place) -> None:
+        assert self._link is not None
+        self._path = socket, place
+        self._sockets.keep(socket)
+        self._link.say(kcp_link.ASK)
+
+    # --- using it -------------------------------------------------------------------------------------------------
+
+    def _send(self, datagram: bytes) -> None:
+        if self._path is not None:
+            self._sockets.send(self._path[0], datagram, self._path[1])
+
+    def _receive(self, socket: int, datagram: bytes, source: Place) -> None:
+        if self._link is None or not datagram.startswith(kcp_link.MARK):
+            if self._puncher is not None and self._path is None:
+                self._puncher.receive(socket, datagram, source)
+            elif self._survey is not None and self._own is None:
+                self._survey.receive(datagram, source)
+            self._advance()
+            return
+        payload = self._link.open(datagram)
+        if payload is None:
+            return
+        if self._path is None:
+            self._choose(socket, source)
+        try:
+            lines = self._link.take(payload, int(self._runtime.now() * 1000))
+        except RemoteProtocolError:
+            self._fail()
+            return
+        if self._link.ended:
+            self._fail()
+            return
+        if self._link.answered and not self._stands:
+            self._stands = True
+            self._timers.after("tick", BEAT_S, self._beat)
+            self._tell(True)
+        self._owner.soon()
+        if lines and not self._closed:
+            self._owner.heard(lines)
+
+    def _resend(self) -> None:
+        self._resend_at = None
+        self.flush()
+
+    def _beat(self) -> None:
+        assert self._link is not None
+        self._silent = 0 if self._link.answered else self._silent + 1
+        self._link.answered = False
+        if self._silent >= SILENT_BEATS:
+            self._fail()
+        else:
+            self._link.say(kcp_link.ASK)
+            self._timers.after("tick", BEAT_S, self._beat)
+
+    def _fail(self) -> None:
+        if not self._closed:
+            self.close()
+            if self._stands:
+                self._owner.broken()
+            else:
+                self._tell(False)
+
+    def _kinds(self) -> tuple[Kind, Kind]:
+        """Of caller and callee."""
+        own, other = (NatProfile().kind if each is None else each.profile.kind for each in (self._own, self._other))
+        return (own, other) if self._guide.calling else (other, own)
+
+    def _tell(self, opened: bool) -> None:
+        found = self._puncher.found if self._puncher is not None else None
+        how = found.how if found is not None else (self._method or "dial").partition("-")[0]
+        caller, callee = self._kinds()
+        if self._guide.calling and self._method is not None:
+            self._guide.result(caller, callee, self._method, opened)
+        own, other = (caller, callee) if self._guide.calling else (callee, caller)
+        self._owner.tried(AttemptResult(opened, how, self._runtime.now() - self._began, own, other))

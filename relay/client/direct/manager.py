@@ -1,0 +1,151 @@
+"""The conversations of one client: it makes them, and takes what the node says of them."""
+
+from __future__ import annotations
+
+import inspect
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any, Final
+
+from relay.client.direct.conversation import Direct
+from relay.client.direct.hole_punch import HolePunchPath
+from relay.client.direct.interfaces import DirectPath, PathOwner
+from relay.client.direct.sequencing import BinaryEncoding, FrameEncoding, TextEncoding
+from relay.client.direct.signaling import NodeSignaling
+from relay.client.direct.webrtc import WebRtcPath
+from relay.client.driver import Driver
+from relay.client.events import Event, Pull
+from relay.client.protocol.incoming_calls import LocalRoute
+from relay.client.subscriptions import Registration
+from relay.errors import ConfigError, Refused, RelayError, RemoteProtocolError
+from relay.wire import handshake
+from relay.wire.signaling import PUNCH, CallAccepted, CallInvite
+
+if TYPE_CHECKING:
+    from relay.client.api_direct import Pulling
+
+EARLY_MAX: Final = 8192
+"""Pushes that are kept for calls whose answer the caller has not seen yet."""
+
+
+class ConversationManager:
+    """As a listener of the client's core it gets the node's pushes, and hears of the client's end."""
+
+    def __init__(self, driver: Driver, pull: Pulling) -> None:
+        self._driver = driver
+        self._pull = pull
+        self._open: dict[str, tuple[Direct, FrameEncoding]] = {}
+        self._ringing = 0
+        self._early: deque[Event] = deque(maxlen=EARLY_MAX)
+        self._taking: LocalRoute | None = None
+        for name in ("signal", "frames", "end"):
+            driver.core.calls.listen(LocalRoute(f"$direct.{name}", self))
+
+    async def call(self, target: dict[str, Any], timeout_s: float) -> Direct:  # Any: the body of $direct.call
+        """Ring, and wait until a client accepts."""
+        self._ringing += 1
+        try:
+            reply = await self._pull("$direct.call", {**target, "ways": [PUNCH]}, timeout_s=timeout_s)
+        finally:
+            self._ringing -= 1
+            early = list(self._early)
+            if not self._ringing:
+                self._early.clear()
+        direct = self._begin(handshake.read(reply.message, CallInvite), True)
+        self._early.clear()  # what is for calls that still ring comes back
+        for event in early:
+            self.deliver(event)
+        direct.begin()
+        return direct
+
+    def take(self, handler: Callable[[Direct], Any], accept: Callable[[CallInvite], Any] | None) -> Callable[[], None]:
+        """Answer rings; what stops it."""
+        if self._taking is not None:
+            raise ConfigError("this client takes conversations already: on_direct has one handler at a time")
+        pulls = self._driver.core.calls.pulls
+        answering = Registration(self._driver, "$direct.ring", partial(self._rung, handler, accept), None)
+        route = self._taking = LocalRoute("$direct.ring", answering)
+        pulls.add(route.pattern, route)
+
+        def stop() -> None:
+            if self._taking is route:
+                self._taking = None
+                pulls.remove(route.pattern, route)
+
+        return stop
+
+    def deliver(self, event: Event) -> None:
+        """The node says something of a call."""
+        call, _, rest = event.message.body.partition(b" ")
+        found = self._open.get(call.decode("ascii", "replace"))
+        if found is None:
+            if self._ringing:
+                self._early.append(event)
+            return
+        paths, form = found[0].paths, found[1]
+        if paths.over:
+            return
+        if event.name == "$direct.signal":
+            paths.signalled(rest)
+        elif event.name == "$direct.end":
+            paths.unreachable()
+        else:
+            try:
+                lines = form.split(rest)
+            except RemoteProtocolError as error:
+                paths.end(error)
+            else:
+                paths.heard(lines)
+
+    def end(self, error: RelayError | None) -> None:
+        """The client is closed."""
+        for direct, _ in list(self._open.values()):
+            direct.paths.end(error)
+
+    async def _rung(
+        self, handler: Callable[[Direct], Any], accept: Callable[[CallInvite], Any] | None, pull: Pull
+    ) -> CallAccepted:
+        ring = handshake.read(pull.message, CallInvite)
+        verdict = True if accept is None else accept(ring)
+        if (await verdict if inspect.isawaitable(verdict) else verdict) is False:
+            raise Refused("declined")
+        direct, runtime = self._begin(ring, False), self._driver.runtime
+        # After this answer: before it the node takes nothing for the call.
+        runtime.call_at(runtime.now(), lambda: self._spawn(self._hand_over(handler, direct)))
+        return CallAccepted((PUNCH,))
+
+    async def _hand_over(self, handler: Callable[[Direct], Any], direct: Direct) -> None:
+        if direct.paths.over:
+            return  # another client of this user was quicker
+        direct.begin()
+        result = handler(direct)
+        if inspect.isawaitable(result):
+            await result
+
+    def _begin(self, ring: CallInvite, calling: bool) -> Direct:
+        driver = self._driver
+        form: FrameEncoding = BinaryEncoding() if PUNCH in ring.ways else TextEncoding()
+        direct = Direct(driver, ring, calling, form, self._maker(ring, calling))
+        self._open[ring.call] = direct, form
+        self._spawn(self._forget(ring.call, direct))
+        direct.paths.start()
+        return direct
+
+    def _maker(self, ring: CallInvite, calling: bool) -> Callable[[PathOwner], DirectPath] | None:
+        """What makes attempts at a direct way to that client, if there can be any."""
+        driver = self._driver
+        if not driver.core.options.direct.attempts:
+            return None
+        guide = NodeSignaling(driver, self._pull, ring, calling)
+        if PUNCH in ring.ways:
+            return partial(HolePunchPath, driver.runtime, guide)
+        return partial(WebRtcPath, driver.runtime, calling, guide.ice_servers) if find_spec("aiortc") else None
+
+    async def _forget(self, call: str, direct: Direct) -> None:
+        await direct.wait_closed()
+        del self._open[call]
+
+    def _spawn(self, coroutine: Any) -> None:  # Any: a coroutine
+        self._driver.callbacks.spawn(coroutine, "the handler of a conversation")

@@ -1,0 +1,97 @@
+"""What this client's network is like, as the node's STUN servers see it: for people, not for an attempt."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import closing, suppress
+from functools import partial
+from typing import Final, Literal
+
+import msgspec
+
+from relay.client.direct.sockets import Sockets, stun_servers
+from relay.client.runtime import Runtime
+from relay.errors import RemoteProtocolError
+from relay.nat.ice import stun
+from relay.nat.ice.binding import CHANGE_HOST, CHANGE_PORT
+from relay.nat.ice.nat_detection import AGAIN_TICKS, TICK_S, Kind, NatDetector, profile_of
+from relay.nat.ice.stun import Place, StunMessage
+
+FILTER_TICKS: Final = 60
+
+Admits = Literal["everybody", "known addresses", "known addresses and ports", "unknown"]
+
+
+class StunServers(msgspec.Struct, frozen=True):
+    """The answer of ``$direct.servers``."""
+
+    stun: tuple[str, ...] = ()
+    turn: bool = False
+
+
+class NatReport(msgspec.Struct, frozen=True):
+    """``kind``: see ``relay.nat.ice.nat_detection``. ``translated``: there is a NAT. ``admits``: from whom datagrams
+    come in; known is who was sent one. ``servers``: how many STUN servers the node names; ``turn``: whether it has
+    TURN."""
+
+    kind: Kind
+    local: tuple[str, ...]
+    outside: str
+    translated: bool
+    admits: Admits
+    servers: int
+    turn: bool
+
+
+async def examine(runtime: Runtime, host: str, servers: StunServers) -> NatReport:
+    """Ask the servers of the node at ``host``; it takes up to four seconds."""
+    hosts = await runtime.resolve(host)
+    places = await stun_servers(runtime, servers.stun, hosts)
+    with closing(Sockets(runtime, lambda _, datagram, source: survey.receive(datagram, source))) as sockets:
+        survey = NatDetector(places, partial(sockets.send, 0), runtime.random_bytes)
+        sockets.add(1)
+        local = sockets.local(hosts)
+        survey.start()
+        await _ticking(runtime, lambda _: survey.tick(), lambda _: survey.done)
+    profile = profile_of(survey.seen, local)
+    admits = "unknown" if survey.other is None else await _admits(runtime, places[0], survey.other)
+    outside = profile.outside
+    return NatReport(
+        profile.kind, tuple(host for host, _ in local), "" if outside is None else outside[0],
+        outside is not None and outside not in local, admits, len(places), servers.turn,
+    )  # fmt: skip
+
+
+async def _admits(runtime: Runtime, server: Place, other: Place) -> Admits:
+    """RFC 5780 section 4.4, on a socket that has sent to nobody else."""
+    heard: set[Place] = set()
+    transactions = {
+        change: runtime.random_bytes(stun.TRANSACTION_BYTES) for change in (CHANGE_PORT, CHANGE_PORT | CHANGE_HOST)
+    }
+
+    def receive(number: int, datagram: bytes, source: Place) -> None:
+        with suppress(RemoteProtocolError):
+            if stun.decode(datagram).transaction in transactions.values():
+                heard.add(source)
+
+    def ask(ticks: int) -> None:
+        for change, transaction in transactions.items() if not ticks or ticks in AGAIN_TICKS else ():
+            question = StunMessage(stun.BINDING, stun.REQUEST, transaction, {stun.CHANGE_REQUEST: change})
+            sockets.send(0, stun.encode(question), server)
+
+    with closing(Sockets(runtime, receive)) as sockets:
+        sockets.add(1)
+        await _ticking(runtime, ask, lambda ticks: other in heard or ticks >= FILTER_TICKS)
+    if other in heard:
+        return "everybody"
+    return "known addresses" if (server[0], other[1]) in heard else "known addresses and ports"
+
+
+async def _ticking(runtime: Runtime, tick: Callable[[int], object], done: Callable[[int], bool]) -> None:
+    ticks = 0
+    while not done(ticks):
+        tick(ticks)
+        ticks += 1
+        waiter = runtime.waiter()
+        runtime.call_at(runtime.now() + TICK_S, partial(waiter.succeed, None))
+        await waiter

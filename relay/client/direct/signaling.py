@@ -1,0 +1,74 @@
+"""What the attempts of one call ask the node: where it is, what to try next; and what they tell it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from relay.client.direct.relayed_path import ask
+from relay.client.direct.sockets import stun_servers
+from relay.client.driver import Driver
+from relay.client.events import compose
+from relay.nat.ice.nat_detection import Kind
+from relay.nat.ice.strategies import Method, methods_for
+from relay.nat.ice.stun import Place
+from relay.wire import handshake, kinds
+from relay.wire.signaling import CallInvite, Credentials
+
+if TYPE_CHECKING:
+    from relay.client.api_direct import Pulling
+
+
+def node_host(driver: Driver) -> str:
+    """The name or address under which the client reaches its node."""
+    assert driver.state is not None
+    address = driver.state.address
+    return address.at or address.host or "localhost"
+
+
+class NodeSignaling:
+    """``relay.client.direct.hole_punch.PunchSignaling``."""
+
+    def __init__(self, driver: Driver, pull: Pulling, ring: CallInvite, calling: bool) -> None:
+        self.calling = calling
+        self.seen = ring.address
+        self.held_bytes_max = driver.core.options.direct.held_bytes_max
+        self._driver = driver
+        self._pull = pull
+        self._ring = ring
+        self._missed: list[Method] = []
+
+    async def places(self) -> tuple[list[str], list[Place]]:
+        """The node's addresses, and STUN servers."""
+        hosts = await self._driver.runtime.resolve(node_host(self._driver))
+        return hosts, await stun_servers(self._driver.runtime, self._ring.stun, hosts)
+
+    async def ice_servers(self) -> list[dict[str, Any]]:  # Any: the fields of an RTCIceServer
+        """The same for WebRTC, and the node's TURN server."""
+        host = node_host(self._driver)
+        host = f"[{host}]" if ":" in host else host
+        servers: list[dict[str, Any]] = [{"urls": _at(url, host)} for url in self._ring.stun]
+        if self._ring.turn:
+            turn = handshake.read((await self._pull("$turn.credentials", {})).message, Credentials)
+            urls = [_at(url, host) for url in sorted(turn.urls, key=lambda url: "udp" not in url)]
+            servers.append({"urls": urls, "username": turn.username, "credential": turn.credential})
+        return servers
+
+    async def method(self, caller: Kind, callee: Kind) -> Method:
+        """The first in the node's order of those that have missed least often since a way stood."""
+        methods = methods_for(caller, callee) if self.seen else ("dial",)
+        if len(methods) > 1:
+            order = (await self._pull("$direct.plan", {"caller": caller, "callee": callee})).value
+            methods = tuple(each for each in order if each in methods) or methods
+        return min(methods, key=self._missed.count)
+
+    def result(self, caller: Kind, callee: Kind, method: Method, opened: bool) -> None:
+        """For the node's experience."""
+        self._missed = [] if opened else [*self._missed[-8:], method]
+        told = {"call": self._ring.call, "caller": caller, "callee": callee, "method": method, "opened": opened}
+        ask(self._driver, compose(kinds.PULL, "$direct.result", told, {}))
+
+
+def _at(url: str, host: str) -> str:
+    """``SCHEME::PORT`` stands for the node's host."""
+    scheme, _, rest = url.partition(":")
+    return f"{scheme}:{host}{rest}" if rest.startswith(":") else url

@@ -1,0 +1,179 @@
+"""Moves the chunks of one file from a source to a destination, and begins again after whatever breaks.
+
+It keeps no state across a break: the destination says what it has with each offer. So a break costs the chunks that
+were under way, whichever side it was on, and also when the program is started anew.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Final, NamedTuple, Protocol, TypeVar
+
+import msgspec
+
+from relay import errors
+from relay.client.events import Event
+from relay.errors import RelayError
+from relay.wire.files import CHUNK_BYTES, HASH_BYTES, ChunkPart, Offer, OfferAccepted, chunk_bytes, chunks_of
+
+T = TypeVar("T")
+
+PATIENCE_S: Final = 60.0
+AGAIN_S_MIN: Final = 0.05
+AGAIN_S_MAX: Final = 1.0
+DAMAGED_MAX: Final = 3
+"""Times in a row that a chunk may arrive damaged; then it is not the way's fault."""
+WINDOW_BYTES_MAX: Final = 4_194_304
+"""Whatever the other side allows: half of what a client lets wait."""
+PIECE_BYTES_MIN: Final = 16_384
+
+
+class Progress(NamedTuple):
+    """``done`` of ``size`` bytes are at the receiver. ``path``: ``node``, ``direct`` or ``store``; ``waiting`` during a
+    break, with ``why``."""
+
+    name: str
+    done: int
+    size: int
+    path: str
+    why: str = ""
+
+
+class Source(Protocol):
+    """A file with the ``hashes`` of its chunks."""
+
+    offer: Offer
+    hashes: bytes
+
+    async def read(self, offset: int, size: int) -> bytes:
+        """So many bytes; several reads end in the order in which they began."""
+
+
+class ChunkSender(NamedTuple):
+    """For the pieces of one chunk. ``send`` gives the window from then on."""
+
+    path: str
+    piece_bytes: int
+    send: Callable[[ChunkPart], Awaitable[int]]
+
+
+class Destination(Protocol):
+    """Takes the calls of ``relay.wire.files``."""
+
+    async def offer(self, offer: Offer) -> OfferAccepted:
+        """Begin, or go on."""
+
+    def way(self) -> ChunkSender:
+        """The best one now."""
+
+    async def done(self, transfer: str) -> None:
+        """All was sent."""
+
+
+def read_answer(event: Event, kind: type[T]) -> T:
+    """Its body, as JSON. Raises ``BadBody``."""
+    try:
+        return msgspec.json.decode(event.body, type=kind)
+    except msgspec.DecodeError as error:
+        raise errors.BadBody(f"what the other side says of the file cannot be read: {error}") from None
+
+
+class FileTransfer:
+    """``patience_s``: for how long it tries without any progress. ``wait``: also for the first answer.
+    ``over()``: whether the client is closed, so that trying is of no use."""
+
+    def __init__(
+        self,
+        source: Source,
+        destination: Destination,
+        on_progress: Callable[[Progress], object],
+        over: Callable[[], bool],
+        patience_s: float = PATIENCE_S,
+        wait: bool = False,
+    ) -> None:
+        self.transfer = ""
+        self._source = source
+        self._destination = destination
+        self._on_progress = on_progress
+        self._over = over
+        self._patience_s = patience_s
+        self._wait = wait
+        self._done = 0
+        self._window = 0
+
+    async def run(self) -> None:
+        """Until the destination has the file. Raises ``RelayError``."""
+        most, stuck_at, damaged, again_s = -1, time.monotonic(), 0, AGAIN_S_MIN
+        while True:
+            try:
+                return await self._attempt()
+            except RelayError as error:
+                whole = self._done // CHUNK_BYTES
+                if whole > most:
+                    most, stuck_at, damaged, again_s = whole, time.monotonic(), 0, AGAIN_S_MIN
+                damaged += isinstance(error, errors.BadBody)
+                passing = error.temporary or isinstance(error, errors.ConnectionClosed)
+                late = time.monotonic() - stuck_at > self._patience_s
+                if not passing or not (self.transfer or self._wait) or late or damaged > DAMAGED_MAX or self._over():
+                    raise
+                self._tell("waiting", str(error))
+            await asyncio.sleep(again_s)
+            again_s = min(2 * again_s, AGAIN_S_MAX)
+
+    async def _attempt(self) -> None:
+        size = self._source.offer.size
+        accepted = await self._destination.offer(self._source.offer)
+        self.transfer, self._window, self._done = accepted.transfer, accepted.window, size
+        if not accepted.whole:
+            have = accepted.have.ljust(chunks_of(size) // 8 + 1, b"\0")
+            missing = [chunk for chunk in range(chunks_of(size)) if not have[chunk >> 3] >> (chunk & 7) & 1]
+            self._done -= sum(chunk_bytes(size, chunk) for chunk in missing)
+            self._tell(self._destination.way().path)
+            await self._send(missing)
+            await self._destination.done(self.transfer)
+        self._tell(self._destination.way().path)
+
+    async def _send(self, missing: list[int]) -> None:
+        flying: deque[tuple[asyncio.Task[int], int, str]] = deque()
+        flying_bytes = 0
+        try:
+            for way, chunk, offset, size in self._pieces(missing):
+                while flying and flying_bytes + size > min(self._window, WINDOW_BYTES_MAX):
+                    flying_bytes -= await self._landed(flying)
+                flying.append((asyncio.create_task(self._piece(way, chunk, offset, size)), size, way.path))
+                flying_bytes += size
+            while flying:
+                await self._landed(flying)
+        finally:
+            for task, _, _ in flying:
+                task.cancel()
+            await asyncio.gather(*(task for task, _, _ in flying), return_exceptions=True)
+
+    def _pieces(self, missing: list[int]) -> Iterator[tuple[ChunkSender, int, int, int]]:
+        for chunk in missing:
+            way, size = self._destination.way(), chunk_bytes(self._source.offer.size, chunk)
+            step = min(way.piece_bytes, max(self._window, PIECE_BYTES_MIN))
+            for offset in range(0, size, step):
+                yield way, chunk, offset, min(step, size - offset)
+
+    async def _piece(self, way: ChunkSender, chunk: int, offset: int, size: int) -> int:
+        data = await self._source.read(chunk * CHUNK_BYTES + offset, size)
+        if len(data) != size:
+            raise errors.Conflict(f"{self._source.offer.name} has become shorter while it was sent")
+        digest = self._source.hashes[chunk * HASH_BYTES : (chunk + 1) * HASH_BYTES]
+        return await way.send(ChunkPart(self.transfer, chunk, offset, digest, data))
+
+    async def _landed(self, flying: deque[tuple[asyncio.Task[int], int, str]]) -> int:
+        task, size, path = flying[0]
+        self._window = await task
+        flying.popleft()
+        self._done += size
+        self._tell(path)
+        return size
+
+    def _tell(self, path: str, why: str = "") -> None:
+        offer = self._source.offer
+        self._on_progress(Progress(offer.name, self._done, offer.size, path, why))

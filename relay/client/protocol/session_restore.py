@@ -1,0 +1,61 @@
+"""What a client has said of itself once, and a new session has to hear again: whom it speaks for, and its will."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from relay.client.protocol.effects import Effect, Notice, Reject, Resolve
+from relay.client.protocol.requests import Requests
+from relay.errors import RelayError
+from relay.wire import handshake, kinds
+from relay.wire.message import Message
+
+
+class SessionRestorer:
+    """One client's."""
+
+    def __init__(self, requests: Requests, effects: list[Effect]) -> None:
+        self._requests = requests
+        self._effects = effects
+        self._bound: handshake.BindOptions | None = None
+        self._will: Message | None = None
+
+    def bind(self, options: handshake.BindOptions, waiter: Any, now: float) -> None:  # Any: an object of the shell
+        """Bind the session to another user, or unbind it; a new session after a reconnect is bound again."""
+
+        def answered(result: Message | RelayError, now: float) -> None:
+            if isinstance(result, Message):
+                self._bound = options
+                self._effects.append(Resolve(waiter, result))
+            else:
+                self._effects.append(Reject(waiter, result))
+
+        self._requests.ask(handshake.write(kinds.BIND, options), waiter, now, fate="again", answer=answered)
+
+    def will(self, message: Message, waiter: Any, now: float, timeout_s: float | None) -> None:  # Any: as above
+        """Leave ``message`` to be published when this client is lost; a new session has it, too."""
+
+        def answered(result: Message | RelayError, now: float) -> None:
+            if isinstance(result, Message):
+                self._will = message if message.name else None
+                self._effects.append(Resolve(waiter, result))
+            else:
+                self._effects.append(Reject(waiter, result))
+
+        self._requests.ask(message, waiter, now, timeout_s=timeout_s, fate="again", answer=answered)
+
+    def again(self, now: float) -> None:
+        """There is a new session."""
+        if self._bound is not None:
+            self._ask(handshake.write(kinds.BIND, self._bound), "bind", now)
+        if self._will is not None:
+            self._ask(msgspec.structs.replace(self._will, seq=0), "will", now)
+
+    def _ask(self, message: Message, what: str, now: float) -> None:
+        def answered(result: Message | RelayError, now: float) -> None:
+            if isinstance(result, RelayError):
+                self._effects.append(Notice(what, result))
+
+        self._requests.ask(message, None, now, fate="drop", forced=True, answer=answered)

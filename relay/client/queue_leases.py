@@ -1,0 +1,142 @@
+"""What one consumer was given and has not settled, and the renewal of its leases.
+
+    delivered ─▶ waiting ─▶ in hand ─┬─▶ settled, remembered as done for a while
+                     │         │     │
+                     └────▶ at work ─┘       in hand: taken by an iterator, until it is asked for the next one
+                               │             at work: a handler runs, or the body of ``async with``
+                               └───▶ loose   neither, and not settled: its lease runs out
+
+While somebody here deals with a message its lease is renewed, for ``held_s_max`` at most. Still it may come again: the
+server does not know how to renew, the event loop stood still, the session was lost. Then it is not given to the
+application once more; what becomes of the work under way counts for the new delivery. What was done is acknowledged.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from relay.errors import NotFound, RelayError, Unsupported
+from relay.wire import handshake, kinds
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.client.consumption import Consumption, Delivery
+    from relay.client.driver import Driver
+
+WAITING: Final = 0
+IN_HAND: Final = 1
+AT_WORK: Final = 2
+LOOSE: Final = 3
+
+DONE_MAX: Final = 1000
+"""Messages that are remembered as done: those whose acknowledgement the server may not have seen."""
+
+
+class ExpiredLeases(msgspec.Struct, frozen=True):
+    """Body of the answer to renew: what is not held here any more."""
+
+    missing: tuple[int, ...] = ()
+
+
+class LeaseTracker:
+    """Of one consumption. A delivery is known by its number and when it was accepted: numbers begin anew where a server
+    has lost its data."""
+
+    def __init__(self, driver: Driver, consumption: Consumption) -> None:
+        self._driver = driver
+        self._consumption = consumption
+        self._deliveries: dict[int, Delivery] = {}
+        self._done: dict[tuple[int, int], None] = {}
+        self._lease_s = 0.0
+        self._planned = False
+
+    def again(self, message: Message) -> bool:
+        """Whether a message that has come is dealt with here already, or done."""
+        offset, accepted_at = message.get(kinds.OFFSET, 0), message.get(kinds.ACCEPTED_AT, 0)
+        entry = self._consumption.entry
+        known = self._deliveries.get(offset)
+        if known is not None and known.stage != LOOSE and known.accepted_at == accepted_at:
+            known.generation = entry.generation
+            known.until = self._driver.runtime.now() + self._lease_s
+            return True
+        if (offset, accepted_at) not in self._done:
+            return False
+        consumers, queue = self._driver.core.consumers, self._consumption.queue
+        self._driver.run(lambda now: consumers.acknowledge_again(queue, offset, now))
+        return True
+
+    def add(self, delivery: Delivery) -> None:
+        """It was delivered."""
+        self._deliveries[delivery.offset] = delivery
+        self._lease_s = delivery.message.get(kinds.LEASE_MS, 0) / 1000
+        delivery.since = self._driver.runtime.now()
+        delivery.until = delivery.since + self._lease_s
+        self._plan(delivery.since)
+
+    def drop(self, delivery: Delivery, done: bool) -> None:
+        """It is settled. ``done``: it was acknowledged."""
+        if self._deliveries.get(delivery.offset) is delivery:
+            del self._deliveries[delivery.offset]
+        if done:
+            self._done[delivery.offset, delivery.accepted_at] = None
+            if len(self._done) > DONE_MAX:
+                del self._done[next(iter(self._done))]
+
+    async def keeps(self, delivery: Delivery) -> bool:
+        """Whether a message that has waited here is still this client's to deal with; if not it comes again."""
+        if delivery.generation == self._consumption.entry.generation:
+            if self._driver.runtime.now() < delivery.until or not self._driver.core.consumers.renews:
+                return True
+            try:
+                await self.renew(delivery)
+            except RelayError:
+                pass
+            else:
+                return True
+        self.drop(delivery, False)
+        return False
+
+    async def renew(self, delivery: Delivery) -> None:
+        """Begin its lease anew. Raises ``NotFound``, ``Unsupported``, ``ConnectionClosed``."""
+        core = self._driver.core
+        if not core.consumers.renews:
+            raise Unsupported("the server does not renew leases")
+        if delivery.generation != self._consumption.entry.generation:
+            raise NotFound("the session that received this message has ended")
+        began = self._driver.runtime.now()
+        message = Message(kinds.RENEW, delivery.queue, fields={kinds.OFFSET: delivery.offset})
+        reply = await self._driver.wait(lambda waiter, now: core.requests.ask(message, waiter, now, forced=True))
+        if handshake.read(reply, ExpiredLeases).missing:
+            raise NotFound(f"message {delivery.offset} of the queue is not held here any more")
+        delivery.until = began + self._lease_s
+
+    # --- by itself ------------------------------------------------------------------------------------------------
+
+    def _plan(self, now: float) -> None:
+        if not self._planned and self._lease_s > 0:
+            self._planned = True
+            self._driver.core.deadlines.add(now + self._lease_s / 3, self._renew_all)
+
+    def _renew_all(self, now: float) -> None:
+        """Renew what has less than about two thirds of its lease left. That is looked at three times in a lease:
+        nothing gets near the end, and of what is done in a moment nothing is said."""
+        self._planned = False
+        core = self._driver.core
+        generation, most_s = self._consumption.entry.generation, core.options.held_s_max
+        waiting = self._consumption.goes_on()
+        due = [
+            each
+            for each in self._deliveries.values()
+            if each.until - now < self._lease_s * 0.7
+            and (each.stage in (IN_HAND, AT_WORK) or (each.stage == WAITING and waiting))
+            and each.generation == generation
+            and now - each.since < most_s
+        ]
+        if due and core.consumers.renews and core.link.state == "ready":
+            core.consumers.renew(self._consumption.queue, [each.offset for each in due], now)
+            for each in due:
+                each.until = now + self._lease_s
+        if self._deliveries:
+            self._plan(now)

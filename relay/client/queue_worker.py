@@ -1,0 +1,117 @@
+"""Calls an application's handler for the messages of a queue, and settles them by what becomes of it.
+
+    take ─▶ handler ─┬─ returns ─▶ acknowledged          a coroutine: several are under way at once
+                     └─ raises ──▶ given back            a plain function: one after the other
+
+A plain handler holds up the event loop. When it took long the loop has a turn before the next: acknowledgements and
+renewals leave, and answers come in. With ``explicit`` the handler settles its messages itself.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections import deque
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from relay.client.callbacks import RAISED
+from relay.client.queue_leases import AT_WORK, LOOSE
+
+if TYPE_CHECKING:
+    from relay.client.consumption import Consumption, Delivery
+    from relay.client.driver import Driver
+
+TURN_S: Final = 0.05
+"""So long a plain handler may take before others have to wait for the event loop's next turn."""
+
+Worker = Callable[["Delivery"], Any]  # Any: nothing, or an awaitable
+
+
+class QueueWorker:
+    """Of one consumption. ``behind``: messages that wait for a slow plain handler."""
+
+    def __init__(self, driver: Driver, consumption: Consumption, handler: Worker, explicit: bool) -> None:
+        self._driver = driver
+        self._consumption = consumption
+        self._handler = handler
+        self._explicit = explicit
+        self._catching_up = False
+        self.behind: deque[Delivery] = deque()
+
+    def take(self, delivery: Delivery) -> None:
+        """One more message."""
+        if self._catching_up:
+            self.behind.append(delivery)
+            return
+        began = self._driver.runtime.now()
+        self._call(delivery)
+        if self._driver.runtime.now() - began > TURN_S:
+            self._catching_up = True
+            self._spawn(self._catch_up())
+
+    async def _catch_up(self) -> None:
+        runtime = self._driver.runtime
+        try:
+            while True:
+                turn = runtime.waiter()
+                runtime.call_at(runtime.now(), partial(turn.succeed, None))
+                await turn
+                if not self.behind:
+                    return
+                delivery = self.behind.popleft()
+                if await self._consumption.holdings.keeps(delivery):
+                    self._call(delivery)
+        finally:
+            self._catching_up = False
+
+    def _call(self, delivery: Delivery) -> None:
+        delivery.stage = AT_WORK
+        try:
+            result = self._handler(delivery)
+        except RAISED as error:  # the handler may raise anything; the message comes again
+            self._failed(delivery, error)
+            return
+        if not inspect.isawaitable(result):
+            self._done(delivery)
+        elif self._explicit:
+            self._spawn(self._watch(result, delivery))
+        else:
+            self._driver.core.consumers.busy += 1
+            self._spawn(self._finish(result, delivery))
+
+    def _spawn(self, coroutine: Awaitable[None]) -> None:
+        self._driver.callbacks.spawn(coroutine, f"the handler of {self._consumption!r}")
+
+    async def _watch(self, result: Awaitable[Any], delivery: Delivery) -> None:  # Any: nobody looks at it
+        try:
+            await result
+        finally:
+            delivery.stage = LOOSE  # what it has not settled is up to the application
+
+    async def _finish(self, result: Awaitable[Any], delivery: Delivery) -> None:  # Any: as above
+        try:
+            await result
+        except Exception as error:  # noqa: BLE001 - the same
+            self._failed(delivery, error)
+        except BaseException:
+            self._consumption.give_back(delivery, "the handler was cancelled")
+            raise
+        else:
+            self._done(delivery)
+        finally:
+            self._driver.core.consumers.busy -= 1
+            self._driver.run(lambda now: None)  # a close may wait for it
+
+    def _done(self, delivery: Delivery) -> None:
+        if self._explicit:
+            delivery.stage = LOOSE
+        else:
+            self._consumption.acknowledge(delivery)
+
+    def _failed(self, delivery: Delivery, error: BaseException) -> None:
+        self._driver.callbacks.report(f"the handler of {self._consumption!r}", error)
+        if self._explicit:
+            delivery.stage = LOOSE
+        else:
+            self._consumption.give_back(delivery, f"{type(error).__name__}: {error}")

@@ -1,0 +1,1 @@
+"""Framing and adapters for each transport of the Python client."""

@@ -1,0 +1,198 @@
+"""A client's carrier: its streams, and one connection after the other to the port that its session uses."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import time
+from contextlib import suppress
+from typing import cast
+
+from relay.client.aio import tls_context
+from relay.client.options import ClientOptions
+from relay.client.protocol.reconnect import Address
+from relay.client.transports.stream import StreamFraming
+from relay.client.tunnels.service import reason_of
+from relay.errors import ConfigError, Gone, RelayError, Unavailable
+from relay.wire import kinds
+from relay.wire.message import Message
+from relay.wire.tunnels.frames import HELLO, PREFACE, WELCOME
+from relay.wire.tunnels.messages import Lease
+from relay.wire.tunnels.mux import PING_S, SILENCE_S, UNSENT_BYTES_MAX, Mux, StreamAcceptor
+
+STREAMS = ("tcp", "tls", "unix", "ws", "wss")
+
+
+class ClientMuxSession:
+    """``mux`` has the streams; it is ``over`` when the carrier is."""
+
+    def __init__(self, lease: Lease, listening: StreamAcceptor, options: ClientOptions) -> None:
+        self.lease = lease
+        self.mux = Mux(listening, lease.windows, time.monotonic, asyncio.get_running_loop().call_soon)
+        self._options = options
+        self._line: _Line | None = None
+        self._pinged_at = self._attached_at = time.monotonic()
+
+    @property
+    def attached(self) -> bool:
+        """Whether it has a connection."""
+        return self.mux.pipe.attached
+
+    async def connect(self, address: Address) -> None:
+        """Get a connection. Raises ``Gone`` when the node does not take the ticket, else ``RelayError``."""
+        if address.scheme not in STREAMS:
+            raise ConfigError(f"tunnels need a URL with tcp, tls, unix, ws or wss, not {address}")
+        self.cut()
+        hello = HELLO.pack(PREFACE, self.lease.ticket.encode(), self.mux.received)
+        line = self._line = _Line(self.mux, hello, address, self._options)
+        loop, tls = asyncio.get_running_loop(), self._options.tls
+        try:
+            async with asyncio.timeout(self._options.connect_timeout_s):
+                if address.scheme == "unix":
+                    await loop.create_unix_connection(lambda: line, address.path)
+                else:
+                    context, name = (tls_context(tls), tls.server_name or address.host) if address.tls else (None, None)
+                    await loop.create_connection(
+                        lambda: line, address.host, address.port, ssl=context, server_hostname=name
+                    )
+                await line.greeted.wait()
+        except OSError as error:
+            self.cut()
+            raise Unavailable(f"no connection for tunnels to {address}: {reason_of(error)}") from None
+        if line.refusal is not None:
+            raise line.refusal
+
+    def cut(self) -> None:
+        """Be without a connection."""
+        line, self._line = self._line, None
+        if line is not None:
+            line.abort()
+
+    async def close(self, why: str) -> None:
+        """End it. The node closes the connection when it has read everything."""
+        attached, line = self.attached, self._line
+        self.mux.close(why)
+        try:
+            if attached and line is not None:
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(line.lost.wait(), self._options.close_timeout_s)
+        finally:
+            self.cut()
+
+    def tick(self) -> None:
+        """Look at the time."""
+        now = time.monotonic()
+        if not self.attached:
+            if now - self._attached_at > self.lease.away_s:
+                self.mux.close("the node was away for too long")
+            return
+        self._attached_at = now
+        if now - self.mux.heard_at > SILENCE_S:
+            self.cut()
+        elif now - self._pinged_at >= PING_S:
+            self._pinged_at = now
+            self.mux.ping()
+
+
+class _Raw(StreamFraming):
+    """For the secure channel, which is made for messages: bytes as the bodies of such."""
+
+    def __init__(self, opening: bytes) -> None:
+        super().__init__("binary", 0)
+        self.opening = opening
+        self.encode = lambda message: message.body
+
+    def receive(self, data: bytes) -> list[Message]:
+        return [Message(kinds.PUSH, body=data)]
+
+
+class _Line(asyncio.Protocol):
+    """One connection. ``greeted``: the node has answered, or ``refusal`` says why not."""
+
+    def __init__(self, mux: Mux, hello: bytes, address: Address, options: ClientOptions) -> None:
+        self.greeted = asyncio.Event()
+        self.lost = asyncio.Event()
+        self.refusal: RelayError | None = None
+        self._mux = mux
+        self._address = address
+        self._hello = hello
+        self._answer: bytes | None = b""
+        """What has come of the node's greeting; None: all."""
+        self._transport: asyncio.Transport | None = None
+        self._secure = None
+        if address.key:
+            from relay.client.transports.secure import SecureFraming
+
+            self._secure = SecureFraming(_Raw(hello), address, options.secure, os.urandom)
+
+    def abort(self, why: RelayError | None = None) -> None:
+        """Close it now; the multiplexer hears nothing more."""
+        transport, self._transport = self._transport, None
+        if transport is not None:
+            transport.abort()
+            if self._answer is None:
+                self._mux.pipe.detach()
+        if not self.greeted.is_set():
+            self.refusal = why or Unavailable(
+                f"{self._address} does not take the connection for tunnels; an HTTP proxy in front of a node cannot"
+            )
+        self.greeted.set()
+        self.lost.set()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        with suppress(AttributeError, OSError):  # it is no TCP, or the system has no such option
+            handle = transport.get_extra_info("socket")
+            handle.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
+        self._transport.write(self._hello if self._secure is None else self._secure.opening)
+
+    def data_received(self, data: bytes) -> None:
+        if self._transport is None:
+            return
+        try:
+            if self._secure is not None:
+                data = b"".join([each.body for each in self._secure.receive(data)])
+                self._transport.write(self._secure.output)
+                self._secure.output = b""
+                if self._secure.failed is not None:
+                    self.abort(self._secure.failed)
+                    return
+            if self._answer is not None:
+                data = self._welcome(self._answer + data)
+            if data:
+                self._mux.receive(data)
+        except RelayError as error:
+            if self._answer is None:
+                self._mux.close(str(error))
+            self.abort(error)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.abort()
+
+    def pause_writing(self) -> None:
+        if self._transport is not None:
+            self._mux.writable(False)
+
+    def resume_writing(self) -> None:
+        if self._transport is not None:
+            self._mux.writable(True)
+
+    def _welcome(self, data: bytes) -> bytes:
+        """Reads the node's greeting; what follows it."""
+        self._answer = data
+        if data[:1] > b"\x01":
+            self.abort()
+        if len(data) < WELCOME.size or self._transport is None:
+            return b""
+        known, received = WELCOME.unpack_from(data)
+        if not known:
+            raise Gone("the node does not know this client's tunnels", temporary=True)
+        self._answer = None
+        self._mux.attach(self._write, received)
+        self.greeted.set()
+        return data[WELCOME.size :]
+
+    def _write(self, data: bytes) -> None:
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.write(data if self._secure is None else self._secure.encode(Message(kinds.PUSH, body=data)))

@@ -1,0 +1,136 @@
+"""The datagrams of one UDP tunnel at its client: a socket to the service for each visitor, and the shortcut."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from math import inf
+from typing import Any, Final
+
+from relay.client.options import DATAGRAM_BUFFER_BYTES
+from relay.wire.tunnels.datagram_path import PROBE, PROBE_S, SILENCE_S, DatagramPath
+
+FLOWS_MAX: Final = 1024
+"""Beyond it the one that was silent for longest gives way."""
+IDLE_S: Final = 120.0
+READS_MAX: Final = 256
+"""Of one socket in one turn."""
+
+Place = tuple[Any, ...]
+"""Family and address, as ``getaddrinfo`` has them."""
+
+
+async def place_of(host: str, port: int) -> Place:
+    """Where datagrams for a host go. Raises ``OSError``."""
+    family, _, _, _, address = (await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_DGRAM))[0]
+    return family, address
+
+
+class _Socket:
+    """A connected socket. Not asyncio's: that is there a turn later, queues without end, and drops empty datagrams."""
+
+    def __init__(self, place: Place, received: Callable[[bytes], None]) -> None:
+        self.used_at = time.monotonic()
+        self._received = received
+        self._loop = asyncio.get_running_loop()
+        self._socket = socket.socket(place[0], socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        try:
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, DATAGRAM_BUFFER_BYTES)
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, DATAGRAM_BUFFER_BYTES)
+            self._socket.connect(place[1])
+        except OSError:
+            self._socket.close()
+            raise
+        self._loop.add_reader(self._socket.fileno(), self._read)
+
+    def send(self, data: bytes) -> None:
+        self.used_at = time.monotonic()
+        with suppress(OSError):  # a full buffer, or nobody listens: it is lost, as datagrams are
+            self._socket.send(data)
+
+    def close(self) -> None:
+        self._loop.remove_reader(self._socket.fileno())
+        self._socket.close()
+
+    def _read(self) -> None:
+        for _ in range(READS_MAX):
+            try:
+                data = self._socket.recv(65_535)
+            except OSError:  # nothing more, or the network's answer to one that was sent
+                return
+            self.used_at = time.monotonic()
+            self._received(data)
+
+
+class UdpFlows:
+    """``service``, ``node``: the service's place, and that of the tunnel's port. ``through(flow, data)`` sends by the
+    carrier."""
+
+    def __init__(self, service: Place, node: Place, secret: bytes, through: Callable[[int, bytes], object]) -> None:
+        self._service = service
+        self._through = through
+        self._flows: dict[int, _Socket] = {}
+        self._shortcut = DatagramPath(secret, at_node=False)
+        self._heard_at = self._probed_at = -inf
+        self._beside: _Socket | None = None
+        with suppress(OSError):  # no route for UDP: the carrier does it
+            self._beside = _Socket(node, self._from_node)
+        self.tick()
+
+    @property
+    def beside(self) -> bool:
+        """Whether datagrams take the shortcut."""
+        return time.monotonic() - self._heard_at < SILENCE_S
+
+    def receive(self, flow: int, data: bytes) -> None:
+        """A visitor's datagram has come, by either way."""
+        found = self._flows.get(flow)
+        if found is None:
+            if len(self._flows) >= FLOWS_MAX:
+                self._flows.pop(min(self._flows, key=lambda each: self._flows[each].used_at)).close()
+            try:
+                found = self._flows[flow] = _Socket(self._service, lambda answer: self._answer(flow, answer))
+            except OSError:  # no descriptor is left, or no route: it is lost, and the next one tries again
+                return
+        found.send(data)
+
+    def tick(self) -> None:
+        """Probe when it is time, and forget flows that are silent."""
+        now = time.monotonic()
+        if now - self._probed_at >= PROBE_S:
+            self._probe()
+            for flow in [flow for flow, each in self._flows.items() if now - each.used_at > IDLE_S]:
+                self._flows.pop(flow).close()
+
+    def close(self) -> None:
+        """Close all sockets."""
+        for each in filter(None, (self._beside, *self._flows.values())):
+            each.close()
+        self._flows, self._beside = {}, None
+
+    def _answer(self, flow: int, data: bytes) -> None:
+        if self.beside:
+            self._send(flow, data)
+        else:
+            self._through(flow, data)
+
+    def _send(self, flow: int, data: bytes) -> None:
+        if self._beside is not None:
+            for packet in self._shortcut.pack(flow, data):
+                self._beside.send(packet)
+
+    def _probe(self) -> None:
+        self._probed_at = time.monotonic()
+        self._send(PROBE, bytes([self.beside]))
+
+    def _from_node(self, packet: bytes) -> None:
+        whole = self._shortcut.unpack(packet)
+        if whole is not None and whole[0] != PROBE:
+            self.receive(*whole)
+        elif whole is not None:
+            self._heard_at = time.monotonic()
+            if whole[1] != b"\x01":
+                self._probe()

@@ -1,0 +1,1 @@
+"""The key-value client, elections, shared tables and the ``$raft`` procedures."""

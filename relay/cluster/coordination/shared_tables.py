@@ -1,0 +1,166 @@
+"""Small tables that every node has, as users' memberships and revoked tokens: kept in the key-value state.
+
+    put(table, name, value) ─▶ a write that a majority has ─▶ ``changed(value, before)`` on every node, this one too
+    want(table, name, value) ─▶ the same behind the caller's back, again and again until it is done
+
+A node that was away hears what has changed when its state has caught up. Names may be long: a key is their hash, so
+values say for what they are.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from relay import errors
+from relay.cluster.coordination.kv_client import KeyValueClient
+from relay.cluster.kv.commands import Delete, Event, Put, Txn
+from relay.interfaces.cluster import ISharedTables
+
+log = Logger(namespace="relay.cluster.shared")
+
+PREFIX: Final = "relay.shared."
+"""Not with a $ before it: those keys are the state machine's own, and writes to them are refused."""
+AGAIN_S: Final = 1.0
+"""Between two attempts of a write that nobody waits for."""
+WANTED_MAX: Final = 100_000
+"""Writes that nobody waits for and that are not done."""
+PAGE: Final = 1000
+PAGE_BYTES: Final = 1_048_576
+
+Changed = Callable[[bytes | None, bytes | None], object]
+"""Hears the value of a name, and the one before; None: there is none."""
+
+
+@implementer(ISharedTables)
+class ReplicatedTables:
+    """One per node. ``tables``: who hears of the changes of each."""
+
+    def __init__(self, clock: IReactorTime, tables: Mapping[str, Changed]) -> None:
+        self._clock = clock
+        self._tables = tables
+        self.on_changed: list[Callable[[str, str, bytes | None], object]] = []
+        """Hear table, key and value of each change in the state, while entries are applied."""
+        self._keys: KeyValueClient | None = None
+        self._known: dict[str, bytes] = {}
+        self._wanted: dict[str, bytes | None] = {}
+        self._writing: Deferred[None] | None = None
+        self._end: Callable[[], None] | None = None
+
+    # --- life -----------------------------------------------------------------------------------------------------
+
+    def start(self, keys: KeyValueClient) -> None:
+        """The key-value state is there."""
+        self._keys = keys
+        self._end = keys.listen(PREFIX, self._changed)
+        self._changed(None)
+        self._write()
+
+    def stop(self) -> None:
+        """The opposite."""
+        if self._end is not None:
+            self._end()
+        if self._writing is not None:
+            self._writing.cancel()
+
+    # --- IShared --------------------------------------------------------------------------------------------------
+
+    async def put(self, table: str, name: str, value: bytes) -> None:
+        """Have it on a majority. Raises ``RelayError``."""
+        if self._keys is None:
+            raise errors.Unavailable("the cluster has not started yet")
+        await self._keys.execute(Txn((Put(_key(table, name), value),)))
+
+    def want(self, table: str, name: str, value: bytes | None) -> None:
+        """The same behind the caller's back; None: remove it. Raises ``Full``."""
+        key = _key(table, name)
+        if len(self._wanted) >= WANTED_MAX and key not in self._wanted:
+            raise errors.Full(f"{WANTED_MAX} changes wait for a majority of the cluster")
+        self._wanted.pop(key, None)
+        self._wanted[key] = value
+        self._write()
+
+    def want_for_another(self, table: str, name: str, value: bytes | None) -> None:
+        """``want`` of a worker: this process has not got it yet."""
+        key = _key(table, name)
+        before = self._wanted.get(key, self._known.get(key))
+        self.want(table, name, value)
+        self._tell(key, value, before)
+
+    # --- writing --------------------------------------------------------------------------------------------------
+
+    def _write(self) -> None:
+        if self._keys is not None and self._wanted and self._writing is None:
+            writing = self._writing = Deferred.fromCoroutine(self._write_all(self._keys))
+            writing.addBoth(self._written)
+
+    async def _write_all(self, keys: KeyValueClient) -> None:
+        while self._wanted:
+            batch = dict(list(self._wanted.items())[: keys.state.limits.txn_operations_max])
+            steps = tuple(Delete(key) if value is None else Put(key, value) for key, value in batch.items())
+            try:
+                await keys.execute(Txn(steps))
+            except errors.RelayError as error:
+                log.warn("changes for all nodes wait: {error}", error=error)
+                await deferLater(self._clock, AGAIN_S)
+                continue
+            for key, value in batch.items():
+                if key in self._wanted and self._wanted[key] == value:
+                    del self._wanted[key]
+                    if self._known.get(key) != value:
+                        self._tell(key, self._known.get(key), value)  # another node was later
+
+    def _written(self, result: object) -> None:
+        self._writing = None
+        if isinstance(result, Failure) and self._end is not None:
+            log.failure("writing changes for all nodes", failure=result)
+
+    # --- hearing --------------------------------------------------------------------------------------------------
+
+    def _changed(self, events: list[Event] | None) -> None:
+        if events is not None:
+            for event in events:
+                self._set(event.pair.key, None if event.deleted else event.pair.value)
+            return
+        # The state was replaced, or this is the beginning: compare all.
+        assert self._keys is not None
+        there: dict[str, bytes] = {}
+        start = PREFIX
+        while start:
+            pairs, start = self._keys.range(PREFIX, start, None, PAGE, PAGE_BYTES)
+            there.update((pair.key, pair.value) for pair in pairs)
+        for key in self._known.keys() - there.keys():
+            self._set(key, None)
+        for key, value in there.items():
+            self._set(key, value)
+
+    def _set(self, key: str, value: bytes | None) -> None:
+        before = self._known.get(key)
+        if value == before:
+            return
+        if value is None:
+            del self._known[key]
+        else:
+            self._known[key] = value
+        for each in self.on_changed:
+            each(key.split(".")[2], key, value)
+        if key not in self._wanted:  # else this node has something newer
+            self._tell(key, value, before)
+
+    def _tell(self, key: str, value: bytes | None, before: bytes | None) -> None:
+        changed = self._tables.get(key.split(".")[2])
+        if changed is not None:  # else it is of a later version
+            # Not now: this is called while entries are applied.
+            self._clock.callLater(0, changed, value, before)
+
+
+def _key(table: str, name: str) -> str:
+    return f"{PREFIX}{table}.{hashlib.blake2b(name.encode(), digest_size=16).hexdigest()}"

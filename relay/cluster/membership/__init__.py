@@ -1,0 +1,1 @@
+"""Peer discovery, join tokens and non-voting members."""

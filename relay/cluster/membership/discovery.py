@@ -1,0 +1,221 @@
+"""Where other nodes may be: :class:`relay.interfaces.IRegistry` by names and by multicast.
+
+Multicast, every ``look_s`` to the group: ``MessagePack [1, name, port] · HMAC-SHA-256(secret, "mesh" · that)``. The
+address is that of who sent it. Without the secret nobody can make a node dial anywhere; who repeats what he heard makes
+it dial where a node was.
+"""
+# ruff: noqa: N802, N803 - the names of methods and arguments are Twisted's
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+from twisted.internet.defer import succeed
+from twisted.internet.interfaces import IResolutionReceiver
+from twisted.internet.protocol import DatagramProtocol
+from twisted.internet.task import LoopingCall
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from relay.config.addresses import written
+from relay.interfaces import IRegistry
+from relay.util.log_throttle import LogThrottle
+
+log = Logger(namespace="relay.cluster.discovery")
+
+Found = Callable[[Iterable[str]], object]
+
+VERSION: Final = 1
+MAC_BYTES: Final = 32
+REPEAT_S: Final = 60.0
+"""Between two lines of the log about the same trouble."""
+
+
+class Announcement(msgspec.Struct, array_like=True, frozen=True):
+    """A node of that name takes links at that port. Later versions may add to it."""
+
+    version: int
+    name: str
+    port: int
+
+
+def announcement(secret: bytes, name: str, port: int) -> bytes:
+    """The datagram."""
+    content = msgspec.msgpack.encode(Announcement(VERSION, name, port))
+    return content + _mac(secret, content)
+
+
+def announced(secret: bytes, name: str, datagram: bytes) -> int:
+    """The port in a datagram of the mesh; 0: it is of another one, or of nobody."""
+    content, mac = datagram[:-MAC_BYTES], datagram[-MAC_BYTES:]
+    if not hmac.compare_digest(mac, _mac(secret, content)):
+        return 0
+    try:
+        found = msgspec.msgpack.decode(content, type=Announcement)
+    except msgspec.DecodeError:
+        return 0
+    return found.port if found.name == name and 0 < found.port < 65_536 else 0
+
+
+def _mac(secret: bytes, content: bytes) -> bytes:
+    return hmac.digest(secret, b"mesh" + content, "sha256")
+
+
+@implementer(IRegistry)
+class MulticastDiscovery(DatagramProtocol):
+    """Nodes of the local network. ``group``: address and port; ``interface``: the address of ours, '' for any.
+    ``section``: of the configuration, for the log."""
+
+    def __init__(
+        self,
+        secret: bytes,
+        name: str,
+        group: tuple[str, int],
+        interface: str,
+        look_s: float,
+        reactor: Any,  # Any: IReactorMulticast and IReactorTime
+        section: str = "mesh",
+    ) -> None:
+        self._section = section
+        self._secret = secret
+        self._name = name
+        self._group = group
+        self._interface = interface
+        self._look_s = look_s
+        self._reactor = reactor
+        self._datagram = b""
+        self._found: Found | None = None
+        self._port: Any = None  # Any: IListeningPort
+        self._seldom = LogThrottle(reactor, REPEAT_S)
+        self._says = LoopingCall(self._say)
+        self._says.clock = reactor
+        self._next: Any = None  # Any: IDelayedCall
+
+    def start(self, port: int, found: Found) -> None:
+        """See the interface."""
+        self._datagram = announcement(self._secret, self._name, port) if port else b""
+        self._found = found
+        self._port = self._reactor.listenMulticast(self._group[1], self, listenMultiple=True)
+
+    def stop(self) -> None:
+        """See the interface."""
+        self._found = None
+        if self._says.running:
+            self._says.stop()
+        if self._next is not None and self._next.active():
+            self._next.cancel()
+        if self._port is not None:
+            self._port.stopListening()
+
+    # --- DatagramProtocol -------------------------------------------------------------------------------------------
+
+    def startProtocol(self) -> None:
+        """Join the group, and begin to announce this node."""
+        transport: Any = self.transport  # Any: IMulticastTransport
+        ready = transport.setOutgoingInterface(self._interface) if self._interface else succeed(None)
+        ready.addCallback(lambda _: transport.joinGroup(self._group[0], self._interface))
+        ready.addCallbacks(self._joined, self._cannot)
+
+    def datagramReceived(self, datagram: bytes, addr: tuple[str, int]) -> None:
+        """Somebody says something."""
+        port = announced(self._secret, self._name, datagram)
+        if port and self._found is not None:
+            self._found([written(addr[0], port)])
+
+    def _joined(self, _: object) -> None:
+        if self._found is not None and self._datagram:
+            self._says.start(self._look_s)
+
+    def _say(self) -> None:
+        assert self.transport is not None
+        try:
+            self.transport.write(self._datagram, self._group)
+        except OSError as error:
+            self._trouble(error.strerror or str(error))
+
+    def _cannot(self, failure: Failure) -> None:
+        """Again later: a machine that starts may not have its network yet."""
+        if self._found is not None:
+            self._trouble(failure.getErrorMessage())
+            self._next = self._reactor.callLater(self._look_s, self.startProtocol)
+
+    def _trouble(self, why: str) -> None:
+        if self._seldom.due("") is not None:
+            log.error(
+                "this node finds no others by multicast: {why}. Set {section}.interface to this machine's address in "
+                "their network, or name them in {section}.find",
+                why=why, section=self._section,
+            )  # fmt: skip
+
+
+@implementer(IRegistry)
+class DnsDiscovery:
+    """Every address of names, asked for again and again: host and port. An address is a name of itself."""
+
+    def __init__(
+        self,
+        names: Iterable[tuple[str, int]],
+        look_s: float,
+        reactor: Any,  # Any: with a resolver
+        section: str = "mesh",
+    ) -> None:
+        self._section = section
+        self._names = tuple(names)
+        self._look_s = look_s
+        self._reactor = reactor
+        self._seldom = LogThrottle(reactor, REPEAT_S)
+        self._asked: set[tuple[str, int]] = set()
+        self._found: Found | None = None
+        self._looks = LoopingCall(self._look)
+        self._looks.clock = reactor
+
+    def start(self, port: int, found: Found) -> None:
+        """See the interface."""
+        self._found = found
+        self._looks.start(self._look_s)
+
+    def stop(self) -> None:
+        """See the interface."""
+        self._found = None
+        if self._looks.running:
+            self._looks.stop()
+
+    def _look(self) -> None:
+        for name in self._names:
+            if name not in self._asked:
+                self._asked.add(name)
+                self._reactor.nameResolver.resolveHostName(_Addresses(partial(self._has, name)), name[0])
+
+    def _has(self, name: tuple[str, int], hosts: list[str]) -> None:
+        self._asked.discard(name)
+        if self._found is None:
+            return
+        if not hosts and self._seldom.due(name[0]) is not None:
+            log.warn("{section}.find: {name} has no address", section=self._section, name=name[0])
+        self._found([written(host, name[1]) for host in hosts])
+
+
+@implementer(IResolutionReceiver)
+class _Addresses:
+    """Collects those of one name."""
+
+    def __init__(self, done: Callable[[list[str]], object]) -> None:
+        self._done = done
+        self._hosts: list[str] = []
+
+    def resolutionBegan(self, resolutionInProgress: object) -> None:
+        """Nothing is there yet."""
+
+    def addressResolved(self, address: Any) -> None:  # Any: IPv4Address or IPv6Address
+        """One more."""
+        if address.host not in self._hosts:
+            self._hosts.append(address.host)
+
+    def resolutionComplete(self) -> None:
+        """That was all."""
+        self._done(self._hosts)

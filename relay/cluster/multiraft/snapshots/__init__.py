@@ -1,0 +1,1 @@
+"""Builds, sends and receives the snapshots of Raft groups."""

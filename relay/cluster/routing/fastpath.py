@@ -1,0 +1,73 @@
+"""Pushes of other nodes in the lane (``relay.core.fastpath``): to a user, without flags and fields, wanting no answer.
+
+    batch ─┬─ such a push, and all sessions of the user take binary frames now ─▶ written by compiled code
+           └─ the records between those ─▶ ``arrivals``, as batches of their own, in their order
+
+What cannot be read here is left to ``arrivals``, which says what is wrong with it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+import msgspec
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from relay.cluster.routing import codec
+from relay.cluster.routing.inbound import InboundDispatcher
+from relay.cluster.routing.peer import PeerNode
+from relay.errors import RemoteProtocolError
+from relay.wire.internode import USER, Target
+
+log = Logger(namespace="relay.cluster.messages.pushes")
+
+_TARGET: Final = msgspec.msgpack.Decoder(Target)
+
+T = TypeVar("T")
+
+
+class DecodeCache(dict[bytes, T | None]):
+    """What ``read`` makes of some bytes, None where they cannot be read; emptied when it is full."""
+
+    def __init__(self, read: Callable[[bytes], T | None]) -> None:
+        self._read = read
+
+    def __missing__(self, packed: bytes) -> T | None:
+        try:
+            found = self._read(packed)
+        except (RemoteProtocolError, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            return None
+        if len(self) >= codec.ORIGINS_KNOWN_MAX:
+            self.clear()
+        self[packed] = found
+        return found
+
+
+class FastPathPushes:
+    """One per node with compiled code. ``arrive``: ``IHere.lane``."""
+
+    def __init__(self, arrive: Callable[..., tuple[int, int]], arrivals: InboundDispatcher) -> None:
+        self._arrive = arrive
+        self._arrivals = arrivals
+        self._origins = DecodeCache(codec.read_origin)
+        self._users = DecodeCache(_user_of)
+
+    def take(self, neighbour: PeerNode, frame: bytes) -> None:
+        """As ``InboundDispatcher.take``."""
+        at, size = 1, len(frame)
+        while at < size:
+            begin, at = self._arrive(frame, at, self._origins, self._users, self._failed)
+            if begin < at:
+                self._arrivals.take(neighbour, frame if at - begin == size - 1 else codec.frame_of([frame[begin:at]]))
+
+    def _failed(self, error: Exception) -> None:
+        self._arrivals.failed += 1
+        log.failure("a push of another node", failure=Failure(error))
+
+
+def _user_of(packed: bytes) -> str | None:
+    """The user of a target that says nothing else."""
+    target = _TARGET.decode(packed)
+    return target.name if target == Target(USER, target.name) else None

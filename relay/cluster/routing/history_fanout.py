@@ -1,0 +1,122 @@
+"""Who has a history for others (worker 0, a leader) tells them what it has stored, and loses none of it.
+
+    stored ─▶ own members ─▶ each worker with members ─▶ done, when no link has more than ``CROWDED_BYTES`` waiting
+
+So a worker that takes less than is published slows the publishers down. One that was silent for so long that it was
+given up has missed something: it is told so when it is back, and its clients come again and recover.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from relay.cluster.routing.exchange import MessageExchange
+from relay.cluster.routing.internal_rpc import InternalRpc
+from relay.cluster.routing.remote_history import PIECE_BYTES, Told
+from relay.interfaces.records import HistoryAppend, Publication
+from relay.util.timer_wheel import TimerWheel
+
+CROWDED_BYTES: Final = 4_194_304
+BEHIND_BYTES: Final = 3 * CROWDED_BYTES
+LOOK_S: Final = 0.01
+
+
+class HistoryFanout:
+    """``here`` delivers to this process's own clients."""
+
+    def __init__(
+        self, exchange: MessageExchange, work: InternalRpc, wheel: TimerWheel, here: Callable[..., object]
+    ) -> None:
+        self._directory = exchange.directory
+        self._neighbours = exchange.neighbours
+        self._work = work
+        self._wheel = wheel
+        self._here = here
+        self._waiting: deque[Callable[[], None]] = deque()
+        self._away: set[int] = set()
+
+    def tell(self, batch: Sequence[HistoryAppend], done: Callable[[], None]) -> None:
+        """Every worker with members delivers them, and all keep last values."""
+        rows: dict[int, list[Told]] = defaultdict(list)
+        sizes: dict[int, int] = defaultdict(int)
+        neighbours = self._neighbours
+        for each in batch:
+            publication = Publication(each.offset, each.at_ms, each.expires_ms, each.frame, each.retained)
+            row = (each.realm, each.channel, each.epoch, publication)
+            nodes = neighbours.usable
+            if not each.retained:
+                nodes &= self._directory.members(each.realm, each.channel)
+            for there in neighbours.of(nodes) if nodes else ():
+                who = self._work.who_is(there.node)
+                if who < 0:
+                    continue  # a process of another node, which has the history, too
+                rows[who].append(row)
+                sizes[who] += len(each.frame)
+                if sizes[who] > PIECE_BYTES:
+                    self._work.tell(who, "stored", rows.pop(who))
+                    sizes[who] = 0
+            self._here(*row)
+        for who, found in rows.items():
+            self._work.tell(who, "stored", found)
+        if self._waiting or self._crowded():
+            if not self._waiting:
+                self._wheel.after(LOOK_S, self._look)
+            self._waiting.append(done)
+        else:
+            done()
+
+    def told(self, realm: str, channel: str, epoch: str, publication: Publication) -> None:
+        """A cluster has stored it, and nobody here can slow that down: a worker that does not keep up misses it."""
+        neighbours = self._neighbours
+        nodes = neighbours.usable if publication.retained else self._directory.members(realm, channel)
+        for there in neighbours.of(nodes & neighbours.usable):
+            who = self._work.who_is(there.node)
+            if who < 0 or who in self._away:
+                continue
+            if neighbours.post.waiting_bytes(there) > BEHIND_BYTES:
+                self._away.add(who)
+                self._catches_up(who)
+            else:
+                self._work.tell(who, "stored", [(realm, channel, epoch, publication)])
+
+    def _catches_up(self, who: int) -> None:
+        there = self._neighbours.by_node.get(self._work.node_of(who))
+        if there is not None and self._neighbours.post.waiting_bytes(there) > CROWDED_BYTES:
+            self._wheel.after(LOOK_S, lambda: self._catches_up(who))
+        else:
+            self.back(who)
+
+    def _crowded(self) -> bool:
+        neighbours = self._neighbours
+        there = (each for each in neighbours.of(neighbours.usable) if each.busy and self._work.who_is(each.node) >= 0)
+        return any(neighbours.post.waiting_bytes(each) > CROWDED_BYTES for each in there)
+
+    def _look(self) -> None:
+        if self._crowded():
+            self._wheel.after(LOOK_S, self._look)
+            return
+        waiting, self._waiting = self._waiting, deque()
+        for done in waiting:
+            done()
+
+    def when_known(self, worker: int, version: int, function: Callable[[], None], boot: int = 0) -> None:
+        """``function()`` when this worker knows what that one has, up to ``version``: it is told in steps. ``boot``: of
+        which life of it that is, once known; in another one it has other versions."""
+        there = self._neighbours.by_node.get(self._work.node_of(worker))
+        if there is None or there.known.version >= version or (boot and there.known.boot != boot):
+            function()
+        else:
+            boot = there.known.boot
+            self._wheel.after(LOOK_S, lambda: self.when_known(worker, version, function, boot))
+
+    def lost(self, worker: int) -> None:
+        """It has ended, or is silent."""
+        self._away.add(worker)
+
+    def back(self, worker: int) -> None:
+        """It is there, for the first time or again."""
+        if worker in self._away:
+            self._away.discard(worker)
+            self._work.tell(worker, "missed", None)

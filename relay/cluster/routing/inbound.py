@@ -1,0 +1,306 @@
+"""What other nodes send: records taken apart and carried out, by this node's core (``ILocalNode``) or for what nodes
+know of each other. A message that cannot be carried out costs the others nothing; a record that cannot be read ends the
+link.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from relay import errors
+from relay.cluster.routing import codec
+from relay.cluster.routing.codec import (
+    BEGIN,
+    ERROR,
+    RESET,
+    OriginCache,
+    encode,
+    numbered_record,
+    records_of,
+    told_record,
+)
+from relay.cluster.routing.device_claims import DeviceClaims
+from relay.cluster.routing.peer import PeerNode
+from relay.cluster.routing.peers import PeerNodes
+from relay.cluster.routing.queries import PendingQueries
+from relay.cluster.routing.remote_calls import RemoteCalls
+from relay.cluster.routing.remote_presence import RemotePresence, as_kept
+from relay.errors import RemoteProtocolError
+from relay.interfaces import ILocalNode
+from relay.wire import internode, kinds
+from relay.wire.handshake import Members, UserPresence
+from relay.wire.internode import PresenceQuery, Target
+from relay.wire.message import Message
+
+log = Logger(namespace="relay.cluster.messages.arrivals")
+
+ANSWERS: Final[dict[str, Any]] = {  # Any: decoders of different types
+    internode.MEMBERS: msgspec.json.Decoder(Members),
+    internode.PRESENCE: msgspec.json.Decoder(UserPresence),
+}
+_TARGET: Final = msgspec.msgpack.Decoder(Target)
+_QUESTION: Final = msgspec.msgpack.Decoder(PresenceQuery)
+_ANSWER: Final = msgspec.msgpack.Decoder(tuple[str, bytes])
+_ERROR: Final = msgspec.msgpack.Decoder(codec.Error)
+
+QueueAsked = Callable[[int, str, bytes, Message], object]
+
+
+class InboundDispatcher:
+    """One per node. ``take`` is the neighbours'."""
+
+    def __init__(
+        self,
+        node: int,
+        here: ILocalNode,
+        neighbours: PeerNodes,
+        questions: PendingQueries,
+        calls: RemoteCalls,
+        claims: DeviceClaims,
+        mirror: RemotePresence,
+    ) -> None:
+        self._claims = claims
+        self._node = node
+        self.skipped = 0  # records of an op that this version does not know
+        self.failed = 0  # messages that could not be carried out
+        self._here = here
+        self._source = here.source
+        self._neighbours = neighbours
+        self._questions = questions
+        self._calls = calls
+        self._mirror = mirror
+        self._origins = OriginCache()
+        self._targets: dict[bytes, Target] = {}
+        self._table: dict[int, Callable[[PeerNode, bytes, int, int, int], object]] = {
+            codec.EVENT: self._event,
+            codec.TELL: self._tell,
+            codec.COUNTS: self._counts,
+            codec.ASK: self._ask,
+            codec.ANSWER: self._answer,
+            codec.HAVE: self._have,
+            codec.HEARD: self._heard,
+            codec.ABOUT: self._about,
+            codec.PULL: self._pull,
+            codec.REPLY: self._reply,
+            codec.FURTHER: self._further,
+        }
+
+    def take(self, neighbour: PeerNode, frame: bytes) -> None:
+        """All records of a batch, in order. Raises ``RemoteProtocolError``."""
+        table, source = self._table, self._source
+        try:
+            for op, flags, at, end in records_of(frame):
+                source.node = 0  # of the record before
+                handle = table.get(op)
+                if handle is None:
+                    self.skipped += 1
+                else:
+                    handle(neighbour, frame, flags, at, end)
+        finally:
+            source.node = 0
+
+    # --- messages -------------------------------------------------------------------------------------------------
+
+    def _event(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+        number, realm, event, mark = self._origins.read(frame, at, end)
+        if mark:
+            _follow(event, mark.decode("utf-8", "replace"))
+        self._source.node = neighbour.known.bit
+        reached = 0
+        try:
+            reached = self._here.publish(realm, event)
+        except Exception as error:  # noqa: BLE001 - one message fails, those behind it are delivered
+            self._fail(event, error)
+        if number and reached and self._source.when_stored is not None:
+            # The publisher is told that it has reached a stored session when that has it safely.
+            self._source.when_stored(partial(self._count, neighbour, number, reached, reached))
+        elif number:
+            self._count(neighbour, number, reached, reached)
+
+    def _tell(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+        number, realm, message, packed = self._origins.read(frame, at, end)
+        target = self._target(packed)
+        if target.way:
+            _follow(message, target.way)
+        self._source.node = neighbour.known.bit
+        if target.what == internode.WATCHERS:
+            if not self._mirror.changed(neighbour.known.bit, realm, message, bool(target.text)):
+                return
+        elif target.what == internode.DEVICE:
+            if self._claims.meets((realm, target.name, target.device or ""), neighbour.node):
+                text = f"the device connects to node {self._node} now"
+                self._refuse(neighbour, number, message, errors.Conflict(text))
+                self._neighbours.post.send(neighbour, _claim(realm, target, message))  # the refusal may be too late
+                return
+        elif target.what == internode.OLDER and (realm, target.name, target.device or "") in self._claims:
+            # A session of the device is about to begin here, and that node was not there to be told.
+            self._neighbours.post.send(neighbour, _claim(realm, target, message))
+        try:
+            found = self._here.tell(realm, target, message)
+        except Exception as error:  # noqa: BLE001 - as above
+            self._refuse(neighbour, number, message, error)
+            return
+        if type(found) is tuple:  # fast path: 0.5 us less than asking for a Deferred
+            self._count(neighbour, number, *found)
+        elif isinstance(found, Deferred):
+            found.addCallbacks(
+                lambda reached: self._count(neighbour, number, reached, reached),
+                lambda failure: self._refuse(neighbour, number, message, failure.value),
+            ).addErrback(self._not_told)
+
+    def _target(self, packed: bytes) -> Target:
+        target = self._targets.get(packed)
+        if target is None:
+            try:
+                target = _TARGET.decode(packed)
+            except msgspec.DecodeError as error:
+                raise RemoteProtocolError(f"a target that cannot be read: {error}") from None
+            if target.move or target.text:
+                return target  # it does not come again
+            if len(self._targets) >= codec.ORIGINS_KNOWN_MAX:
+                self._targets.clear()
+            self._targets[packed] = target
+        return target
+
+    def _count(self, neighbour: PeerNode, number: int, addressed: int, reached: int) -> None:
+        if number:
+            neighbour.counts.append((number, addressed, reached))
+            self._neighbours.post.flush_later()
+
+    def _refuse(self, neighbour: PeerNode, number: int, message: Message, error: BaseException) -> None:
+        if not isinstance(error, errors.RelayError):
+            self._fail(message, error)
+            error = errors.InternalError()
+        if number:
+            told = numbered_record(codec.ANSWER, number, codec.error_row(error), ERROR)
+            self._neighbours.post.send(neighbour, told)
+
+    def _fail(self, message: Message, error: BaseException) -> None:
+        self.failed += 1
+        if not isinstance(error, errors.RelayError):
+            log.failure("{message} of another node", failure=Failure(error), message=message.describe())
+
+    def _not_told(self, failure: Failure) -> None:
+        log.failure("answering another node", failure=failure)
+
+    def _counts(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+        for number, addressed, reached in codec.read_counts(frame, at, end):
+            self._questions.counted(neighbour.known.bit, number, addressed, reached)
+
+    # --- questions ------------------------------------------------------------------------------------------------
+
+    def _ask(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+        number, packed = codec.read_number(frame, at, end)
+        question = _read(_QUESTION, packed)
+
+        def answer(found: Any) -> None:  # Any: by the question
+            if isinstance(found, errors.RelayError):
+                self._refuse(neighbour, number, Message(0, question.name), found)
+            else:
+                # As JSON: what members say of themselves is kept so.
+                told = (question.what, msgspec.json.encode(found))
+                self._neighbours.post.send(neighbour, numbered_record(codec.ANSWER, number, told))
+
+        try:
+            self._here.ask(question, answer)
+        except errors.RelayError as error:
+            answer(error)
+
+    def _answer(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+        number, packed = codec.read_number(frame, at, end)
+        answer: Any  # Any: by the question
+        if flags & ERROR:
+            answer = codec.error_of(_read(_ERROR, packed))
+        else:
+            what, text = _read(_ANSWER, packed)
+            if what not in ANSWERS:
+                raise RemoteProtocolError(f"an answer about {what!r}, which nobody asked")
+            answer = _read(ANSWERS[what], text)
+            if isinstance(answer, Members):
+                answer = Members(answer.count, tuple(map(as_kept, answer.members)))
+        self._questions.answered(neighbour.known.bit, number, answer)
+
+    # --- pulls ----------------------------------------------------------------------------------------------------
+
+    def _pull(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+        number, realm, message, packed = self._origins.read(frame, at, end)
+        self._source.node = neighbour.known.bit
+        target = self._target(packed)
+        if target.way:
+            _follow(message, target.way)
+        self._calls.asked(neighbour, number, realm, target, message)
+
+    def _reply(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+        number, _, reply, _ = self._origins.read(frame, at, end)
+        self._calls.replied(neighbour, number, reply)
+
+    def _further(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+        number, _, message, _ = self._origins.read(frame, at, end)
+        self._calls.further(neighbour, number, message)
+
+    # --- queues ---------------------------------------------------------------------------------------------------
+
+    def share_queues(self, asked: QueueAsked, told: Callable[[int, str, Message], object]) -> None:
+        """``asked`` gets the requests for queues that this node leads: from which node, realm, request and message;
+        ``told`` the answers, with their node and the session that each is for."""
+
+        def ask(neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+            _, realm, message, packed = self._origins.read(frame, at, end)
+            try:
+                asked(neighbour.node, realm, packed, message)
+            except RemoteProtocolError:
+                raise
+            except Exception as error:  # noqa: BLE001 - one request fails, and not the link
+                self._fail(message, error)
+
+        def tell(neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+            _, _, message, session = self._origins.read(frame, at, end)
+            told(neighbour.node, session.decode("ascii", "replace"), message)
+
+        self._table |= {codec.QUEUE_ASK: ask, codec.QUEUE_TELL: tell}
+
+    # --- workers of one node ------------------------------------------------------------------------------------------
+
+    def share_work(self, op: int, taken: Callable[[int, int, memoryview], object]) -> None:
+        """``taken(node, number, content)`` gets the records of ``op``."""
+
+        def take(neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+            taken(neighbour.node, *codec.read_number(frame, at, end))
+
+        self._table[op] = take
+
+    # --- what nodes know --------------------------------------------------------------------------------------------
+
+    def _have(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+        version, changes = codec.read_have(frame, at, end)
+        self._neighbours.has(neighbour, version, changes, bool(flags & RESET))
+
+    def _heard(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+        self._neighbours.listens(neighbour, codec.read_heard(frame, at, end), bool(flags & BEGIN))
+
+    def _about(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+        self._neighbours.introduced(neighbour, codec.read_about(frame, at, end))
+
+
+def _claim(realm: str, device: Target, message: Message) -> bytes:
+    """The record that claims a device again."""
+    return told_record(realm.encode(), message, encode(Target(internode.DEVICE, device.name, device.device)))
+
+
+def _follow(message: Message, mark: str) -> None:
+    """Somebody follows it where it comes from; here, too, if it is wanted."""
+    message.fields = {**(message.fields or {}), kinds.FOLLOWED: mark}
+
+
+def _read(decoder: Any, packed: Any) -> Any:  # Any: the decoder says what it gives
+    try:
+        return decoder.decode(packed)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise RemoteProtocolError(f"a record that cannot be read: {error}") from None

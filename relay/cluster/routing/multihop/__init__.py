@@ -1,0 +1,1 @@
+"""Routes messages through other nodes when a direct link is down."""

@@ -1,0 +1,297 @@
+"""Messages to a node without a direct link go through others: round a link that is lost, and between leaves.
+
+::
+
+    neighbours ── send ─▶ Routes ── as it is ───────────────────────────────▶ the link to that node
+                             └───── passed: path, way, number ─▶ one or two other nodes ─▶ its Routes ─▶ neighbours
+
+A *way* is what the neighbours take for a link, with a link's promise: frames come in order, and one is lost only with
+all behind it. Frames on a way through others are numbered; the receiver takes none behind a gap, and has the sender
+begin another way. Of two ways it takes the later alone. So to change the path is to lose a link and have it again at
+once, and a path is kept as long as it is good.
+
+The direct link is taken whenever it carries something; otherwise the cheapest path (``paths``). The bytes: ``ways``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import LoopingCall
+from twisted.logger import Logger
+from zope.interface import implementer
+
+from relay.cluster.routing.multihop import codec
+from relay.cluster.routing.multihop.codec import OP_AT, PROBE, ForwardedHeader, LinkProbe, PathAdvertisement
+from relay.cluster.routing.multihop.shortest_paths import (
+    DOUBTED_LOOKS,
+    SILENT_LOOKS,
+    HopPeer,
+    HopRoute,
+    chosen,
+    differ,
+    routes,
+)
+from relay.cluster.routing.peer import LANE
+from relay.errors import RemoteProtocolError
+from relay.interfaces import IRaftReceiver, IRaftTransport
+
+log = Logger(namespace="relay.cluster.messages.routes")
+
+LOOK_S: Final = 1.0
+SOON_S: Final = 0.02
+"""From a change of the links to its consequences: many come at once."""
+PATIENCE_LOOKS: Final = 3
+"""A node that is dialled, and that others reach, has so long to answer: most links are back at once."""
+FORGET_LOOKS: Final = 60
+
+
+@implementer(IRaftTransport, IRaftReceiver)
+class MultiHopRouter:
+    """One per node, between ``links`` and who ``start`` names. ``address(node)``: where a node is dialled, '' if it is
+    not. ``passed_bytes_max``: frames of others are passed on while less waits for the link. ``learnt`` hears, before
+    paths are chosen, of the nodes that this one or a node next to it has links to."""
+
+    def __init__(
+        self,
+        node: int,
+        boot: int,
+        links: IRaftTransport,
+        clock: IReactorTime,
+        *,
+        address: Callable[[int], str],
+        passed_bytes_max: int,
+        role: int = 0,
+        learnt: Callable[[dict[int, PathAdvertisement]], object] = lambda known: None,
+    ) -> None:
+        self.peers: dict[int, HopPeer] = {}
+        self.passed = 0  # frames of other nodes
+        self.not_passed = 0
+        self._node = node
+        self._boot = boot
+        self._links = links
+        self._clock = clock
+        self.address = address
+        self._passed_bytes_max = passed_bytes_max
+        self._role = role
+        self._learnt = learnt
+        self._upper: Any = None  # Any: IRaftReceiver, from ``start`` on
+        self._ways = 0
+        self._routes: dict[int, list[HopRoute]] = {}
+        self._paths: list[PathAdvertisement] = []
+        self._version = 1
+        self._soon: Any = None  # Any: IDelayedCall
+        self._looks = LoopingCall(self._look)
+        self._looks.clock = clock
+
+    def start(self, upper: IRaftReceiver) -> None:
+        """Tell ``upper`` of ways and frames; before the links start."""
+        self._upper = upper
+        self._looks.start(LOOK_S, now=False)
+
+    def stop(self) -> None:
+        """Look for no more paths."""
+        if self._looks.running:
+            self._looks.stop()
+        if self._soon is not None and self._soon.active():
+            self._soon.cancel()
+
+    def route(self, node: int) -> HopRoute:
+        """How frames go to ``node`` now; without hops: they do not."""
+        peer = self.peers.get(node) or HopPeer()
+        through = (each for each in self._routes.get(node, ()) if each.hops == peer.hops)
+        return next(through, HopRoute(peer.cost_us if peer.hops else 0, peer.hops))
+
+    # --- IRaftTransport ---------------------------------------------------------------------------------------------
+
+    def send(self, node: int, lane: int, frame: bytes) -> bool:
+        """Queue ``frame``; False when there is no way, or no room on its first link."""
+        peer = self.peers.get(node)
+        if peer is None or not peer.hops:
+            return False
+        hops = peer.hops
+        if hops[0] == node:
+            return self._links.send(node, lane, frame)
+        frame = codec.passed(self._boot, peer.way, peer.sent, (self._node, *hops), frame)
+        taken = self._links.send(hops[0], lane, frame)
+        peer.sent += taken
+        return taken
+
+    def waiting_bytes(self, node: int, lane: int) -> int:
+        """What waits for the first link of the way."""
+        peer = self.peers.get(node)
+        return self._links.waiting_bytes(peer.hops[0], lane) if peer is not None and peer.hops else 0
+
+    def drop(self, node: int) -> None:
+        """End the link to a node, and dial it no more."""
+        self._links.drop(node)
+
+    # --- IRaftReceiver ----------------------------------------------------------------------------------------------
+
+    def linked(self, node: int) -> None:
+        """The direct link stands."""
+        peer = self.peers.setdefault(node, HopPeer())
+        peer.stands = True
+        peer.silent = peer.deaf = peer.down = peer.told = 0
+        peer.samples.clear()
+        self._take(node, peer, (node,))
+        self._decide_soon()
+
+    def unlinked(self, node: int) -> None:
+        """It is gone, and so are the ways that began with it."""
+        self.peers.setdefault(node, HopPeer()).stands = False
+        for other, peer in list(self.peers.items()):
+            if peer.hops[:1] == (node,):
+                self._take(other, peer, ())
+        self._decide_soon()
+
+    def unreachable(self, node: int) -> None:
+        """Nobody listens there."""
+        self._upper.unreachable(node)
+
+    def received(self, node: int, frame: bytes) -> None:
+        """A frame on the direct link from ``node``. Raises ``RemoteProtocolError``."""
+        peer = self.peers.get(node) or self.peers.setdefault(node, HopPeer())
+        peer.heard = True
+        op = frame[OP_AT] if len(frame) > OP_AT else 0
+        if not PROBE <= op <= codec.PASSED:  # fast path: messages
+            if peer.coming:
+                self._upper.received(node, frame)
+        elif op == codec.PASSED:
+            self._pass(node, codec.read_passed(frame), frame)
+        elif op == PROBE:
+            self._probed(node, peer, codec.read(codec.PROBES, frame))
+        elif op == codec.ECHO:
+            took_s = self._clock.seconds() - codec.read(codec.ECHOES, frame)
+            if 0 <= took_s < FORGET_LOOKS * LOOK_S:  # else the clock was set meanwhile
+                if not peer.samples:
+                    self._decide_soon()
+                peer.samples.append(max(1, round(took_s * 1e6)))
+        else:
+            peer.paths = {each.node: each for each in codec.read(codec.PATH_LISTS, frame)}
+            self._decide_soon()
+
+    # --- what comes -------------------------------------------------------------------------------------------------
+
+    def _probed(self, node: int, peer: HopPeer, probe: LinkProbe) -> None:
+        self._links.send(node, LANE, codec.said(codec.ECHO, probe.at_s))
+        if peer.stands and not peer.samples and probe.begins:
+            self._probe(node, peer, begins=False)  # the first one may have come before the link back
+        peer.deaf = 0 if probe.hears else peer.deaf or DOUBTED_LOOKS
+        if peer.role != probe.role:
+            peer.role = probe.role
+            self._decide_soon()
+        if not probe.way or (probe.boot == peer.boot and probe.way <= peer.their_way):
+            return
+        if probe.begins:
+            peer.boot, peer.their_way, peer.coming, peer.next = probe.boot, probe.way, True, -1
+        else:  # a late frame of its life before has taken this way's place
+            self._links.send(node, LANE, codec.passed(probe.boot, probe.way, 0, (self._node, node), b"", codec.BROKEN))
+
+    def _pass(self, source: int, head: ForwardedHeader, frame: bytes) -> None:
+        path = head.path
+        at = path.index(self._node) if self._node in path else 0
+        if not at or path[at - 1] != source:
+            raise RemoteProtocolError(f"node {source} passes on a frame whose path is {path}")
+        if at < len(path) - 1:
+            room = self._links.waiting_bytes(path[at + 1], LANE) < self._passed_bytes_max
+            taken = room and self._links.send(path[at + 1], LANE, frame)
+            self.passed += taken
+            self.not_passed += not taken
+            return
+        origin = path[0]
+        peer = self.peers.setdefault(origin, HopPeer())
+        if head.flags & codec.BROKEN:
+            if (head.boot, head.way) == (self._boot, peer.way) and peer.hops:
+                self._take(origin, peer, peer.hops)
+            return
+        if head.boot == peer.boot and head.way < peer.their_way:
+            return
+        if head.number == 0:
+            peer.boot, peer.their_way, peer.coming, peer.next = head.boot, head.way, False, 0
+        if (head.boot, head.way, head.number) == (peer.boot, peer.their_way, peer.next):
+            peer.next += 1
+            if head.at < len(frame):
+                self._upper.received(origin, frame[head.at :])
+        elif not peer.complained:
+            peer.complained = True
+            self._links.send(source, LANE, codec.passed(head.boot, head.way, 0, path[::-1], b"", codec.BROKEN))
+
+    # --- which way --------------------------------------------------------------------------------------------------
+
+    def _look(self) -> None:
+        for node, peer in list(self.peers.items()):
+            peer.silent = 0 if peer.heard else peer.silent + 1
+            peer.deaf += peer.deaf > 0
+            peer.down = peer.down + 1 if node in self._routes and not peer.stands else 0
+            peer.heard = peer.complained = False
+            if peer.stands:
+                self._probe(node, peer, begins=False)
+            elif not peer.hops and not peer.down and peer.silent > FORGET_LOOKS:
+                del self.peers[node]
+                if not peer.way:  # it spoke and was never reached: nothing has said yet that it is gone
+                    self._upper.unlinked(node)
+        self._decide()
+
+    def _probe(self, node: int, peer: HopPeer, *, begins: bool) -> None:
+        way = peer.way if peer.hops == (node,) else 0
+        probe = LinkProbe(self._boot, way, begins, peer.silent < DOUBTED_LOOKS, self._role, self._clock.seconds())
+        self._links.send(node, LANE, codec.said(PROBE, probe))
+
+    def _decide_soon(self) -> None:
+        if self._looks.running and (self._soon is None or not self._soon.active()):
+            self._soon = self._clock.callLater(SOON_S, self._decide)
+
+    def _decide(self) -> None:
+        """Choose the way to each node, and tell the others whom this one reaches."""
+        linked = {node: peer for node, peer in self.peers.items() if peer.carries(DOUBTED_LOOKS)}
+        told = (path for peer in linked.values() for path in peer.paths.values())
+        direct = {
+            node: PathAdvertisement(node, 0, peer.cost_us, peer.role, self.address(node))
+            for node, peer in linked.items()
+            if peer.samples
+        }
+        self._learnt({path.node: path for path in told if not path.via and path.node != self._node} | direct)
+        offered = self._routes = routes(self._node, self.peers)
+        for node in offered.keys() - self.peers.keys():
+            self.peers[node] = HopPeer()
+        paths = []
+        for node, peer in sorted(self.peers.items()):
+            waits = not peer.stands and not peer.hops and peer.down < PATIENCE_LOOKS and self.address(node)
+            if node in offered and not waits and not peer.carries(SILENT_LOOKS):
+                hops = chosen(peer.hops, offered[node])
+            else:
+                hops = (node,) if peer.stands else ()
+            if hops != peer.hops:
+                if len(hops) > 1 and self.address(node):
+                    log.warn("no direct link to node {node}: messages go through node {via}", node=node, via=hops[0])
+                self._take(node, peer, hops)
+            if node in direct:
+                paths.append(direct[node])
+            elif len(hops) == 2 and self.address(node):
+                paths.append(PathAdvertisement(node, hops[0], self.route(node).cost_us))
+        self._tell(paths)
+
+    def _tell(self, paths: list[PathAdvertisement]) -> None:
+        if differ(self._paths, paths):
+            self._paths = paths
+            self._version += 1
+        untold = [(node, peer) for node, peer in self.peers.items() if peer.stands and peer.told != self._version]
+        frame = codec.said(codec.PATHS, self._paths) if untold else b""
+        for node, peer in untold:
+            if self._links.send(node, LANE, frame):
+                peer.told = self._version
+
+    def _take(self, node: int, peer: HopPeer, hops: tuple[int, ...]) -> None:
+        """End the way to ``node``, and with ``hops`` begin another."""
+        if peer.hops:
+            peer.hops = ()
+            self._upper.unlinked(node)
+        if hops:
+            self._ways += 1
+            peer.hops, peer.way, peer.sent = hops, self._ways, 0
+            if len(hops) == 1:
+                self._probe(node, peer, begins=True)
+            self._upper.linked(node)

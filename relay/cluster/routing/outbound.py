@@ -1,0 +1,350 @@
+"""Messages and questions of this node's clients for other nodes: ``IRemoteNodes``.
+
+    publish, tell ─▶ the nodes concerned (``InterestDirectory``) ─▶ one record, encoded once ─▶ each ``PeerNode``
+                              │ an answer is wanted
+                              ▼
+                          ``PendingQueries`` ─▶ sums of what the nodes counted
+
+For a node that does not take it, an event is left out, and a push that wants an answer refused (``crowding``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final
+
+from zope.interface import implementer
+
+from relay import errors
+from relay.cluster.routing.backpressure import PeerBackpressure
+from relay.cluster.routing.codec import ASK, EVENT, TELL, encode, numbered_record, tell_record, told_record
+from relay.cluster.routing.device_claims import DeviceClaims, Over
+from relay.cluster.routing.directory import InterestDirectory
+from relay.cluster.routing.interest import CHANNEL, HERE, OCCUPIED, SESSION, WATCHED
+from relay.cluster.routing.interest_announcer import InterestAnnouncer
+from relay.cluster.routing.peer import PeerNode
+from relay.cluster.routing.peers import PeerNodes
+from relay.cluster.routing.presence_resync import PresenceResync
+from relay.cluster.routing.provider_selection import ProviderSelector
+from relay.cluster.routing.queries import PendingQueries, PendingQuery
+from relay.cluster.routing.remote_calls import RemoteCalls
+from relay.cluster.routing.remote_presence import RemotePresence
+from relay.cluster.routing.startup_sync import StartupSync
+from relay.interfaces import ILocalNode, IRemoteNodes
+from relay.util.timer_wheel import TimerWheel
+from relay.wire import internode
+from relay.wire.internode import DeliveryTally, Done, NodeInfo, Target
+from relay.wire.kinds import MORE, PUSH
+from relay.wire.message import Message
+from relay.wire.names import is_pattern
+
+REALMS_KNOWN_MAX: Final = 10_000
+NOTHING: Final = Message(0)
+"""Goes with a target that says all."""
+
+
+@implementer(IRemoteNodes)
+class RemoteNodes:
+    """One per node, whose number is ``node``."""
+
+    def __init__(
+        self,
+        node: int,
+        here: ILocalNode,
+        neighbours: PeerNodes,
+        announcements: InterestAnnouncer,
+        directory: InterestDirectory,
+        mirror: RemotePresence,
+        wheel: TimerWheel,
+        random: Callable[[], float],
+    ) -> None:
+        self.node = node
+        self.members = mirror.members
+        self.when_told = announcements.when_told
+        self.meeting = StartupSync(
+            neighbours, wheel.clock, partial(self.tell, "-", Target(internode.ARRIVED), NOTHING, None)
+        )
+        self.providers = ProviderSelector(node, directory, neighbours, random)
+        self.choose = self.providers.choose
+        self.policy = self.providers.policy
+        self.prevails = self.providers.prevails
+        self.claims = DeviceClaims(
+            node, lambda realm, target, done: self.tell(realm, target, NOTHING, None, done), wheel,
+            neighbours.options.told_s,
+        )  # fmt: skip
+        self.calls = RemoteCalls(here, neighbours.post, self._pulled)
+        self.questions = PendingQueries(wheel, neighbours.options.answer_s)
+        self.comparisons = PresenceResync(neighbours, self.questions, mirror)
+        self.others = partial(_others, neighbours, self.comparisons)
+        self.push = partial(_push, neighbours, directory)
+        self.crowding = PeerBackpressure(neighbours.post, neighbours.options.queue_bytes_max, wheel)
+        self._neighbours = neighbours
+        self._post = neighbours.post
+        self._announcements = announcements
+        self._directory = directory
+        self._mirror = mirror
+        self._wheel = wheel
+        self._realms: dict[str, bytes] = {}
+
+    # --- messages -------------------------------------------------------------------------------------------------
+
+    def publish(self, realm: str, event: Message, sender: Any, done: Done | None, mark: str = "") -> int:
+        """``event`` to the members of its channel on other nodes."""
+        place = self._directory.places.get(realm)
+        if place is None:
+            return 0
+        nodes = place.members.find(event.name) & self._neighbours.usable
+        return self._send(nodes, realm, event, mark.encode(), sender, done, EVENT) if nodes else 0
+
+    def tell(self, realm: str, target: Target, message: Message, sender: Any, done: Done | None) -> int:
+        """``message`` to whom ``target`` says."""
+        if target.what == internode.WATCHERS:
+            nodes = self._directory.watchers(realm, message.name) & self._neighbours.usable
+        elif target.what == internode.SESSION:
+            # Also to the node that its id names: a session that moves is on both, and each takes its part.
+            nodes = self._directory.sessions.get(target.name) & self._neighbours.usable
+            nodes |= self._neighbours.owner(target.name)
+        else:
+            nodes = self.find(realm, target)
+        return self._send(nodes, realm, message, encode(target), sender, done) if nodes else 0
+
+    @property
+    def grouped(self) -> bool:
+        """Whether another node has members of a group."""
+        return self._directory.groups > 0
+
+    def groups(self, realm: str, name: str) -> dict[str, tuple[int, ...]]:
+        """The groups that a publication to ``name`` goes to, each with its nodes, as bits."""
+        place = self._directory.places.get(realm)
+        found: dict[str, tuple[int, ...]] = {}
+        for group, bit in () if place is None else place.groups.match(name):
+            if bit & self._neighbours.usable:
+                found[group] = (*found.get(group, ()), bit)
+        return found
+
+    def find(self, realm: str, target: Target, passed: int = 0) -> int:
+        """The nodes on which ``target`` is, as bits, but for those ``passed``."""
+        nodes = self._neighbours.usable & ~passed
+        if target.what in (internode.SESSION, internode.COMMANDS):
+            moved = self._directory.sessions.get(target.name) & nodes
+            return moved & -moved or self._neighbours.owner(target.name) & nodes
+        if target.what in (internode.USER, internode.OLDER):
+            nodes &= self._directory.users(realm, target.name)
+        elif target.what in internode.TO_NODES or target.node:
+            nodes &= target.node
+        elif target.what == internode.CHOSEN:
+            place = self._directory.places.get(realm)
+            nodes &= 0 if place is None else place.members.find(target.name)
+        return nodes
+
+    def _send(
+        self, nodes: int, realm: str, message: Message, target: bytes, sender: Any, done: Done | None, op: int = TELL
+    ) -> int:
+        name = self._realm(realm)
+        number = 0 if done is None else self.questions.number()
+        record = told_record(name, message, target, number, op)
+        if done is not None:
+            self.questions.begin(number, nodes, lambda found: done(_tally(found)))
+        there = self._neighbours.of(nodes)
+        for each in there:
+            # Fast path: nothing waits for the node.
+            if len(record) < each.frame_bytes_max and (
+                not each.busy or self.crowding.has_room(each, message, record, sender)
+            ):
+                self._post.send(each, record)
+            else:
+                each.dropped += 1
+                if number:
+                    self._wheel.after(0, partial(self._refuse, each, number, message.kind == PUSH))
+        return len(there)
+
+    def _realm(self, realm: str) -> bytes:
+        name = self._realms.get(realm)
+        if name is None:
+            if len(self._realms) >= REALMS_KNOWN_MAX:
+                self._realms.clear()
+            name = self._realms[realm] = realm.encode()
+        return name
+
+    def _refuse(self, neighbour: PeerNode, number: int, push: bool) -> None:
+        """It was not sent: a push is refused for that, a publication reaches who can be reached."""
+        if push:
+            error = errors.Unavailable(f"node {neighbour.node} of the cluster takes no more messages now; try again")
+            self.questions.answered(neighbour.known.bit, number, error)
+        else:
+            self.questions.counted(neighbour.known.bit, number, 0, 0)
+
+    # --- pulls ----------------------------------------------------------------------------------------------------
+
+    def pull(
+        self, node: int, realm: str, target: Target, message: Message, sender: Any, heard: Callable[..., object]
+    ) -> Callable[..., None]:
+        """Have ``node`` answer; ``heard`` gets each reply, or None when the node is lost."""
+        (neighbour,) = self._neighbours.of(node & -node)
+        if neighbour.busy:
+            self.crowding.has_room(neighbour, message, b"", sender)  # slows the sender down; a pull is always sent
+        key = self.providers.key_of(realm, target.name)
+        self.providers.under_way[neighbour.known.bit, key] += 1
+        go_on = self.calls.ask(neighbour, self._realm(realm), key, encode(target), message, heard)
+        if not message.flags & MORE:
+            return go_on
+
+        def slowly(part: Message | None = None) -> None:
+            if part is not None and neighbour.busy:
+                self.crowding.has_room(neighbour, part, b"", sender)
+            go_on(part)
+
+        return slowly
+
+    def _pulled(self, node: int, name: str) -> None:
+        """A pull is over."""
+        under_way = self.providers.under_way
+        under_way[node, name] -= 1
+        if not under_way[node, name]:
+            del under_way[node, name]
+
+    # --- questions ------------------------------------------------------------------------------------------------
+
+    def ask(self, question: internode.PresenceQuery, done: Callable[[Callable[[], Sequence[Any]], int], object]) -> int:
+        """What gives the answers of the other nodes, and how many did not answer. Any: by the question."""
+        nodes = self._neighbours.usable
+        if question.what == internode.MEMBERS:
+            nodes &= self._directory.occupied(question.realm, question.name)
+        known = self._mirror.others(question.realm, question.name, nodes) if question.watch else {}
+        if not nodes:
+            if known:
+                # As they are when the list is written: their node may be forgotten until then.
+                self._wheel.after(0, lambda: done(partial(self._mirror.members, question.realm, question.name), 0))
+            return len(known)
+        number = self.questions.number()
+        if question.what == internode.MEMBERS:
+            self._ask_members(number, nodes, question, done)
+        else:
+            self.questions.begin(number, nodes, lambda found: done(lambda: list(found.answers.values()), found.unsure))
+        record = numbered_record(ASK, number, question)
+        there = self._neighbours.of(nodes)
+        for each in there:
+            self._post.send(each, record)
+        return len(there)
+
+    def _ask_members(
+        self,
+        number: int,
+        nodes: int,
+        question: internode.PresenceQuery,
+        done: Callable[[Callable[[], Sequence[Any]], int], object],  # Any: Members
+    ) -> None:
+        mirror, realm, name = self._mirror, question.realm, question.name
+
+        def heard(bit: int, answer: Any) -> None:  # Any: as above
+            mirror.listed(bit, realm, name, answer)
+
+        def answers(found: PendingQuery) -> Sequence[Any]:
+            known = mirror.others(realm, name, sum(found.answers)) if question.watch else {}
+            return [*known.values(), *(mirror.now(bit, realm, name, each) for bit, each in found.answers.items())]
+
+        def answered(found: PendingQuery) -> None:
+            done(lambda: answers(found), found.unsure)
+            if question.watch and found.waiting:
+                self.comparisons.begin(found.waiting, realm, name)
+
+        self.questions.begin(number, nodes, answered, heard)
+
+    # --- sessions -------------------------------------------------------------------------------------------------
+
+    def moved(self, session: str, here: bool) -> None:
+        """Whether the session is here, though its id names another node."""
+        self._announcements.set((SESSION, "", session), HERE, here)
+
+    def knows(self, what: str) -> bool:
+        """Whether all other nodes know ``what``."""
+        others = self._neighbours.of(self._neighbours.usable)
+        return all(each.about is not None and what in each.about.knows for each in others)
+
+    def crowded(self, node: int) -> bool:
+        """Whether so much waits for ``node`` that what can wait should."""
+        return any(
+            self._post.waiting_bytes(each) * 2 > self._neighbours.options.queue_bytes_max
+            for each in self._neighbours.of(node)
+        )
+
+    def expect(
+        self, realm: str, user: str, device: str, refuse: bool, function: Callable[[errors.RelayError | None], object]
+    ) -> None:
+        """``function(error)`` when the other nodes know that a session of ``user`` is about to begin here."""
+        announced: list[Callable[[], None]] = []
+        claimed: list[Over] = []
+
+        def both() -> None:
+            if announced and claimed:
+                try:
+                    function(claimed[0]())
+                finally:
+                    announced[0]()
+
+        def told(over: Callable[[], None]) -> None:
+            announced.append(over)
+            both()
+
+        def had(over: Over) -> None:
+            claimed.append(over)
+            both()
+
+        self._announcements.expect(realm, user, told)
+        if device:
+            self.claims.begin((realm, user, device), refuse, had)
+        else:
+            had(lambda: None)
+
+    # --- presence -------------------------------------------------------------------------------------------------
+
+    def watched(self, realm: str, name: str, watched: bool) -> None:
+        """Whether ``joined`` and ``left`` are wanted here."""
+        self._announcements.set((CHANNEL, realm, name), WATCHED, watched)
+        self._mirror.watch(realm, name, watched)
+        if watched and not is_pattern(name):
+            self.when_told(partial(self.comparisons.unheard, self._announcements.version, realm, name))
+
+    def occupied(self, realm: str, name: str, occupied: bool) -> bool:
+        """A channel has its first member here, or none; False when other nodes have some."""
+        self._announcements.set((CHANNEL, realm, name), OCCUPIED, occupied)
+        return not self._directory.occupied(realm, name)
+
+    @property
+    def reports(self) -> bool:
+        """Whether no linked node with a smaller number reports, too."""
+        others = self._neighbours.of(self._neighbours.usable)
+        return not any(each.node < self.node and each.about is not None and each.about.reports for each in others)
+
+
+def _push(
+    neighbours: PeerNodes, directory: InterestDirectory, realm: str, user: str, stamp: bytes, frame: bytes
+) -> bool:
+    """``tell`` for the lane, where nothing waits for the nodes of ``user``; False: nothing was done."""
+    there = neighbours.of(directory.users(realm, user) & neighbours.usable)
+    if not there:
+        return False
+    record = tell_record(realm.encode(), stamp, encode(Target(internode.USER, user)), frame)
+    for each in there:
+        if each.busy or len(record) >= each.frame_bytes_max:
+            return False
+    for each in there:
+        neighbours.post.send(each, record)
+    return True
+
+
+def _others(neighbours: PeerNodes, comparisons: PresenceResync) -> list[NodeInfo]:
+    """All that are there, or were a moment ago."""
+    return [
+        NodeInfo(
+            each.node, each.known.bit & neighbours.usable, () if each.about is None else each.about.knows,
+            comparisons.waits_for(each.known.bit),
+        )
+        for each in neighbours.all
+        if not each.forgotten
+    ]  # fmt: skip
+
+
+def _tally(question: PendingQuery) -> DeliveryTally:
+    return DeliveryTally(question.addressed, question.reached, question.unsure, question.error)

@@ -1,0 +1,190 @@
+"""Members on other nodes, of the channels whose members somebody watches here.
+
+    list (the answer to a question), joined, left ─▶ kept ─▶ the next list; and ``left`` for all of a node that is gone
+
+A node answers in the same order in which it says ``joined`` and ``left``. So what is kept is, at any time, what a list
+and all changes behind it add up to, and a watcher who gets its list later than some changes misses none. Nobody tells
+that the members of a node that died have left: this does. For more than ``members_max`` of them nothing is kept.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+import msgspec
+
+from relay.errors import BadBody
+from relay.wire import kinds
+from relay.wire.binary import stamp
+from relay.wire.handshake import Member, Members, read, write
+from relay.wire.message import Message, Sender
+from relay.wire.names import PatternTable, is_pattern
+from relay.wire.text import stamp_json
+
+Name = tuple[str, str]
+"""Realm and channel."""
+
+
+def as_kept(member: Member) -> Member:
+    """``member`` as the core keeps those of this node: what it says of itself as JSON."""
+    if member.info is None:
+        return member
+    return msgspec.structs.replace(member, info=msgspec.Raw(msgspec.json.encode(member.info)))
+
+
+class RemoteMembers:
+    """One channel's members on one node: those known by name, and how many ``more`` there are."""
+
+    __slots__ = ("members", "more")
+
+    def __init__(self, found: Members | None = None) -> None:
+        self.members: dict[str, Member] = {}
+        self.more = 0
+        if found is not None:
+            self.members = {each.key: each for each in found.members}
+            self.more = found.count - len(self.members)
+
+    @property
+    def found(self) -> Members:
+        """As a node would answer now."""
+        return Members(len(self.members) + self.more, tuple(self.members.values()))
+
+
+class RemotePresence:
+    """One per node. ``tell(realm, message)`` gets each ``joined`` and ``left`` that no node says."""
+
+    def __init__(self, members_max: int, tell: Callable[[str, Message], object]) -> None:
+        self._members_max = members_max
+        self._tell = tell
+        self._count = 0
+        self._names: set[Name] = set()
+        self._patterns: dict[str, PatternTable[str]] = {}
+        self._seen: dict[Name, dict[int, RemoteMembers]] = {}
+
+    def __len__(self) -> int:
+        return self._count
+
+    # --- who watches ----------------------------------------------------------------------------------------------
+
+    def watch(self, realm: str, name: str, watched: bool) -> None:
+        """Whether somebody here watches a channel or pattern."""
+        if not is_pattern(name):
+            (self._names.add if watched else self._names.discard)((realm, name))
+            gone = [] if watched else [(realm, name)]
+        elif watched:
+            self._patterns.setdefault(realm, PatternTable()).add(name, name)
+            return
+        else:
+            self._patterns[realm].remove(name, name)
+            if not len(self._patterns[realm]):
+                del self._patterns[realm]
+            gone = [each for each in self._seen if each[0] == realm]
+        for each in gone:
+            if each in self._seen and not self.watches(*each):
+                for seen in self._seen.pop(each).values():
+                    self._count -= len(seen.members)
+
+    def watches(self, realm: str, name: str) -> bool:
+        """Whether somebody here wants to know the members of a channel."""
+        patterns = self._patterns.get(realm)
+        return (realm, name) in self._names or (patterns is not None and bool(patterns.match(name)))
+
+    # --- what is told ---------------------------------------------------------------------------------------------
+
+    def changed(self, node: int, realm: str, message: Message, moved: bool = False) -> bool:
+        """The ``node`` says ``joined`` or ``left``; False: watchers need not know, the member is on another node.
+        ``moved``: it should be."""
+        try:
+            member = as_kept(read(message, Member))
+        except BadBody:
+            return True
+        name = (realm, message.name)
+        if not self.watches(*name):
+            return True
+        seen = self._seen.setdefault(name, {}).setdefault(node, RemoteMembers())
+        known = message.kind == kinds.JOINED or member.key in seen.members
+        if message.kind == kinds.JOINED:
+            self._put(seen, member)
+        elif known:
+            del seen.members[member.key]
+            self._count -= 1
+        elif seen.more:
+            seen.more -= 1
+        return (known or not moved) and not self._moved(node, realm, message.name, member.key)
+
+    def listed(self, node: int, realm: str, name: str, found: Members) -> None:
+        """The ``node`` has answered who is there."""
+        if self.watches(realm, name):
+            nodes = self._seen.setdefault((realm, name), {})
+            before = nodes.pop(node, None)
+            self._count -= 0 if before is None else len(before.members)
+            seen = nodes[node] = RemoteMembers()
+            seen.more = found.count - len(found.members)
+            for member in found.members:
+                self._put(seen, member)
+
+    def now(self, node: int, realm: str, name: str, found: Members) -> Members:
+        """What the ``node`` would answer now, that answered ``found`` a moment ago."""
+        seen = self._seen.get((realm, name), {}).get(node)
+        return found if seen is None else seen.found
+
+    def others(self, realm: str, name: str, answered: int) -> dict[int, Members]:
+        """The members on nodes that are not among those that ``answered``, by node."""
+        nodes = self._seen.get((realm, name), {})
+        return {bit: seen.found for bit, seen in nodes.items() if not bit & answered and (seen.members or seen.more)}
+
+    def members(self, realm: str, name: str) -> list[Members]:
+        """Those on all other nodes."""
+        return list(self.others(realm, name, 0).values())
+
+    def _put(self, seen: RemoteMembers, member: Member) -> None:
+        if member.key in seen.members:
+            seen.members[member.key] = member
+        elif self._count < self._members_max:
+            self._count += 1
+            seen.members[member.key] = member
+        else:
+            seen.more += 1
+
+    # --- nodes that come and go -------------------------------------------------------------------------------------
+
+    def of(self, node: int) -> Iterator[Name]:
+        """The channels that a ``node`` which is back has to be asked about again."""
+        yield from self._names
+        yield from (name for name, nodes in self._seen.items() if node in nodes and name not in self._names)
+
+    def compare(self, node: int, realm: str, name: str, found: Members) -> None:
+        """A ``node`` that was away says who is there: tell what has changed."""
+        before = self._seen.get((realm, name), {}).get(node, RemoteMembers()).members
+        after = {each.key: each for each in found.members}
+        for key in before.keys() - after.keys():
+            if not self._moved(node, realm, name, key):
+                self._say(kinds.LEFT, realm, name, before[key])
+        for key in after.keys() - before.keys():
+            if not self._moved(node, realm, name, key):
+                self._say(kinds.JOINED, realm, name, after[key])
+        self.listed(node, realm, name, found)
+
+    def lost(self, node: int) -> None:
+        """A ``node`` is gone, and its members with it."""
+        for (realm, name), nodes in list(self._seen.items()):
+            seen = nodes.pop(node, None)
+            if seen is None:
+                continue
+            self._count -= len(seen.members)
+            if not nodes:
+                del self._seen[realm, name]
+            for key, member in seen.members.items():
+                if not self._moved(node, realm, name, key):
+                    self._say(kinds.LEFT, realm, name, member)
+
+    def _moved(self, node: int, realm: str, name: str, key: str) -> bool:
+        """Whether the member is on another node than ``node``: its session has moved."""
+        nodes = self._seen.get((realm, name), {})
+        return any(key in seen.members for other, seen in nodes.items() if other != node)
+
+    def _say(self, kind: int, realm: str, name: str, member: Member) -> None:
+        message = write(kind, member, 0, name)
+        bare = Sender(realm, member.user, member.session, member.device)
+        message.sender = Sender(realm, member.user, member.session, member.device, stamp(bare), stamp_json(bare))
+        self._tell(realm, message)

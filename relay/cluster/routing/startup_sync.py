@@ -1,0 +1,91 @@
+"""A node that has just started meets the others before it serves clients.
+
+Until then it would not find the session that a client wants to go on with, and what its clients say would reach nobody
+on other nodes.
+
+    start ─▶ messages go to and from each node ─▶ the sessions that were moving meanwhile have arrived ─▶ over
+
+It gives up nodes that are silent, not those that are slow; and the time in which this node is busy with its own start
+says nothing of theirs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.logger import Logger
+from zope.interface import implementer
+
+from relay.cluster.routing.peers import PeerNodes
+from relay.interfaces.cluster import IStartupSync
+from relay.wire.internode import Done
+
+log = Logger(namespace="relay.cluster.messages.meeting")
+
+LOOK_S: Final = 0.01
+LATE_S: Final = 0.1
+"""Of the time between two looks no more counts: for the rest this node has not listened."""
+SLOW_TIMES: Final = 3
+"""Nodes that say something are waited for so many times as long as silent ones."""
+
+
+@implementer(IStartupSync)
+class StartupSync:
+    """One per node. ``over``: clients are served; so they are on a node that never began one. ``ask(done)`` asks the
+    other nodes for the sessions that are on their way there; 0: there are no nodes."""
+
+    def __init__(self, neighbours: PeerNodes, clock: IReactorTime, ask: Callable[[Done], int]) -> None:
+        self.over = True
+        self._neighbours = neighbours
+        self._clock = clock
+        self._ask = ask
+        self._asked = False
+        self._looked_s = self._waited_s = self._silent_s = 0.0
+        self._waiting: list[Callable[[], object]] = []
+        self._next: IDelayedCall | None = None
+
+    def begin(self, expected: Callable[[], Iterable[int]], within_s: float) -> None:
+        """It lasts until this node knows each that ``expected()`` gives, or those that it lacks have been
+        silent for ``within_s``."""
+        self.over = False
+        self._looked_s = self._clock.seconds()
+        self._look(expected, within_s)
+
+    def after(self, function: Callable[[], object]) -> None:
+        """``function()`` when it is over, which it is not yet."""
+        self._waiting.append(function)
+
+    def stop(self) -> None:
+        """No further looks."""
+        if self._next is not None and self._next.active():
+            self._next.cancel()
+
+    def _look(self, expected: Callable[[], Iterable[int]], within_s: float) -> None:
+        known, now_s = self._neighbours.by_node, self._clock.seconds()
+        missing = [node for node in expected() if node not in known or known[node].away]
+        heard = any(node in known and known[node].heard_at >= self._looked_s for node in missing)
+        step_s, self._looked_s = min(now_s - self._looked_s, LATE_S), now_s
+        self._waited_s += step_s
+        self._silent_s = 0.0 if heard else self._silent_s + step_s
+        if self._silent_s >= within_s or self._waited_s >= within_s * SLOW_TIMES:
+            if missing:
+                log.warn(
+                    "serving clients without nodes that do not answer (cluster.messages.meeting_s): {nodes}",
+                    nodes=", ".join(map(str, missing)),
+                )
+            self._end()
+            return
+        self._next = self._clock.callLater(LOOK_S, self._look, expected, within_s)
+        if not missing and not self._asked:
+            self._asked = True
+            if not self._ask(self._end):
+                self._end()
+
+    def _end(self, answers: object = None) -> None:
+        self.stop()
+        self.over = True
+        waiting, self._waiting = self._waiting, []
+        for function in waiting:
+            self._clock.callLater(0, function)

@@ -1,0 +1,340 @@
+"""Messages between all processes of a cluster whose nodes have workers, over the links of the nodes.
+
+::
+
+    worker 2 ─ Unix socket ─▶ worker 0 ══ the node's link ══▶ worker 0 ─ Unix socket ─▶ worker 1        whole frames
+
+To the neighbours every process is a node, by its number of ``relay.wire.internode.process_of``. Worker 0 tells other
+nodes which workers it has (``crew``), and its own workers whom it reaches (``ways``). A way has a new number whenever a
+frame may have been lost on it, and frames of an older one are not passed on. So it keeps a link's promise: a frame is
+lost only with all behind it, and the sender hears of it.
+
+=========  ===========================================================================================================
+record     content; each is a frame of its own
+=========  ===========================================================================================================
+crew       MessagePack ``[[worker, life, waiting bytes]…]``, to other nodes, at least once a second
+ways       MessagePack ``[[process, way, waiting bytes]…]``, to the workers
+handed     ``from u64 · to u64 · u32`` and a frame; the number is the way towards worker 0, and the life from there on
+=========  ===========================================================================================================
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from struct import Struct
+from typing import Final
+
+import msgspec
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from zope.interface import implementer
+
+from relay.cluster.routing.codec import BATCH, CREW, HANDED, WAYS, frame_of, plain_record
+from relay.cluster.routing.peer import LANE
+from relay.errors import RemoteProtocolError
+from relay.interfaces import IRaftReceiver, IRaftTransport
+from relay.wire.internode import WORKERS_MAX, node_of, process_of, worker_of
+
+LOOK_S: Final = 1.0
+BUSY_S: Final = 0.02
+"""Between two words about how much waits, while something does."""
+SILENT_S: Final = 5.0
+"""Workers of a node that has not named them for so long are gone."""
+NUMBERS: Final = 1 << 32
+OP_AT: Final = 5
+CONTENT_AT: Final = 7
+_HANDED: Final = Struct("<BIBBQQI")
+_ROWS: Final = msgspec.msgpack.Decoder(list[tuple[int, int, int]])
+
+Table = dict[int, tuple[int, int]]
+"""A number that changes with each loss, and the bytes that wait."""
+
+
+def handed(source: int, to: int, number: int, frame: bytes | memoryview) -> bytes:
+    """``frame`` on its way from one process to another."""
+    return _HANDED.pack(BATCH, _HANDED.size - CONTENT_AT + len(frame), HANDED, 0, source, to, number) + frame
+
+
+def read_handed(frame: bytes) -> tuple[int, int, int, memoryview]:
+    """The opposite. Raises ``RemoteProtocolError``."""
+    if len(frame) <= _HANDED.size:
+        raise RemoteProtocolError("a frame for another process ends in its head")
+    *_, source, to, number = _HANDED.unpack_from(frame)
+    return source, to, number, memoryview(frame)[_HANDED.size :]
+
+
+def _told(op: int, table: Table) -> bytes:
+    return frame_of([plain_record(op, [(who, *row) for who, row in table.items()])])
+
+
+def _table(frame: bytes) -> Table:
+    try:
+        return {who: (number, waiting) for who, number, waiting in _ROWS.decode(memoryview(frame)[CONTENT_AT:])}
+    except msgspec.DecodeError as error:
+        raise RemoteProtocolError(f"a list of processes that cannot be read: {error}") from None
+
+
+@implementer(IRaftReceiver)
+class ReceiverCallbacks:
+    """What the links of one kind say, as functions."""
+
+    def __init__(
+        self, linked: Callable[[int], None], unlinked: Callable[[int], None], received: Callable[[int, bytes], None]
+    ) -> None:
+        self.linked = linked
+        self.unlinked = unlinked
+        self.received = received
+
+    def unreachable(self, node: int) -> None:
+        """That is no more than a loss."""
+
+
+def _compare(upper: IRaftReceiver, before: Table, after: Table) -> None:
+    """Tell of the ways that have ended and begun."""
+    for process, (way, _) in before.items():
+        if process not in after or after[process][0] != way:
+            upper.unlinked(process)
+    for process, (way, _) in after.items():
+        if process not in before or before[process][0] != way:
+            upper.linked(process)
+
+
+@implementer(IRaftTransport)
+class PrimaryWorkerTransport:
+    """Worker 0 of the node ``node``, or its only process. ``outer``: the links to other nodes, whose receiver is
+    ``nodes``. ``first``: any number, another one in each life."""
+
+    def __init__(self, node: int, outer: IRaftTransport, clock: IReactorTime, first: int) -> None:
+        self.nodes = ReceiverCallbacks(self._linked, self._unlinked, self._received)
+        self.workers = ReceiverCallbacks(self._worker_linked, self._worker_unlinked, self._from_worker)
+        self._node = node
+        self._outer = outer
+        self._clock = clock
+        self._count = first
+        self._upper: IRaftReceiver = ReceiverCallbacks(_nothing, _nothing, _nothing)
+        self._inner: IRaftTransport | None = None
+        self._links: dict[int, int] = {}
+        """The nodes that frames go to, each with a number of its link."""
+        self._crews: dict[int, tuple[float, Table]] = {}
+        self._lives: dict[int, int] = {}
+        """The same of this node's workers."""
+        self._ways: dict[int, tuple[int, int, int]] = {}
+        """By process: its way, and the link and life that it is made of."""
+        self._told: Table = {}
+        self._crew: Table = {}
+        self._next: IDelayedCall | None = None
+        self._looks_soon = False
+        self._said_s = 0.0
+
+    def start(self, upper: IRaftReceiver) -> None:
+        """``upper`` hears of all processes."""
+        self._upper = upper
+        self._look()
+
+    def join(self, inner: IRaftTransport) -> IRaftReceiver:
+        """The node has workers, which are 2, 3 … on these links; who hears what they say."""
+        self._inner = inner
+        return self.workers
+
+    def stop(self) -> None:
+        """Look no more."""
+        if self._next is not None:
+            self._next.cancel()
+            self._next = None
+
+    # --- IRaftTransport ---------------------------------------------------------------------------------------------
+
+    def send(self, node: int, lane: int, frame: bytes) -> bool:
+        """Queue a frame for a process."""
+        worker = worker_of(node)
+        if not worker:
+            return self._outer.send(node, lane, frame)
+        if node_of(node) == self._node:
+            return self._inner is not None and self._inner.send(worker + 1, lane, frame)
+        way = self._ways.get(node)
+        return way is not None and self._outer.send(node_of(node), lane, handed(self._node, node, way[2], frame))
+
+    def waiting_bytes(self, node: int, lane: int) -> int:
+        """What waits on the way there, as far as known."""
+        worker, node = worker_of(node), node_of(node)
+        if node == self._node:
+            return 0 if self._inner is None else self._inner.waiting_bytes(worker + 1, lane)
+        there = self._crews[node][1].get(worker, (0, 0))[1] if worker and node in self._crews else 0
+        return self._outer.waiting_bytes(node, lane) + there
+
+    def drop(self, node: int) -> None:
+        """End the link to a node."""
+        self._outer.drop(node)
+
+    # --- other nodes ------------------------------------------------------------------------------------------------
+
+    def _linked(self, node: int) -> None:
+        self._links[node] = self._number()
+        if self._inner is not None:
+            self._outer.send(node, LANE, _told(CREW, self._crew))
+        self._upper.linked(node)
+        self._find_ways()
+
+    def _unlinked(self, node: int) -> None:
+        self._links.pop(node, None)
+        self._upper.unlinked(node)
+        self._find_ways()
+
+    def _received(self, node: int, frame: bytes) -> None:
+        op = frame[OP_AT] if len(frame) > OP_AT else 0
+        if op == CREW:
+            crew = {worker: row for worker, row in _table(frame).items() if 0 < worker < WORKERS_MAX}
+            self._crews[node] = self._clock.seconds(), crew
+            self._find_ways()
+        elif op != HANDED:
+            self._upper.received(node, frame)
+        else:
+            source, to, life, content = read_handed(frame)
+            worker = worker_of(to)
+            if node_of(source) != node or worker_of(source) >= WORKERS_MAX:
+                raise RemoteProtocolError(f"node {node} speaks for a process of node {node_of(source)}")
+            if not worker:
+                self._upper.received(source, bytes(content))
+            elif self._inner is not None and self._lives.get(worker) == life:
+                if not self._inner.send(worker + 1, LANE, frame):
+                    self._lives[worker] = self._number()
+                self._look_soon()
+
+    # --- this node's workers ----------------------------------------------------------------------------------------
+
+    def _worker_linked(self, number: int) -> None:
+        assert self._inner is not None
+        self._lives[number - 1] = self._number()
+        self._inner.send(number, LANE, _told(WAYS, self._told))
+        self._upper.linked(process_of(self._node, number - 1))
+        self._look_soon()
+
+    def _worker_unlinked(self, number: int) -> None:
+        self._lives.pop(number - 1, None)
+        self._upper.unlinked(process_of(self._node, number - 1))
+        self._look_soon()
+
+    def _from_worker(self, number: int, frame: bytes) -> None:
+        source = process_of(self._node, number - 1)
+        if len(frame) <= OP_AT or frame[OP_AT] != HANDED:
+            self._upper.received(source, frame)
+            return
+        _, to, asked, content = read_handed(frame)
+        way, link, life = self._ways.get(to, (-1, 0, 0))
+        if way != asked:
+            return
+        if not self._outer.send(node_of(to), LANE, handed(source, to, life, content)):
+            self._ways[to] = self._number(), link, life
+        self._look_soon()
+
+    # --- who is told of whom ----------------------------------------------------------------------------------------
+
+    def _number(self) -> int:
+        self._count = (self._count + 1) % NUMBERS
+        return self._count
+
+    def _look_soon(self) -> None:
+        if not self._looks_soon and self._next is not None:
+            self._looks_soon = True
+            self._next.reset(BUSY_S)
+
+    def _look(self) -> None:
+        """Say what has changed; and to other nodes once a second that the workers are there."""
+        self._looks_soon = False
+        self._next = self._clock.callLater(LOOK_S, self._look)
+        now_s, inner = self._clock.seconds(), self._inner
+        self._crews = {node: each for node, each in self._crews.items() if now_s - each[0] < SILENT_S}
+        self._find_ways()
+        if inner is None:
+            return
+        crew = {worker: (life, inner.waiting_bytes(worker + 1, LANE)) for worker, life in self._lives.items()}
+        if crew != self._crew or now_s - self._said_s >= LOOK_S / 2:
+            self._crew, self._said_s = crew, now_s
+            for node in self._links:
+                self._outer.send(node, LANE, _told(CREW, crew))
+            for worker in self._lives:  # again: one that had no room for it has the old ways
+                inner.send(worker + 1, LANE, _told(WAYS, self._told))
+        if any(waiting for _, waiting in (*crew.values(), *self._told.values())):
+            self._look_soon()
+
+    def _find_ways(self) -> None:
+        """A way lasts as long as its link and the life at its end."""
+        ways = {}
+        for node, link in self._links.items():
+            for worker, (life, _) in {0: (0, 0), **self._crews.get(node, (0.0, {}))[1]}.items():
+                known = self._ways.get(process_of(node, worker))
+                stands = known is not None and known[1:] == (link, life)
+                ways[process_of(node, worker)] = known if known and stands else (self._number(), link, life)
+        before, self._ways = self._told, ways
+        self._told = {process: (way, self.waiting_bytes(process, LANE)) for process, (way, *_) in ways.items()}
+        if self._told == before:
+            return
+        for worker in self._lives:
+            self.send(process_of(self._node, worker), LANE, _told(WAYS, self._told))
+        workers = ({each: row for each, row in table.items() if worker_of(each)} for table in (before, self._told))
+        _compare(self._upper, *workers)
+
+
+@implementer(IRaftTransport)
+class SecondaryWorkerTransport:
+    """Another worker of the node ``node``. On ``inner``, the links to the workers, worker 0 is 1; their receiver is
+    ``workers``."""
+
+    def __init__(self, node: int, inner: IRaftTransport) -> None:
+        self.workers = ReceiverCallbacks(self._linked, self._unlinked, self._received)
+        self._node = node
+        self._inner = inner
+        self._upper: IRaftReceiver = ReceiverCallbacks(_nothing, _nothing, _nothing)
+        self._up = False
+        self._ways: Table = {}
+
+    def start(self, upper: IRaftReceiver) -> None:
+        """``upper`` hears of all processes."""
+        self._upper = upper
+
+    def expected(self) -> list[int]:
+        """Worker 0, and the processes of other nodes that it has named."""
+        return [self._node, *self._ways]
+
+    def send(self, node: int, lane: int, frame: bytes) -> bool:
+        """Queue a frame for a process."""
+        if node_of(node) == self._node:
+            return self._inner.send(worker_of(node) + 1, lane, frame)
+        way = self._ways.get(node)
+        return way is not None and self._inner.send(1, lane, handed(0, node, way[0], frame))
+
+    def waiting_bytes(self, node: int, lane: int) -> int:
+        """What waits on the way there, as far as known."""
+        if node_of(node) == self._node:
+            return self._inner.waiting_bytes(worker_of(node) + 1, lane)
+        return self._inner.waiting_bytes(1, lane) + self._ways.get(node, (0, 0))[1]
+
+    def drop(self, node: int) -> None:
+        """Links to nodes are worker 0's."""
+
+    def _linked(self, number: int) -> None:
+        self._upper.linked(process_of(self._node, number - 1))
+        if number == 1:
+            self._up = True
+            _compare(self._upper, {}, self._ways)
+
+    def _unlinked(self, number: int) -> None:
+        self._upper.unlinked(process_of(self._node, number - 1))
+        if number == 1 and self._up:
+            self._up = False
+            _compare(self._upper, self._ways, {})
+
+    def _received(self, number: int, frame: bytes) -> None:
+        op = frame[OP_AT] if len(frame) > OP_AT else 0
+        if op == HANDED:
+            source, _, _, content = read_handed(frame)
+            self._upper.received(source, bytes(content))
+        elif op == WAYS:
+            before, self._ways = self._ways, _table(frame)
+            if self._up:
+                _compare(self._upper, before, self._ways)
+        else:
+            self._upper.received(process_of(self._node, number - 1), frame)
+
+
+def _nothing(*told: object) -> None:
+    """Before the start."""

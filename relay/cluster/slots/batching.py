@@ -1,0 +1,121 @@
+"""Many items for the groups that have them: a command for each group, or several where they are large.
+
+A batch is reported behind the earlier ones with which it shares a group, though one of them may wait for a slower
+group: messages of a queue, and events for groups of subscribers, are delivered as they are reported.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, Final, Generic, TypeVar
+
+from relay.cluster.slots.interfaces import AppliedEntry
+from relay.cluster.slots.manager import SlotGroup, SlotManager
+from relay.errors import LimitExceeded, RelayError
+from relay.interfaces.slot_commands import Operation
+
+PIECE_BYTES: Final = 262_144
+PIECE_ITEMS: Final = 2000
+"""Of one command, at most; a larger item goes alone."""
+
+Item = TypeVar("Item")
+
+
+class _Batch:
+    """``left``: its commands that have not ended; ``lines``: the batches of each of its groups."""
+
+    __slots__ = ("left", "lines", "report")
+
+    def __init__(self, left: int, lines: list[deque[_Batch]], report: Callable[[], object]) -> None:
+        self.left = left
+        self.lines = lines
+        self.report = report
+
+
+class CommandBatcher(Generic[Item]):
+    """``place(item)``: its realm, the name by which it is found, and about how many bytes it takes. ``operation`` makes
+    a command of some, ``take(item, found)`` hears what became of each. ``bytes_max``: the longest command
+    (``cluster.proposal_bytes_max``). ``checked``: whether there has to be room."""
+
+    def __init__(
+        self,
+        slots: SlotManager,
+        bytes_max: int,
+        place: Callable[[Item], tuple[str, str, int]],
+        operation: Callable[[Sequence[Item]], Operation],
+        take: Callable[[Item, Any], object],  # Any: an item that was applied
+        *,
+        checked: bool = True,
+    ) -> None:
+        self._slots = slots
+        self._bytes_max = bytes_max
+        self._place = place
+        self._operation = operation
+        self._take = take
+        self._checked = checked
+        self._lines: defaultdict[int, deque[_Batch]] = defaultdict(deque)
+
+    def send(self, batch: Sequence[Item], done: Callable[[Sequence[Item]], object]) -> None:
+        """``done(batch)``, once, when each item was stored or has its ``error``."""
+        groups: dict[int, tuple[SlotGroup, list[tuple[Item, int]]]] = {}
+        for each in batch:
+            realm, name, size = self._place(each)
+            try:
+                slot = self._slots.of(realm, name)
+                if size > self._bytes_max:
+                    raise LimitExceeded(
+                        f"the cluster replicates at most {self._bytes_max} bytes at once (cluster.proposal_bytes_max)"
+                    )
+                slot.check(realm, size if self._checked else 0)
+            except RelayError as error:
+                each.error = error  # type: ignore[attr-defined]  # all records have it
+                continue
+            groups.setdefault(slot.number, (slot, []))[1].append((each, size))
+        limit = min(PIECE_BYTES, self._bytes_max)
+        pieces = [(slot, piece) for slot, items in groups.values() for piece in cut(items, limit)]
+        if not pieces:
+            done(batch)
+            return
+        waiting = _Batch(len(pieces), [self._lines[number] for number in groups], partial(done, batch))
+        for line in waiting.lines:
+            line.append(waiting)
+
+        def stored(piece: Sequence[Item], entry: AppliedEntry | None, error: RelayError | None) -> None:
+            if entry is None:
+                for each in piece:
+                    each.error = error  # type: ignore[attr-defined]  # as above
+            else:
+                for each, found in zip(piece, entry.batch, strict=True):
+                    self._take(each, found)
+            waiting.left -= 1
+            _report(waiting)
+
+        for slot, piece in pieces:
+            slot.line.send(self._operation(piece), partial(stored, piece))
+
+
+def _report(ended: _Batch) -> None:
+    """Report those of its groups whose turn has come, and those that have waited for them."""
+    due = [line[0] for line in ended.lines]
+    while due:
+        batch = due.pop()
+        if not batch.left and all(line and line[0] is batch for line in batch.lines):
+            for line in batch.lines:
+                line.popleft()
+            due += [line[0] for line in batch.lines if line]
+            batch.report()
+
+
+def cut(items: list[tuple[Item, int]], limit: int) -> Iterator[list[Item]]:
+    """Pieces for one command each."""
+    piece: list[Item] = []
+    total = 0
+    for each, size in items:
+        total += size
+        if piece and (total > limit or len(piece) >= PIECE_ITEMS):
+            yield piece
+            piece, total = [], size
+        piece.append(each)
+    yield piece

@@ -1,0 +1,349 @@
+"""Which group has which channel, and the life of these groups on this node.
+
+::
+
+    key ``relay.slots`` of the key-value state, written once by whoever is first:
+        {"voters": [1, 2, 3], "groups": [2, 3, 4, 2, …]}              256 slots, as many groups as voters, at least 3
+    known ─▶ each group: its log prepared, its store opened, added to the node's groups ─▶ begun
+
+A channel's slot is ``crc32(realm, 0, name) & 255``. Names never go to groups directly, so that a slot can move. The
+groups are founded by the voters that the key names, and have the first group's members from then on (``members``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final
+from zlib import crc32
+
+import attrs
+import msgspec
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import LoopingCall, deferLater
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from relay.cluster.kv.commands import Compare, Event, Put, Txn
+from relay.cluster.multiraft.group import RaftGroup
+from relay.cluster.multiraft.interfaces import RaftStores
+from relay.cluster.multiraft.manager import MultiRaft
+from relay.cluster.multiraft.startup import prepare
+from relay.cluster.slots.disk_watch import DiskWatch, make_room
+from relay.cluster.slots.idempotency_expiry import IdempotencyExpiry
+from relay.cluster.slots.interfaces import AppliedEntry, ReplicaStore
+from relay.cluster.slots.membership import follow
+from relay.cluster.slots.proposer import OrderedProposer
+from relay.cluster.slots.state_machine import SlotMachine, Told
+from relay.errors import Full, RelayError, Unavailable
+from relay.interfaces.records import LastValue
+from relay.interfaces.slot_commands import DropIdleChannels
+
+if TYPE_CHECKING:
+    from relay.cluster.coordination.kv_client import KeyValueClient
+
+log = Logger(namespace="relay.cluster.slots.slots")
+
+KEY: Final = "relay.slots"
+SLOTS: Final = 256
+GROUPS_MIN: Final = 3
+"""Also for a cluster that begins with one voter: others may follow."""
+IDLE_LOOKS: Final = 60
+"""Looks between two for channels that are idle."""
+ROOM_LOOKS: Final = 10
+"""Looks between two at the size of the log."""
+LOOK_S: Final = 1.0
+"""How often the disk, members and keys are looked after."""
+AGAIN_S: Final = 1.0
+"""Before the table is written again, when there was no majority."""
+ALONE_S: Final = 1.0
+"""Without a leader for so long, nothing is taken any more: an election takes less."""
+NOT_YET: Final = "the cluster has not started yet: this node waits for the others"
+
+
+class SlotMap(msgspec.Struct, frozen=True):
+    """Who founds the groups, and the group of each slot."""
+
+    voters: tuple[int, ...]
+    groups: tuple[int, ...]
+
+
+def slot_number(realm: str, name: str) -> int:
+    """That of a channel or queue."""
+    return crc32(f"{realm}\0{name}".encode()) & (SLOTS - 1)
+
+
+class SlotGroup:
+    """One group of slots on this node."""
+
+    def __init__(
+        self, group: RaftGroup, view: ReplicaStore, machine: SlotMachine, line: OrderedProposer, ages: IdempotencyExpiry
+    ) -> None:
+        self.number = group.number
+        self.ages = ages
+        self.group = group
+        self.view = view
+        self.line = line
+        self._machine = machine
+        self._catching_up: dict[object, Callable[[RelayError | None], object]] = {}
+        machine.on_restored.append(line.restored)
+
+    def follow(self, values: Callable[[Sequence[LastValue]], object], restored: Callable[[], object]) -> None:
+        """``values`` hears of last values in the log's order, ``restored`` when the store has become another node's."""
+        self._machine.on_values = values
+        self._machine.on_restored.append(restored)
+
+    def check(self, realm: str, size: int) -> None:
+        """Raises what keeps ``size`` bytes of ``realm`` from being stored."""
+        if self._machine.alone_s > ALONE_S:
+            raise Unavailable("the cluster has no majority: this node is cut off, or too many others are down")
+        refusal = self.line.refusal or self.view.refusal(realm, size)
+        if refusal:
+            raise Full(refusal)
+
+    def catch_up(self, done: Callable[[RelayError | None], object]) -> None:
+        """Call when this node's store shows all that was acknowledged anywhere before this call."""
+        if self._machine.alone_s > ALONE_S:
+            done(Unavailable("no leader is known"))
+            return
+        if self.line.refusal:
+            done(Unavailable(self.line.refusal))
+            return
+        key = object()  # not ``end``: a function that names itself stays until the collector comes
+
+        def end(error: RelayError | None) -> None:
+            if self._catching_up.pop(key, None) is not None:
+                done(error)
+
+        def read(_: None, error: RelayError | None) -> None:
+            if error is not None:
+                end(error)
+            else:
+                self.view.settle(lambda: end(None))
+
+        self._catching_up[key] = done
+        self.group.read_index(read)
+
+    def refuse(self, why: str) -> None:
+        """The node's disk is full, and nobody waits for room: requests fail. '': it has room."""
+        self.line.refuse(why)
+        if why:
+            waiting, self._catching_up = self._catching_up, {}
+            for done in waiting.values():
+                done(Unavailable(why))
+
+
+@attrs.frozen
+class SlotOptions:
+    """``timeout_s``: until a command ends as unknown; ``bytes_max``: the longest; ``keys_s``, ``keys_max``: how long
+    idempotency keys last, and how many there may be in a group."""
+
+    timeout_s: float
+    bytes_max: int
+    keys_s: float
+    keys_max: int
+    log_bytes_max: int = 1 << 29
+    """From this size of the log on, idle groups make room."""
+    idle_s: float = 0.0
+    """After this a channel that keeps nothing is forgotten; 0: never."""
+
+
+class SlotManager:
+    """One per node. ``open_view`` gives the store of a group, which is started when it has been restored, with
+    ``call_in_loop``; ``refuse`` ends a node that cannot begin, ``begun`` is called when it can. ``wall_s`` gives
+    Unix time."""
+
+    def __init__(
+        self,
+        clock: IReactorTime,
+        open_view: Callable[[int], ReplicaStore],
+        call_in_loop: Callable[..., object],
+        told: Told,
+        new_life: Callable[[], int],
+        options: SlotOptions,
+        refuse: Callable[[str], object],
+        begun: Callable[[], object],
+        wall_s: Callable[[], float],
+    ) -> None:
+        self._clock = clock
+        self._open_view = open_view
+        self._call_in_loop = call_in_loop
+        self._told = told
+        self._new_life = new_life
+        self._options = options
+        self._refuse = refuse
+        self._on_begun = begun
+        self.on_skipped: list[Callable[[Callable[[str, str], bool]], object]] = []
+        """Hear that ``told`` was passed over, and for which channels: by realm and name."""
+        self._wall_s = wall_s
+        self._looked = 0
+        self._disk = DiskWatch()
+        self._log_bytes: Callable[[], int] = int
+        self.on_leader: list[Callable[[int], object]] = []
+        """Hear the number of each group that gets another leader, while entries are applied."""
+        self.on_other: list[Callable[[SlotGroup, AppliedEntry], object]] = []
+        """Hear of each applied entry that another node proposed."""
+        self._by_slot: list[SlotGroup] = []
+        self.table: tuple[int, ...] = ()
+        """The group of each slot, once they are there."""
+        self.numbered: dict[int, SlotGroup] = {}
+        """The groups, from when they are there until the stop."""
+        self._begun = False
+        self._stopped = False
+        self._groups: MultiRaft | None = None
+        self._stores: RaftStores | None = None
+        self._keys: KeyValueClient | None = None
+        self._end: Callable[[], None] | None = None
+        self._founding: Deferred[None] | None = None
+        self._looks: LoopingCall | None = None
+
+    def of(self, realm: str, name: str) -> SlotGroup:
+        """The group that has a channel. Raises ``Unavailable``."""
+        if not self._by_slot:
+            raise Unavailable("the node is stopping" if self._stopped else NOT_YET)
+        return self._by_slot[slot_number(realm, name)]
+
+    def __iter__(self) -> Iterator[SlotGroup]:
+        return iter(self.numbered.values())
+
+    # --- life -----------------------------------------------------------------------------------------------------
+
+    def start(self, groups: MultiRaft, stores: RaftStores, keys: KeyValueClient, log_bytes: Callable[[], int]) -> None:
+        """The node's groups are there, and the key-value state. ``log_bytes``: how large the log of all groups is."""
+        self._log_bytes = log_bytes
+        self._groups, self._stores, self._keys = groups, stores, keys
+        self._end = keys.listen(KEY, self._changed)
+        self._look()
+        if not self._begun:
+            self._founding = Deferred.fromCoroutine(self._found(keys))
+            self._founding.addErrback(self._not_founded)
+
+    def stop(self) -> None:
+        """Nothing is sent any more; before the groups stop."""
+        self._stopped = True
+        if self._end is not None:
+            self._end()
+        if self._founding is not None:
+            self._founding.cancel()
+        if self._looks is not None and self._looks.running:
+            self._looks.stop()
+        for slot in self:
+            slot.line.stop()
+        self._by_slot, self.numbered = [], {}
+        self._begun = True
+
+    async def _found(self, keys: KeyValueClient) -> None:
+        """Write the table, if nobody has."""
+        while not self._begun:
+            voters = keys.group.status().voters
+            try:
+                if voters:
+                    table = SlotMap(voters, tuple(2 + slot % max(len(voters), GROUPS_MIN) for slot in range(SLOTS)))
+                    new = (Put(KEY, msgspec.json.encode(table)),)
+                    await keys.execute(Txn(new, (Compare(KEY, "create", "=", 0),)))
+            except RelayError as error:
+                log.info("the cluster's histories are not available yet: {error}", error=str(error))
+            await deferLater(self._clock, AGAIN_S)
+
+    def _not_founded(self, failure: Failure) -> None:
+        if not self._begun:
+            log.failure("starting the cluster's histories has failed", failure=failure)
+
+    def _changed(self, events: list[Event] | None) -> None:
+        # Not now: this is called while entries are applied.
+        self._clock.callLater(0, self._look)
+
+    def _look(self) -> None:
+        """Begin when the table is known."""
+        assert self._keys is not None
+        pair = None if self._begun else self._keys.state.keys.get(KEY)
+        if pair is not None:
+            self._begun = True
+            try:
+                self._begin(msgspec.json.decode(pair.value, type=SlotMap))
+            except RelayError as error:
+                self._refuse(str(error))
+
+    def _begin(self, table: SlotMap) -> None:
+        """Prepare the logs, then add the groups."""
+        assert self._groups is not None and self._stores is not None
+        stores, node = self._stores, self._groups.node
+        numbers = sorted(set(table.groups))
+        founders = table.voters if node in table.voters else ()
+        writes = [write for number in numbers for write in prepare(stores, number, founders)]
+        if writes:
+            stores.log.submit(writes, lambda: self._add(table, numbers))
+        else:
+            self._add(table, numbers)
+
+    def _add(self, table: SlotMap, numbers: list[int]) -> None:
+        assert self._groups is not None
+        if self._groups.turn.stopped:
+            return
+        slots: dict[int, SlotGroup] = {}
+        try:
+            for number in numbers:
+                view = self._open_view(number)
+                machine = SlotMachine(view, self._told, self._clock.seconds)
+                group = self._groups.add(number, machine)
+                view.start(self._call_in_loop)
+                options = self._options
+                line = OrderedProposer(group, self._clock, self._new_life, options.timeout_s, options.bytes_max)
+                ages = IdempotencyExpiry(group, view, self._options.keys_s, self._options.keys_max)
+                slot = slots[number] = SlotGroup(group, view, machine, line, ages)
+                machine.on_applied = partial(self._applied, slot)
+                machine.on_leader = partial(self._led, number)
+                machine.on_restored.append(partial(self._skipped, slot))
+        except RelayError as error:
+            self._refuse(str(error))
+            return
+        self._by_slot, self.numbered = [slots[number] for number in table.groups], slots
+        self.table = table.groups
+        for number in numbers:
+            self._led(number)  # it may be known already
+        looks = self._looks = LoopingCall(self._look_after, self._groups)
+        looks.clock = self._clock
+        looks.start(LOOK_S, now=False).addErrback(lambda failure: log.failure("checking the slots has failed", failure))
+        self._on_begun()
+
+    def _applied(self, slot: SlotGroup, entry: AppliedEntry) -> None:
+        if not slot.line.applied(entry) and entry.taken:
+            for each in self.on_other:
+                each(slot, entry)
+
+    def _skipped(self, slot: SlotGroup) -> None:
+        for each in self.on_skipped if self._by_slot else ():
+            each(lambda realm, name: self.of(realm, name) is slot)
+
+    def _led(self, number: int) -> None:
+        for each in self.on_leader:
+            each(number)
+
+    def _look_after(self, groups: MultiRaft) -> None:
+        """The disk, members, and idempotency keys."""
+        assert self._stores is not None
+        self._disk.look(list(self), self._stores.log.no_room if groups.turn.blocked else None)
+        follow(groups, [slot.number for slot in self])
+        for slot in self:
+            forgotten = slot.ages.look(self._clock.seconds())
+            if forgotten is not None:
+                slot.line.send(forgotten, _nothing)
+        self._looked += 1
+        if self._looked % ROOM_LOOKS == 0 and self._log_bytes() > self._options.log_bytes_max:
+            make_room(self, self._stores.log.holding_oldest(), self._log_bytes())
+        if self._options.idle_s and self._looked % IDLE_LOOKS == 0:
+            before_ms = int((self._wall_s() - self._options.idle_s) * 1000)
+            for slot in self:
+                if slot.group.leading:
+                    slot.view.idle(before_ms, partial(_forget, slot))
+
+
+def _forget(slot: SlotGroup, rows: list[tuple[str, str, int]]) -> None:
+    """Have all nodes forget these channels."""
+    if rows:
+        slot.line.send(DropIdleChannels(rows), _nothing)
+
+
+def _nothing(entry: object, error: RelayError | None) -> None:
+    """It is tried again at a later look."""

@@ -1,0 +1,53 @@
+"""The groups of slots have the members of the first group: whoever leads one changes it, one node after the other."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+from typing import Final
+
+from twisted.logger import Logger
+
+from relay.cluster.multiraft.manager import MultiRaft
+from relay.config.cluster import MEMBERS
+from relay.errors import RelayError
+
+log = Logger(namespace="relay.cluster.slots.members")
+
+FIRST: Final = 1
+"""The group that ``relay raft add``, ``promote`` and ``remove`` change."""
+
+
+def follow(groups: MultiRaft, numbers: Iterable[int]) -> None:
+    """Take the next step in each group that this node leads, and each further one when that is done."""
+    first = groups.groups[FIRST].status()
+    if first.outgoing or not first.voters:
+        return
+    wanted = {*first.voters, *first.learners}
+    for number in numbers:
+        group = groups.groups[number]
+        own = group.status()
+        if not group.leading or own.outgoing:
+            continue
+        there = {*own.voters, *own.learners}
+        done = partial(_done, groups, number)
+        # Members last: however many come and go, a voter that is replaced does not wait for them.
+        coming = sorted(wanted - there, key=lambda node: (node in MEMBERS, node))
+        going = sorted(there - wanted, key=lambda node: (node in MEMBERS, node))
+        waiting = sorted(set(own.learners) & set(first.voters))
+        if coming and coming[0] not in MEMBERS:
+            group.add_learner(coming[0], done)
+        elif waiting:
+            group.promote(waiting[0], done)  # refused until it has caught up
+        elif going and not (coming and going[0] in MEMBERS):
+            group.remove(going[0], done)
+        elif coming:
+            group.add_learner(coming[0], done)
+
+
+def _done(groups: MultiRaft, number: int, members: object, error: RelayError | None) -> None:
+    """What has failed is tried again at the next look."""
+    if error is None:
+        follow(groups, [number])
+    elif not error.temporary:
+        log.info("changing the members of the cluster's histories: {error}", error=str(error))

@@ -1,0 +1,195 @@
+"""Stored sessions whose node is gone get another one.
+
+    look ─▶ a holder that no link leads to ─▶ for ``GONE_S`` ─▶ the group's leader adopts its sessions, step by step
+    claim ─▶ this node catches up ─▶ the device's session has such a holder ─▶ it is adopted here, at once
+
+The log decides between two who adopt. A node that was only cut off hears that it has lost its sessions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.logger import Logger
+
+from relay.cluster.routing.exchange import MessageExchange
+from relay.cluster.slots.interfaces import AppliedEntry
+from relay.cluster.slots.manager import SlotGroup, SlotManager
+from relay.errors import RelayError
+from relay.interfaces.records import OwnedSession, StoredSession
+from relay.interfaces.slot_commands import AdoptSessions
+
+log = Logger(namespace="relay.cluster.slots.orphans")
+
+GONE_S: Final = 0.5
+"""A link that broke is back sooner."""
+UNKNOWN_S: Final = 2.0
+"""The same for a holder that was never seen: this node has just started, and its links are being made."""
+AFTER_S: Final = 2.0
+"""So long after the last one was adopted, not all nodes may know where it is."""
+LOOK_S: Final = 1.0
+HURRY_S: Final = 0.1
+"""Between two looks while there are orphans."""
+STEP: Final = 100
+"""Sessions that are adopted at once."""
+
+Device = tuple[str, str, str]
+
+
+def slot_of(slots: SlotManager, device: Device) -> SlotGroup:
+    """The group that has the sessions of a realm, user and device. Raises ``Unavailable``."""
+    realm, user, name = device
+    return slots.of(realm, f"{user}\0{name}")
+
+
+class OrphanAdopter:
+    """One per node, whose life is ``holder``. ``adopted`` gets each session that becomes this node's."""
+
+    def __init__(
+        self, slots: SlotManager, exchange: MessageExchange, clock: IReactorTime, holder: str,
+        adopted: Callable[[StoredSession], object],
+    ) -> None:  # fmt: skip
+        self.any_held = False
+        """Whether a session was ever seen in a group."""
+        self._slots = slots
+        self._neighbours = exchange.neighbours
+        self._clock = clock
+        self._holder = holder
+        self._adopted = adopted
+        self._due: dict[int, dict[str, float]] = {}
+        """By group: holders that are gone, and when their sessions are adopted."""
+        self._seen: dict[int, set[str]] = {}
+        """By group: those that were there at the last look."""
+        self._unlooked: set[int] = set()
+        """Groups that were not looked at since a node was lost."""
+        self._working: set[int] = set()
+        self._adopting: set[int] = set()
+        """Sessions about which the log is asked."""
+        self._troubled_until_s = 0.0
+        self._next: IDelayedCall | None = None
+        exchange.follow(self._lost, lambda node: None)
+
+    @property
+    def troubled(self) -> bool:
+        """Whether there may be any."""
+        return bool(self._unlooked) or self._clock.seconds() < self._troubled_until_s
+
+    def start(self) -> None:
+        """The groups are there."""
+        self._next = self._clock.callLater(0, self._look)
+
+    def stop(self) -> None:
+        """Adopt nothing more."""
+        if self._next is not None:
+            self._next.cancel()
+            self._next = None
+
+    def _there(self, holder: str) -> bool:
+        return holder == self._holder or bool(self._neighbours.owner(f"{holder}-"))
+
+    # --- by the leader ----------------------------------------------------------------------------------------------
+
+    def _lost(self, node: int) -> None:
+        about = self._neighbours.by_node[node].about
+        if self._next is None or about is None:
+            return
+        for slot in self._slots:
+            self._unlooked.add(slot.number)
+            self._seen.setdefault(slot.number, set()).add(about.prefix)
+        self._next.reset(0)
+
+    def _look(self) -> None:
+        self._next = self._clock.callLater(HURRY_S if self.troubled else LOOK_S, self._look)
+        for slot in self._slots:
+            slot.view.held_sessions.holders(partial(self._holders, slot))
+
+    def _holders(self, slot: SlotGroup, holders: list[str] | RelayError) -> None:
+        if isinstance(holders, RelayError) or self._next is None:
+            return
+        self.any_held = self.any_held or bool(holders)
+        now_s, number = self._clock.seconds(), slot.number
+        seen, before = self._seen.get(number, ()), self._due.get(number, {})
+        there = self._seen[number] = set(filter(self._there, holders))
+        due = self._due[number] = {
+            each: before.get(each, now_s + (GONE_S if each in seen else UNKNOWN_S))
+            for each in holders if each not in there
+        }  # fmt: skip
+        self._unlooked.discard(number)
+        if due:
+            self._troubled_until_s = now_s + AFTER_S
+        gone = next((each for each, at_s in due.items() if at_s <= now_s), None)
+        if gone is not None and slot.group.leading and number not in self._working:
+            self._working.add(number)
+            self._step(slot, gone)
+
+    def _step(self, slot: SlotGroup, gone: str) -> None:
+        def found(numbers: list[int] | RelayError) -> None:
+            free = [] if isinstance(numbers, RelayError) else [each for each in numbers if each not in self._adopting]
+            if free and self._next is not None and slot.group.leading and not self._there(gone):
+                self._adopt(slot, gone, free, lambda: self._step(slot, gone))
+            else:
+                self._working.discard(slot.number)
+
+        slot.view.held_sessions.held_by(gone, STEP, found)
+
+    def _adopt(self, slot: SlotGroup, gone: str, numbers: list[int], then: Callable[[], object]) -> None:
+        """Asked again until the log has answered and the store is read: what may have become this node's must not stay
+        nobody's. ``then`` is called once, behind the first read."""
+        self._adopting.update(numbers)
+
+        def ask(command: AdoptSessions) -> None:
+            if self._next is not None:
+                slot.line.send(command, answered)
+
+        def answered(entry: AppliedEntry | None, error: RelayError | None) -> None:
+            if entry is None:
+                # Only to learn what became of it: by then the holder may be back.
+                self._clock.callLater(HURRY_S, ask, AdoptSessions(gone, self._holder, []))
+            else:
+                self._read(slot, numbers, then)
+
+        ask(AdoptSessions(gone, self._holder, numbers))
+
+    def _read(self, slot: SlotGroup, numbers: list[int], then: Callable[[], object]) -> None:
+        def read(found: list[StoredSession] | RelayError) -> None:
+            if not isinstance(found, RelayError):
+                self._adopting.difference_update(numbers)
+                for each in () if self._next is None else found:
+                    self._adopted(each)
+            elif self._next is not None:
+                log.warn("reading {count} sessions that this node has adopted: {error}", count=len(numbers),
+                         error=str(found))  # fmt: skip
+                self._clock.callLater(LOOK_S, self._read, slot, numbers, lambda: None)
+            then()
+
+        slot.view.held_sessions.read(numbers, self._holder, read)
+
+    # --- for a client -----------------------------------------------------------------------------------------------
+
+    def claim(self, device: Device, done: Callable[[OwnedSession | RelayError | None], object]) -> None:
+        """As ``ISharedSessions``. Without a majority a device of which this node knows nothing has no session."""
+        try:
+            slot = slot_of(self._slots, device)
+        except RelayError as error:
+            done(error)
+            return
+
+        def look(behind: RelayError | None) -> None:
+            def found(held: list[OwnedSession] | RelayError) -> None:
+                if isinstance(held, RelayError):
+                    done(held)
+                elif not held:
+                    done(None)
+                elif self._there(held[0].holder) or held[0].number in self._adopting:
+                    done(held[0])
+                elif behind is not None:
+                    done(behind)
+                else:
+                    self._adopt(slot, held[0].holder, [held[0].number], lambda: done(held[0]))
+
+            slot.view.held_sessions.of_device(device, found)
+
+        slot.catch_up(look)

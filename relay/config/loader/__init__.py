@@ -1,0 +1,1 @@
+"""Reads the configuration from files and environment variables, and explains errors in it."""

@@ -1,0 +1,186 @@
+"""Sentences for mistakes in a configuration: where it is, what was expected, and the nearest right name.
+
+    relay.yaml:12: limits.frame_byte_max: there is no such setting; did you mean frame_bytes_max?
+    relay.yaml:14: timing.drain_s: expected a number of at least 0 …, got "10s"; write `drain_s: 10`
+    relay.yaml:3: listeners[0].protocols[1]: expected one of http, relay, websocket, got "websockets"; did you mean …
+    RELAY_TIMING__DRAIN_S: timing.drain_s: expected a number of at least 0 and at most 31622400, got "soon"
+
+msgspec finds the mistake and names its place (``$.limits``); what was expected is looked up in the shape.
+"""
+
+from __future__ import annotations
+
+import difflib
+import json
+import re
+from collections.abc import Callable, Iterable
+from typing import Any, Final
+
+import msgspec
+import msgspec.inspect as inspect
+
+from relay.config.loader import schema as shapes
+from relay.config.loader.redaction import masked
+from relay.config.loader.schema import Path, dotted
+from relay.config.loader.suggestions import HOSTS, PORTS, corrected_name, corrected_value, without_parts
+
+VALUE_CHARACTERS_MAX: Final = 60
+
+_PLACE: Final = re.compile(r"(?P<what>.*?)(?: - at (?P<key>`key` in )?`\$(?P<path>.*)`)?", re.DOTALL)
+_STEP: Final = re.compile(r"\.(\w+)|\[(\d+|\.\.\.)\]")
+_SETTING: Final = re.compile(r"\w+(?:\.\w+|\[\d+\])*(?=: )")
+_UNKNOWN: Final = re.compile(r"Object contains unknown field `(.*)`", re.DOTALL)
+_MISSING: Final = re.compile(r"Object missing required field `(.*)`")
+
+
+def nearest(wrong: str, right: Iterable[str]) -> str:
+    """ "; did you mean …?" with the right name nearest to ``wrong``, or the list of those there are."""
+    names = sorted(right)
+    close = difflib.get_close_matches(wrong.lower().replace("-", "_"), names, 1, 0.5)
+    if close:
+        return f"; did you mean {close[0]}?"
+    if not names or len(names) > shapes.NAMES_LISTED_MAX:
+        return ""
+    return f"; there are {', '.join(names)}" if len(names) > 1 else f"; there is {names[0]}"
+
+
+def shown(value: object) -> str:
+    """``value`` for a sentence: short, on one line, without secrets."""
+    try:
+        text = json.dumps(masked(value), ensure_ascii=False, default=str)
+    except (TypeError, ValueError, RecursionError):  # YAML has names that are no text, and lists that hold themselves
+        text = f"a {type(value).__name__}"
+    return text if len(text) <= VALUE_CHARACTERS_MAX else f"{text[:VALUE_CHARACTERS_MAX]}…"
+
+
+def explain(
+    error: msgspec.ValidationError, tree: Any, source: Callable[[Path], str]
+) -> str:  # Any: what was read, of whatever kind
+    """The sentence for what is wrong in ``tree``; ``source`` says where the value at a path comes from."""
+    place = _PLACE.fullmatch(str(error))
+    assert place is not None  # the pattern takes every text
+    path, shape, value = _find(tree, place["path"] or "")
+    what = place["what"]
+    if place["key"] or (isinstance(value, dict) and not all(isinstance(key, str) for key in value)):
+        wrong = next((key for key in value if not isinstance(key, str)), None)
+        what = f"the name of a setting must be text, got {shown(wrong)}; put it in quotes"
+    elif unknown := _UNKNOWN.fullmatch(what):
+        section = shapes.section(shape) if shape is not None else None
+        names = [each.encode_name for each in section.fields] if section is not None else []
+        path = (*path, unknown[1])
+        better = corrected_name(path, value)
+        what = "there is no such setting" + (f"; {better}" if better else nearest(unknown[1], names))
+    elif missing := _MISSING.fullmatch(what):
+        what = f"{missing[1]} is missing"
+    elif shape is not None:
+        line = "" if value is None else corrected_value(path, shape, value, _around(tree, path))
+        what = _expected(shape, value) + (f"; write `{line}`" if line else "")
+    return f"{source(path)}: {dotted(path)}: {what}" if path else f"{source(path)}: {what}"
+
+
+def mend(error: msgspec.ValidationError, tree: Any) -> Path:  # Any: as above
+    """Put something right in the place of the mistake, so that the next one can be found; where it was.
+
+    Raises ``LookupError`` when nothing can be done about it.
+    """
+    place = _PLACE.fullmatch(str(error))
+    assert place is not None  # the pattern takes every text
+    path, shape, value = _find(tree, place["path"] or "")
+    if isinstance(value, dict) and (wrong := [key for key in value if not isinstance(key, str)]):
+        for key in wrong:
+            del value[key]
+        return path
+    if unknown := _UNKNOWN.fullmatch(place["what"]):
+        if path[:1] == ("listeners",) and len(path) == 2 and unknown[1] in (*PORTS, *HOSTS):
+            without_parts(value)
+        else:
+            del value[unknown[1]]
+        return (*path, unknown[1])
+    if missing := _MISSING.fullmatch(place["what"]):
+        path = (*path, missing[1])
+        shape = shapes.child(shape, missing[1]) if shape is not None else None
+    if not path or shape is None:
+        raise LookupError(place["what"])
+    around, last = _around(tree, path), path[-1]
+    outer = shapes.section(shapes.at(path[:-1]) or shapes.root())
+    field = shapes.field(outer, last) if outer is not None and isinstance(last, str) else None
+    if field is not None and not field.required:
+        del around[last]
+    else:
+        around[last] = shapes.sample(shape)
+    return path
+
+
+def follows(sentence: str, place: Path) -> bool:
+    """Whether a sentence about settings that do not fit together may be due to what ``mend`` has put at ``place``; a
+    listener's address depends on nothing beside it."""
+    section = _section(place)
+    apart = len(place) > 2 and place[0] == "listeners" and place[2] not in ("address", *PORTS, *HOSTS)
+    return section in sentence and not (apart and sentence.startswith(f"{section}.address: "))
+
+
+def sourced(sentence: str, source: Callable[[Path], str]) -> str:
+    """A sentence about settings that do not fit together, with where the one comes from that it begins with."""
+    found = _SETTING.match(sentence)
+    steps = [] if found is None else _STEP.findall(f".{found[0]}")
+    return f"{source(tuple(int(index) if index else name for name, index in steps))}: {sentence}"
+
+
+def _section(place: Path) -> str:
+    """The section with the place, as sentences name it; of a list the entry."""
+    return dotted(place[:2] if len(place) > 1 and isinstance(place[1], int) else place[:1])
+
+
+def not_one_of(allowed: Iterable[str], value: str) -> str:
+    """What was expected where a word had to be one of ``allowed``, and the nearest of them."""
+    names = sorted(allowed)
+    return f"expected one of {', '.join(names)}, got {shown(value)}{_meant(value, names)}"
+
+
+def _meant(value: str, names: Iterable[str]) -> str:
+    close = difflib.get_close_matches(value.lower(), names, 1, 0.5)
+    return f"; did you mean {close[0]}?" if close else ""
+
+
+def _expected(shape: inspect.Type, value: object) -> str:
+    if shapes.is_secret(shape):
+        return f"expected {shapes.words(shape)}"
+    text = f"expected {shapes.words(shape)}, got {shown(value)}"
+    literal = next((each for each in shapes.choices(shape) if isinstance(each, inspect.LiteralType)), None)
+    if literal is not None and isinstance(value, str):
+        text += _meant(value, [str(each) for each in literal.values])
+    return text
+
+
+def _find(tree: Any, place: str) -> tuple[Path, inspect.Type | None, Any]:  # Any: as above
+    """The path that msgspec wrote, what is expected there, and the value there."""
+    path: Path = ()
+    shape: inspect.Type | None = shapes.root()
+    value = tree
+    for name, index in _STEP.findall(place):
+        step: str | int = name
+        if index == "...":  # msgspec does not say which key of a dict
+            step = _culprit(value, shapes.child(shape, "") if shape is not None else None)
+        elif index:
+            step = int(index)
+        path = (*path, step)
+        shape = shapes.child(shape, step) if shape is not None else None
+        try:
+            value = value[step]
+        except (KeyError, IndexError, TypeError):
+            value = None
+    return path, shape, value
+
+
+def _around(tree: Any, path: Path) -> Any:  # Any: as above
+    """The section or list in which the value at ``path`` stands."""
+    for step in path[:-1]:
+        tree = tree[step]
+    return tree
+
+
+def _culprit(values: dict[str, object], shape: inspect.Type | None) -> str:
+    """The key of the first value that is not one of the literals of ``shape``."""
+    literal = shapes.bare(shape) if shape is not None else None
+    allowed = literal.values if isinstance(literal, inspect.LiteralType) else ()
+    return next((key for key, value in values.items() if value not in allowed), "…")

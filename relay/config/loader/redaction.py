@@ -1,0 +1,52 @@
+"""Secrets in what messages repeat of a configuration: what stands behind the name of one is shown as asterisks."""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Iterator
+from typing import Any, Final
+
+import msgspec.inspect as inspect
+
+from relay.config.loader import schema as shapes
+
+MASK: Final = "********"
+_ALSO: Final = frozenset(("passwd", "password", "secret", "token"))
+"""What people call secrets where the configuration has another name, or none."""
+
+
+def masked(value: Any) -> Any:  # Any: what was read, of whatever kind
+    """``value`` without the secrets in it."""
+    if isinstance(value, dict):
+        return {key: MASK if key in _names() else masked(each) for key, each in value.items()}
+    return [masked(each) for each in value] if isinstance(value, list) else value
+
+
+def masked_line(line: str) -> str:
+    """A line of a file; what follows the name of a secret is not shown."""
+    found = _pattern().search(line)
+    return line if found is None else line[: found.end()] + MASK
+
+
+@functools.cache
+def _pattern() -> re.Pattern[str]:
+    return re.compile(rf"""\b(?:{"|".join(sorted(_names()))})["']?\s*[:=]\s*(?=\S)""", re.IGNORECASE)
+
+
+@functools.cache
+def _names() -> frozenset[str]:
+    return _ALSO | frozenset(_secrets(shapes.root()))
+
+
+def _secrets(shape: inspect.StructType) -> Iterator[str]:
+    for field in shape.fields:
+        inner = field.type
+        for each in shapes.choices(inner):
+            if isinstance(each, inspect.VarTupleType):
+                inner = each.item_type
+        section = shapes.section(inner)
+        if shapes.is_secret(inner):
+            yield field.encode_name
+        elif section is not None:
+            yield from _secrets(section)

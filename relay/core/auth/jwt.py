@@ -1,0 +1,290 @@
+"""JSON Web Tokens (RFC 7519) in compact form (RFC 7515): claims become an identity.
+
+What is checked, in this order: size, form, algorithm (one of the configured, and the one of the key: a token's header
+chooses among keys, never how a key is used; ``none`` does not exist here), no critical extensions, signature, then
+issuer, audience, ``exp`` and ``nbf`` with ``leeway_s``. Until the signature is right the token may be another issuer's
+and is left to the next authenticator; after that it is this one's, and accepted or refused for good.
+
+    sub (user_claim) → user · realm → realm · permissions → permissions · subscriptions → subscriptions
+    exp + leeway → expires_at · jti → token_id · device → device
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import attrs
+import msgspec
+from jwt.api_jws import PyJWS
+from jwt.exceptions import InvalidSignatureError, PyJWTError
+from twisted.internet.interfaces import IReactorTime
+from twisted.logger import Logger
+from twisted.web.iweb import IAgent
+from zope.interface import implementer
+
+from relay.config.auth import Jwt, Permit
+from relay.core.auth import hs256
+from relay.core.auth.grant import Declined, Grant, check_permit, converted, identity_of, refused, secret_text
+from relay.core.auth.jwt_keys import (
+    KEYS_MAX,
+    OTHER_NAMES,
+    FixedKeys,
+    KeySource,
+    RemoteKeys,
+    VerifyKey,
+    pem_key,
+    secret_key,
+)
+from relay.core.identity import Identity
+from relay.errors import BadBody, BadName, ConfigError, Expired, Unauthenticated
+from relay.interfaces import IAuthenticator, IPeer
+from relay.wire.handshake import Hello
+
+# Keys of one algorithm that are tried for a token without key id: all that a set may have.
+TRIED_MAX: Final = KEYS_MAX
+# Headers that are remembered with what they say: an issuer writes one for each of its keys.
+HEADERS_MAX: Final = 64
+HEADER_LETTERS_MAX: Final = 512
+SECONDS_LATEST: Final = 253_402_300_799
+"""The end of the year 9999 in Unix seconds; as milliseconds it is in 1978."""
+
+EXPIRE_AT: Final = "expire_at"
+"""For clients whose machine has ``ends_apart``."""
+
+log = Logger(namespace="relay.core.auth.tokens")
+
+Claims = dict[str, Any]  # Any: what the issuer says
+_CLAIMS: Final = msgspec.json.Decoder(Claims)
+_Found = Identity | Awaitable[Identity] | None
+
+
+@implementer(IAuthenticator)
+class JwtAuthenticator:
+    """``unix_time`` gives Unix seconds."""
+
+    def __init__(self, config: Jwt, keys: KeySource, unix_time: Callable[[], float]) -> None:
+        check_permit(config.permissions, f"auth.jwt {config.name!r}")
+        self.name = config.name
+        self._config = config
+        self._keys = keys
+        self._unix_time = unix_time
+        self._algorithms = accepted(config)
+        self._jws = PyJWS(algorithms=self._algorithms)
+        for name, algorithm in OTHER_NAMES.items():
+            if algorithm in self._algorithms:
+                self._jws.register_algorithm(name, self._jws.get_algorithm_by_name(algorithm))
+        self._warned = False
+        self._headers: dict[str, tuple[str, str]] = {}
+
+    def stop(self) -> None:
+        """End requests that are under way."""
+        self._keys.stop()
+
+    def authenticate(self, hello: Hello, peer: IPeer) -> _Found:
+        """Takes a hello with a token; awaits only while keys are fetched."""
+        return self.identify(hello, peer.machine is not None and peer.machine.ends_apart)
+
+    def identify(self, hello: Hello, apart: bool = False) -> _Found:
+        """The same, whoever brings it. ``apart``: the claim ``expire_at`` says when a connection ends, or a
+        subscription, where that is not when the token does; 0: never."""
+        token = hello.token
+        if not token:
+            return None
+        algorithm, kid = self._header(token)
+        keys = self._keys.find(kid, algorithm)
+        if isinstance(keys, Sequence):
+            return self._identify(token, keys, hello, apart)
+        return self._later(token, keys, hello, apart)
+
+    async def _later(self, token: str, keys: Awaitable[Sequence[VerifyKey]], hello: Hello, apart: bool) -> Identity:
+        return self._identify(token, await keys, hello, apart)
+
+    def _header(self, token: str) -> tuple[str, str]:
+        """Algorithm and key id that the token names."""
+        if len(token) > self._config.token_bytes_max:
+            most = self._config.token_bytes_max
+            raise Declined(f"the token has more than {most} bytes (token_bytes_max of auth.jwt)")
+        # Fast path: the header of another token of the same issuer.
+        header_text = hs256.header_of(token)
+        if header_text is not None:
+            known = self._headers.get(header_text)
+            if known is not None:
+                return known
+        if token.count(".") != 2:
+            raise Declined("the token is no JSON Web Token")
+        try:
+            header = self._jws.get_unverified_header(token)
+        except (PyJWTError, ValueError, RecursionError):
+            raise Declined("the token is no JSON Web Token") from None
+        named, kid = str(header.get("alg")), header.get("kid", "")
+        algorithm = OTHER_NAMES.get(named, named)
+        if algorithm not in self._algorithms:
+            raise Declined("the token's algorithm is not accepted (algorithms of auth.jwt)")
+        # RFC 7515 section 4.1.11: who does not understand an extension that is critical refuses the token.
+        if "crit" in header or "b64" in header:
+            raise Declined("the token has extensions that relay does not support")
+        found = algorithm, kid
+        if header_text is not None and len(header_text) <= HEADER_LETTERS_MAX:
+            if len(self._headers) >= HEADERS_MAX:
+                self._headers.clear()
+            self._headers[header_text] = found
+        return found
+
+    def _identify(self, token: str, keys: Sequence[VerifyKey], hello: Hello, apart: bool) -> Identity:
+        claims = self._verified(token, keys)
+        config = self._config
+        if config.issuer and claims.get("iss") != config.issuer:
+            raise Declined("the token has another issuer (issuer of auth.jwt)")
+        try:
+            expires_at, issued_at = self._check_times(claims, apart)
+            self._check_audience(claims)
+            identity = self._identity(claims, expires_at, issued_at)
+        except (BadBody, BadName) as error:
+            raise refused(error, "the token's claims") from None
+        if hello.user and hello.user != identity.user:
+            raise Unauthenticated("the token is for another user")
+        return identity
+
+    def _verified(self, token: str, keys: Sequence[VerifyKey]) -> Claims:
+        """The claims, when one of ``keys`` signed them."""
+        for key in keys[:TRIED_MAX]:
+            try:
+                # Fast path: a shared secret, and the usual form.
+                payload = hs256.payload_of(token, key.key) if key.algorithm == "HS256" else None
+                if payload is None:
+                    names = [key.algorithm, *(name for name, same in OTHER_NAMES.items() if same == key.algorithm)]
+                    payload = self._jws.decode_complete(token, key.key, algorithms=names)["payload"]
+            except InvalidSignatureError:
+                continue
+            except (PyJWTError, ValueError, TypeError):
+                raise Declined("the token is no JSON Web Token") from None
+            try:
+                return _CLAIMS.decode(payload)
+            except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+                raise Unauthenticated("the token's claims are not a JSON object") from None
+        raise Declined("the token's signature is wrong" if keys else "the token was signed with an unknown key")
+
+    def _check_times(self, claims: Claims, apart: bool) -> tuple[float | None, float]:
+        """When what the token allows ends, and when it was issued (0: it does not say), with the leeway."""
+        now, leeway_s, age_s_max = self._unix_time(), self._config.leeway_s, self._config.age_s_max
+        not_before, expires, issued = (_time(claims, name) for name in ("nbf", "exp", "iat"))
+        if not_before is not None and now < not_before - leeway_s:
+            raise Unauthenticated("the token is not valid yet")
+        if age_s_max:
+            if issued is None:
+                raise Unauthenticated("the token does not say when it was issued (the claim iat)")
+            if now < issued - leeway_s:
+                raise Unauthenticated("the token was issued in the future")
+            expires = issued + age_s_max if expires is None else min(expires, issued + age_s_max)
+        if expires is not None and now >= expires + leeway_s:
+            raise Expired("the token has expired")
+        until = _time(claims, EXPIRE_AT) if apart else None
+        if until is not None:
+            latest = issued + age_s_max if issued is not None and age_s_max else math.inf
+            expires = min(until or math.inf, latest)
+            if now >= expires + leeway_s:
+                raise Expired("what the token allows has expired (the claim expire_at)")
+            expires = None if expires == math.inf else expires
+        return None if expires is None else expires + leeway_s, 0.0 if issued is None else issued + leeway_s
+
+    def _check_audience(self, claims: Claims) -> None:
+        """RFC 7519 section 4.1.3: who is not among those that a token is for has to refuse it."""
+        audience = claims.get("aud")
+        wanted = self._config.audience
+        given = audience if isinstance(audience, list) else [audience] if audience else []
+        if wanted and wanted not in given:
+            raise Unauthenticated("the token is for another audience")
+        if given and not wanted:
+            if not self._warned:
+                self._warned = True
+                log.warn(
+                    "tokens for the audience {audience!r} are refused: if that is this node, write it as audience of "
+                    "auth.jwt {name!r}", audience=given[0], name=self.name,
+                )  # fmt: skip
+            raise Unauthenticated("the token is for an audience, and the server has none (audience of auth.jwt)")
+
+    def _identity(self, claims: Claims, expires_at: float | None, issued_at: float) -> Identity:
+        config = self._config
+        user = claims.get(config.user_claim)
+        if user is None or user == "":
+            raise BadBody(f"{config.user_claim} is missing")
+        permissions = claims.get(config.permissions_claim)
+        grant = Grant(
+            user=converted(user, str | int, config.user_claim),
+            realm=_claim(claims, config.realm_claim, str, ""),
+            device=_claim(claims, "device", str, ""),
+            permissions=None if permissions is None else converted(permissions, Permit, config.permissions_claim),
+            subscriptions=_claim(claims, config.subscriptions_claim, tuple[str, ...], ()),
+            token_id=_claim(claims, "jti", str, ""),
+        )
+        identity = identity_of(
+            grant, method=self.name, permit=config.permissions, expires_at=expires_at, issued_at=issued_at
+        )
+        role = claims.get(config.role_claim) if config.role_claim else None
+        return attrs.evolve(identity, role=role) if isinstance(role, str) else identity
+
+
+def _time(claims: Claims, name: str) -> float | None:
+    """The claim as Unix seconds; some issuers write milliseconds, which would never come. Raises ``BadBody``."""
+    # Fast path: a number of this century.
+    found = claims.get(name)
+    if found is None or (type(found) is int and 0 <= found <= SECONDS_LATEST):
+        return found
+    seconds: float = converted(found, float, name)
+    if SECONDS_LATEST < seconds <= SECONDS_LATEST * 1000:
+        seconds /= 1000
+    if not math.isfinite(seconds) or seconds > SECONDS_LATEST:
+        raise BadBody(f"{name}: expected Unix time in seconds, got {found}")
+    return seconds
+
+
+def _claim(claims: Claims, name: str, type_: Any, default: Any) -> Any:  # Any: a value of ``type_``
+    """The claim as ``type_``, ``default`` when there is none. Raises ``BadBody``."""
+    # Fast path: most tokens have few claims.
+    return converted(claims[name], type_, name) if name in claims else default
+
+
+def accepted(config: Jwt) -> tuple[str, ...]:
+    """The algorithms of the configuration, by the names that keys have for them."""
+    return tuple(OTHER_NAMES.get(name, name) for name in config.algorithms)
+
+
+def jwt_authenticator(
+    config: Jwt, *, agent: IAgent | None, clock: IReactorTime, unix_time: Callable[[], float]
+) -> JwtAuthenticator:
+    """The authenticator for one entry of ``auth.jwt``. Raises ``ConfigError``; reads the key's file."""
+    where = f"auth.jwt {config.name!r}"
+    if sum((config.secret is not None, bool(config.public_key_file), bool(config.jwks_url))) != 1:
+        raise ConfigError(f"{where}: exactly one of secret, public_key_file and jwks_url is needed")
+    shared = "HS256" in config.algorithms
+    keys: KeySource
+    if config.secret is not None:
+        if set(config.algorithms) != {"HS256"}:
+            raise ConfigError(f"{where}: a secret is for HS256 only")
+        keys = FixedKeys([secret_key(secret_text(config.secret, where), where)])
+    elif shared:
+        raise ConfigError(f"{where}: HS256 needs a secret; a public key must not be used as one")
+    elif config.public_key_file:
+        keys = FixedKeys([_file_key(config, where)])
+    else:
+        if agent is None:
+            raise ConfigError(f"{where}: jwks_url needs an HTTP client")
+        keys = RemoteKeys(
+            config.jwks_url, agent=agent, clock=clock, cache_s=config.jwks_cache_s, timeout_s=config.jwks_timeout_s,
+            unix_time=unix_time,
+        )  # fmt: skip
+    return JwtAuthenticator(config, keys, unix_time)
+
+
+def _file_key(config: Jwt, where: str) -> VerifyKey:
+    try:
+        pem = Path(config.public_key_file).read_bytes()
+    except OSError as error:
+        raise ConfigError(f"{where}: {config.public_key_file}: {error.strerror}") from None
+    key = pem_key(pem, where)
+    if key.algorithm not in accepted(config):
+        raise ConfigError(f"{where}: {config.public_key_file} is a key for {key.algorithm}, which is not configured")
+    return key

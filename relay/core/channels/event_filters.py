@@ -1,0 +1,279 @@
+"""Which of a channel's members get an event, where not all of them take all.
+
+    plain           every event
+    recovering      none now: its ``Recovery`` keeps them until what was missed is sent
+    behind          those over an offset: the others came with the recovery already
+    tags            those that have them all
+    skip_own        those that the session has not published itself
+    max_rate        at most so many a second; with ``latest`` the newest of each conflation key waits for its turn
+
+Channels whose members are all plain never come here: ``Realm.selective`` counts the others.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final
+
+from relay import errors
+from relay.core.sessions.session import KEPT_ENTRY, kept_bytes
+from relay.wire import kinds
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.realm import Realm, RecoveryState, Subscription
+    from relay.core.sessions.session import Session
+    from relay.util.timer_wheel import TimerCall
+    from relay.wire.handshake import SubscribeOptions
+
+BURST_S: Final = 0.1
+"""A subscription with ``max_rate`` may get the events of so long at once; finer than this the wheel cannot pace."""
+EARLY: Final = 0.1
+"""So much of its turn an event may come early, as those of a publisher with just that rate do now and then."""
+WAIT_S_MAX: Final = 3600.0
+"""The turn of one with a tiny ``max_rate`` is looked at after this; the wait itself may be more than a number holds."""
+
+
+def check_options(options: SubscribeOptions, tags_max: int) -> None:
+    """Raises ``BadBody`` or ``LimitExceeded`` for a selection that cannot be."""
+    if options.latest and not options.max_rate:
+        raise errors.BadBody("latest needs max_rate: it says when there is more than one event to choose from")
+    if options.tags is not None and len(options.tags) > tags_max:
+        raise errors.LimitExceeded(f"at most {tags_max} tags are allowed (history.tags_max)")
+
+
+def options_bytes(options: SubscribeOptions) -> int:
+    """What keeping ``options`` is taken to cost, beside the subscription itself."""
+    # Fast path: most say nothing that takes room.
+    if options.info is None and options.tags is None and options.since is None:
+        return len(options.role)
+    size = len(options.role)
+    if options.info is not None:
+        size += len(options.info)
+    if options.since is not None:
+        size += len(options.since.epoch)
+    if options.tags is not None:
+        size += KEPT_ENTRY * len(options.tags) + sum(map(len, options.tags)) + sum(map(len, options.tags.values()))
+    return size
+
+
+def has_tags(event: Message, wanted: Iterable[tuple[str, str]]) -> bool:
+    """Whether the publication has all of ``wanted``."""
+    tags = event.get(kinds.TAGS)
+    return tags is not None and all(tags.get(key) == value for key, value in wanted)
+
+
+def is_from(event: Message, session: Session) -> bool:
+    """Whether ``session`` published it, or an earlier one of the same user and device."""
+    sender = event.sender
+    if sender is None:
+        get = event.get
+        found = get(kinds.FROM_SESSION), get(kinds.FROM_USER, ""), get(kinds.FROM_DEVICE, "")
+    else:
+        found = sender.session, sender.user, sender.device
+    return found[0] == session.id or (session.device != "" and found[1:] == (session.user, session.device))
+
+
+class EventFilter:
+    """What one subscription takes of the live events."""
+
+    __slots__ = (
+        "_at", "_bytes", "_hub", "_latest", "_others", "_policy", "_rate", "_session", "_tags", "_timer", "_tokens",
+        "_waiting",
+    )  # fmt: skip
+
+    def __init__(self, hub: Hub, session: Session, options: SubscribeOptions) -> None:
+        self._hub = hub
+        self._session = session
+        self._tags = tuple((options.tags or {}).items())
+        self._others = options.skip_own
+        self._rate = options.max_rate
+        self._latest = options.latest
+        self._tokens = self._burst
+        self._at = hub.clock.seconds()
+        self._waiting: dict[tuple[str, str], Message] = {}
+        self._bytes = 0
+        self._policy: str | None = None
+        self._timer: TimerCall | None = None
+
+    @property
+    def _burst(self) -> float:
+        return max(1.0, self._rate * BURST_S)
+
+    def takes(self, event: Message, policy: str | None) -> bool:
+        """Whether the subscriber gets ``event`` now."""
+        if (self._tags and not has_tags(event, self._tags)) or (self._others and is_from(event, self._session)):
+            return False
+        if not self._rate:
+            return True
+        if not self._waiting and self._token():
+            return True
+        if self._latest:
+            # The newest of a key takes the place of the one that waits; what waits longest goes first.
+            limits = self._hub.config.history
+            key = (event.name, event.get(kinds.CONFLATION_KEY, ""))
+            before = self._waiting.get(key)
+            more = kept_bytes(event) - (0 if before is None else kept_bytes(before))
+            if self._session.waiting_bytes + more > limits.session_live_bytes_max:
+                # No room for all that the session's subscriptions keep: sooner than wished is better than never.
+                if before is not None:
+                    self._drop(key)
+                return True
+            self._keep(more)
+            self._waiting[key] = event
+            self._policy = policy
+            while len(self._waiting) > limits.conflation_keys_max or (
+                self._bytes > limits.live_bytes_max and len(self._waiting) > 1
+            ):
+                self._take_first()
+            self._wait()
+        return False
+
+    def flush(self) -> None:
+        """Deliver what waits for its turn."""
+        while self._waiting:
+            self._hub.deliver_accepted(self._take_first(), (self._session,), None, self._policy)
+
+    def stop(self) -> None:
+        """The subscription is over, or has other options."""
+        self._waiting.clear()
+        self._keep(-self._bytes)
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _token(self) -> bool:
+        now = self._hub.clock.seconds()
+        tokens = self._tokens + (now - self._at) * self._rate
+        # Up to a whole turn more is what the events, or the wheel, came late: without it ten a second would be seven.
+        self._tokens = tokens if tokens < self._burst + 1.0 else self._burst
+        self._at = now
+        if self._tokens < 1.0 - EARLY:
+            return False
+        self._tokens -= 1.0
+        return True
+
+    def _wait(self) -> None:
+        if self._timer is None:
+            wait_s = min((1.0 - min(self._tokens, 1.0)) / self._rate, WAIT_S_MAX)
+            self._timer = self._hub.wheel.after(wait_s, self._due)
+
+    def _take_first(self) -> Message:
+        return self._drop(next(iter(self._waiting)))
+
+    def _drop(self, key: tuple[str, str]) -> Message:
+        event = self._waiting.pop(key)
+        self._keep(-kept_bytes(event))
+        return event
+
+    def _keep(self, more: int) -> None:
+        self._bytes += more
+        self._session.waiting_bytes += more
+
+    def _due(self) -> None:
+        self._timer = None
+        while self._waiting and self._token():
+            event = self._take_first()
+            if event.get(kinds.WORTH_UNTIL, math.inf) > self._at:
+                self._hub.deliver_accepted(event, (self._session,), None, self._policy)
+        if self._waiting:
+            self._wait()
+
+
+def reconsider(session: Session, subscription: Subscription) -> None:
+    """Something about ``subscription`` has changed: it is plain now, or it is not."""
+    channel = subscription.channel
+    special = subscription.recovery is not None or subscription.behind > 0 or subscription.selector is not None
+    known = channel.selective is not None and session in channel.selective
+    if special and not known:
+        if channel.selective is None:
+            channel.selective = {}
+        channel.selective[session] = subscription
+        session.realm.selective += 1
+    elif known and not special:
+        assert channel.selective is not None
+        del channel.selective[session]
+        if not channel.selective:
+            channel.selective = None
+        session.realm.selective -= 1
+
+
+def select(hub: Hub, session: Session, subscription: Subscription) -> None:
+    """Take the options of ``subscription`` for what is live."""
+    options = subscription.options
+    if subscription.selector is not None:
+        subscription.selector.stop()
+        subscription.selector = None
+    if options.tags or options.max_rate or options.skip_own:
+        subscription.selector = EventFilter(hub, session, options)
+    reconsider(session, subscription)
+
+
+def forget(session: Session, subscription: Subscription) -> None:
+    """The subscription is over."""
+    if subscription.recovery is not None:
+        subscription.recovery.cancel()
+    if subscription.selector is not None:
+        subscription.selector.stop()
+    subscription.recovery = subscription.selector = None
+    subscription.behind = 0
+    reconsider(session, subscription)
+
+
+def receivers(realm: Realm, name: str) -> Iterable[Session]:
+    """The sessions that a publication to ``name`` goes to, each once, when all of them are plain."""
+    channel = realm.channels.get(name)
+    patterns = realm.patterns.match(name) if len(realm.patterns) else ()
+    # Fast path: nobody listens through a pattern.
+    if not patterns:
+        return () if channel is None else channel.members
+    if channel is None and len(patterns) == 1:
+        return patterns[0].members
+    together: dict[Session, None] = {}
+    if channel is not None:
+        together.update(dict.fromkeys(channel.members))
+    for pattern in patterns:
+        together.update(dict.fromkeys(pattern.members))
+    return together
+
+
+def choose(realm: Realm, event: Message, skip: Session | None, policy: str | None) -> Iterable[Session]:
+    """The sessions that ``event`` goes to now, each once; recoveries keep it for theirs."""
+    name = event.name
+    channel = realm.channels.get(name)
+    sources = [] if channel is None else [channel]
+    if len(realm.patterns):
+        sources += realm.patterns.match(name)
+    if not any(each.selective for each in sources):
+        return receivers(realm, name)
+    wanted: dict[Session, None] = {}
+    for source in sources:
+        others = source.selective
+        if others is None:
+            wanted.update(dict.fromkeys(source.members))
+        else:
+            wanted.update((session, None) for session in source.members if session not in others)
+    offset = event.get(kinds.OFFSET, 0)
+    kept: list[tuple[Session, RecoveryState | None]] = []
+    for source in sources:
+        for session, subscription in list((source.selective or {}).items()):
+            if subscription.recovery is not None:
+                kept.append((session, subscription.recovery))
+                continue
+            if subscription.behind and offset:
+                if offset <= subscription.behind:
+                    kept.append((session, None))
+                    continue
+                subscription.behind = 0
+                reconsider(session, subscription)
+            selector = subscription.selector
+            if session not in wanted and (selector is None or selector.takes(event, policy)):
+                wanted[session] = None
+    # Also where another subscription of the session would take it: in order, and once.
+    for session, recovery in kept:
+        wanted.pop(session, None)
+        if recovery is not None and session is not skip:
+            recovery.offer(event, offset)
+    return wanted

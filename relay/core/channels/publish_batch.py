@@ -1,0 +1,99 @@
+"""Durable publications that one session has sent in a row to one channel, as the lane hands them over.
+
+They are checked, put in line and counted once for all, and answered without more ado where nobody else is to hear of
+them. The twin is ``HistoryManager.publish``, one at a time; the promises are the same, and so is what is stored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final
+
+from relay.core.channels.event_filters import receivers
+from relay.core.channels.histories import HistoryManager, HistoryPolicy, PendingPublish
+from relay.core.frame_order import HISTORY
+from relay.interfaces.records import HistoryAppend
+from relay.wire import kinds
+from relay.wire.binary import HEADER_BYTES
+from relay.wire.kinds import EPOCH, OFFSET, REACHED, REPLY
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.config import ChannelRule
+    from relay.core.router import Router
+    from relay.core.sessions.session import Session
+
+_error_of: Final = attrgetter("error")
+
+
+def is_plain(rule: ChannelRule) -> bool:
+    """Whether the channels of ``rule`` keep their events on the disk, and add nothing to them."""
+    history = rule.history
+    if history is None or history.kind != "durable":
+        return False
+    return rule.echo and not (rule.retained or rule.timestamp or history.retained)
+
+
+def publish(router: Router, session: Session, name: str, frames: list[bytes], seqs: list[int]) -> None:
+    """Store the events ``frames`` of a channel that ``is_plain``, and that ``session`` may publish to on a node that is
+    alone; ``seqs``: of their publications."""
+    hub, histories = session.hub, router.histories
+    plan, line, size = histories.plan(name), router.behind.lines.get(session), sum(map(len, frames))
+    if (
+        plan is None or plan.store is None or plan.shared or hub.hooks.before_publish is not None
+        or (line is not None and (line.waiting or line.where != HISTORY))
+        or histories.waiting_bytes + size > hub.config.history.waiting_bytes_max
+    ):  # fmt: skip
+        for frame, seq in zip(frames, seqs, strict=True):
+            router.route(session, _publication(frame, seq))
+        return
+    realm, retention, now_ms = session.realm.name, plan.retention, int(hub.wall() * 1000)
+    expires_ms = plan.ttl_ms and now_ms + plan.ttl_ms
+    appends = [HistoryAppend(realm, name, frame, now_ms, retention, expires_ms) for frame in frames]
+    appends[0].context = PublishBatch(session, plan, seqs, size)
+    histories.gather(plan, appends, size)
+    router.behind.begin(session, HISTORY, len(appends))
+
+
+class PublishBatch:
+    """The context of the first of its appends; the others have none. ``size``: of all their frames."""
+
+    __slots__ = ("plan", "publisher", "sender", "seqs", "size")
+
+    def __init__(self, publisher: Session, plan: HistoryPolicy, seqs: list[int], size: int) -> None:
+        self.publisher = publisher
+        self.sender = publisher.sender
+        self.plan = plan
+        self.seqs = seqs
+        self.size = size
+
+    def finish(self, histories: HistoryManager, appends: Sequence[HistoryAppend]) -> None:
+        """The store is done with ``appends``."""
+        publisher = self.publisher
+        hub = publisher.hub
+        realm = hub.realms.get(appends[0].realm)
+        unheard = (
+            (realm is None or not receivers(realm, appends[0].channel)) and not hub.grouped
+            and hub.on_stored is None and hub.on_delivered is None
+        )  # fmt: skip
+        if unheard and not any(map(_error_of, appends)):
+            replies = [
+                Message(REPLY, "", b"", 0, 0, seq, {REACHED: 0, OFFSET: append.offset, EPOCH: append.epoch})
+                for append, seq in zip(appends, self.seqs, strict=True)
+                if seq
+            ]
+            if replies:
+                publisher.send_alike(replies)
+            return
+        for append, seq in zip(appends, self.seqs, strict=True):
+            message = _publication(append.frame, seq)
+            event = Message(kinds.EVENT, message.name, message.body, message.codec, sender=self.sender)
+            histories.finish(append, PendingPublish(event, message, publisher, None, self.plan.rule.slow, False))
+
+
+def _publication(frame: bytes, seq: int) -> Message:
+    """What the event ``frame`` was made of."""
+    name_bytes, field_bytes = frame[8], int.from_bytes(frame[10:12])
+    name, body = frame[HEADER_BYTES : HEADER_BYTES + name_bytes], frame[HEADER_BYTES + name_bytes + field_bytes :]
+    return Message(kinds.PUBLISH, name.decode(), body, frame[1], 0, seq)

@@ -1,0 +1,182 @@
+"""Whether a user is here, and when they were last.
+
+    first session came ─▶ online          (``occupied`` on ``$user.NAME``)
+    last session ended ─▶ grace ─▶ offline (``vacated``)
+
+A user is here while a session speaks for them, also one that waits to be resumed, and for ``timing.presence_grace_s``
+longer. When users were here last is written behind: in batches, when they come and when they go, so that a crash costs
+no more than the time since they came.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Final
+
+from relay import errors
+from relay.core.lifecycle_events import LifecycleEvent
+from relay.wire import kinds
+from relay.wire.handshake import SubscribeOptions, UserPresence, write
+from relay.wire.internode import PRESENCE, PresenceQuery
+from relay.wire.message import Message
+from relay.wire.names import check_name
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.realm import Realm
+    from relay.core.sessions.session import Session
+    from relay.interfaces import IPresence
+    from relay.util.timer_wheel import TimerCall
+
+PREFIX: Final = "$user."
+"""Begins the name under which a user is watched."""
+BATCH_MAX: Final = 1000
+"""Users whose time is written together; a full batch is written at once."""
+BATCH_S: Final = 1.0
+"""A batch that is not full waits this long."""
+
+Join = Callable[["Session", str, SubscribeOptions], object]
+"""Makes a session a member of a channel."""
+
+
+class UserPresenceTracker:
+    """One per node. ``store`` is where the times are kept; None: nowhere, nobody was ever seen."""
+
+    def __init__(self, hub: Hub, store: IPresence | None = None) -> None:
+        self._hub = hub
+        self._store = store
+        self._leaving: dict[tuple[str, str], TimerCall] = {}
+        self._seen: dict[tuple[str, str], int] = {}
+        self._flush: TimerCall | None = None
+
+    # --- asked ----------------------------------------------------------------------------------------------------
+
+    def check(self, session: Session, user: str) -> None:
+        """Raises ``Denied`` when ``session`` may not know."""
+        if not session.identity.permissions.allows_user("presence", user):
+            raise errors.Denied(f"no permission `presence` for user {user}")
+
+    def answer(self, session: Session, user: str, message: Message) -> None:
+        """The reply to ``message``: online, sessions, last seen. It may come later than those to other requests."""
+        realm = session.realm.name
+        elsewhere = self._hub.elsewhere
+
+        def answered(others: Callable[[], Sequence[UserPresence]], unsure: int) -> None:
+            def found(own: UserPresence | errors.RelayError) -> None:
+                if isinstance(own, errors.RelayError):
+                    self._hub.refuse(session, message, own)
+                    return
+                reply = write(kinds.REPLY, _together([own, *others()]), message.seq)
+                if unsure:
+                    reply.fields = {kinds.UNSURE: unsure}
+                session.send(reply)
+
+            self.find(realm, user, found)
+
+        if elsewhere is None or not elsewhere.ask(PresenceQuery(PRESENCE, realm, user), answered):
+            answered(tuple, 0)
+
+    def find(self, realm: str, user: str, done: Callable[[UserPresence | errors.RelayError], None]) -> None:
+        """Whether a user is on this node, or when they were."""
+        place = self._hub.realms.get(realm)
+        sessions = 0 if place is None else place.awake(user)
+        online = sessions > 0 or (realm, user) in self._leaving
+        unwritten = self._seen.get((realm, user), 0)
+        if online or unwritten or self._store is None:
+            done(UserPresence(online, sessions, 0 if online else unwritten))
+            return
+
+        def found_in_store(last_seen: int | errors.RelayError) -> None:
+            done(last_seen if isinstance(last_seen, errors.RelayError) else UserPresence(False, 0, last_seen))
+
+        self._store.last_seen(realm, user, found_in_store)
+
+    def subscribe(self, session: Session, name: str, seq: int, join: Join) -> None:
+        """Watch a user: subscribe to ``$user.NAME``. The answer is as to presence of the user."""
+        user = name.removeprefix(PREFIX)
+        check_name(name)
+        self.check(session, user)
+        join(session, name, SubscribeOptions())
+        if seq:
+            self.answer(session, user, Message(kinds.SUBSCRIBE, name, seq=seq))
+
+    # --- who comes and goes ---------------------------------------------------------------------------------------
+
+    def came(self, realm: Realm, user: str) -> None:
+        """The first session of a user."""
+        self._note(realm.name, user)
+        leaving = self._leaving.pop((realm.name, user), None)
+        if leaving is not None:
+            leaving.cancel()
+            return
+        self._turn(realm.name, user, True)
+
+    def went(self, realm: Realm, user: str) -> None:
+        """The last session of a user has ended."""
+        self._note(realm.name, user)
+        key = (realm.name, user)
+        grace_s = self._hub.config.timing.presence_grace_s
+        if grace_s > 0 and len(self._leaving) < self._hub.config.limits.absent_members_max:
+            self._leaving[key] = self._hub.wheel.after(grace_s, lambda: self._gone(*key))
+        else:
+            self._turn(*key, False)
+
+    def stop(self) -> None:
+        """The node stops: all who are here were seen now."""
+        for realm in self._hub.realms.values():
+            for user in realm.users:
+                if realm.awake(user):
+                    self._note(realm.name, user)
+        self._write()
+
+    def _gone(self, realm: str, user: str) -> None:
+        del self._leaving[realm, user]
+        self._turn(realm, user, False)
+
+    def _turn(self, realm: str, user: str, online: bool) -> None:
+        """Online or offline on this node, which is told unless the user is on another one."""
+        elsewhere = self._hub.elsewhere
+        if elsewhere is None or elsewhere.occupied(realm, PREFIX + user, online):
+            self.tell(realm, user, online)
+
+    def tell(self, realm_name: str, user: str, online: bool) -> None:
+        """A user came online or went offline, to who watches here."""
+        hub = self._hub
+        kind = kinds.OCCUPIED if online else kinds.VACATED
+        at_ms = int(hub.wall() * 1000)
+        name = PREFIX + user
+        realm = hub.realms.get(realm_name)
+        watched = None if realm is None else realm.channels.get(name)
+        if watched is not None:
+            hub.deliver(Message(kind, name, fields={kinds.ACCEPTED_AT: at_ms}), watched.members)
+        if hub.on_occurrence is not None and (hub.elsewhere is None or hub.elsewhere.reports):
+            event = "user_online" if online else "user_offline"
+            hub.on_occurrence(LifecycleEvent(event, realm_name, at_ms, user=user))
+
+    # --- last seen ------------------------------------------------------------------------------------------------
+
+    def _note(self, realm: str, user: str) -> None:
+        if self._store is None:
+            return
+        self._seen[realm, user] = int(self._hub.wall() * 1000)
+        if len(self._seen) >= BATCH_MAX:
+            self._write()
+        elif self._flush is None:
+            self._flush = self._hub.wheel.after(BATCH_S, self._write)
+
+    def _write(self) -> None:
+        if self._flush is not None:
+            self._flush.cancel()
+            self._flush = None
+        if self._seen and self._store is not None:
+            batch = [(realm, user, at_ms) for (realm, user), at_ms in self._seen.items()]
+            self._seen.clear()
+            self._store.seen(batch)
+
+
+def _together(found: Sequence[UserPresence]) -> UserPresence:
+    """One user, as several nodes see them."""
+    online = any(each.online for each in found)
+    return UserPresence(
+        online, sum(each.sessions for each in found), 0 if online else max(each.last_seen for each in found)
+    )

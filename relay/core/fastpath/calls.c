@@ -1,0 +1,282 @@
+/* Pulls and their replies. The twins are Procedures.pull, ask and reply, and RoutedCall (relay/core/rpc/pending_calls.py). */
+
+#include "lane.h"
+
+#define NO_DEADLINE (-1)
+#define OTHER_FIELDS (-2)
+#define DEADLINE_BYTES_MAX 7
+
+/* The deadline in ms, where that is the only field, and written as it would be written anew. */
+static int64_t deadline_of(const struct frame *frame)
+{
+    if (!frame->field_bytes)
+        return NO_DEADLINE;
+    if (frame->field_bytes <= FIELD_HEAD_BYTES || frame->field_bytes > FIELD_HEAD_BYTES + DEADLINE_BYTES_MAX)
+        return OTHER_FIELDS;
+    const size_t bytes = frame->field_bytes - FIELD_HEAD_BYTES;
+    const unsigned char *value = frame->fields + FIELD_HEAD_BYTES;
+    if (frame->fields[0] != DEADLINE_MS || read_number(frame->fields + 1, 2) != bytes || (bytes > 1 && !value[0]))
+        return OTHER_FIELDS;
+    return (int64_t)read_number(value, bytes);
+}
+
+/* Whether the dict `calls` takes one more under `number`. */
+static enum outcome has_room(const struct run *run, PyObject *calls, PyObject *number)
+{
+    if (!IS_DICT(calls) || PyDict_GET_SIZE(calls) >= run->calls_max)
+        return LEFT;
+    const int there = PyDict_GET_SIZE(calls) ? PyDict_Contains(calls, number) : 0;
+    return there < 0 ? FAILED : there ? LEFT : TAKEN;
+}
+
+/* Python's `method(session, what, route, seq, codec, body, deadline_ms)`, for a pull that is counted. */
+static enum outcome go_on_in_python(struct run *run, PyObject *method, PyObject *session, PyObject *what,
+                                    PyObject *route, const struct frame *frame, int64_t deadline_ms)
+{
+    PyObject *rest = Py_BuildValue("(OOOkIy#L)", session, what, route, (unsigned long)frame->seq, frame->codec,
+                                   (const char *)frame->body, (Py_ssize_t)frame->body_bytes, (long long)deadline_ms);
+    PyObject *function = rest == NULL ? NULL : PyObject_GetAttr(run->lane, method);
+    run->looked = false;
+    const bool failed = function == NULL || done(PyObject_CallObject(function, rest)) < 0;
+    Py_XDECREF(function);
+    Py_XDECREF(rest);
+    return failed ? FAILED : TAKEN;
+}
+
+/* --- a handler in this node ------------------------------------------------------------------------------------- */
+
+/* Sends `session` the bytes that a handler has answered with. */
+static enum outcome send_result(struct run *run, PyObject *session, PyObject *number, uint32_t seq, PyObject *result)
+{
+    if (look(run) < 0) /* a handler can do anything */
+        return FAILED;
+    if (run->session != session || !IS_BYTES(result))
+        return LEFT;
+    const struct frame frame = {
+        .body = (const unsigned char *)PyBytes_AS_STRING(result), .body_bytes = (size_t)PyBytes_GET_SIZE(result),
+        .whole = result,
+    };
+    const enum outcome outcome = make_room(run, &frame, session, NULL, REPLY);
+    if (outcome != TAKEN)
+        return outcome;
+    add_entry(run, &frame, seq, number, false);
+    return settle(run) < 0 ? FAILED : TAKEN;
+}
+
+static enum outcome ask_handler(struct run *run, const struct frame *frame, PyObject *number, int64_t deadline_ms)
+{
+    if (run->batch.count)
+        return AGAIN;
+    PyObject *direct = AT(run->route, CachedRoute, direct);
+    if (direct == NULL || direct == Py_None)
+        return LEFT;
+    PyObject *session = Py_NewRef(run->session), *route = Py_NewRef(run->route), *result = NULL;
+    Py_INCREF(direct);
+    PyObject *asked[] = {
+        PyBytes_FromStringAndSize((const char *)frame->body, (Py_ssize_t)frame->body_bytes),
+        PyLong_FromLong(frame->codec),
+    };
+    if (asked[0] && asked[1] && count_arrived(run, frame, 1, frame->body_bytes) == 0)
+        result = PyObject_Vectorcall(direct, asked, 2, NULL);
+    enum outcome outcome = result == NULL ? FAILED : send_result(run, session, number, frame->seq, result);
+    if (outcome == LEFT)
+        outcome = go_on_in_python(run, shapes.conclude, session, result, route, frame, deadline_ms);
+    Py_XDECREF(result);
+    Py_XDECREF(asked[0]);
+    Py_XDECREF(asked[1]);
+    Py_DECREF(direct);
+    Py_DECREF(route);
+    Py_DECREF(session);
+    return outcome;
+}
+
+/* --- another session -------------------------------------------------------------------------------------------- */
+
+/* Puts `pending` on the wheel: Python finds the bucket for the first of a read. */
+static int watch(struct run *run, PyObject *pending, int64_t deadline_ms)
+{
+    if (run->bucket != NULL && run->deadline_ms == deadline_ms) {
+        Py_XSETREF(AT(pending, RoutedCall, bucket), Py_NewRef(run->bucket));
+        return PyDict_SetItem(run->bucket, pending, Py_None);
+    }
+    PyObject *ms = PyLong_FromLongLong(deadline_ms);
+    const int failed = ms == NULL ? -1 : done(CALL(watch, run->lane, pending, ms));
+    Py_XDECREF(ms);
+    PyObject *bucket = AT(pending, RoutedCall, bucket);
+    Py_XSETREF(run->bucket, IS_DICT(bucket) ? Py_NewRef(bucket) : NULL);
+    run->deadline_ms = deadline_ms;
+    return failed;
+}
+
+/* RoutedCall.__init__; NULL with an exception. */
+static PyObject *new_pull(struct run *run, PyObject *number, PyObject *registration, PyObject *given, int64_t index)
+{
+    PyObject *provider = AT(registration, Registration, session);
+    const int collects = PyGC_Disable(); /* no finalizer runs in the middle of a batch */
+    PyObject *pending = shapes.RoutedCall->tp_alloc(shapes.RoutedCall, 0);
+    if (collects)
+        PyGC_Enable();
+    if (pending == NULL)
+        return NULL;
+    AT(pending, RoutedCall, bucket) = Py_NewRef(Py_None);
+    AT(pending, RoutedCall, hub) = Py_NewRef(run->hub);
+    AT(pending, RoutedCall, caller) = Py_NewRef(run->session);
+    AT(pending, RoutedCall, seq) = Py_NewRef(number);
+    AT(pending, RoutedCall, done) = Py_NewRef(Py_False);
+    AT(pending, RoutedCall, provider) = Py_NewRef(provider);
+    AT(pending, RoutedCall, provider_seq) = Py_NewRef(given);
+    AT(pending, RoutedCall, registration) = Py_NewRef(registration);
+    AT(pending, RoutedCall, open) = Py_NewRef(shapes.nothing);
+    AT(pending, RoutedCall, asked) = Py_NewRef(Py_None);
+    Py_XSETREF(AT(provider, Session, next_seq), Py_NewRef(given));
+    if ((AT(pending, RoutedCall, index) = PyLong_FromLongLong(index)) == NULL ||
+        PyDict_SetItem(AT(run->session, Session, calls), number, pending) < 0 ||
+        PyDict_SetItem(AT(provider, Session, pending), given, pending) < 0 ||
+        increase(&AT(registration, Registration, pending), 1) < 0)
+        Py_CLEAR(pending);
+    return pending;
+}
+
+static enum outcome ask_provider(struct run *run, const struct frame *frame, PyObject *number, int64_t deadline_ms,
+                                 PyObject *registration)
+{
+    if (!IS(registration, Registration))
+        return LEFT;
+    PyObject *provider = AT(registration, Registration, session), *most = AT(registration, Registration, pending_max);
+    const int64_t busy = count_of(AT(registration, Registration, pending));
+    int overflow; /* then it is -1 */
+    if (!IS(provider, Session) || busy < 0 || !is_exactly(most, &PyLong_Type) ||
+        busy >= PyLong_AsLongLongAndOverflow(most, &overflow))
+        return LEFT;
+    const int64_t last = count_of(AT(provider, Session, next_seq)), sent = count_of(AT(provider, Session, sent));
+    if (last < 0 || sent < 0 || !IS_DICT(AT(run->session, Session, calls)))
+        return LEFT;
+    const uint32_t seq = (uint32_t)(last % UINT32_MAX + 1);
+    PyObject *given = PyLong_FromUnsignedLong(seq);
+    enum outcome outcome = given == NULL ? FAILED : has_room(run, AT(provider, Session, pending), given);
+    if (outcome == TAKEN)
+        outcome = make_room(run, frame, provider, run->route, PULL);
+    if (outcome == TAKEN) {
+        PyObject *pending = new_pull(run, number, registration, given, sent + (int64_t)run->batch.count + 1);
+        if (pending == NULL || watch(run, pending, deadline_ms) < 0)
+            outcome = FAILED;
+        else
+            add_entry(run, frame, seq, given, true);
+        Py_XDECREF(pending);
+    }
+    Py_XDECREF(given);
+    return outcome;
+}
+
+/* One of several providers: the procedure's policy chooses, which cannot be taken back. */
+static enum outcome ask_one_of(struct run *run, const struct frame *frame, PyObject *number, int64_t deadline_ms,
+                               PyObject *procedure)
+{
+    if (run->batch.count)
+        return AGAIN;
+    Py_INCREF(procedure);
+    PyObject *chosen = CALL(choose, run->lane, procedure);
+    Py_DECREF(procedure);
+    if (chosen == NULL)
+        return FAILED;
+    enum outcome outcome = ask_provider(run, frame, number, deadline_ms, chosen);
+    if (outcome == LEFT && chosen != Py_None)
+        outcome = count_arrived(run, frame, 1, frame->body_bytes) < 0
+                      ? FAILED
+                      : go_on_in_python(run, shapes.ask, run->session, chosen, run->route, frame, deadline_ms);
+    Py_DECREF(chosen);
+    return outcome;
+}
+
+/* Finds who answers, as Procedures.find does for a literal name. */
+static enum outcome ask(struct run *run, const struct frame *frame, PyObject *number, int64_t deadline_ms)
+{
+    PyObject *name = AT(run->route, CachedRoute, name), *handlers = AT(run->hub, Hub, local);
+    PyObject *realm = AT(run->session, Session, realm);
+    if (!is_exactly(name, &PyUnicode_Type) || !IS_DICT(handlers) || !IS(realm, Realm) ||
+        !IS_DICT(AT(realm, Realm, procedures)))
+        return LEFT;
+    PyObject *handler = PyDict_GetItemWithError(handlers, name);
+    if (handler != NULL)
+        return handler == AT(run->route, CachedRoute, local) ? ask_handler(run, frame, number, deadline_ms) : LEFT;
+    PyObject *procedure = PyErr_Occurred() ? NULL : PyDict_GetItemWithError(AT(realm, Realm, procedures), name);
+    if (!IS(procedure, Procedure) || AT(run->hub, Hub, elsewhere) != Py_None)
+        return PyErr_Occurred() ? FAILED : LEFT;
+    PyObject *providers = AT(procedure, Procedure, providers);
+    if (!is_exactly(providers, &PyList_Type))
+        return LEFT;
+    if (PyList_GET_SIZE(providers) != 1)
+        return ask_one_of(run, frame, number, deadline_ms, procedure);
+    return ask_provider(run, frame, number, deadline_ms, PyList_GET_ITEM(providers, 0));
+}
+
+enum outcome pull(struct run *run, const struct frame *frame)
+{
+    const int64_t deadline_ms = deadline_of(frame), asked_bytes = count_of(AT(run->session, Session, asked_bytes));
+    if (!frame->seq || deadline_ms == OTHER_FIELDS || asked_bytes < 0 ||
+        (int64_t)frame->body_bytes > run->asked_bytes_max - asked_bytes)
+        return LEFT;
+    enum outcome outcome = find_route(run, frame);
+    if (outcome == TAKEN)
+        outcome = permitted(run, shapes.nothing);
+    if (outcome != TAKEN)
+        return outcome;
+    PyObject *number = PyLong_FromUnsignedLong(frame->seq);
+    outcome = number == NULL ? FAILED : has_room(run, AT(run->session, Session, calls), number);
+    if (outcome == TAKEN)
+        outcome = ask(run, frame, number, deadline_ms);
+    Py_XDECREF(number);
+    return outcome;
+}
+
+/* --- the way back ----------------------------------------------------------------------------------------------- */
+
+/* Takes `key` out of `table` if that is a dict and has it. */
+static int take_out(PyObject *table, PyObject *key)
+{
+    if (!IS_DICT(table) || PyDict_DelItem(table, key) == 0)
+        return 0;
+    if (!PyErr_ExceptionMatches(PyExc_KeyError))
+        return -1;
+    PyErr_Clear();
+    return 0;
+}
+
+/* Pending.answer for a last reply without fields; `number`: what the provider has `pending` under. */
+static enum outcome finish(struct run *run, const struct frame *frame, PyObject *pending, PyObject *number)
+{
+    PyObject *caller = AT(pending, RoutedCall, caller), *own = AT(pending, RoutedCall, seq);
+    PyObject *registration = AT(pending, RoutedCall, registration);
+    const int64_t seq = count_of(own);
+    if (AT(pending, RoutedCall, done) != Py_False || AT(pending, RoutedCall, asked) != Py_None ||
+        AT(pending, RoutedCall, provider) != run->session || !IS(caller, Session) || seq < 0 || seq > UINT32_MAX ||
+        !IS_DICT(AT(caller, Session, calls)) || (registration != Py_None && !IS(registration, Registration)))
+        return LEFT;
+    if (PyDict_GetItemWithError(AT(caller, Session, calls), own) != pending)
+        return PyErr_Occurred() ? FAILED : LEFT;
+    const enum outcome outcome = make_room(run, frame, caller, NULL, REPLY);
+    if (outcome != TAKEN)
+        return outcome;
+    add_entry(run, frame, (uint32_t)seq, own, false);
+    Py_SETREF(AT(pending, RoutedCall, done), Py_NewRef(Py_True));
+    if (take_out(AT(pending, RoutedCall, bucket), pending) < 0 || take_out(AT(caller, Session, calls), own) < 0 ||
+        take_out(AT(run->session, Session, pending), number) < 0 ||
+        (registration != Py_None && increase(&AT(registration, Registration, pending), -1) < 0))
+        return FAILED;
+    Py_XSETREF(AT(pending, RoutedCall, bucket), Py_NewRef(Py_None));
+    return TAKEN;
+}
+
+enum outcome reply(struct run *run, const struct frame *frame)
+{
+    PyObject *asked = AT(run->session, Session, pending);
+    if (frame->name_bytes || frame->field_bytes || !IS_DICT(asked))
+        return LEFT;
+    PyObject *number = PyLong_FromUnsignedLong(frame->seq);
+    PyObject *pending = number == NULL ? NULL : Py_XNewRef(PyDict_GetItemWithError(asked, number));
+    const enum outcome outcome =
+        IS(pending, RoutedCall) ? finish(run, frame, pending, number) : PyErr_Occurred() ? FAILED : LEFT;
+    Py_XDECREF(pending);
+    Py_XDECREF(number);
+    return outcome;
+}

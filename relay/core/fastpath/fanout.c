@@ -1,0 +1,139 @@
+/* The loop of Hub.deliver: one message of any kind to many sessions of any dialect, frame by frame. */
+
+#include "lane.h"
+
+enum { MESSAGE, RECEIVERS, SKIP, KEY, FLAGS, COST, KEPT_BYTES_MAX, FRAMES, OTHERS, ARGUMENTS };
+
+/* The message in the encoding that was asked for last: neighbours mostly share one. */
+struct encoded {
+    int64_t encoding;
+    PyObject *frame; /* owned */
+    Py_ssize_t size;
+    int64_t kept_bytes; /* -1 until somebody has to keep it */
+    bool unable; /* somebody's encoding has no form for the message: Python sorts out who is left */
+};
+
+/* Makes `last` what `peer` is sent; LEFT where there is no such frame. */
+static enum outcome encode_for(PyObject *const *args, PyObject *peer, struct encoded *last)
+{
+    const int64_t encoding = count_of(AT(peer, BufferedPeer, encoding));
+    if (encoding < 0 || AT(peer, BufferedPeer, encode) == NULL)
+        return LEFT;
+    if (encoding == last->encoding)
+        return TAKEN;
+    PyObject *key = Py_NewRef(AT(peer, BufferedPeer, encoding)), *encode = Py_NewRef(AT(peer, BufferedPeer, encode));
+    PyObject *frame = Py_XNewRef(PyDict_GetItemWithError(args[FRAMES], key));
+    if (frame == NULL && !PyErr_Occurred() && (frame = PyObject_CallOneArg(encode, args[MESSAGE])) != NULL &&
+        PyDict_SetItem(args[FRAMES], key, frame) < 0)
+        Py_CLEAR(frame);
+    Py_DECREF(key);
+    Py_DECREF(encode);
+    if (frame == NULL) {
+        if (!PyErr_ExceptionMatches((PyObject *)shapes.RelayError))
+            return FAILED;
+        PyErr_Clear(); /* Python meets it again */
+        last->unable = true;
+        return LEFT;
+    }
+    Py_XSETREF(last->frame, frame);
+    last->encoding = encoding;
+    last->size = PyObject_Size(frame);
+    return last->size < 0 ? FAILED : TAKEN;
+}
+
+static enum outcome send_to(PyObject *const *args, PyObject *session, struct encoded *last, int64_t kept_bytes_max)
+{
+    if (last->unable || !IS(session, Session) || !IS_A(AT(session, Session, peer), BufferedPeer))
+        return LEFT;
+    PyObject *peer = Py_NewRef(AT(session, Session, peer)), *write = shortcut(peer);
+    PyObject *send = Py_XNewRef(write == NULL ? AT(peer, BufferedPeer, send) : write);
+    enum outcome outcome = send == NULL ? LEFT : encode_for(args, peer, last);
+    if (outcome == TAKEN && last->kept_bytes < 0 && AT(session, Session, unacked) != Py_None &&
+        (last->kept_bytes = cost_of(args[MESSAGE], args[COST])) < 0)
+        outcome = FAILED;
+    if (outcome == TAKEN && !can_keep(session, last->kept_bytes, kept_bytes_max))
+        outcome = LEFT;
+    PyObject *sent[] = {last->frame, args[KEY], args[FLAGS]};
+    if (outcome == TAKEN && (keep(session, args + MESSAGE, 1, last->kept_bytes) < 0 ||
+                             done(PyObject_Vectorcall(send, sent, write == NULL ? 3 : 1, NULL)) < 0))
+        outcome = FAILED;
+    Py_XDECREF(send);
+    Py_DECREF(peer);
+    return outcome;
+}
+
+#define AHEAD 32 /* receivers; what they take stays in the first cache */
+
+/* Has the processor fetch what sending to the next receivers of `place` will touch. With many connections none of it is
+ * in a cache, and each object says where the next is: taken step by step for all receivers, the waits overlap. Changes
+ * nothing, and no Python runs meanwhile. */
+static void fetch_ahead(PyObject *receivers, Py_ssize_t place)
+{
+    PyObject *at[AHEAD];
+    size_t count = 0;
+    for (; count < AHEAD && PyDict_Next(receivers, &place, at + count, NULL); count++) {
+        __builtin_prefetch(at[count]);
+        __builtin_prefetch(&AT(at[count], Session, peer));
+        __builtin_prefetch(&AT(at[count], Session, unacked));
+    }
+    for (size_t each = 0; each < count; each++) {
+        at[each] = IS(at[each], Session) ? AT(at[each], Session, peer) : NULL;
+        if (at[each] != NULL) {
+            __builtin_prefetch(at[each]);
+            __builtin_prefetch(&AT(at[each], BufferedPeer, send));
+        }
+    }
+    for (size_t each = 0; each < count; each++) {
+        PyObject *peer = at[each];
+        at[each] = IS_A(peer, BufferedPeer) ? AT(peer, BufferedPeer, outbox) : NULL;
+        if (at[each] != NULL) {
+            __builtin_prefetch(AT(peer, BufferedPeer, send));
+            __builtin_prefetch(at[each]);
+            __builtin_prefetch(&AT(at[each], Outbox, paused));
+        }
+    }
+    for (size_t each = 0; each < count; each++) {
+        at[each] = IS(at[each], WriteThroughOutbox) ? AT(at[each], Outbox, _write) : NULL;
+        __builtin_prefetch(at[each]);
+    }
+    for (size_t each = 0; each < count; each++)
+        if (is_exactly(at[each], &PyMethod_Type)) {
+            const char *transport = (const char *)PyMethod_GET_SELF(at[each]);
+            __builtin_prefetch(transport);
+            __builtin_prefetch(transport + 64);
+        }
+}
+
+PyObject *lane_spread(PyObject *module, PyObject *const *args, Py_ssize_t count)
+{
+    if (count != ARGUMENTS || !IS_DICT(args[RECEIVERS]) || !IS_DICT(args[FRAMES]) ||
+        !PyList_CheckExact(args[OTHERS])) {
+        PyErr_SetString(PyExc_TypeError, "spread(Message, dict, skip, key, flags, callable, int, dict, list)");
+        return NULL;
+    }
+    const int64_t kept_bytes_max = count_of(args[KEPT_BYTES_MAX]);
+    struct encoded last = {.encoding = -1, .kept_bytes = -1};
+    long long reached = 0, bytes_out = 0;
+    enum outcome outcome = TAKEN;
+    PyObject *session;
+    Py_ssize_t place = 0;
+    for (size_t seen = 0; outcome != FAILED; seen++) {
+        if (seen % AHEAD == 0)
+            fetch_ahead(args[RECEIVERS], place);
+        if (!PyDict_Next(args[RECEIVERS], &place, &session, NULL))
+            break;
+        if (session == args[SKIP])
+            continue;
+        Py_INCREF(session);
+        outcome = send_to(args, session, &last, kept_bytes_max);
+        if (outcome == TAKEN) {
+            reached++;
+            bytes_out += last.size;
+        } else if (outcome == LEFT && PyList_Append(args[OTHERS], session) < 0) {
+            outcome = FAILED;
+        }
+        Py_DECREF(session);
+    }
+    Py_XDECREF(last.frame);
+    return outcome == FAILED ? NULL : Py_BuildValue("(LL)", reached, bytes_out);
+}

@@ -1,0 +1,112 @@
+/* What is kept for a resume: Session.keep while nothing has to be let go, and the loop of Session.acknowledge. */
+
+#include "lane.h"
+
+#define RELEASED_MAX 32 /* at once: about as many loads as a core has under way */
+
+#ifdef __GNUC__
+#define PREFETCH(address) __builtin_prefetch(address, 1)
+#else
+#define PREFETCH(address) (void)(address)
+#endif
+
+/* Whether `session` is one, and Session.keep would do no more than append messages that cost so much, if anything. */
+bool can_keep(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max)
+{
+    if (!IS(session, Session))
+        return false;
+    PyObject *kept = AT(session, Session, unacked);
+    if (kept == Py_None)
+        return true;
+    const int64_t before = count_of(AT(session, Session, unacked_bytes));
+    return (IS(kept, deque) || IS(kept, EmptyResumeBuffer)) && AT(session, Session, stored) == Py_None && before >= 0 &&
+           kept_bytes <= kept_bytes_max - before;
+}
+
+/* Keeps and counts messages that `session` is being sent, after `can_keep`; -1 with an exception. */
+int keep(PyObject *session, PyObject *const *messages, size_t count, int64_t kept_bytes)
+{
+    PyObject *kept = AT(session, Session, unacked);
+    if (IS(kept, EmptyResumeBuffer)) {
+        const int collects = PyGC_Disable(); /* no finalizer runs in the middle of a batch */
+        kept = PyObject_CallNoArgs((PyObject *)shapes.deque);
+        if (collects)
+            PyGC_Enable();
+        if (kept == NULL)
+            return -1;
+        Py_SETREF(AT(session, Session, unacked), kept);
+    }
+    if (IS(kept, deque)) {
+        for (size_t each = 0; each < count; each++)
+            if (done(PyObject_Vectorcall(shapes.append, (PyObject *[]){kept, messages[each]}, 2, NULL)) < 0)
+                return -1;
+        if (increase(&AT(session, Session, unacked_bytes), kept_bytes) < 0)
+            return -1;
+    }
+    return increase(&AT(session, Session, sent), (int64_t)count);
+}
+
+/* What keeping `message` costs; the function `cost` is asked unless that is plain. -1 with an exception. */
+int64_t cost_of(PyObject *message, PyObject *cost)
+{
+    if (IS(message, Message) && count_of(AT(message, Message, kind)) >= PUSH && IS_BYTES(AT(message, Message, body))) {
+        PyObject *fields = AT(message, Message, fields), *value;
+        Py_ssize_t place = 0;
+        int64_t bytes = KEPT_OVERHEAD + PyBytes_GET_SIZE(AT(message, Message, body));
+        bool plain = fields == Py_None || IS_DICT(fields);
+        while (plain && fields != Py_None && PyDict_Next(fields, &place, NULL, &value)) {
+            if (PyUnicode_CheckExact(value))
+                bytes += PyUnicode_GET_LENGTH(value);
+            else
+                plain = PyLong_CheckExact(value);
+        }
+        if (plain)
+            return bytes;
+    }
+    PyObject *said = PyObject_CallOneArg(cost, message);
+    const int64_t bytes = count_of(said);
+    if (said != NULL && (bytes < 0 || bytes > UINT32_MAX))
+        PyErr_SetString(PyExc_ValueError, "the cost of a message is no number of bytes");
+    Py_XDECREF(said);
+    return PyErr_Occurred() ? -1 : bytes;
+}
+
+/* Takes `count` messages out of `kept`; what they have cost, or -1 with an exception. They have left the processor's
+ * caches since they were sent: asked for all at once, the memory is waited for once and not for each object. */
+static int64_t release_some(PyObject *kept, size_t count, PyObject *cost)
+{
+    PyObject *messages[RELEASED_MAX];
+    size_t taken = 0;
+    while (taken < count && (messages[taken] = PyObject_Vectorcall(shapes.popleft, &kept, 1, NULL)) != NULL)
+        PREFETCH(messages[taken++]);
+    for (size_t each = 0; each < taken; each++) {
+        if (IS(messages[each], Message)) {
+            PREFETCH(AT(messages[each], Message, body));
+            PREFETCH(AT(messages[each], Message, seq));
+            PREFETCH(AT(messages[each], Message, fields));
+        }
+    }
+    int64_t all = taken < count ? -1 : 0;
+    for (size_t each = 0; each < taken; each++) {
+        const int64_t bytes = all < 0 ? -1 : cost_of(messages[each], cost);
+        all = bytes < 0 ? -1 : all + bytes;
+        Py_DECREF(messages[each]);
+    }
+    return all;
+}
+
+PyObject *lane_release(PyObject *module, PyObject *const *args, Py_ssize_t count)
+{
+    if (count != 3 || !IS(args[0], deque) || count_of(args[1]) < 0) {
+        PyErr_SetString(PyExc_TypeError, "release(deque, int, callable)");
+        return NULL;
+    }
+    int64_t all = 0;
+    for (int64_t left = count_of(args[1]); left > 0; left -= RELEASED_MAX) {
+        const int64_t bytes = release_some(args[0], (size_t)Py_MIN(left, RELEASED_MAX), args[2]);
+        if (bytes < 0)
+            return NULL;
+        all += bytes;
+    }
+    return PyLong_FromLongLong(all);
+}

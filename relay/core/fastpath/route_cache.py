@@ -1,0 +1,219 @@
+"""What the lane is told: once for each name, and where a frame is more than it does by itself.
+
+    read ─▶ compiled.run ─┬─ pull, reply, push to a user, publication; no flags, receivers that take binary frames now
+                          │     ─▶ the same tables and counters ─▶ one write for each receiver
+                          └─ anything else ─▶ Connection.receive
+
+A ``CachedRoute`` holds only what follows from a name and the configuration, and for which permissions it was allowed
+last; neither of those is ever changed, they are replaced. All else is looked at as it is when the frame comes:
+sessions, registrations, members, hooks, witnesses, rates, moves, other nodes. So no part of the core has to tell the
+lane of a change. Considered and not taken: routes that remember their receivers, and are emptied by whoever changes
+something.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Final
+
+from twisted.logger import Logger
+
+from relay import errors
+from relay.core.channels import publish_batch
+from relay.core.channels.event_filters import receivers
+from relay.core.fastpath import extension
+from relay.core.hub import NAMES_KNOWN_MAX, Hub
+from relay.core.identity import Identity
+from relay.core.metrics import Metrics
+from relay.core.realm import Procedure, Realm, Registration
+from relay.core.rpc.load_balancing import choose
+from relay.core.rpc.pending_calls import HandlerCall, RoutedCall
+from relay.core.sessions.connection import Connection
+from relay.core.sessions.outbox import BufferedPeer, Outbox, WriteThroughOutbox
+from relay.core.sessions.session import EmptyResumeBuffer, Session
+from relay.interfaces import IDirectProvider, ILocalProvider, IResponder
+from relay.wire import kinds, names
+from relay.wire.binary import decode_frame
+from relay.wire.internode import USER, Target
+from relay.wire.message import Message, Sender
+
+if TYPE_CHECKING:
+    from relay.core.permissions import Action, Permissions
+    from relay.core.router import Router
+
+log = Logger(namespace="relay.core.lane.routes")
+
+COMPILED: Final = extension.prepare is not None
+ACTIONS: Final[dict[int, Action]] = {kinds.PULL: "call", kinds.PUSH: "push", kinds.PUBLISH: "publish"}
+NO_DEADLINE: Final = -1
+_NOBODY: Final[dict[Session, None]] = {}
+_NO_FIELDS: Final = Message(kinds.PULL)
+
+
+class CachedRoute:
+    """Of the frames of one kind and name. ``plain``: they may take the lane; ``echo``: their sender gets them, too;
+    ``durable``: they go to a store first. ``direct`` calls the handler ``local``. ``allowed``: the last permissions
+    that allowed all of them."""
+
+    __slots__ = ("action", "allowed", "direct", "durable", "echo", "local", "name", "plain")
+
+    def __init__(self, hub: Hub, kind: int, name: str) -> None:
+        """Raises ``RelayError`` for a name that clients cannot use so."""
+        rule = hub.rule(name)
+        self.name = name
+        self.action = ACTIONS[kind]
+        self.allowed: Permissions | None = None
+        self.echo = kind != kinds.PUBLISH or rule.echo
+        self.durable = kind == kinds.PUBLISH and publish_batch.is_plain(rule)
+        if kind == kinds.PUBLISH:
+            self.plain = self.durable or not (rule.history or rule.slow or rule.retained or rule.timestamp)
+        else:
+            self.plain = kind == kinds.PULL or not any(names.matches(each.pattern, name) for each in hub.config.pushes)
+        self.local: ILocalProvider | None = hub.local.get(name) if kind == kinds.PULL else None
+        self.direct: Callable[[bytes, int], object] | None = None
+        if IDirectProvider.providedBy(self.local):
+            self.direct = IDirectProvider(self.local).direct(hub.config.limits.frame_bytes_max)
+
+    def permits(self, permissions: Permissions, user: str) -> bool:
+        """Whether who has ``permissions`` may take it; a push to ``user``."""
+        rule = permissions.rule(self.action)
+        if self.action == "push" and not rule.all:
+            return rule.allows_user(user)
+        if not rule.allows(self.name):
+            return False
+        self.allowed = permissions
+        return True
+
+
+class FastPath:
+    """One per node. The compiled code reads its slots and calls its methods; until ``rest``, they change nothing that
+    it has looked at."""
+
+    __slots__ = (
+        "_router", "asked_bytes_max", "calls_max", "config", "held", "hub", "kept_bytes_max", "report_bytes",
+        "routes", "storing",
+    )  # fmt: skip
+
+    decode = staticmethod(decode_frame)
+
+    def __init__(self, hub: Hub, router: Router) -> None:
+        self.hub = hub
+        self.held = router.held
+        self.storing = router.behind.lines
+        self._router = router
+        self.refresh()
+
+    def refresh(self) -> None:
+        """The hub has another configuration."""
+        config = self.config = self.hub.config
+        self.routes: dict[bytes, CachedRoute] = {}
+        self.calls_max = config.limits.pending_pulls_max
+        self.asked_bytes_max = config.limits.pending_bytes_max
+        self.kept_bytes_max = config.timing.resume_bytes_max
+        self.report_bytes = config.timing.resume_ack_bytes
+
+    def learn(self, key: bytes) -> CachedRoute | None:
+        """The route of a kind, the first byte of ``key``, and a name, the others; None: the long way refuses it."""
+        try:
+            route = CachedRoute(self.hub, key[0], key[1:].decode())
+        except (UnicodeDecodeError, errors.RelayError):
+            return None
+        if len(self.routes) >= NAMES_KNOWN_MAX:
+            self.routes.clear()
+        self.routes[key] = route
+        return route
+
+    def members(self, session: Session, route: CachedRoute) -> Iterable[Session] | None:
+        """Who gets what ``session`` publishes now; None where somebody has to look at each publication."""
+        hub, realm = self.hub, session.realm
+        if hub.grouped or hub.hooks.before_publish is not None:
+            return None
+        if realm.selective:
+            sources = (realm.channels.get(route.name), *realm.patterns.match(route.name))
+            if any(each is not None and each.selective for each in sources):
+                return None
+        return receivers(realm, route.name) or _NOBODY
+
+    def is_elsewhere(self, session: Session, user: str) -> bool:
+        """Whether other nodes have to be told of a push to ``user``."""
+        elsewhere = self.hub.elsewhere
+        return elsewhere is not None and elsewhere.find(session.realm.name, Target(USER, user)) != 0
+
+    def choose(self, procedure: Procedure) -> Registration | None:
+        """Whose turn it is among several providers."""
+        return choose(procedure, _NO_FIELDS, self._router.procedures.random)
+
+    def watch(self, pending: RoutedCall, deadline_ms: int) -> None:
+        """Put a pull on the wheel."""
+        self.hub.wheel.add(pending, self._deadline_s(deadline_ms))
+
+    def rest(self, message: Message, others: dict[Session, None]) -> int:
+        """Deliver what others have got already to those who need a closer look; how many it reached."""
+        try:
+            return self.hub.deliver_accepted(message, others, None, None)
+        except Exception:  # noqa: BLE001 - our mistake: one message fails, those behind it in the batch go on
+            log.failure("delivering to {name} has failed", name=message.name)
+            return 0
+
+    def store(self, session: Session, route: CachedRoute, frames: list[bytes], seqs: list[int]) -> None:
+        """Go on with publications to a durable channel; ``frames``: their events."""
+        publish_batch.publish(self._router, session, route.name, frames, seqs)
+
+    def answer(self, session: Session, seq: int, addressed: int, reached: int) -> None:
+        """The reply to a push, or with nobody ``addressed`` to a publication."""
+        fields = {kinds.ADDRESSED: addressed, kinds.REACHED: reached} if addressed else {kinds.REACHED: reached}
+        self.hub.answer(session, seq, fields)
+
+    def ask(
+        self,
+        session: Session,
+        chosen: Registration,
+        route: CachedRoute,
+        seq: int,
+        codec: int,
+        body: bytes,
+        deadline_ms: int,
+    ) -> None:
+        """Go on with a pull whose provider is ``chosen``, and needs a closer look."""
+        fields = None if deadline_ms == NO_DEADLINE else {kinds.DEADLINE_MS: deadline_ms}
+        message = Message(kinds.PULL, route.name, body, codec, 0, seq, fields)
+        try:
+            self._router.procedures.ask(session, message, chosen.session, chosen, self._deadline_s(deadline_ms))
+        except errors.RelayError as error:
+            self.hub.refuse(session, message, error)
+
+    def conclude(
+        self, session: Session, result: bytes | Callable[[Session, IResponder], None], route: CachedRoute, seq: int,
+        codec: int,
+        body: bytes, deadline_ms: int,
+    ) -> None:  # fmt: skip
+        """Go on with a pull whose handler was called; ``result``: as ``IDirectProvider.direct`` says."""
+        answer = HandlerCall(self.hub, session, seq)
+        if isinstance(result, bytes):
+            answer.reply(result, kinds.RAW)
+        else:
+            result(session, answer)
+        if not answer.done:
+            answer.wait(self._deadline_s(deadline_ms), len(body))
+
+    def _deadline_s(self, deadline_ms: int) -> float:
+        limits = self.config.limits
+        if deadline_ms == NO_DEADLINE:
+            return limits.deadline_s_default
+        return min(deadline_ms / 1000, limits.deadline_s_max)
+
+
+def lane_of(hub: Hub, router: Router) -> FastPath | None:
+    """The lane of a node; None without compiled code."""
+    return FastPath(hub, router) if COMPILED else None
+
+
+if extension.prepare is not None:
+    extension.prepare({
+        each.__name__: each
+        for each in (
+            FastPath, CachedRoute, Connection, Session, Identity, Hub, Metrics, Realm, Procedure, Registration,
+            RoutedCall,
+            BufferedPeer, Outbox, WriteThroughOutbox, Message, Sender, EmptyResumeBuffer, errors.RelayError,
+        )
+    })  # fmt: skip

@@ -1,0 +1,1 @@
+"""The core's side of traffic to and from other nodes."""

@@ -1,0 +1,214 @@
+"""What other nodes may ask of this one: of its sessions, channels and users."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from twisted.internet.defer import Deferred
+from zope.interface import implementer
+
+from relay import errors
+from relay.core.channels.event_filters import choose, receivers
+from relay.core.channels.user_presence import PREFIX as USER_PREFIX
+from relay.core.fastpath import extension
+from relay.core.fastpath.route_cache import lane_of
+from relay.core.internode.outbound import addressed, age_of, take_commands
+from relay.core.sessions.migration.manager import MigrationManager
+from relay.interfaces import ILocalNode
+from relay.wire import internode, kinds
+from relay.wire.handshake import Members
+from relay.wire.internode import DeliveryTally, MessageOrigin, PresenceQuery, Target
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.realm import Realm
+    from relay.core.router import Router
+    from relay.core.sessions.manager import SessionManager
+
+ALONE: Final = frozenset(
+    (internode.GROUP, internode.PROCEDURE, internode.OPERATE, internode.COMMANDS, internode.DEVICE, internode.OLDER)
+)
+"""What is for whoever is chosen here, or has this node do something: what follows from it comes from here, no other
+node has it, too."""
+PASSED: Final = {"": "passed once", "passed once": "passed twice", "passed twice": "passed"}
+"""The text of a target that another node than the sender's has chosen, by the one before. Three times at most: whom
+that has chosen may have left, too, but nodes that know each other wrongly must not pass it round for ever."""
+MOVES: Final = frozenset((internode.MARK, internode.MARKED, internode.FRAME_OF, internode.OFFER))
+
+
+@implementer(ILocalNode)
+class LocalNode:
+    """Answers the questions and carries out the requests of other nodes. One per node. ``prefix`` begins the ids of its
+    sessions."""
+
+    def __init__(self, hub: Hub, router: Router, sessions: SessionManager, prefix: str) -> None:
+        self.source = MessageOrigin()
+        self.moves = MigrationManager(hub, router, sessions, self.source, prefix)
+        lane = lane_of(hub, router)
+        self.lane = None if lane is None else partial(extension.arrive, lane)
+        self._hub = hub
+        self._router = router
+        self._sessions = sessions
+
+    def publish(self, realm: str, event: Message) -> int:
+        """Deliver an event to the members here."""
+        place = self._hub.realms.get(realm)
+        if place is None:
+            return 0
+        slow = self._hub.rule(event.name).slow
+        wanted = choose(place, event, None, slow) if place.selective else receivers(place, event.name)
+        return self._hub.deliver(event, wanted, None, slow)
+
+    def tell(self, realm: str, target: Target, message: Message) -> tuple[int, int] | Deferred[int]:
+        """Do with a message what ``target`` says; how many sessions were addressed, reached. Raises ``RelayError``."""
+        what = target.what
+        if what == internode.ROOM:
+            node, self.source.node = self.source.node, 0
+            if self._hub.rooms is not None:
+                self._hub.rooms.told(node, realm, target, message)
+            return 0, 0
+        if what in ALONE:
+            self.source.node = 0
+        if target.audience is not None:
+            message.fields = {**(message.fields or {}), kinds.AUDIENCE: target.audience}
+        if what == internode.CHOSEN:
+            chosen = self.publish(realm, message)
+            return chosen, chosen
+        if what == internode.GROUP:
+            if self._router.channels.groups.arrived(realm, target.name, message):
+                return 1, 1
+            nodes = self.moves.elsewhere.groups(realm, message.name).get(target.name, (0,))
+            return self._pass_on(realm, target, message, nodes[0]) or (0, 0)
+        if what == internode.PROCEDURE:
+            return self._push_procedure(realm, target, message)
+        if what in (internode.BEHIND, internode.ARRIVED):
+            return (self.moves.departures if what == internode.BEHIND else self.moves.arrivals).over()
+        if what == internode.KEPT:
+            stored = self._router.channels.send(realm, message, arrived=True)
+            return (stored, stored) if isinstance(stored, int) else stored
+        if what == internode.OPERATE:
+            operators = self._hub.operators
+            return (0, 0) if operators is None else operators.tell(realm, target.name, target.text)
+        if what == internode.COMMANDS:
+            taken = int(take_commands(self._hub, realm, target, message.body))
+            return taken, taken
+        if what in MOVES:
+            done = self.moves.told(target, message)
+            return done, done
+        place = self._hub.realms.get(realm)
+        if place is None:
+            return 0, 0
+        if what == internode.WATCHERS:
+            if not self._is_here(message):
+                self._router.presence.tell_watchers(place, message)
+            return 0, 0
+        if what == internode.ALL:
+            return len(place.sessions), self._hub.deliver(message, list(place.sessions))
+        if what in (internode.DEVICE, internode.OLDER):
+            return self._replace(place, target)
+        there = addressed(self._hub, place, target)
+        return len(there), self._hub.deliver(message, there)
+
+    def _push_procedure(self, realm: str, target: Target, message: Message) -> tuple[int, int] | Deferred[int]:
+        place = self._hub.realms.get(realm)
+        registration = None if place is None else self._router.procedures.find(place, target.name, message)[1]
+        if registration is not None:
+            return 1, self._hub.deliver(message, (registration.session,))
+        node = self.moves.elsewhere.choose(realm, target.name, None, message, 0)
+        passed = self._pass_on(realm, target, message, node)
+        if passed is None:
+            raise errors.NoProvider(f"no provider is registered for procedure {target.name}")
+        return passed
+
+    def _pass_on(self, realm: str, target: Target, message: Message, node: int) -> Deferred[int] | None:
+        """Whom this node was chosen for has just left it: ``node`` gets the message instead. How many it reaches;
+        None: there is no such node."""
+        if not node or target.text not in PASSED:
+            return None
+        reached: Deferred[int] = Deferred()
+
+        def counted(tally: DeliveryTally) -> None:
+            if tally.error is not None:
+                reached.errback(tally.error)
+            elif tally.unsure:
+                reached.errback(errors.ProviderLost("the node that the provider has moved to was lost"))
+            else:
+                reached.callback(tally.reached)
+
+        further = msgspec.structs.replace(target, node=node, text=PASSED[target.text])
+        return reached if self.moves.elsewhere.tell(realm, further, message, None, counted) else None
+
+    def _is_here(self, message: Message) -> bool:
+        """Whether a member that has left another node is on this one: its session has moved."""
+        session = None if message.sender is None else self._hub.sessions.get(message.sender.session)
+        return session is not None and message.name in session.subscriptions
+
+    def _replace(self, realm: Realm, target: Target) -> tuple[int, int]:
+        """A device has a session on another node."""
+        session = realm.devices.get((target.name, target.device or ""))
+        if session is None:
+            return 0, 0
+        if target.what == internode.OLDER and age_of(session) >= target.text:
+            if age_of(session) > target.text and self._hub.elsewhere is not None:
+                # The other one is to end. Its node may not know that they were apart.
+                younger = msgspec.structs.replace(target, text=age_of(session))
+                self._hub.elsewhere.tell(realm.name, younger, Message(0), None, None)
+            return 0, 0
+        if target.what == internode.DEVICE and target.text:
+            return (1, 1) if session.peer is not None else (0, 0)
+        self._sessions.close(session, kinds.REPLACED, "the same device connected to another node")
+        return 1, 1
+
+    def devices(self) -> Iterator[tuple[str, str, str, str]]:
+        """Realm, user, name and age of the devices with a session."""
+        for realm in list(self._hub.realms.values()):
+            for (user, device), session in list(realm.devices.items()):
+                yield realm.name, user, device, age_of(session)
+
+    def pull(
+        self, realm: str, target: Target, message: Message, reply: Callable[[Message], object]
+    ) -> Callable[..., None]:
+        """Have a session here answer; what takes the pull back, or its next part. Raises ``RelayError``."""
+        node, self.source.node = self.source.node, 0  # what follows from it comes from here
+        if target.what == internode.TAKE:
+            return self.moves.asked(node, message, reply)
+        if target.what == internode.OPERATE:
+            if self._hub.operators is None:
+                raise errors.Unavailable("the node is starting")
+            return self._hub.operators.pull(message, reply)
+        if target.what == internode.ROOM:
+            if self._hub.rooms is None:
+                raise errors.Unsupported("a node has no rooms: rooms.classes has to be the same on all nodes")
+            self._hub.rooms.asked(realm, message, reply)
+            return lambda *part: None
+        if target.what == internode.DIRECT and self._hub.calls is not None:
+            return self._hub.calls.pull(realm, target.text, message, reply)
+        place = self._hub.realms.get(realm)
+        if place is None:
+            raise errors.NoProvider(f"nobody is here in the realm {realm}")
+        return self._router.procedures.far.serve(place, target, message, reply).go_on
+
+    # --- who is here ----------------------------------------------------------------------------------------------
+
+    def ask(self, question: PresenceQuery, done: Callable[[Any], None]) -> None:  # Any: by the question
+        """The members of a channel, or whether a user is here."""
+        presence = self._router.presence
+        if question.what == internode.MEMBERS:
+            place = self._hub.realms.get(question.realm)
+            done(Members(0) if place is None else presence.members(place, question.name, question.limit > 0))
+        elif question.what == internode.PRESENCE:
+            presence.users.find(question.realm, question.name, done)
+        else:
+            raise errors.Unsupported(f"question {question.what!r} of another node")
+
+    def occupied(self, realm: str, name: str, occupied: bool) -> None:
+        """The other nodes together have the first member of a channel or none any more, and this one has none."""
+        presence = self._router.presence
+        if name.startswith(USER_PREFIX):
+            presence.users.tell(realm, name.removeprefix(USER_PREFIX), occupied)
+        else:
+            presence.tell_occupancy(realm, name, occupied)

@@ -1,0 +1,1 @@
+"""Access to queues whose leader is another node."""

@@ -1,0 +1,97 @@
+"""Messages that consumers hold since another node of the cluster led the queue: nobody else gets them.
+
+    claim ─▶ in memory, or read for it (``read_claimed``) ─▶ leased to the consumer
+                │ it is done, or a late claim finds it with another consumer
+                ▼
+             the consumer's acknowledgement counts all the same, and so does the other's (``prevails``)
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from twisted.logger import Logger
+
+from relay import errors
+from relay.core.queues.window import READY, RETRYING, WindowEntry
+from relay.interfaces.records import is_end
+
+if TYPE_CHECKING:
+    from relay.core.queues.consumers import Consumer
+    from relay.core.queues.queue import Queue
+    from relay.interfaces.records import QueueItem
+
+log = Logger(namespace="relay.core.queue_reading")
+
+READ_AGAIN_S: Final = 1.0
+"""Wait after a read of the store failed."""
+
+
+def claim(queue: Queue, consumer: Consumer, number: int) -> None:
+    """``consumer``, which has joined ``queue``, says that it holds a message. ``read_claimed`` follows."""
+    if number in consumer.held:
+        return
+    _counts(consumer, number)
+    consumer.held[number] = None
+    window = queue.window
+    assert window is not None
+    if number in window.entries:
+        claimed(window.entries[number], consumer)
+    elif not window.knows(number):
+        queue.claims = queue.claims or {}
+        queue.claims[number] = consumer
+
+
+def claimed(entry: WindowEntry, consumer: Consumer) -> None:
+    """The message is in memory now: it is as if it had been delivered to ``consumer`` here."""
+    if entry.state in (READY, RETRYING) and entry.number in consumer.held:
+        entry.consumer = consumer
+        entry.deliveries += 1
+        entry.queue.desk.outcomes.extend(consumer, entry.number)
+
+
+def read_claimed(queue: Queue, then: Callable[[], object]) -> None:
+    """Read the claimed messages that are not in memory, however far behind the window they are. ``then``: all that the
+    store has are leased, or the queue has no consumers here any more."""
+    window, claims = queue.window, queue.claims
+    if window is None or not claims:
+        queue.claims = None
+        then()
+        return
+    numbers = list(claims)
+    limit = queue.chunk(queue.rule.window_bytes, queue.rule.window)
+
+    def loaded(items: Sequence[QueueItem] | errors.RelayError) -> None:
+        if isinstance(items, errors.RelayError):
+            log.warn("reading queue {queue}: {error}", queue=queue.name, error=str(items))
+            queue.desk.wheel.after(READ_AGAIN_S, partial(read_claimed, queue, then))
+            return
+        if queue.window is window:
+            now_ms, last = queue.desk.now_ms(), None if is_end(items, limit) else items[-1].number
+            for item in items:
+                if item.number in claims and not window.knows(item.number):
+                    queue.desk.reading.offer(window, WindowEntry.of(queue, item), now_ms)
+            for number in numbers:
+                if last is None or number <= last:
+                    claims.pop(number, None)
+        read_claimed(queue, then)
+
+    queue.desk.store.load(queue.realm, queue.name, min(numbers) - 1, limit, False, loaded)
+
+
+def prevails(entry: WindowEntry, consumer: Consumer) -> None:
+    """``consumer`` is about to acknowledge what it has claimed, whoever has got it since."""
+    other = entry.consumer
+    if other is not None and other is not consumer and entry.number in other.held:
+        other.lose(entry)
+        _counts(other, entry.number)
+    entry.consumer = consumer
+    consumer.held.setdefault(entry.number, None)
+
+
+def _counts(consumer: Consumer, number: int) -> None:
+    if consumer.claimed is None:
+        consumer.claimed = set()
+    consumer.claimed.add(number)

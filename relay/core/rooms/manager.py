@@ -1,0 +1,121 @@
+"""All parts of rooms on one node."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from twisted.internet.defer import Deferred, DeferredLock
+from twisted.internet.interfaces import IDelayedCall
+from twisted.logger import Logger
+from zope.interface import implementer
+
+from relay.core.rooms import messages
+from relay.core.rooms.gateway import RoomGateway, RoomProcedures
+from relay.core.rooms.host import RoomHost
+from relay.core.rooms.matchmaking import Matchmaker
+from relay.core.rooms.room_types import RoomTypes
+from relay.core.rooms.runner import RoomEnvironment
+from relay.core.rooms.transport import RoomTransport
+from relay.interfaces import INode, IRooms
+from relay.util.call_timing import CallTimer
+from relay.wire import rooms
+from relay.wire.internode import Target
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.core.channels.channels import Channels
+    from relay.core.hub import Hub
+    from relay.core.sessions.session import Session
+
+log = Logger(namespace="relay.rooms")
+
+BEATS_PER_S: Final = 4
+"""For members who are away: a session that comes back at another node is found by these."""
+FOR_ROOMS: Final = frozenset((rooms.INPUT, messages.AWAY, messages.BACK))
+
+
+@implementer(IRooms)
+class RoomManager:
+    """``procedures`` are to be provided. ``draining()``: whether the rooms should be elsewhere."""
+
+    def __init__(
+        self,
+        hub: Hub,
+        node: INode,
+        channels: Channels,
+        classes: RoomTypes,
+        draining: Callable[[], bool],
+        random_bytes: Callable[[int], bytes],
+    ) -> None:
+        def word(size: int) -> str:
+            return base64.urlsafe_b64encode(random_bytes(size)).decode().rstrip("=")
+
+        operations = CallTimer(hub.clock, hub.config.handlers.slow_operation_ms)
+        operations.seconds = hub.metrics.handler_seconds
+        self._hub = hub
+        self._draining = draining
+        self._nodes = nodes = RoomTransport(hub, self)
+        self._matching = Matchmaker(hub, nodes, word)
+        self._moving = DeferredLock()
+        self._next: IDelayedCall | None = None
+        self.host = RoomHost(RoomEnvironment(hub, node, nodes, operations, word), classes, draining)
+        self.gateway = RoomGateway(hub, channels, nodes)
+        self.procedures = RoomProcedures(hub, self.gateway, nodes, classes)
+        hub.rooms = self
+        hub.doors[rooms.PREFIX] = _door
+        hub.inlets[rooms.INPUT] = self.gateway.input
+        hub.hooks.add(self.gateway)
+
+    def start(self, count: int = 0) -> None:
+        """Beat, and look whether the node drains."""
+        self._next = self._hub.clock.callLater(1 / BEATS_PER_S, self.start, count + 1)
+        whole = not count % BEATS_PER_S
+        self.host.beat(whole)
+        if whole:
+            self.gateway.look()
+            if self.host.stages and not self._moving.locked and self._draining():
+                self.move().addErrback(lambda failure: log.failure("moving rooms", failure))
+
+    def move(self) -> Deferred[None]:
+        """Give the rooms to other nodes; fires when that is done, or cannot be."""
+        return self._moving.run(self.host.move_all)
+
+    def stop(self) -> None:
+        """Close what is still here."""
+        if self._next is not None:
+            self._next.cancel()
+            self._next = None
+        self.host.end()
+
+    async def answer(self, realm: str, question: messages.Question) -> object:
+        """As ``Parts``."""
+        if isinstance(question, messages.MatchRequest):
+            return await self._matching.match(realm, question)
+        if isinstance(question, messages.FindRequest):
+            return self.host.find(realm, question)
+        if isinstance(question, messages.PrepareMigration):
+            self.host.arrive(realm, question)
+        elif isinstance(question, messages.CommitMigration):
+            self.host.go(realm, question)
+        else:
+            return await self.host.answer(realm, question)
+        return None
+
+    # --- IRooms -----------------------------------------------------------------------------------------------------
+
+    def told(self, node: int, realm: str, target: Target, message: Message) -> None:
+        """As ``IRooms``."""
+        if message.name in FOR_ROOMS:
+            self.host.told(realm, target.name, target.text, message)
+        else:
+            self.gateway.told(node, realm, target, message)
+
+    def asked(self, realm: str, message: Message, reply: Callable[[Message], object]) -> None:
+        """As ``IRooms``."""
+        self._nodes.asked(realm, message, reply)
+
+
+def _door(session: Session, name: str) -> None:
+    """Everybody may ask: what is allowed depends on the room."""

@@ -1,0 +1,102 @@
+"""Matchmaking: which room a session goes to, and on which node a new one is made.
+
+All wishes for one class go to one node, and have their turn there one after the other: so those who come at the same
+moment fill the same room, and no name is given twice. That node keeps nothing; it asks all nodes each time, and any
+other takes its place when it is lost. Nodes that do not see each other may each make a room of the same name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from twisted.internet.defer import Deferred, DeferredList, DeferredLock
+from twisted.internet.task import deferLater
+from twisted.python.failure import Failure
+
+from relay import errors
+from relay.core.rooms.messages import FindRequest, FindResponse, JoinRequest, MatchRequest
+from relay.core.rooms.transport import RoomTransport
+from relay.wire.rooms import Seat
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+
+TRIED_MAX: Final = 3
+"""Rooms that seemed to fit and have filled up or closed meanwhile, before another is made."""
+
+
+async def survey(nodes: RoomTransport, realm: str, find: FindRequest, patient: bool) -> dict[int, FindResponse]:
+    """What all nodes answer. ``patient``: one that is linked but silent is an error, as it may have the room."""
+    asked = {node: Deferred.fromCoroutine(nodes.ask(node, realm, find, FindResponse)) for node in nodes.all()}
+    found = {}
+    for node, (_, answer) in zip(asked, await DeferredList(asked.values(), consumeErrors=True), strict=True):
+        if not isinstance(answer, Failure):
+            found[node] = answer
+        elif not isinstance(answer.value, errors.RelayError) or (patient and answer.type is errors.DeadlineExceeded):
+            answer.raiseException()
+    return found
+
+
+def emptiest(found: dict[int, FindResponse]) -> list[int]:
+    """The nodes that take a room, that with the fewest first."""
+    return sorted(
+        (node for node, each in found.items() if each.load is not None), key=lambda node: found[node].load or 0
+    )
+
+
+class Matchmaker:
+    """``word(size)``: so many random bytes, as text."""
+
+    def __init__(self, hub: Hub, nodes: RoomTransport, word: Callable[[int], str]) -> None:
+        self._hub = hub
+        self._nodes = nodes
+        self._word = word
+        self._turns: dict[tuple[str, str], DeferredLock] = {}
+        self._waiting = 0
+
+    async def match(self, realm: str, match: MatchRequest) -> Seat:
+        """Raises ``RelayError``."""
+        if self._waiting >= self._hub.config.rooms.joins_waiting_max:
+            raise errors.LimitExceeded("too many joins wait (rooms.joins_waiting_max)", temporary=True)
+        key = realm, match.wish.room.rpartition(".")[0]
+        turn = self._turns.setdefault(key, DeferredLock())
+        self._waiting += 1
+        try:
+            async with turn:
+                # In a turn of its own: a thousand that wait would else run inside of one another.
+                if turn.waiting:
+                    await deferLater(self._hub.clock, 0)
+                return await self._match(realm, match)
+        finally:
+            self._waiting -= 1
+            if not turn.locked and self._turns.get(key) is turn:
+                del self._turns[key]
+
+    async def _match(self, realm: str, match: MatchRequest) -> Seat:
+        wish = match.wish
+        named = not wish.room.endswith("*")
+        found = await survey(self._nodes, realm, FindRequest(wish, match.session), patient=named)
+        there = sorted(
+            ((each, node) for node in found for each in found[node].rooms), key=lambda each: -each[0].players
+        )
+        if named and there and not wish.join:
+            raise errors.Conflict(f"the room {wish.room} exists already")
+        for listed, node in there[:TRIED_MAX] if wish.join else ():
+            try:
+                return await self._nodes.ask(node, realm, JoinRequest(listed.room, match), Seat)
+            except errors.NotFound:
+                continue
+            except errors.Full:
+                if named:
+                    raise
+        if not wish.create:
+            raise errors.NotFound(f"there is no room {wish.room}" + ("" if named else " that fits and has a free seat"))
+        refusal = errors.Unavailable("no node takes another room: they drain, or have rooms.rooms_max")
+        for node in emptiest(found):
+            name = wish.room if named else wish.room[:-1] + self._word(6)
+            try:
+                return await self._nodes.ask(node, realm, JoinRequest(name, match, new=True), Seat)
+            except errors.Unavailable as error:
+                refusal = error  # it has begun to drain, or has filled up, since it was asked
+        raise refusal

@@ -1,0 +1,292 @@
+"""One room while it runs: its clock, its members, and the calls of the application's object.
+
+A step that is late is not made up for: ``now`` tells the room how much time has passed. What the application raises
+costs that one call, and is logged.
+"""
+
+from __future__ import annotations
+
+import hmac
+import math
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
+
+import attrs
+import msgspec
+from twisted.internet.interfaces import IDelayedCall
+
+from relay import errors
+from relay.core.rooms import messages
+from relay.core.rooms.room_types import RoomType
+from relay.core.rooms.snapshots import MemberState, SnapshotEncoder, plain
+from relay.core.rooms.transport import RoomTransport
+from relay.rooms import Grid, Member, Room
+from relay.util.call_timing import CallTimer
+from relay.util.coroutines import MISTAKES
+from relay.wire import kinds, rooms
+from relay.wire.message import Message
+from relay.wire.rooms import RoomEvent, Seat
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.sessions.session import Session
+    from relay.interfaces import INode
+
+AGAIN_S: Final = 0.01
+"""A picture's second copy follows so much later: in a datagram of its own, and long before the next picture."""
+BAD_INPUT: Final = "$bad_input"
+"""The event that tells a client why its input was not taken."""
+
+
+@attrs.frozen
+class RoomEnvironment:
+    """What all stages of a node share. ``word(size)``: so many random bytes, as text."""
+
+    hub: Hub
+    node: INode
+    nodes: RoomTransport
+    operations: CallTimer
+    word: Callable[[int], str]
+
+
+class RoomRunner:
+    """``code``: of a private room. ``sitters``: by session. ``stays``: why it could not move. ``creator``: the user,
+    or else the session, who made it at this node. ``ended()`` is called when it has closed."""
+
+    def __init__(
+        self, house: RoomEnvironment, kind: RoomType, realm: str, name: str, ended: Callable[[], object]
+    ) -> None:
+        """Raises ``RelayError``."""
+        self.house = house
+        self.kind = kind
+        self.realm = realm
+        self.name = name
+        self.code = ""
+        self.tick = 0
+        self.began = house.hub.clock.seconds()
+        self.sitters: dict[str, MemberState] = {}
+        self.grids: dict[tuple[int, float], Grid] = {}
+        self.closing = False
+        self.stays = self.creator = ""
+        self._ended = ended
+        self._next: IDelayedCall | None = None
+        self._due = 0
+        self._peopled = self.began
+        room: Room = self.call("__init__", function=kind.made)
+        self.room = room
+        room.name, room.realm, room.node, room.runner = name, realm, house.node, self
+        room.properties, room.players, room.watchers = {}, {}, {}
+        room.state = vars(room).get("state", {})
+
+    def call(self, method: str, *given: object, function: Callable[..., Any] | None = None) -> Any:  # Any: its result
+        """Call the application. Raises its ``RelayError``, or ``InternalError`` for its mistake."""
+        operations, label = self.house.operations, f"{self.kind.made.__name__}.{method}"
+        began = operations.now()
+        try:
+            return (function or getattr(self.room, method))(*given)
+        except MISTAKES as error:
+            if isinstance(error, errors.RelayError) and method in ("created", "admit", "asked"):
+                raise
+            operations.failed(label, "the room's")
+            raise errors.InternalError("the room failed") from None
+        finally:
+            operations.spent(label, operations.now() - began)
+
+    def tell(self, method: str, *given: object, function: Callable[..., Any] | None = None) -> None:  # Any: as above
+        """The same, where nobody waits for an answer."""
+        try:
+            self.call(method, *given, function=function)
+        except errors.InternalError:
+            return  # it is in the log
+
+    # --- members ----------------------------------------------------------------------------------------------------
+
+    def enter(self, match: messages.MatchRequest) -> Seat:
+        """Give a session a seat. Raises ``RelayError``."""
+        wish, room, made = match.wish, self.room, self.kind.made
+        if match.session in self.sitters:
+            raise errors.Conflict(f"this session is in {self.name} already")
+        if wish.key:
+            sitter = self._take_up(match)
+        else:
+            if self.code and not _same(self.code, wish.code):
+                raise errors.Denied(f"{self.name} is private, and this is not its code")
+            if wish.spectator and len(room.watchers) >= made.spectators:
+                raise errors.Full(f"{self.name} has room for {made.spectators} spectators")
+            if not wish.spectator and (room.locked or len(room.players) >= made.seats):
+                raise errors.Full(f"{self.name} is {'locked' if room.locked else 'full'}")
+            member = Member(self.house.word(6), match.user, wish.spectator, wish.info)
+            self.call("admit", member)
+            sitter = self.seat(member, match.session, self.house.word(16))
+            if not member.spectator:
+                self.tell("joined", member)
+        member = sitter.member
+        self.beat(sitter)  # its gateway counts the seat from now on, not from the first picture
+        rate = min(made.rate, made.spectator_rate) if member.spectator else made.rate
+        return Seat(self.name, member.id, sitter.key, self.code, member.spectator, rate, dict(room.properties))
+
+    def seat(self, member: Member, session: str, key: str) -> MemberState:
+        """Enter ``member`` in all tables."""
+        (self.room.watchers if member.spectator else self.room.players)[member.id] = member
+        sitter = self.sitters[session] = MemberState(member, session, key)
+        return sitter
+
+    def present(self, sitter: MemberState, there: bool) -> None:
+        """Whether its client is connected."""
+        member = sitter.member
+        if member.away == there:
+            member.away, sitter.since = not there, self.house.hub.clock.seconds()
+            if not member.spectator:
+                self.tell("back" if there else "away", member)
+
+    def beat(self, sitter: MemberState) -> bool:
+        """Tell its gateway that the room is here, unless it has left; False: no node has its session."""
+        if self.sitters.get(sitter.session) is not sitter:
+            return True
+        beat = Message(kinds.PUSH, messages.BEAT_AWAY if sitter.member.away else messages.BEAT)
+        return self.house.nodes.to_session(self.realm, self.name, sitter.session, beat)
+
+    def remove(self, sitter: MemberState, reason: str) -> None:
+        """Its seat is free."""
+        member = sitter.member
+        del self.sitters[sitter.session]
+        (self.room.watchers if member.spectator else self.room.players).pop(member.id, None)
+        self._say(sitter, rooms.LEFT, reason)
+        if not member.spectator and reason != "closed":
+            self.tell("left", member, reason)
+
+    def send(self, name: str, value: object, to: Member | None) -> None:
+        """As ``Room``."""
+        written = msgspec.Raw(msgspec.json.encode(value))
+        for sitter in list(self.sitters.values()):
+            if to is None or sitter.member is to:
+                self._say(sitter, rooms.EVENT, name, written)
+
+    def kick(self, member: Member) -> None:
+        """As ``Room``."""
+        for sitter in [each for each in self.sitters.values() if each.member is member]:
+            self.remove(sitter, "kicked")
+
+    def close(self) -> None:
+        """As ``Room``: with the next step."""
+        self.closing = True
+
+    # --- time -------------------------------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Plan the next step, on the beat that began with the room."""
+        clock, rate = self.house.hub.clock, self.kind.made.rate
+        now = clock.seconds() - self.began
+        self._due = max(self._due + 1, math.floor(now * rate) + 1)
+        self._next = clock.callLater(self._due / rate - now, self.step)
+
+    def stop(self) -> None:
+        """Plan none."""
+        if self._next is not None and self._next.active():
+            self._next.cancel()
+            self._due -= 1
+
+    def end(self) -> None:
+        """Close now."""
+        self.stop()
+        self.closing = True
+        self.tell("closed")
+        for sitter in list(self.sitters.values()):
+            self.remove(sitter, "closed")
+        self._ended()
+
+    def step(self) -> None:
+        """The one that is planned; of a room that closes also before its time."""
+        self.stop()
+        self.start()
+        made, now = self.kind.made, self.house.hub.clock.seconds()
+        for sitter in list(self.sitters.values()):
+            if sitter.session not in self.sitters:
+                continue  # kicked meanwhile
+            if sitter.member.away and now - sitter.since >= made.hold_s:
+                self.remove(sitter, "expired")
+            elif sitter.seq > sitter.taken:
+                self.tell("input", sitter, function=self._input)
+        if self.room.players:
+            self._peopled = now
+        elif now - self._peopled >= made.empty_s:
+            self.closing = True
+        self.tick += 1
+        if not self.closing:
+            self.tell("step", self.tick, now - self.began)
+        self.tell("view", function=lambda: self._show(now - self.began))
+        if self.closing:
+            self.end()
+
+    def _input(self, sitter: MemberState) -> None:
+        """Raises what the application does, also in the input's type."""
+        sitter.taken = sitter.seq
+        try:
+            value = msgspec.convert(sitter.value, self.kind.input)
+        except msgspec.ValidationError as error:
+            self._say(sitter, rooms.EVENT, BAD_INPUT, str(error))
+        else:
+            self.room.input(sitter.member, value)
+
+    def _show(self, now: float) -> None:
+        """Raises what ``view`` does, after all others have their pictures."""
+        room, made, hub = self.room, self.kind.made, self.house.hub
+        watching = self.closing or not self.tick % math.ceil(made.rate / made.spectator_rate)
+        pictures = SnapshotEncoder(self.name, self.tick, now, not made.changes)
+        common = None if self.kind.views else plain(room.state)
+        self.grids.clear()
+        again: list[tuple[str, Message]] = []
+        failure: Exception | None = None
+        for sitter in list(self.sitters.values()):
+            member = sitter.member
+            if member.away or (member.spectator and not watching) or sitter.session not in self.sitters:
+                continue
+            try:
+                message = pictures.of(sitter, plain(room.view(member)) if common is None else common)
+                if message is not None and sitter.session in self.sitters:
+                    if self.closing:
+                        message.flags = 0  # no other follows
+                    self.house.nodes.to_session(self.realm, self.name, sitter.session, hub.check_made(message))
+                    if made.twice and not member.spectator and _may_lose(hub.sessions.get(sitter.session)):
+                        again.append((sitter.session, message))
+            except Exception as error:  # noqa: BLE001 - raised below
+                failure = error
+        self.grids.clear()
+        if again and not self.closing:
+            hub.clock.callLater(min(AGAIN_S, 0.5 / made.rate), repeat, self, again)
+        if failure is not None:
+            raise failure
+
+    # --- inside -----------------------------------------------------------------------------------------------------
+
+    def _take_up(self, match: messages.MatchRequest) -> MemberState:
+        for old in self.sitters.values():
+            if _same(old.key, match.wish.key) and old.member.user == match.user:
+                del self.sitters[old.session]
+                self._say(old, rooms.LEFT, "replaced")
+                sitter = self.seat(old.member, match.session, old.key)
+                self.present(sitter, True)
+                return sitter
+        raise errors.Gone(f"{self.name} holds no seat with this key for this user")
+
+    def _say(self, sitter: MemberState, what: str, name: str, value: object = None) -> None:
+        body = msgspec.json.encode(RoomEvent(self.name, sitter.member.id, name, value))
+        message = self.house.hub.check_made(Message(kinds.PUSH, what, body, kinds.JSON))
+        self.house.nodes.to_session(self.realm, self.name, sitter.session, message)
+
+
+def repeat(stage: RoomRunner, pictures: list[tuple[str, Message]]) -> None:
+    """Send pictures once more; a gateway passes them on only where the first may have been lost."""
+    for session, message in pictures:
+        if session in stage.sitters:
+            copy = msgspec.structs.replace(message, name=messages.AGAIN)
+            stage.house.nodes.to_session(stage.realm, stage.name, session, copy)
+
+
+def _may_lose(session: Session | None) -> bool:
+    """None: it is at another node, which knows."""
+    return session is None or (session.peer is not None and bool(session.peer.apart & kinds.UNRELIABLE))
+
+
+def _same(secret: str, said: str) -> bool:
+    return hmac.compare_digest(secret.encode(), said.encode())

@@ -1,0 +1,130 @@
+"""The way between the parts of rooms, here or to another node. A node is a bit, as in ``IElsewhere``; 0: this one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+
+import msgspec
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from relay import errors
+from relay.core.hub import error_message
+from relay.core.rooms.messages import Question
+from relay.core.rpc.pending_calls import error_of
+from relay.wire import internode, kinds
+from relay.wire.internode import Target
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.sessions.session import Session
+
+log = Logger(namespace="relay.rooms")
+
+T = TypeVar("T")
+HERE: Final = 0
+
+_question: Final = msgspec.msgpack.Decoder(Question).decode
+
+
+class RoomComponents(Protocol):
+    """Those of this node."""
+
+    def told(self, node: int, realm: str, target: Target, message: Message) -> None:
+        """As ``IRooms``."""
+
+    def answer(self, realm: str, question: Question) -> Coroutine[Any, Any, object]:  # Any: what Deferreds yield
+        """Raises ``RelayError``."""
+
+
+class RoomTransport:
+    """See the module."""
+
+    def __init__(self, hub: Hub, parts: RoomComponents) -> None:
+        self._hub = hub
+        self._parts = parts
+
+    def all(self) -> dict[int, int]:
+        """This one, and those that can be reached and know of rooms, each with its number."""
+        elsewhere = self._hub.elsewhere
+        if elsewhere is None:
+            return {HERE: 0}
+        others = {each.bit: each.node for each in elsewhere.others() if each.bit and internode.ROOMS in each.knows}
+        return {HERE: elsewhere.node, **others}
+
+    def ranked(self, key: str) -> list[int]:
+        """All, in an order for ``key`` that is the same wherever the same nodes are seen."""
+        found = self.all()
+        return sorted(found, key=lambda node: blake2b(f"{found[node]} {key}".encode(), digest_size=8).digest())
+
+    def to_room(self, node: int, session: Session, room: str, message: Message) -> None:
+        """Tell a room something of ``session``."""
+        self.tell(node, session.realm.name, Target(internode.ROOM, room, text=session.id, node=node), message, session)
+
+    def to_session(self, realm: str, room: str, session: str, message: Message) -> bool:
+        """Tell the gateway of ``session`` something of a room; False: no node has it."""
+        hub, node = self._hub, HERE
+        if session not in hub.sessions:
+            node = HERE if hub.elsewhere is None else hub.elsewhere.find(realm, Target(internode.SESSION, session))
+            if node == HERE:
+                return False
+        self.tell(node, realm, Target(internode.ROOM, room, text=session, node=node), message)
+        return True
+
+    def tell(self, node: int, realm: str, target: Target, message: Message, sender: Session | None = None) -> None:
+        """It is lost with the link."""
+        if node == HERE:
+            self._parts.told(HERE, realm, target, message)
+        elif self._hub.elsewhere is not None:
+            self._hub.elsewhere.tell(realm, target, message, sender, None)
+
+    async def ask(self, node: int, realm: str, question: Question, answer: type[T], turns: int = 1) -> T:
+        """Raises what the node does; ``NoReceiver`` when it is lost, ``DeadlineExceeded`` when it is silent for
+        ``turns`` times ``nodes_timeout_s``."""
+        if node == HERE:
+            found: T = await self._parts.answer(realm, question)  # type: ignore[assignment]  # by the question
+            return found
+        elsewhere = self._hub.elsewhere
+        if elsewhere is None or node not in self.all():
+            raise errors.NoReceiver("the node of the room cannot be reached", temporary=True)
+        asked = Message(kinds.PULL, "room", msgspec.msgpack.encode(question), kinds.MSGPACK)
+        reply: Deferred[Message | None] = Deferred()
+        timeout_s = self._hub.config.rooms.nodes_timeout_s * turns
+
+        def heard(result: Message | Failure | None) -> None:
+            if not reply.called:
+                reply.callback(result)
+
+        silent = errors.DeadlineExceeded(f"a node has not answered within {timeout_s:g} s (rooms.nodes_timeout_s)")
+        late = self._hub.wheel.after(timeout_s, lambda: heard(Failure(silent)))
+        forget = elsewhere.pull(node, realm, Target(internode.ROOM, node=node), asked, None, heard)
+        try:
+            said = await reply
+        finally:
+            late.cancel()
+            forget()
+        if said is None:
+            raise errors.NoReceiver("the link to the node of the room was lost", temporary=True, outcome="unknown")
+        if said.kind == kinds.ERROR:
+            raise error_of(said)
+        return msgspec.msgpack.decode(said.body, type=answer)
+
+    def asked(self, realm: str, message: Message, reply: Callable[[Message], object]) -> None:
+        """Another node asks. It is carried out also when nobody waits any more: half of it would be worse."""
+        async def work() -> None:
+            try:
+                found = await self._parts.answer(realm, _question(message.body))
+            except errors.RelayError as error:
+                reply(error_message(error, 0))
+            else:
+                reply(Message(kinds.REPLY, "", msgspec.msgpack.encode(found), kinds.MSGPACK))
+
+        def failed(failure: Failure) -> None:
+            log.failure("a question of another node about a room", failure)
+            reply(error_message(errors.InternalError(), 0))
+
+        Deferred.fromCoroutine(work()).addErrback(failed)

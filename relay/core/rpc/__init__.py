@@ -1,0 +1,1 @@
+"""Procedures, pending calls and load balancing between providers."""

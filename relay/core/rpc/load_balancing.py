@@ -1,0 +1,125 @@
+"""How the providers of a procedure share its calls: by one of ``POLICIES``, which all of them have."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Final
+
+from relay import errors
+from relay.wire import kinds
+from relay.wire.contracts import OTHER_POLICY
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.core.realm import Procedure, Registration
+    from relay.core.sessions.session import Session
+
+POLICIES: Final = ("single", "round_robin", "random", "least_pending", "weighted", "sticky", "first", "last")
+BOUND: Final = "#"
+LABELLED: Final = "="
+CHOOSING: Final = frozenset((kinds.PROVIDER, kinds.LABEL, kinds.ORDERING_KEY))
+"""Fields by which a caller may narrow who answers."""
+
+
+def variant(kind: str, value: str, key: str) -> str:
+    """What other nodes know the providers of the procedure ``key`` by that have bound ``value``, or have it as a label.
+    It begins with no name."""
+    return f"\n{kind}{value}\0{key}"
+
+
+def plain_key(key: str) -> str:
+    """The procedure's own, of a ``variant`` too."""
+    return key.rpartition("\0")[2]
+
+
+def choose(
+    procedure: Procedure, message: Message, random: Callable[[], float], passed: Sequence[Session] = ()
+) -> Registration | None:
+    """The provider to ask; one that is detached, busy or among ``passed`` is not; None when nobody is left.
+    Raises ``Unavailable`` where it has to be one that cannot be asked now."""
+    # Fast path: one provider, and the caller does not name it.
+    if len(procedure.providers) == 1 and (message.fields is None or CHOOSING.isdisjoint(message.fields)):
+        only = procedure.providers[0]
+        if only.session in passed:
+            return None
+        there = only.session.peer is not None or only.session.awaited
+        return only if there and only.pending < only.pending_max else None
+    key, providers = (procedure.key, procedure.providers) if message.fields is None else narrowed(procedure, message)
+    wanted = message.get(kinds.PROVIDER)
+    here = [
+        each for each in present(providers)
+        if each.pending < each.pending_max and (wanted is None or each.session.id == wanted)
+        and each.session not in passed
+    ]  # fmt: skip
+    if not here and not passed and key.startswith(f"\n{BOUND}"):
+        raise errors.Unavailable(f"the provider of {procedure.name} that has bound this key is away, or busy")
+    if len(here) < 2:
+        return here[0] if here else None
+    match procedure.policy:
+        case "round_robin" | "single":
+            procedure.cursor += 1
+            return here[procedure.cursor % len(here)]
+        case "random":
+            return here[int(random() * len(here))]
+        case "first" | "last":
+            return here[0 if procedure.policy == "first" else -1]
+        case "least_pending":
+            return min(here, key=lambda each: each.pending)
+        case "weighted":
+            return _smooth(here)
+        case _:
+            return _sticky(here, message.get(kinds.ORDERING_KEY, ""))
+
+
+def narrowed(procedure: Procedure, message: Message) -> tuple[str, Sequence[Registration]]:
+    """The providers that ``message`` may go to, by its key or its label, and what other nodes know these by."""
+    key, label = message.get(kinds.ORDERING_KEY), message.get(kinds.LABEL)
+    if key in procedure.bound and message.get(kinds.PROVIDER) is None:
+        return variant(BOUND, key, procedure.key), (procedure.bound[key],)
+    if label is None:
+        return procedure.key, procedure.providers
+    return variant(LABELLED, label, procedure.key), [each for each in procedure.providers if label in each.labels]
+
+
+def present(providers: Sequence[Registration]) -> Sequence[Registration]:
+    """Those that are connected; where there are none, those that are about to be."""
+    here = [each for each in providers if each.session.peer is not None]
+    return here or [each for each in providers if each.session.awaited]
+
+
+def _smooth(here: Sequence[Registration]) -> Registration:
+    """Smooth weighted round robin: each gains its weight, the largest is taken and pays the sum."""
+    best = here[0]
+    total = 0
+    for each in here:
+        each.current += each.weight
+        total += each.weight
+        if each.current > best.current:
+            best = each
+    best.current -= total
+    return best
+
+
+def _sticky(here: Sequence[Registration], key: str) -> Registration:
+    """Rendezvous hashing: a provider that comes or goes moves only its own keys."""
+
+    def score(each: Registration) -> bytes:
+        return hashlib.blake2b(f"{each.session.id}\0{key}".encode(), digest_size=8).digest()
+
+    return max(here, key=score)
+
+
+def share(policy: str, providers: Sequence[Registration]) -> int:
+    """How much these providers count among those of all nodes; of ``first`` and ``last`` since when there is one."""
+    if policy in ("first", "last") and providers:
+        return providers[0 if policy == "first" else -1].since_ms
+    return sum(each.weight for each in providers) if policy == "weighted" else len(providers)
+
+
+def check_policy(name: str, held: str, wanted: str) -> None:
+    """Raises ``Conflict`` when who provides ``name`` by the policy ``held`` ('': nobody) does not share it so."""
+    if held == "single":
+        raise errors.Conflict(f"{name} has a provider, whose policy `single` admits no other")
+    if held and held != wanted:
+        raise errors.Conflict(f"{name} has providers that {OTHER_POLICY} {held}")

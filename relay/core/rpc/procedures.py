@@ -1,0 +1,451 @@
+"""Procedures: their providers, which of them gets the next call, and how the call ends.
+
+A procedure exists while it has providers. A literal name goes before a pattern; of several patterns the one with the
+most literal segments counts. Handlers in this node (``Hub.local``) stand before sessions, in every realm.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from msgspec import structs
+
+from relay import errors
+from relay.core.internode.outbound import NOBODY_THERE, targets
+from relay.core.realm import Procedure, Registration, key_of
+from relay.core.rpc.load_balancing import BOUND, POLICIES, check_policy, choose, narrowed, present, share
+from relay.core.rpc.pending_calls import ASKED_FLAGS, HandlerCall, PendingCall, RoutedCall, check_able
+from relay.core.rpc.remote_calls import RemoteCallRouter
+from relay.core.rpc.sticky_routes import StickyRoutes
+from relay.core.rpc.system_access import check_provider
+from relay.interfaces import ILocalProvider
+from relay.wire import kinds, names
+from relay.wire.contracts import ALL_BUSY, ALL_DECLINED
+from relay.wire.handshake import RegisterOptions, read
+from relay.wire.message import Fields, Message
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.realm import Realm
+    from relay.core.sessions.session import Session
+
+WEIGHT_MAX: Final = 1000
+TAKEN_OVER: Final = "wamp.registration.taken_over"
+TARGETS: Final = frozenset((kinds.USER, kinds.DEVICE, kinds.SESSION, kinds.PROCEDURE, kinds.PROVIDER, kinds.ALL))
+"""Fields that say whom else to ask."""
+NAMED: Final = frozenset((kinds.PROCEDURE, kinds.PROVIDER))
+"""Fields that leave no choice of who answers."""
+
+
+def _ask_next(
+    hub: Hub, far: RemoteCallRouter, random: Callable[[], float], pending: RoutedCall, asked: Message
+) -> None:
+    """Its provider leaves it to another: one here, or else on another node."""
+    registration, caller, elsewhere = pending.registration, pending.caller, hub.elsewhere
+    assert registration is not None
+    pending.passed += (pending.provider,)
+    while True:
+        following = choose(registration.procedure, asked, random, pending.passed)
+        if following is None:
+            break
+        try:
+            pending.hand_on(following)
+        except errors.RelayError:
+            pending.passed += (following.session,)
+        else:
+            return
+    if caller is not None and elsewhere is not None:
+        message = structs.replace(asked, seq=pending.seq)
+        left_s = pending.until - hub.clock.seconds()
+        if far.pull(caller, message, asked.name, left_s, pending.nodes, False):
+            pending.finish()
+            return
+    pending.refuse(errors.NoProvider(f"procedure {asked.name}: {ALL_DECLINED}"))
+
+
+class ProcedureRouter:
+    """The router's part for pull, reply, error, cancel, register and unregister."""
+
+    def __init__(self, hub: Hub, random: Callable[[], float]) -> None:
+        self.far = RemoteCallRouter(hub, self)
+        self.routes = StickyRoutes(hub)
+        self._hub = hub
+        self.random = random
+        self.answering: Counter[Session] = Counter()
+        """How many registrations of a session wait for other nodes."""
+
+    # --- asking ---------------------------------------------------------------------------------------------------
+
+    def pull(self, session: Session, message: Message) -> None:
+        """Ask a provider, a user's session, or a handler in this node."""
+        hub = self._hub
+        wanted = message.name
+        fields = message.fields
+        # Fast path: a handler in this node, and nothing else under way. Its name needs no look at the grammar.
+        if fields is None and not session.calls and message.seq and not message.flags:
+            local = hub.local.get(wanted)
+            if local is not None and wanted[0] != "$" and session.identity.permissions.allows("call", wanted):
+                self._ask_local(session, message, local, hub.config.limits.deadline_s_default)
+                return
+        if not message.seq:
+            raise errors.BadBody("a call (pull) needs a seq")
+        if message.seq in session.calls:
+            session.calls[message.seq].further(message)
+            return
+        limits = hub.config.limits
+        if len(session.calls) >= limits.pending_pulls_max:
+            raise errors.LimitExceeded(
+                f"at most {limits.pending_pulls_max} unanswered calls per session (limits.pending_pulls_max)",
+                temporary=True,
+            )
+        if session.asked_bytes + len(message.body) > limits.pending_bytes_max:
+            raise errors.LimitExceeded(
+                f"unanswered calls hold {session.asked_bytes} bytes; at most {limits.pending_bytes_max} are allowed "
+                "(limits.pending_bytes_max)",
+                temporary=True,
+            )
+        if wanted.startswith("$"):
+            self._pull_own(session, message)
+            return
+        hub.rule(wanted)
+        deadline_s = limits.deadline_s_default
+        if fields is not None:
+            if kinds.DEADLINE_MS in fields:
+                deadline_s = min(fields[kinds.DEADLINE_MS] / 1000, limits.deadline_s_max)
+            if kinds.USER in fields or kinds.SESSION in fields:
+                self.pull_session(session, message, deadline_s)
+                return
+            wanted = fields.get(kinds.PROCEDURE, wanted)
+            hub.rule(wanted)
+        if not session.identity.permissions.allows("call", wanted):
+            raise session.identity.permissions.denied("call", f"no permission `call` for procedure {wanted}")
+        if hub.elsewhere is not None and self.far.pull(session, message, wanted, deadline_s):
+            return
+        local, registration = self.find(session.realm, wanted, message)
+        if local is not None:
+            self._ask_local(session, hub.for_handler(message), local, deadline_s)
+        elif registration is not None:
+            self.ask(session, message, registration.session, registration, deadline_s)
+        elif kinds.PROVIDER not in (fields or ()) and self.offer(session.realm, wanted, message) is not None:
+            raise errors.LimitExceeded(f"procedure {wanted}: {ALL_BUSY}", temporary=True)
+        else:
+            label = "" if message.get(kinds.LABEL) is None else f" with the label {message.get(kinds.LABEL)}"
+            raise errors.NoProvider(f"no provider{label} is registered for procedure {wanted}")
+
+    def _ask_local(self, session: Session, message: Message, local: ILocalProvider, deadline_s: float) -> None:
+        if message.flags & kinds.MORE:
+            raise errors.Unsupported(f"{message.name} is a procedure of the node itself; it takes a call as a whole")
+        answer = HandlerCall(self._hub, session, message.seq)
+        local.pull(session, message, answer)
+        # Most handlers have answered by now: only what waits is under way.
+        if not answer.done:
+            answer.wait(deadline_s, len(message.body))
+
+    def _pull_own(self, session: Session, message: Message) -> None:
+        """Ask a procedure of relay's own: by its name alone, and only through the door of its first segment."""
+        hub = self._hub
+        name = message.name
+        names.check_name(name)
+        door = hub.doors.get(name.partition(".")[0])
+        if door is None or any(field in TARGETS for field in message.fields or ()):
+            raise errors.Denied(names.RESERVED)
+        door(session, name)
+        local = hub.local.get(name)
+        if local is None:
+            raise errors.NoProvider(f"there is no procedure {name}", temporary=False)
+        limits = hub.config.limits
+        wanted_ms = message.get(kinds.DEADLINE_MS)
+        deadline_s = limits.deadline_s_default if wanted_ms is None else min(wanted_ms / 1000, limits.deadline_s_max)
+        self._ask_local(session, hub.for_handler(message), local, deadline_s)
+
+    def find(
+        self, realm: Realm, name: str, message: Message
+    ) -> tuple[ILocalProvider, None] | tuple[None, Registration | None]:
+        """The handler in this node, or the registration to ask; (None, None) when there is neither."""
+        local = self._hub.local.get(name)
+        if local is not None:
+            return local, None
+        procedure = realm.procedures.get(name)
+        registration = None if procedure is None else choose(procedure, message, self.random)
+        if registration is None and len(realm.procedure_patterns):
+            for pattern in patterns_for(realm, name):
+                registration = choose(pattern, message, self.random)
+                if registration is not None:
+                    break
+        if registration is None and self._hub.local_unknown is not None:
+            return self._hub.local_unknown, None
+        return None, registration
+
+    def offer(self, realm: Realm, name: str, message: Message) -> tuple[str, int, int] | None:
+        """Of the procedure here that ``name`` means its key, the weight of its providers that are connected, and
+        the pulls that they have not answered; of those that ``message`` may go to.
+        Of a provider that has bound its key the weight is since when."""
+        found = realm.procedures.get(name)
+        candidates = [] if found is None else [found]
+        if len(realm.procedure_patterns):
+            candidates += patterns_for(realm, name)
+        for procedure in candidates:
+            key, providers = narrowed(procedure, message)
+            if key.startswith(f"\n{BOUND}"):
+                return key, providers[0].keys[message.get(kinds.ORDERING_KEY)], 0
+            here = present(providers)
+            if here:
+                return key, share(procedure.policy, here), sum(each.pending for each in here)
+        return None
+
+    def pull_session(self, session: Session, message: Message, deadline_s: float) -> None:
+        """Ask the user or session that ``message`` names. Raises ``RelayError``."""
+        if self._hub.elsewhere is not None and self.far.pull_session(session, message, deadline_s):
+            return
+        there = targets(session, message.fields or {}, "call")
+        if not there:
+            raise errors.NoReceiver(NOBODY_THERE)
+        # The newest that has a connection; one that may come back only when there is no other.
+        target = next((each for each in there if each.peer is not None), there[0])
+        self.ask(session, message, target, None, deadline_s)
+
+    def ask(
+        self,
+        session: Session,
+        message: Message,
+        provider: Session,
+        registration: Registration | None,
+        deadline_s: float,
+    ) -> RoutedCall:
+        """Send a pull to the session that answers it. Raises ``RelayError``."""
+        if len(provider.pending) >= self._hub.config.limits.pending_pulls_max:
+            raise errors.LimitExceeded(
+                f"the provider has {len(provider.pending)} unanswered calls, its limit (limits.pending_pulls_max)",
+                temporary=True,
+            )
+        fields = None if message.fields is None else self._hub.forwarded(message.fields, by=session)
+        flags = message.flags & ASKED_FLAGS
+        bare = asked = Message(kinds.PULL, message.name, message.body, message.codec, flags, 0, fields, session.sender)
+        if fields is not None and kinds.FILTERS in fields:
+            asked = self._hub.fit(asked, provider)
+        if flags & kinds.MORE or (fields is not None and kinds.METADATA in fields):
+            check_able(provider, asked)
+        pending = RoutedCall(self._hub, session, message.seq, provider, registration)
+        if flags & kinds.MORE:
+            pending.open = message.name
+        elif (
+            registration is not None and provider.peer is not None and provider.peer.machine is not None
+            and provider.peer.machine.declines and NAMED.isdisjoint(message.fields or ())
+        ):  # fmt: skip
+            # It may leave the pull to another provider.
+            pending.keep(bare, self._hub.clock.seconds() + deadline_s)
+        asked.seq = pending.provider_seq
+        self._hub.wheel.add(pending, deadline_s)
+        try:
+            provider.send(asked)
+        except Exception:
+            pending.finish()  # nobody was asked: the error is the only answer
+            raise
+        return pending
+
+    def cancel(self, session: Session, message: Message) -> None:
+        """The caller takes a pull back; one that is already answered is nothing to complain of."""
+        pending = session.calls.get(message.seq)
+        if pending is None:
+            return
+        mode = message.get(kinds.BEYOND)
+        if mode == "kill" and pending.answers_cancel():
+            pending.stop_provider()
+        elif mode == "skip":
+            pending.refuse(errors.Cancelled())
+        else:
+            pending.abort(errors.Cancelled())
+
+    # --- answering ------------------------------------------------------------------------------------------------
+
+    def reply(self, session: Session, message: Message) -> None:
+        """A provider's reply or error."""
+        pending = session.pending.get(message.seq)
+        if pending is None:
+            self._hub.metrics.orphans += 1
+            return
+        try:
+            # Fast path: most answers have no fields and are the last.
+            if (message.fields is not None or message.flags) and isinstance(pending, RoutedCall) and pending.asked:
+                if message.get(kinds.BEYOND):
+                    _ask_next(self._hub, self.far, self.random, pending, pending.asked)
+                    return
+                if message.flags & kinds.MORE:
+                    pending.let_go()  # it has begun
+            pending.answer(message)
+        except errors.RelayError as error:
+            # The provider sent what it may not: its caller must not wait for ever.
+            pending.refuse(errors.ProviderLost(f"the provider's answer was refused: {error}"))
+        except Exception:
+            pending.refuse(errors.ProviderLost("the provider's answer was refused", temporary=False))
+            raise
+
+    def register(self, session: Session, message: Message) -> None:
+        """Offer to answer pulls."""
+        name = message.name
+        options = read(message, RegisterOptions)
+        names.check_pattern(name)
+        names.refuse_own(name)
+        if options.policy not in POLICIES:
+            raise errors.BadBody(f"policy must be one of {', '.join(POLICIES)}")
+        if not 1 <= options.weight <= WEIGHT_MAX:
+            raise errors.BadBody(f"weight must be 1 to {WEIGHT_MAX}")
+        if not session.identity.permissions.allows("register", name):
+            raise session.identity.permissions.denied("register", f"no permission `register` for procedure {name}")
+        prefix = message.get(kinds.BEYOND, "")
+        check_provider(self._hub.config.auth.procedures, session, name, prefix)
+        limits = self._hub.config.limits
+        if len(session.registrations) >= limits.registrations_max:
+            raise errors.LimitExceeded(
+                f"at most {limits.registrations_max} procedures per session (limits.registrations_max)"
+            )
+        if name in self._hub.local:
+            raise errors.Conflict(f"{name} is a procedure of the node itself")
+        if key_of(name, prefix) in session.registrations:
+            raise errors.Conflict(f"this session has registered {name} already")
+        known = session.realm.procedures.get(key_of(name, prefix)) if message.get(kinds.TAKE_OVER) else None
+        if known is not None:
+            for each in list(known.providers):
+                self.revoke(each.session, known.key, TAKEN_OVER)
+        pattern = names.is_pattern(name)
+        if pattern and session.registered_patterns >= limits.patterns_max:
+            raise errors.LimitExceeded(
+                f"at most {limits.patterns_max} registered patterns per session (limits.patterns_max)"
+            )
+        self.provide(session, name, prefix, options)
+        if self._hub.elsewhere is None:
+            self._hub.answer(session, message.seq)
+        else:
+            self.answering[session] += 1
+            self._hub.elsewhere.when_told(partial(_registered, self, session, message, key_of(name, prefix)))
+
+    def revoke(self, session: Session, key: str, why: str) -> bool:
+        """Take an offer from a session that can be told so; False: it cannot."""
+        if session.peer is None or session.peer.machine is None or not self.withdraw(session, key):
+            return False
+        name, _, prefix = key.partition("\n")
+        fields: Fields = {kinds.BEYOND: prefix}
+        session.send(Message(kinds.UNREGISTER, name, why.encode(), kinds.TEXT, fields=fields))
+        return True
+
+    def provide(
+        self, session: Session, name: str, prefix: str, options: RegisterOptions, since_ms: int | None = None
+    ) -> None:
+        """Have ``session`` answer; ``since_ms``: it does since then, on another node. Raises ``Conflict`` where others
+        provide it in another way."""
+        realm = session.realm
+        key = key_of(name, prefix)
+        procedure = realm.procedures.get(key)
+        if self._hub.elsewhere is not None and since_ms is None:
+            check_policy(name, self._hub.elsewhere.policy(realm.name, key), options.policy)
+        if procedure is None:
+            procedure = realm.procedures[key] = Procedure(name, options.policy, prefix)
+            if procedure.pattern:
+                realm.procedure_patterns.add(name, procedure)
+        else:
+            check_policy(name, procedure.policy, options.policy)
+        since_ms = int(self._hub.wall() * 1000) if since_ms is None else since_ms
+        registration = Registration(procedure, session, options.weight, since_ms, options.concurrency, options.labels)
+        procedure.providers.append(registration)
+        session.registrations[key] = registration
+        session.registered_patterns += procedure.pattern
+        self.routes.changed(registration)
+        self._announce(realm, procedure)
+        if self._hub.watch is not None:
+            self._hub.watch.interest(session, procedure, prefix, True)
+
+    def _announce(self, realm: Realm, procedure: Procedure) -> None:
+        """Tell the other nodes."""
+        shares = share(procedure.policy, procedure.providers)
+        realm.directory.providers_changed(realm.name, procedure.key, shares, procedure.policy)
+
+    def unregister(self, session: Session, message: Message) -> None:
+        """Answer no further pulls; those under way may still be answered."""
+        if not self.withdraw(session, key_of(message.name, message.get(kinds.BEYOND, ""))):
+            raise errors.NotFound(f"this session has not registered {message.name}")
+        self._hub.answer(session, message.seq)
+
+    def withdraw(self, session: Session, key: str) -> bool:
+        """End a registration; False when there was none."""
+        registration = session.registrations.pop(key, None)
+        if registration is None:
+            return False
+        procedure = registration.procedure
+        session.registered_patterns -= procedure.pattern
+        procedure.providers.remove(registration)
+        self.routes.changed(registration)
+        realm = session.realm
+        if not procedure.providers:
+            del realm.procedures[key]
+            if procedure.pattern:
+                realm.procedure_patterns.remove(procedure.name, procedure)
+        self._announce(realm, procedure)
+        if self._hub.watch is not None:
+            self._hub.watch.interest(session, procedure, procedure.prefix, False)
+        return True
+
+    # --- a provider that vanishes ---------------------------------------------------------------------------------
+
+    def vanished(self, provider: Session, unsent: int) -> None:
+        """Its connection is gone, and with it the last ``unsent`` frames: pulls among those were not carried out."""
+        for pending in list(provider.pending.values()):
+            assert isinstance(pending, RoutedCall)
+            if pending.index > provider.sent - unsent:
+                self._not_asked(provider, pending)
+
+    def lost(self, provider: Session) -> None:
+        """It did not come back in time: what it was asked may or may not have been done, but for what was asked while
+        it was away."""
+        for pending in list(provider.pending.values()):
+            assert isinstance(pending, RoutedCall)
+            if provider.peer is None and pending.index > provider.handed:
+                self._not_asked(provider, pending)
+            else:
+                pending.refuse(errors.ProviderLost())
+
+    def _not_asked(self, provider: Session, pending: RoutedCall) -> None:
+        provider.withdraw(pending.index, pending.provider_seq)
+        pending.refuse(errors.NoProvider("the provider left before it was asked", outcome="not_done"))
+
+    def forget(self, caller: Session) -> None:
+        """A caller's session has ended: nobody waits for its answers."""
+        calls: list[PendingCall] = list(caller.calls.values())
+        for pending in calls:
+            pending.forget()
+
+
+def _registered(procedures: ProcedureRouter, session: Session, message: Message, key: str) -> None:
+    """All nodes know of it: so this one knows of a single provider that has come elsewhere at the same moment."""
+    procedures.answering[session] -= 1
+    if not procedures.answering[session]:
+        del procedures.answering[session]
+    hub, registration = session.hub, session.registrations.get(key)
+    single = registration is not None and registration.procedure.policy == "single"
+    if single and hub.elsewhere is not None and hub.elsewhere.prevails(session.realm.name, key):
+        procedures.withdraw(session, key)
+        hub.refuse(session, message, errors.Conflict(f"{message.name} has got a provider on another node just now"))
+    else:
+        hub.answer(session, message.seq)
+
+
+def patterns_for(realm: Realm, name: str) -> list[Procedure]:
+    """The procedures with a pattern that ``name`` belongs to, the narrowest first."""
+    found = (each for each in realm.procedure_patterns.match(name) if name.startswith(each.prefix))
+    return sorted(found, key=lambda each: width(each.key))
+
+
+def width(key: str) -> tuple[bool, int, tuple[int, bool, int], list[bool]]:
+    """How much the procedure with this key covers, the least first: one name, the longest beginning, then by
+    ``breadth``, and of equal ones that whose first difference is literal."""
+    name, _, prefix = key.partition("\n")
+    return names.is_pattern(name), -len(prefix), breadth(name), [segment == "*" for segment in name.split(".")]
+
+
+def breadth(pattern: str) -> tuple[int, bool, int]:
+    """How much a pattern covers, the least first: literal segments, an end that takes any rest, segments in all."""
+    segments = pattern.split(".")
+    literals = sum(segment not in ("*", "**") for segment in segments)
+    return -literals, segments[-1] == "**", -len(segments)

@@ -1,0 +1,292 @@
+"""Pulls between nodes: those that a provider on another node answers, and those that come from there.
+
+    caller ─▶ FarPull ══ IElsewhere.pull ══▶ IHere.pull ─▶ ServedPull ─▶ provider
+       ── further parts ══════════════════════════════════════════════════▶──
+       ◀── reply, more replies, error ════════════════════════════════════◀──
+
+The caller's node owns the deadline, and chooses the node; that one chooses among its providers. A node that turns out
+to have none is passed over, unless it was sent further parts already: the next would lack them. What a provider may
+have begun when its node was lost ends as ``provider_lost``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from relay import errors
+from relay.core.hub import FORWARDED
+from relay.core.internode.outbound import NOBODY_THERE, addressed, target_of, targets
+from relay.core.rpc.pending_calls import ASKED_FLAGS, PendingCall, RoutedCall, check_able, may_decline
+from relay.wire import internode, kinds
+from relay.wire.internode import Target
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.realm import Realm, Registration
+    from relay.core.rpc.procedures import ProcedureRouter
+    from relay.core.sessions.session import Session
+
+CANCEL_S: Final = 5.0
+"""A pull of another node ends so long after its deadline when that node does not take it back."""
+
+
+class OutboundRemoteCall(PendingCall):
+    """A pull of a session here. ``another(node)`` has somebody else asked when ``node`` has no provider; False: nobody
+    is left."""
+
+    __slots__ = ("_another", "_asked", "_begun", "_open", "_stop", "_target")
+
+    caller: Session
+
+    def __init__(
+        self, session: Session, seq: int, asked: Message, target: Target, another: Callable[[int], bool]
+    ) -> None:
+        super().__init__(session.hub, session, seq)
+        self._asked = asked
+        self._target = target
+        self._another = another
+        self._begun = False  # the provider has answered something, or was sent a further part
+        self._open = bool(asked.flags & kinds.MORE)
+        self._stop: Callable[..., None] | None = None
+        session.asked_bytes += len(asked.body)
+
+    def ask(self, node: int) -> None:
+        """Have ``node`` answer."""
+        elsewhere = self.hub.elsewhere
+        assert elsewhere is not None
+        self._stop = elsewhere.pull(
+            node, self.caller.realm.name, self._target, self._asked, self.caller, lambda reply: self._heard(node, reply)
+        )
+
+    def further(self, message: Message) -> None:
+        """As ``PendingCall``: to the same provider."""
+        if not self._open:
+            super().further(message)
+        fields = self.hub.forwarded(message.fields, by=self.caller)
+        flags = message.flags & ASKED_FLAGS
+        self._open = bool(flags & kinds.MORE)
+        self._begun = True
+        assert self._stop is not None
+        name, sender = self._asked.name, self.caller.sender
+        self._stop(Message(kinds.PULL, name, message.body, message.codec, flags, 0, fields, sender))
+
+    def _heard(self, node: int, reply: Message | None) -> None:
+        """What ``node`` answers; None: it is lost."""
+        if self.done:
+            return
+        if reply is None:
+            self.refuse(errors.ProviderLost("the connection to the provider's node was lost"))
+            return
+        if (
+            not self._begun and reply.kind == kinds.ERROR and reply.get(kinds.OUTCOME) == "not_done"
+            and reply.get(kinds.ERROR_CODE) in (errors.NoProvider.code, errors.NoReceiver.code)
+        ):  # fmt: skip
+            if self._another(node):
+                return
+        self._begun = True
+        try:
+            self.answer(reply)
+        except errors.RelayError as error:
+            self.refuse(errors.ProviderLost(f"the provider's answer was refused: {error}"))
+
+    def finish(self) -> None:
+        """Out of the caller's table."""
+        if not self.done:
+            self.caller.asked_bytes -= len(self._asked.body)
+        self._another = _nobody_else  # it knows this pull: a cycle would keep both, and the session, for the collector
+        super().finish()
+
+    def stop_provider(self) -> None:
+        """Nobody waits any more."""
+        if self._stop is not None:
+            self._stop()
+
+
+class InboundRemoteCall(RoutedCall):
+    """A pull from another node, which a session here must answer. ``reply`` takes the way back."""
+
+    __slots__ = ("_reply",)
+
+    def __init__(
+        self, hub: Hub, provider: Session, registration: Registration | None, reply: Callable[[Message], object]
+    ) -> None:
+        super().__init__(hub, None, 0, provider, registration)
+        self._reply = reply
+
+    def to_caller(self, message: Message) -> None:
+        """To the node that asked."""
+        self._reply(message)
+
+    def go_on(self, part: Message | None = None) -> None:
+        """The next part; None: nobody waits any more. One that cannot be sent ends the pull."""
+        if part is None:
+            self.forget()
+            return
+        try:
+            self.further(part)
+        except errors.RelayError as error:
+            self.abort(error)
+
+
+class RemoteCallRouter:
+    """The part of ``ProcedureRouter`` for other nodes."""
+
+    def __init__(self, hub: Hub, procedures: ProcedureRouter) -> None:
+        self._hub = hub
+        self._procedures = procedures
+
+    def pull(
+        self, session: Session, message: Message, wanted: str, deadline_s: float, passed: int = 0, here: bool = True
+    ) -> bool:
+        """Have a provider on another node answer; False: it is for this node. ``passed``: nodes that have none after
+        all; ``here``: whether this one may have."""
+        elsewhere, realm = self._hub.elsewhere, session.realm
+        offer = self._procedures.offer if here else _no_offer
+        assert elsewhere is not None
+        if wanted in self._hub.local:
+            return False
+        own = offer(realm, wanted, message)
+        if message.flags & kinds.MORE and own is not None and not elsewhere.knows(internode.PARTS):
+            return False
+        first = elsewhere.choose(realm.name, wanted, own, message, passed)
+        if not first:
+            return False
+
+        def another(node: int) -> bool:
+            nonlocal passed
+            passed |= node
+            node = elsewhere.choose(realm.name, wanted, offer(realm, wanted, message), message, passed)
+            if node:
+                pull.ask(node)
+            elif offer(realm, wanted, message) is None:
+                return False
+            else:
+                pull.finish()
+                self._pull_here(session, message, wanted, deadline_s, passed)
+            return True
+
+        target = Target(internode.PROCEDURE, wanted, deadline_ms=int(deadline_s * 1000))
+        pull = self._begin(session, message, target, deadline_s, another)
+        pull.ask(first)
+        return True
+
+    def pull_session(self, session: Session, message: Message, deadline_s: float) -> bool:
+        """Have a user or session on another node answer; False: there is none, or one here."""
+        elsewhere = self._hub.elsewhere
+        fields = message.fields
+        assert elsewhere is not None and fields is not None
+        if fields.get(kinds.SESSION, "") in self._hub.sessions:
+            return False
+        target = target_of(session, message, "call")
+        if target.what == internode.USER and targets(session, fields, "call"):
+            return False
+        nodes = elsewhere.find(session.realm.name, target)
+        if not nodes:
+            return False
+        target = msgspec.structs.replace(target, deadline_ms=int(deadline_s * 1000))
+        passed = 0
+
+        def another(node: int) -> bool:
+            """Its session may have just moved."""
+            nonlocal passed
+            passed |= node
+            if self._is_here(session, target):
+                pull.finish()
+                try:
+                    self._procedures.pull_session(session, message, deadline_s)
+                except errors.RelayError as error:
+                    self._hub.refuse(session, message, error)
+                return True
+            nodes = elsewhere.find(session.realm.name, target, passed)
+            if nodes:
+                pull.ask(nodes & -nodes)
+            return bool(nodes)
+
+        pull = self._begin(session, message, target, deadline_s, another)
+        pull.ask(nodes & -nodes)
+        return True
+
+    def _is_here(self, caller: Session, target: Target) -> bool:
+        if target.what == internode.SESSION:
+            return target.name in self._hub.sessions
+        return bool(addressed(self._hub, caller.realm, target))
+
+    def _pull_here(self, session: Session, message: Message, wanted: str, deadline_s: float, passed: int) -> None:
+        """No other node has a provider after all."""
+        try:
+            _, registration = self._procedures.find(session.realm, wanted, message)
+            if registration is None:
+                raise errors.NoProvider(f"no provider is registered for procedure {wanted}")
+            self._procedures.ask(session, message, registration.session, registration, deadline_s).nodes = passed
+        except errors.RelayError as error:
+            self._hub.refuse(session, message, error)
+
+    def _begin(
+        self, session: Session, message: Message, target: Target, deadline_s: float, another: Callable[[int], bool]
+    ) -> OutboundRemoteCall:
+        fields = self._hub.forwarded(message.fields, FORWARDED | {kinds.PROVIDER}, session)
+        elsewhere = self._hub.elsewhere
+        if message.flags & kinds.MORE and elsewhere is not None and not elsewhere.knows(internode.PARTS):
+            raise errors.Unsupported("a node of the cluster has an earlier version, which takes calls as a whole only")
+        flags = message.flags & ASKED_FLAGS
+        asked = Message(kinds.PULL, message.name, message.body, message.codec, flags, 0, fields, session.sender)
+        pull = OutboundRemoteCall(session, message.seq, asked, target, another)
+        self._hub.wheel.add(pull, deadline_s)
+        return pull
+
+    def serve(
+        self, realm: Realm, target: Target, message: Message, reply: Callable[[Message], object]
+    ) -> InboundRemoteCall:
+        """Have a session here answer a pull of another node: a provider, or who is addressed. Raises ``RelayError``."""
+        hub = self._hub
+        registration = None
+        if target.what == internode.PROCEDURE:
+            _, registration = self._procedures.find(realm, target.name, message)
+            if registration is None:
+                raise errors.NoProvider(f"no provider is registered for procedure {target.name}")
+            provider = registration.session
+        else:
+            there = addressed(hub, realm, target)
+            if not there:
+                raise errors.NoReceiver(NOBODY_THERE)
+            provider = next((each for each in there if each.peer is not None), there[0])
+        if len(provider.pending) >= hub.config.limits.pending_pulls_max:
+            raise errors.LimitExceeded(
+                f"the provider has {len(provider.pending)} unanswered calls, its limit (limits.pending_pulls_max)",
+                temporary=True,
+            )
+        fields = message.fields
+        named = fields is not None and kinds.PROVIDER in fields
+        if fields is not None and named:
+            fields = {number: value for number, value in fields.items() if number != kinds.PROVIDER} or None
+        bare = msgspec.structs.replace(message, fields=fields)
+        asked = hub.fit(bare, provider)
+        if message.flags & kinds.MORE or (fields is not None and kinds.METADATA in fields):
+            check_able(provider, asked)
+        pending = InboundRemoteCall(hub, provider, registration, reply)
+        if message.flags & kinds.MORE:
+            pending.open = message.name
+        elif registration is not None and not named and may_decline(provider):
+            pending.keep(bare, 0.0)
+        asked.seq = pending.provider_seq
+        hub.wheel.add(pending, target.deadline_ms / 1000 + CANCEL_S)
+        try:
+            provider.send(asked)
+        except Exception:
+            pending.finish()  # nobody was asked: the error is the only answer
+            raise
+        return pending
+
+
+def _nobody_else(node: int) -> bool:
+    """For a pull that is over."""
+    return False
+
+
+def _no_offer(realm: Realm, name: str, message: Message) -> tuple[str, int, int] | None:
+    """Nobody here is to be asked."""
+    return None

@@ -1,0 +1,1 @@
+"""Connections and sessions: admission, resume, send buffers, wills and persistence."""

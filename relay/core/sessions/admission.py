@@ -1,0 +1,288 @@
+"""The core's door: who may connect, and what every new peer gets.
+
+Also what concerns all connections at once: counting them, revoking, draining.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from relay import errors
+from relay.core.channels.subscription_grants import permit_of
+from relay.core.fastpath.route_cache import lane_of
+from relay.core.identity import Identity
+from relay.core.sessions.connection import CHECKING, CLOSED, OPEN, Connection, LossyConnection
+from relay.core.sessions.drain import Drain, GradualDisconnect
+from relay.core.sessions.manager import SessionManager
+from relay.interfaces import IAdmission, IConnection, IPeer
+from relay.util.limits import AddressCounter, NetworkFilter
+from relay.util.log_throttle import LogThrottle, and_others
+from relay.wire import kinds
+from relay.wire.handshake import BindOptions, Hello, RefreshOptions, SubscribeOptions, read, write
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.config import Listener
+    from relay.core.hub import Hub
+    from relay.core.router import Router
+    from relay.core.sessions.session import Session
+
+log = Logger(namespace="relay.core.gate")
+
+Identify = Callable[[Hello, IPeer], Identity | Awaitable[Identity]]
+"""Finds out who a hello speaks for; raises (or fails with) ``RelayError``."""
+
+GOODBYES_PER_S: Final = 500
+"""A node that stops sends its clients away so fast, where ``timing.drain_s`` does not say otherwise: others can take
+them in …"""
+GOODBYES_S_MAX: Final = 3.0
+"""… and all within this: with what follows, a stop stays within the 10 seconds that containers are given."""
+
+
+@implementer(IAdmission)
+class ConnectionAdmission:
+    """Admits connections and counts them; says goodbye when the node stops. One per node. ``identify`` asks the
+    authenticators; see ``relay.core.auth``."""
+
+    def __init__(self, hub: Hub, router: Router, sessions: SessionManager, identify: Identify) -> None:
+        self.hub = hub
+        self.metrics = hub.metrics
+        self.router = router
+        self.lane = lane_of(hub, router)
+        self.sessions = sessions
+        self.identify = identify
+        self.connections: dict[Connection, None] = {}
+        self.addresses = AddressCounter()
+        self.on_turned_away: Callable[[str, str, int], None] | None = None
+        """Told the address, listener and reason of each connection that is not admitted."""
+        self.on_closed: Callable[[IPeer, Session | None, int, str], None] | None = None
+        """Told of each connection that the node ends, with reason and text."""
+        self._networks: dict[str, NetworkFilter] = {}
+        self._stopping = False
+        self.draining = Drain(self)
+        self._seldom = LogThrottle(hub.clock)
+        router.table[kinds.BIND] = self._bind
+        router.table[kinds.REFRESH] = self._refresh
+        router.with_token = self._with_token
+
+    # --- IGate ----------------------------------------------------------------------------------------------------
+
+    def admit(self, address: str, listener: str) -> int:
+        """0, or the close reason for which a connection from ``address`` is refused."""
+        limits = self.hub.config.limits
+        if self._stopping:
+            return self._refused(kinds.UNAVAILABLE, address, listener)
+        if len(self.connections) + self.addresses.elsewhere >= limits.connections_max:
+            return self._refused(kinds.LIMIT, address, listener)
+        networks = self._networks.get(listener)
+        if networks is not None and not networks.admits(address):
+            return self._refused(kinds.UNAUTHORIZED, address, listener)
+        if self.addresses.of(address) >= limits.connections_per_address_max:
+            return self._refused(kinds.LIMIT, address, listener)
+        return 0
+
+    def connected(self, peer: IPeer) -> IConnection:
+        """A connection that waits for its hello, with the handshake time-out running."""
+        connection = (Connection if peer.loose is None else LossyConnection)(self, peer)
+        self.connections[connection] = None
+        self.metrics.accepted[peer.listener] += 1
+        self.hub.wheel.add(connection, self.hub.config.timing.handshake_timeout_s)
+        if self._stopping:
+            # It was admitted before, and was still being greeted.
+            self.hub.clock.callLater(0, connection.close, kinds.DRAIN, "the node is stopping")
+        elif self.hub.elsewhere is not None and not self.hub.elsewhere.meeting.over:
+            connection.asked = True
+            peer.pause("meeting")
+            if self.hub.moves is not None:
+                self.hub.moves.resumes.holds(connection, self.hub.config.timing.handshake_timeout_s)
+            self.hub.elsewhere.meeting.after(partial(self._met, connection))
+        elif self.hub.hooks.accept is not None:
+            self._ask_hook(connection, self.hub.hooks.accept)
+        return connection
+
+    def _met(self, connection: Connection) -> None:
+        """This node knows the others now: it is the turn of a connection that came before."""
+        if connection.state == CLOSED:
+            return
+        connection.peer.resume("meeting")
+        if self.hub.hooks.accept is None:
+            connection.go_on()
+        else:
+            self._ask_hook(connection, self.hub.hooks.accept)
+
+    def _ask_hook(self, connection: Connection, accept: Callable[[IPeer], Awaitable[None] | None]) -> None:
+        """A plugin looks at the peer: an error refuses it, until then nothing is read."""
+        try:
+            result = accept(connection.peer)
+        except errors.RelayError as error:
+            connection.refuse(error)
+            return
+        if result is None:
+            connection.go_on()
+            return
+        connection.asked = True
+        connection.peer.pause("accept")
+
+        async def wait() -> None:
+            await result
+            connection.peer.resume("accept")
+            connection.go_on()
+
+        def refuse(failure: Failure) -> None:
+            connection.refuse(failure.value)
+
+        Deferred.fromCoroutine(wait()).addErrback(refuse)
+
+    # --- for connections ------------------------------------------------------------------------------------------
+
+    def gone(self, connection: Connection) -> None:
+        """The transport of a connection is lost."""
+        self.connections.pop(connection, None)
+        self.draining.spared.discard(connection)
+
+    def turned_down(self, peer: IPeer, error: errors.RelayError) -> None:
+        """Nobody is let in by this hello: counted, and in the log, a line a second for each kind of error."""
+        self.metrics.refused[error.label] += 1
+        others = self._seldom.due(error.label)
+        if others is not None:
+            log.warn("refused a session from {address} on {listener}: {error}{others}", address=peer.address or "local",
+                     listener=peer.listener, error=str(error), others=and_others(others))  # fmt: skip
+
+    def refused(self, peer: IPeer, text: str) -> None:
+        """A connection ended before it had a session."""
+        log.debug("connection from {address} on {listener} ends before its session: {text}",
+                  address=peer.address or "local", listener=peer.listener, text=text)  # fmt: skip
+
+    def _refused(self, reason: int, address: str, listener: str) -> int:
+        self.metrics.refused[kinds.CLOSE_REASONS[reason][0]] += 1
+        if self.on_turned_away is not None:
+            self.on_turned_away(address, listener, reason)
+        return reason
+
+    # --- the listeners --------------------------------------------------------------------------------------------
+
+    def listeners(self, listeners: tuple[Listener, ...]) -> None:
+        """The networks that may connect, by the listener's label."""
+        self._networks = {
+            each.label: NetworkFilter(each.allow, each.deny) for each in listeners if each.allow or each.deny
+        }
+
+    def reconfigured(self) -> None:
+        """Limits have changed: open connections get the new rates."""
+        for connection in self.connections:
+            connection.set_pace()
+
+    # --- identity of an open session ------------------------------------------------------------------------------
+
+    def _bind(self, session: Session, message: Message) -> None:
+        """Speak for another user: by a token, or by name with the permission, or for nobody."""
+        options = read(message, BindOptions)
+        if options.token:
+            self._with_token(session, message, options.token)
+            return
+        if options.user and not session.identity.permissions.allows_user("bind", options.user):
+            raise errors.Denied(f"no permission `bind` for user {options.user}")
+        self.sessions.bind(session, options.user)
+        self._bound(session, message)
+
+    def _refresh(self, session: Session, message: Message) -> None:
+        """A new token for the same user."""
+        options = read(message, RefreshOptions)
+        if not options.token:
+            raise errors.BadBody("refresh needs a token")
+        self._with_token(session, message, options.token)
+
+    def _with_token(self, session: Session, message: Message, token: str) -> None:
+        if session.peer is None:
+            raise errors.Unavailable("the session has no connection")
+        hello = Hello(realm=session.realm.name, token=token, device=session.device)
+        found = self.identify(hello, session.peer)
+        if isinstance(found, Identity):
+            self._proved(session, message, found)
+            return
+
+        async def wait() -> None:
+            identity = await found
+            if not session.ended:
+                self._proved(session, message, identity)
+
+        def then(session: Session, message: Message) -> None:
+            """What follows is done by ``wait``."""
+
+        self.router.suspend(session, message, wait(), then)
+
+    def _proved(self, session: Session, message: Message, identity: Identity) -> None:
+        if message.kind == kinds.SUBSCRIBE:
+            options = msgspec.structs.replace(read(message, SubscribeOptions), token="")
+            permit = permit_of(session, identity, message.name if message.get(kinds.BEYOND) else "")
+            self.router.channels.subscribe(session, message.name, options, message.seq, permit)
+            return
+        if message.kind == kinds.REFRESH and identity.user != session.user:
+            raise errors.Denied("the token is for another user: refresh keeps the user, bind changes it")
+        self.sessions.rebind(session, identity)
+        self._bound(session, message)
+
+    def _bound(self, session: Session, message: Message) -> None:
+        if not message.seq:
+            return
+        expires_at = session.identity.expires_at
+        left_ms = None if expires_at is None else max(0, int((expires_at - self.hub.wall()) * 1000))
+        reply = write(kinds.REPLY, {"user": session.user, "expires_in_ms": left_ms}, message.seq)
+        if self.hub.elsewhere is None:
+            session.send(reply)
+        else:
+            self.hub.elsewhere.when_told(lambda: session.send(reply))
+
+    # --- the end --------------------------------------------------------------------------------------------------
+
+    def greeted(self) -> list[Connection]:
+        """Those that have a session, or have said hello and wait for one."""
+        return [each for each in self.connections if each.state in (CHECKING, OPEN)]
+
+    def send_away(self, connection: Connection, text: str, to: str = "", after_s: float = 0.0) -> None:
+        """Ask a client to connect again: ``to`` an address that it shall prefer, at some time within ``after_s``."""
+        connection.close(kinds.DRAIN, text, int(after_s * 1000), to)
+
+    def drain(self) -> Deferred[None]:
+        """Admit nobody any more, say goodbye to everybody spread over some time; fires when all are gone."""
+        self._stopping = True
+        self.draining.cancel()
+        done: Deferred[None] = Deferred()
+        deadline = self.hub.clock.seconds() + self._say_goodbye() + self.hub.config.timing.close_timeout_s
+
+        def look() -> None:
+            if not self.connections or self.hub.clock.seconds() >= deadline:
+                done.callback(None)
+            else:
+                self.hub.clock.callLater(0.02, look)
+
+        look()
+        return done
+
+    def _say_goodbye(self) -> float:
+        """To one after the other; how long that takes at most. Where sessions move, their clients come back at once,
+        and no faster than the other nodes take them: they would wait for their sessions in vain."""
+        clock, moves, timing = self.hub.clock, self.hub.moves, self.hub.config.timing
+        if moves is not None and not (timing.handover_s and moves.has_heirs()):
+            moves = None
+        over_s = longest_s = timing.drain_s or 0.0
+        if timing.drain_s is None:
+            longest_s = max(GOODBYES_S_MAX, 0.0 if moves is None else timing.handover_max_s - timing.handover_s)
+            over_s = min(len(self.connections) / GOODBYES_PER_S, longest_s)
+
+        def leave(connection: Connection, left_s: float) -> None:
+            self.send_away(connection, "the node is stopping", after_s=left_s if moves is None else 0.0)
+
+        farewell = GradualDisconnect(clock, self.connections, over_s, leave)
+        if moves is None:
+            return over_s
+        farewell.pause_while(moves.jam(), longest_s - over_s)
+        return longest_s

@@ -1,0 +1,483 @@
+"""One peer's conversation: the handshake, then its session's frames.
+
+    waiting ──hello──▶ checking ──identity──▶ open ──close / lost──▶ closed
+       │ time-out          │ refused            (closed from anywhere: time-out, protocol, limits, goodbye)
+
+``waiting`` and ``checking`` have the handshake time-out, ``open`` has heartbeats; all of it is one deadline on the
+hub's wheel. Frames that come while ``checking`` wait (the reading of the peer is paused meanwhile).
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from relay import errors
+from relay.core.channels.presence_grace import away_for
+from relay.core.identity import Identity
+from relay.core.sessions.manager import hash_of
+from relay.core.sessions.migration.messages import TakeoverRequest
+from relay.core.sessions.outbox import CONTROL
+from relay.core.sessions.rate_limit import ConnectionRateLimiter
+from relay.core.sessions.session import NOTHING_KEPT, Session
+from relay.interfaces import IConnection, IPeer
+from relay.util.timer_wheel import TimerEntry
+from relay.wire import kinds
+from relay.wire.handshake import Goodbye, Hello, Login, Resume, read, write
+from relay.wire.message import Message, is_loose
+
+if TYPE_CHECKING:
+    from relay.core.sessions.admission import ConnectionAdmission
+
+log = Logger(namespace="relay.core.connection")
+
+WAITING: Final = 0
+CHECKING: Final = 1
+OPEN: Final = 2
+CLOSED: Final = 3
+
+EARLY_FRAMES_MAX: Final = 10_000
+"""Frames sent before the welcome; reading is paused at the hello, so these came with it in one read."""
+
+RECEIVED_MAX: Final = 2**63
+"""Session frames that a client may claim to have sent; more could not be reported back."""
+
+CLIENT_CHARACTERS_MAX: Final = 100
+"""Of the name that a client gives itself; thousands have the same one."""
+
+HELLO_EXPECTED: Final = 'a hello is expected first: {"kind":"hello"} in the JSON form'
+TOO_FAST: Final = "the client sends far more than its rate allows (limits.frames_per_s_max, limits.bytes_per_s_max)"
+
+PERIODS_TO_PING: Final = 2
+PERIODS_TO_CLOSE: Final = 5
+"""The deadline of an open connection is half a heartbeat: ping after one of silence, close after two and a half."""
+
+
+@implementer(IConnection)
+class Connection(TimerEntry):
+    """See the module. ``session`` is None until the identity is known."""
+
+    __slots__ = (
+        "_counted", "_early", "_gate", "_half_s", "_pace", "_silent", "_waiting", "asked", "client", "heard", "idle_s",
+        "peer", "session", "state",
+    )  # fmt: skip
+
+    def __init__(self, gate: ConnectionAdmission, peer: IPeer) -> None:
+        super().__init__()
+        self._gate = gate
+        self.peer = peer
+        self.session: Session | None = None
+        self.state = WAITING
+        self._early: list[Message] | None = None
+        self.heard = True
+        self._silent = 0
+        self._half_s = 0.0
+        self.client = ""
+        """Name and version that the client gives itself."""
+        self.idle_s = 0.0
+        """How long it has sent nothing but signs of life, to half a heartbeat."""
+        self._counted = 0
+        self._pace: ConnectionRateLimiter | None = None
+        self._waiting: Deferred[None] | None = None
+        self.asked = False
+        """A plugin looks at the peer, or the node starts: frames wait, they may have come with the first bytes."""
+
+    # --- IConnection ----------------------------------------------------------------------------------------------
+
+    def receive(self, message: Message) -> None:
+        """One decoded message."""
+        self.heard = True
+        kind = message.kind
+        gate = self._gate
+        size = len(message.body)
+        metrics = gate.metrics
+        metrics.frames_in[kind] += 1
+        metrics.bytes_in[kind] += size
+        session = self.session
+        # Fast path: a session frame of an open connection.
+        if kind >= kinds.SESSION_KIND_MIN and session is not None and self.state == OPEN:
+            if self._pace is not None and not self._pace.keeps(message):
+                self.close(kinds.RATE, TOO_FAST)  # neither counted nor carried out
+                return
+            session.received += 1
+            if session.unacked is not None:
+                session.count_bytes(size)
+            gate.router.route(session, message)
+        elif self.state == OPEN:
+            self._connection_frame(message)
+        elif self.state == WAITING and not self.asked:
+            self._first(message)
+        elif self.state != CLOSED:
+            if self._early is None:
+                self._early = []
+            if len(self._early) >= EARLY_FRAMES_MAX:
+                self.close(kinds.PROTOCOL, "too many frames before the welcome")
+            else:
+                self._early.append(message)
+
+    def go_on(self) -> None:
+        """Nobody is asked any more about the peer or its hello: what came meanwhile is next."""
+        self.asked = False
+        early, self._early = self._early, None
+        for message in early or ():
+            if self.state != CLOSED:
+                self._gate.metrics.frames_in[message.kind] -= 1  # counted when it came
+                self._gate.metrics.bytes_in[message.kind] -= len(message.body)
+                self.receive(message)
+
+    def failed(self, error: errors.RelayError) -> None:
+        """The dialect met broken input."""
+        too_large = isinstance(error, errors.FrameTooLarge)
+        self.close(kinds.TOO_LARGE if too_large else kinds.PROTOCOL, str(error))
+
+    def lost(self, text: str, clean: bool) -> None:
+        """The transport is gone."""
+        if self.state != CLOSED:
+            self._gate.metrics.closes["lost"] += 1
+            session = self.session
+            self._leave(text, resumable=True)
+            if session is not None:
+                self._gate.sessions.cut(session)
+        self._gate.gone(self)
+
+    # --- closing --------------------------------------------------------------------------------------------------
+
+    def close(self, reason: int, text: str = "", after_ms: int = 0, to: str = "") -> None:
+        """Say goodbye with ``reason`` and close; the session outlives it when ``reason`` invites to come back:
+        within ``after_ms``, and best to the address ``to``."""
+        if self.state == CLOSED:
+            return
+        name, reconnect = kinds.CLOSE_REASONS[reason]
+        self._gate.metrics.closes[name] += 1
+        self._gate.metrics.goodbyes += 1
+        if self._gate.on_closed is not None:
+            self._gate.on_closed(self.peer, self.session, reason, text)
+        goodbye = Goodbye(reason, name, reconnect, to, after_ms, text)
+        self._gate.metrics.frames_out[kinds.GOODBYE] += 1
+        peer = self.peer
+        peer.send(peer.encode(write(kinds.GOODBYE, goodbye)), None, CONTROL)
+        awaited = reason == kinds.DRAIN and self._gate.hub.moves is not None
+        self._leave(f"{name}: {text}" if text else name, reconnect, away_for(reason), awaited)
+        peer.close(reason, text)
+
+    def take(self, session: Session) -> None:
+        """This connection is the session's from now on."""
+        self.session = session
+        self.state = OPEN
+
+    def taken_over(self) -> None:
+        """The session goes on elsewhere."""
+        self.session = None
+        self.close(kinds.REPLACED, "the session was resumed on another connection")
+
+    def _leave(self, text: str, resumable: bool, away_s: float = math.inf, awaited: bool = False) -> None:
+        self.cancel()
+        self.state = CLOSED
+        self._early = None
+        waiting, self._waiting = self._waiting, None
+        if waiting is not None:
+            waiting.cancel()
+        session = self.session
+        if session is not None:
+            self.session = None
+            if resumable:
+                self._gate.sessions.detach(session, self.peer, text, awaited)
+            else:
+                self._gate.sessions.end(session, text, away_s)
+        elif text:
+            self._gate.refused(self.peer, text)
+
+    def expire(self) -> None:
+        """The deadline: of the handshake, or half a heartbeat."""
+        if self.state != OPEN:
+            self.close(kinds.HANDSHAKE_TIMEOUT, "the client sent no hello in time (timing.handshake_timeout_s)")
+            return
+        if self.heard:
+            self.heard = False
+            self._silent = 0
+        else:
+            self._silent += 1
+        if self._silent >= PERIODS_TO_CLOSE:
+            self.close(kinds.IDLE, "the client sent nothing for too long, not even an answer to a ping")
+            return
+        session = self.session
+        assert session is not None
+        if session.received == self._counted:
+            self.idle_s += self._half_s
+        else:
+            self._counted, self.idle_s = session.received, 0.0
+        if session.unacked is not None and not session.unacked:
+            session.unacked = NOTHING_KEPT
+        # The answer to a ping also says what has arrived: what is kept for a resume is let go.
+        if session.unacked or (self._silent and self._silent % PERIODS_TO_PING == 0):
+            session.report(kinds.PING)
+        self._gate.hub.wheel.add(self, self._half_s)
+
+    # --- the handshake --------------------------------------------------------------------------------------------
+
+    def _first(self, message: Message) -> None:
+        if message.kind != kinds.HELLO:
+            self.close(kinds.PROTOCOL, HELLO_EXPECTED)
+            return
+        try:
+            hello: Hello = read(message, Hello if self.peer.machine is None else Login)
+        except errors.BadBody as error:
+            self.close(kinds.PROTOCOL, str(error))
+            return
+        if isinstance(hello, Login) and hello.key:
+            self.peer.key = hello.key
+        if hello.version.partition(".")[0] != kinds.VERSION.partition(".")[0]:
+            self.close(kinds.VERSION_MISMATCH, f"this server speaks protocol version {kinds.VERSION}")
+            return
+        try:
+            self._gate.draining.greet(self, hello)
+        except errors.Unavailable as error:
+            self.refuse(error)
+            return
+        self.state = CHECKING
+        self._early = []
+        if hello.resume is not None:
+            session = self._gate.sessions.resumable(hello.resume, self.peer)
+            if session is not None:
+                if self._gate.draining.turns_away(self, session.identity):
+                    return
+                self._gate.sessions.resume(session, self, hello)
+                if self._gate.hub.moves is not None:
+                    self._gate.hub.moves.resumes.note(session)
+                self._opened(session, hello)
+                return
+            if _fetches(self, hello, hello.resume):
+                return
+        self._identify(hello)
+
+    def _identify(self, hello: Hello) -> None:
+        """Ask who it is."""
+        machine = self.peer.machine
+        known: Identity | None = None if machine is None else machine.identity
+        try:
+            found = known or self._gate.identify(hello, self.peer)
+        except errors.RelayError as error:
+            self.refuse(error)
+            return
+        if isinstance(found, Identity):
+            self._identified(found, hello)
+            return
+        self.peer.pause("auth")
+
+        async def wait() -> None:
+            identity = await found
+            self._waiting = None
+            self.peer.resume("auth")
+            if self.state == CHECKING:
+                self._identified(identity, hello)
+
+        self._waiting = Deferred.fromCoroutine(wait())
+        self._waiting.addErrback(self._not_identified)
+
+    def _not_identified(self, failure: Failure) -> None:
+        self._waiting = None
+        if self.state == CLOSED:
+            return  # cancelled: nobody waits for the answer any more
+        if not isinstance(failure.value, errors.RelayError):
+            log.failure("authentication failed", failure=failure)
+        self.refuse(failure.value)
+
+    def refuse(self, error: BaseException | None) -> None:
+        """The end of a handshake that did not work out."""
+        if not isinstance(error, errors.RelayError):
+            error = errors.InternalError()
+        self._gate.turned_down(self.peer, error)
+        if self.peer.machine is not None:
+            self.peer.machine.refused = error
+        reason = kinds.UNAVAILABLE if error.temporary else kinds.UNAUTHORIZED
+        if isinstance(error, errors.Expired):
+            reason = kinds.EXPIRED
+        elif isinstance(error, errors.LimitExceeded):
+            reason = kinds.LIMIT
+        elif isinstance(error, errors.InternalError):
+            reason = kinds.INTERNAL
+        self.close(reason, str(error))
+
+    def _identified(
+        self, identity: Identity, hello: Hello, expected: bool = False, error: errors.RelayError | None = None,
+        fetched: bool = False,
+    ) -> None:  # fmt: skip
+        """``expected``: the other nodes know that the user is here, and have an ``error`` against it, or None.
+        ``fetched``: the session that it goes on with is here, if there is one."""
+        if self._gate.draining.turns_away(self, identity):
+            return
+        elsewhere = self._gate.hub.elsewhere
+        if elsewhere is not None and not fetched and not expected and _goes_on_here(self, identity, hello):
+            return
+        placed = isinstance(hello, Login) and hello.device  # it is the only one, also while it speaks for nobody
+        if elsewhere is not None and (identity.user or placed) and not expected:
+            # Who is welcomed may tell others, and is reached from every node.
+            self.peer.pause("cluster")
+            elsewhere.expect(
+                identity.realm, identity.user, identity.device or hello.device,
+                self._gate.hub.config.auth.duplicate_device == "refuse",
+                partial(self._identified, identity, hello, True),
+            )  # fmt: skip
+            return
+        if expected:
+            if self.state != CHECKING:
+                return
+            self.peer.resume("cluster")
+            if error is not None:
+                self.refuse(error)
+                return
+        try:
+            session = self._gate.sessions.begin(identity, self, hello)
+        except errors.RelayError as error:
+            self.refuse(error)
+            return
+        self._opened(session, hello)
+
+    def _opened(self, session: Session, hello: Hello) -> None:
+        """The welcome is sent; what came meanwhile is next."""
+        self.client = sys.intern(hello.client[:CLIENT_CHARACTERS_MAX])
+        self.set_pace()
+        self._half_s = self._gate.hub.config.timing.heartbeat_for(hello.heartbeat_ms) / 2
+        if isinstance(hello, Login) and hello.silence_s is not None:
+            self._half_s = hello.silence_s / PERIODS_TO_CLOSE
+        if self._half_s:
+            self._gate.hub.wheel.add(self, self._half_s)
+        else:
+            self.cancel()
+        self.go_on()
+
+    # --- open -----------------------------------------------------------------------------------------------------
+
+    def _connection_frame(self, message: Message) -> None:
+        """Ping, pong, goodbye of an open connection."""
+        session = self.session
+        assert session is not None
+        kind = message.kind
+        if kind in (kinds.PING, kinds.PONG):
+            received = message.get(kinds.RECEIVED)
+            if received is not None and not session.acknowledge(received):
+                self.close(kinds.PROTOCOL, f"the client reports {received} received frames; {session.sent} were sent")
+                return
+            session.received += message.get(kinds.SKIPPED, 0)
+            if session.received > RECEIVED_MAX:
+                self.close(kinds.PROTOCOL, "the client reports more lost frames than there can be")
+                return
+            if kind == kinds.PING:
+                session.report(kinds.PONG, message.seq)
+        elif kind == kinds.GOODBYE:
+            try:
+                goodbye = read(message, Goodbye)
+            except errors.BadBody:
+                goodbye = Goodbye(kinds.NORMAL)
+            # What it sent before goes before, also where that waits for a store.
+            self._gate.router.behind.after(session, partial(_said_goodbye, self, session, goodbye))
+        elif kind in kinds.KINDS:
+            self.close(kinds.PROTOCOL, f"{kinds.KINDS[kind]} is not expected now")
+        elif message.seq:
+            what = message.get(kinds.REFUSE) or f"kind {kind} is unknown"
+            self._gate.hub.refuse(session, message, errors.Unsupported(what))
+
+    def set_pace(self) -> None:
+        """Take the rates of the configuration."""
+        limits = self._gate.hub.config.limits
+        if self._pace is None and (limits.frames_per_s_max or limits.bytes_per_s_max):
+            self._pace = ConnectionRateLimiter(self.peer, self._gate.hub.wheel)
+        if self._pace is not None:
+            self._pace.use(limits)
+
+    def overflowed(self) -> None:
+        """The peer does not take what is sent to it. Called in the middle of a delivery: closing comes after it."""
+        self._gate.hub.clock.callLater(0, self.close, kinds.SLOW_CONSUMER)
+
+
+class LossyConnection(Connection):
+    """Over a transport that carries frames apart, and may lose them: they are not counted, as at their sender."""
+
+    __slots__ = ()
+
+    def receive(self, message: Message) -> None:
+        """One decoded message; what came apart is lost before there is a session."""
+        if not is_loose(message, self.peer.apart):
+            super().receive(message)
+        elif self.session is not None and self.state == OPEN:
+            self.heard = True
+            metrics = self._gate.metrics
+            metrics.frames_in[message.kind] += 1
+            metrics.bytes_in[message.kind] += len(message.body)
+            if self._pace is not None and not self._pace.keeps(message):
+                self.close(kinds.RATE, TOO_FAST)
+                return
+            self._gate.router.route(self.session, message)
+
+
+def _fetches(connection: Connection, hello: Hello, wanted: Resume) -> bool:
+    """Whether another node has the session, and is asked for it."""
+    gate, peer = connection._gate, connection.peer
+    if gate.hub.moves is None or peer.machine is not None:
+        return False
+
+    def done(found: Session | None) -> None:
+        if connection.state != CHECKING:
+            return  # it waits for the next connection
+        peer.resume("cluster")
+        session = None if found is None else gate.sessions.resumable(wanted, peer)
+        if session is None:
+            connection._identify(hello)
+        elif not gate.draining.turns_away(connection, session.identity):
+            gate.sessions.resume(session, connection, hello)
+            connection._opened(session, hello)
+
+    if not gate.hub.moves.fetch(
+        TakeoverRequest(wanted.session, hash_of(wanted.secret), wanted.received), done, connection
+    ):
+        return False
+    peer.pause("cluster")
+    return True
+
+
+def _goes_on_here(connection: Connection, identity: Identity, hello: Hello) -> bool:
+    """Whether another node has the session that a client of another protocol goes on with, and is asked for it."""
+    gate, peer = connection._gate, connection.peer
+    device = identity.device or hello.device
+    if gate.hub.moves is None or not device:
+        return False
+
+    def done(found: Session | errors.RelayError | None) -> None:
+        if connection.state != CHECKING:
+            return
+        peer.resume("cluster")
+        if isinstance(found, errors.RelayError):
+            connection.refuse(found)
+        else:
+            connection._identified(identity, hello, fetched=True)
+
+    goes_on = isinstance(hello, Login) and hello.go_on
+    wanted, replicated = (identity.realm, identity.user, device), gate.sessions.stored.replicated
+    if replicated is not None:
+        if not replicated.find(wanted, goes_on, done):
+            return False
+    elif not goes_on or not gate.hub.moves.fetch(TakeoverRequest(device=wanted), done, connection):
+        return False
+    peer.pause("cluster")
+    return True
+
+
+def _said_goodbye(connection: Connection, session: Session, goodbye: Goodbye) -> None:
+    """The client leaves; its connection may have gone already."""
+    gate = connection._gate
+    gate.metrics.closes["client"] += 1
+    text = f"the client left {goodbye.text}".strip()
+    if not goodbye.reconnect and goodbye.reason == kinds.NORMAL:
+        gate.sessions.farewell(session)
+    if connection.session is session:
+        connection._leave(text, goodbye.reconnect, away_for(goodbye.reason))
+        connection.peer.close(kinds.NORMAL)
+    elif session.peer is None and not goodbye.reconnect:
+        gate.sessions.end(session, text)

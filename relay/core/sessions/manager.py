@@ -1,0 +1,478 @@
+"""The life of sessions: begun, bound, detached, resumed, refreshed, ended.
+
+    begin ─▶ attached ─lost─▶ detached ─resume─▶ attached
+                │                 │ window over, too much kept
+                └────── end ◀─────┘        (end: goodbye, kicked, replaced, expired, revoked)
+
+A session is in ``Hub.sessions`` by id, in its realm by user and device, and in ``proofs`` by token id, until it ends.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import hmac
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from types import MethodType
+from typing import TYPE_CHECKING, Final
+
+import attrs
+import msgspec
+from twisted.logger import Logger
+
+from relay import errors
+from relay.core.auth.grant import check_user
+from relay.core.channels.memberships import Memberships
+from relay.core.channels.presence_grace import away_for
+from relay.core.lifecycle_events import LifecycleEvent
+from relay.core.realm import Realm
+from relay.core.sessions.persistence import SessionPersistence
+from relay.core.sessions.session import NOTHING_KEPT, Session, kept_bytes, skip_frame
+from relay.core.sessions.token_index import TokenIndex
+from relay.core.sessions.welcome import filters_of, welcome
+from relay.core.sessions.wills import Wills
+from relay.wire import kinds
+from relay.wire.handshake import Hello, Login, Resume, SubscribeOptions, write
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.identity import Identity
+    from relay.core.router import Router
+    from relay.core.sessions.connection import Connection
+    from relay.dialects.base import SessionState
+    from relay.interfaces import IPeer
+    from relay.util.timer_wheel import TimerEntry
+    from relay.wire.message import Message
+
+log = Logger(namespace="relay.core.sessions")
+
+SECRET_BYTES: Final = 16
+
+
+class SessionManager:
+    """Begins, resumes, binds and ends sessions. One per node. ``node``: its name in the welcome. ``prefix``: begins all
+    session ids, names node and start."""
+
+    def __init__(self, hub: Hub, router: Router, node: str, prefix: str, random_bytes: Callable[[int], bytes]) -> None:
+        self._hub = hub
+        self._skip_frame = partial(skip_frame, hub)
+        self._router = router
+        self._node = node
+        self._prefix = prefix
+        self._random_bytes = random_bytes
+        self._count = 0
+        self.proofs = TokenIndex(hub)
+        self.memberships = Memberships(hub, router.channels)
+        self.detached = 0
+        self.connections: dict[Session, Connection] = {}
+        """The open connection of each attached session."""
+        self.wills = Wills(hub, router, lambda session: self.stored.will_changed(session))
+        self.stored = SessionPersistence(hub, self, router, self.wills)
+
+    # --- begin ----------------------------------------------------------------------------------------------------
+
+    def begin(self, identity: Identity, connection: Connection, hello: Hello) -> Session:
+        """A new session on a new connection; the welcome is sent. Raises ``RelayError`` when it may not be."""
+        hub = self._hub
+        device = identity.device or hello.device
+        if device:
+            check_user(device, "device")
+        self.wills.check(identity, connection.peer)
+        realm = realm_of(hub, identity.realm)
+        known = _goes_on(realm, identity, device, connection.peer, hello)
+        if known is not None:
+            self.rebind(known, identity)
+            self.resume(known, connection, hello)
+            return known
+        try:
+            self._make_room(realm, identity.user, device, isinstance(hello, Login))
+        except errors.RelayError:
+            _drop_realm(hub, realm)
+            raise
+        # Who made room may have been the only one there, and the realm gone with it.
+        realm = hub.realms.setdefault(identity.realm, realm)
+        self._count += 1
+        session = Session(hub, f"{self._prefix}-{self._count:x}", identity, realm, device, hub.wall(), self.close)
+        timing = hub.config.timing
+        secret = ""
+        if "resume" in hello.features and timing.resume_window_s > 0:
+            secret = base64.urlsafe_b64encode(self._random_bytes(SECRET_BYTES)).decode().rstrip("=")
+            session.secret_hash = hash_of(secret)
+            session.unacked = NOTHING_KEPT
+        session.filters = filters_of(hello)
+        session.placed = isinstance(hello, Login)
+        hub.sessions[session.id] = session
+        _occur(hub, "session_started", session)
+        if realm.enter(session):
+            self._router.presence.users.came(realm, session.user)
+        hub.metrics.sessions_started += 1
+        self._attach(session, connection)
+        subscriptions = self._server_side(session)
+        session.control(write(kinds.WELCOME, welcome(hub, self._node, session, hello, secret, tuple(subscriptions))))
+        self.proofs.watch(session)
+        try:
+            for name, role in subscriptions.items():
+                self._router.channels.join(session, name, SubscribeOptions(role=role))
+        except errors.RelayError as error:
+            self.close(session, kinds.LIMIT, str(error))
+            self.end(session, str(error))
+            raise
+        peer = connection.peer
+        log.info(
+            "session {id} of {user!r} in {realm} begins: {method} over {transport} ({dialect}) from {address}",
+            id=session.id, user=identity.user, realm=realm.name, method=identity.method,
+            transport=peer.transport, dialect=peer.dialect, address=peer.address or "local",
+        )  # fmt: skip
+        if hub.watch is not None:
+            hub.watch.session(session, True)
+        if hub.hooks.session_started is not None:
+            hub.hooks.session_started(session)
+        return session
+
+    def _make_room(self, realm: Realm, user: str, device: str, placed: bool = False) -> None:
+        """Limits of a user's sessions and the policy for a device that is there already."""
+        if not user and not placed:
+            return
+        sessions = realm.users.get(user, {})
+        old = realm.devices.get((user, device)) if device else None
+        if old is not None:
+            if self._hub.config.auth.duplicate_device == "refuse" and old.peer is not None:
+                raise errors.Conflict(f"device {device} of {user} is connected already")
+            self.close(old, kinds.REPLACED, "the same device connected again")
+        elif user and len(sessions) >= self._hub.config.limits.sessions_per_user_max:
+            raise errors.LimitExceeded(
+                f"user {user} has {len(sessions)} sessions, the limit (limits.sessions_per_user_max)"
+            )
+
+    def _server_side(self, session: Session) -> dict[str, str]:
+        """The channels that the server subscribes for a session, with its role: of its identity, of the rules for its
+        user, and of the user's memberships."""
+        wanted = dict.fromkeys(session.identity.subscriptions, "")
+        for rule in self._hub.config.channels:
+            if session.user and session.user in rule.subscribe_for:
+                wanted[rule.pattern] = ""
+        wanted.update(self.memberships.of(session))
+        return wanted
+
+    # --- detach and resume ----------------------------------------------------------------------------------------
+
+    def _attach(self, session: Session, connection: Connection) -> None:
+        connection.take(session)
+        session.peer = connection.peer
+        session.awaited = False
+        self.connections[session] = connection
+        peer = connection.peer
+        self._hub.apart |= bool(peer.apart)
+        # As a partial, of which each connection would have 190 bytes more.
+        peer.watch(connection.overflowed, MethodType(self._skip_frame, peer))
+        if peer.machine is not None:
+            peer.machine.identity = session.identity
+            session.memory = peer.machine.recall(session.memory)
+            if session.memory is None:
+                session.unacked = None
+            elif session.unacked is None:
+                session.unacked = deque()
+        if self._hub.moves is not None and session.memory is not None:
+            self._hub.moves.lasts(session, peer.dialect)
+        self.stored.attached(session)
+        if self.stored.replicated is not None:
+            self.stored.replicated.attached(session)
+        if session in self._router.held:
+            peer.pause("hook")
+        self._router.behind.attached(session)
+
+    def resumable(self, wanted: Resume, peer: IPeer) -> Session | None:
+        """The session that ``wanted`` may take up again, or None.
+
+        One that its owner asks for and that lacks something cannot be resumed any more: it ends, so that it does not
+        hold registrations and subscriptions against the session that takes its place.
+        """
+        session = self._hub.sessions.get(wanted.session)
+        if session is None or not session.secret_hash or session.moving is not None:
+            return None
+        if not hmac.compare_digest(session.secret_hash, hash_of(wanted.secret)):
+            return None
+        received = wanted.received
+        if peer.machine is not None:
+            if session.memory is None or not peer.machine.knows(session.memory):
+                return None
+            received = session.memory.received
+        elif session.memory is not None:
+            return None  # its client acknowledges in the words of another protocol
+        if can_resume(session, received):
+            return session
+        if received <= session.sent:
+            self.close(session, kinds.REPLACED, "it cannot be resumed; a new session replaces it")
+        return None
+
+    def resume(self, session: Session, connection: Connection, hello: Hello) -> None:
+        """Go on with ``session`` on a new connection: welcome, then what the client lacks."""
+        self.loosen(session)
+        self.wills.back(session)
+        if session.asleep:
+            self._router.presence.wakes(session)
+        if hello.resume is not None and session.memory is None:
+            session.acknowledge(hello.resume.received)
+        session.settle()
+        session.filters = filters_of(hello)
+        self._attach(session, connection)
+        self._hub.metrics.resumed += 1
+        answer = welcome(self._hub, self._node, session, hello, "", tuple(self._server_side(session)))
+        session.received_bytes = 0
+        session.control(write(kinds.WELCOME, msgspec.structs.replace(answer, resumed=True)))
+        session.resend()
+        self._router.queues.sessions.resumed(session)
+        if self._hub.hooks.session_resumed is not None:
+            self._hub.hooks.session_resumed(session)
+
+    def loosen(self, session: Session) -> None:
+        """It goes on over another connection: the old one, or the wait for one, is over."""
+        old = self.connections.pop(session, None)
+        if old is not None:
+            # It is dead but nobody noticed yet: it is taken over.
+            self.wills.lost(session, old.peer)
+            old.taken_over()
+        else:
+            self.detached -= 1
+        if session.window is not None:
+            session.window.cancel()
+            session.window = None
+
+    def farewell(self, session: Session) -> None:
+        """The client leaves for good, and says so."""
+        self.wills.left(session)
+
+    def cut(self, session: Session) -> None:
+        """The connection did not fall silent, it was closed without a goodbye: perhaps the client's process died."""
+        if not session.ended:
+            self._router.queues.sessions.cut(session)
+
+    def detach(self, session: Session, peer: IPeer, text: str, awaited: bool = False) -> None:
+        """The connection is gone; the session waits for its window, or ends when it has none. ``awaited``: its client
+        was sent away, and is about to come back: what it was asked to answer waits for it."""
+        hub = self._hub
+        self.wills.lost(session, peer)
+        self._router.channels.groups.lost(session, peer)
+        self.connections.pop(session, None)
+        session.peer = None
+        unsent = peer.unsent()
+        session.handed = session.sent - unsent
+        window_s = hub.config.timing.resume_window_s
+        if peer.machine is not None and peer.machine.window_s is not None:
+            window_s = peer.machine.window_s
+        if session.unacked is None or window_s <= 0:
+            self._router.procedures.vanished(session, unsent)
+            self.end(session, text)
+            return
+        if self.detached >= hub.config.limits.detached_sessions_max:
+            self.end(session, f"{text}; too many sessions wait to be resumed")
+            return
+        self.detached += 1
+        self._router.queues.sessions.away(session)
+        window = hub.wheel.after(window_s, lambda: self.end(session, f"{text}; not resumed", window_s))
+        session.window = window
+        self.stored.detached(session, window_s)
+        session.awaited = awaited
+        if not awaited:
+            self._router.procedures.vanished(session, unsent)
+        if hub.hooks.session_lost is not None:
+            hub.hooks.session_lost(session, text)
+        if not (awaited or session.pending):
+            return
+        grace_s = self.grace_s(session)
+        if grace_s <= 0:
+            self.grace_over(session, window)
+        else:
+            hub.wheel.after(grace_s, lambda: self.grace_over(session, window))
+
+    def restore(
+        self, identity: Identity, device: str, memory: SessionState | None, sent: int, waiting: deque[Message],
+        left_s: float,
+    ) -> Session:  # fmt: skip
+        """A session of an earlier life of this node, or of one that is gone, which waits ``left_s`` more."""
+        hub = self._hub
+        realm = realm_of(hub, identity.realm)
+        self._count += 1
+        session = Session(hub, f"{self._prefix}-{self._count:x}", identity, realm, device, hub.wall(), self.close)
+        session.placed = session.asleep = True
+        session.memory, session.sent, session.unacked = memory, sent, waiting
+        session.handed = sent
+        session.unacked_bytes = sum(map(kept_bytes, waiting))
+        hub.sessions[session.id] = session
+        realm.enter(session)
+        self.detached += 1
+        session.window = hub.wheel.after(left_s, lambda: self.end(session, "its client did not come back", left_s))
+        return session
+
+    def grace_s(self, session: Session) -> float:
+        """So long callers wait for a session that is away."""
+        config = self._hub.config
+        return max(config.limits.provider_grace_s, config.timing.handover_s if session.awaited else 0.0)
+
+    def grace_over(self, session: Session, window: TimerEntry) -> None:
+        """It is away for so long that its callers hear so; not when it came back, also if it left again since."""
+        if session.window is window:
+            session.awaited = False
+            self._router.procedures.lost(session)
+
+    # --- end ------------------------------------------------------------------------------------------------------
+
+    def close(self, session: Session, reason: int, text: str = "") -> None:
+        """Say goodbye to a session for good: kicked, replaced, expired, revoked …"""
+        if session.moving is not None and session.moving.closes(reason, text):
+            return
+        connection = self.connections.get(session)
+        if connection is not None:
+            connection.close(reason, text)
+        if not session.ended:
+            self.end(session, f"{kinds.CLOSE_REASONS[reason][0]}: {text}", away_for(reason))
+
+    def end(self, session: Session, text: str, away_s: float = 0.0) -> None:
+        """Out of every table; who waits for it hears so. ``away_s``: as in ``Presence.left``."""
+        if session.ended:
+            return
+        if session.peer is not None:
+            self.wills.lost(session, session.peer)
+            self._router.channels.groups.lost(session, session.peer)
+        self.wills.ended(session)
+        session.ended = True
+        if session.peer is not None:
+            session.handed = session.sent
+        hub = self._hub
+        if self.connections.pop(session, None) is None and session.window is not None:
+            self.detached -= 1
+        session.peer = None
+        for timed in (session.window, session.expiry):
+            if timed is not None:
+                timed.cancel()
+        session.window = session.expiry = None
+        router = self._router
+        for name in list(session.subscriptions):
+            router.channels.part(session, name, away_s)
+        router.channels.groups.ended(session)
+        for name in list(session.registrations):
+            router.procedures.withdraw(session, name)
+        router.procedures.lost(session)
+        router.procedures.forget(session)
+        router.queues.sessions.ended(session)
+        router.held.pop(session, None)
+        router.behind.forget(session)
+        self.stored.ended(session)
+        session.unacked = None
+        if session.realm.leave(session):
+            router.presence.users.went(session.realm, session.user)
+        self.forget(session)
+        _occur(hub, "session_ended", session, text)
+        if hub.watch is not None:
+            hub.watch.session(session, False)
+        hub.metrics.sessions_ended += 1
+        log.info(
+            "session {id} of {user!r} ends after {seconds:.1f} s: {text}",
+            id=session.id, user=session.user, seconds=hub.wall() - session.started_at, text=text,
+        )  # fmt: skip
+        if hub.hooks.session_ended is not None:
+            hub.hooks.session_ended(session, text)
+
+    def forget(self, session: Session) -> None:
+        """It has left its realm, and is not looked for here any more."""
+        _drop_realm(self._hub, session.realm)
+        del self._hub.sessions[session.id]
+        self.proofs.unwatch(session)
+        if self._hub.moves is not None:
+            self._hub.moves.forgotten(session)
+
+    # --- identity -------------------------------------------------------------------------------------------------
+
+    def bind(self, session: Session, user: str) -> None:
+        """Speak for ``user`` ('' for nobody) from now on, with the permissions the session has."""
+        if user:
+            check_user(user)
+        permissions = session.identity.permissions.bound_to(user)
+        self.rebind(session, attrs.evolve(session.identity, user=user, permissions=permissions))
+
+    def rebind(self, session: Session, identity: Identity) -> None:
+        """Take another identity of the same realm. Raises ``Denied``, ``Conflict`` or ``LimitExceeded``."""
+        if identity.realm != session.realm.name:
+            raise errors.Denied(
+                f"the token is for realm {identity.realm}; this session belongs to realm {session.realm.name}"
+            )
+        if identity.user != session.user:
+            self._make_room(session.realm, identity.user, session.device)
+            self._router.queues.sessions.rebound(session)
+        presence = self._router.presence
+        other = identity.user != session.user
+        known = presence.told(session) if other else []
+        was, sender = session.user, session.sender
+        before = self._server_side(session)
+        self.proofs.unwatch(session)
+        last = session.realm.leave(session)
+        if session.identity.permissions.rooms:
+            permissions = identity.permissions.in_rooms(session.identity.permissions.rooms)
+            identity = attrs.evolve(identity, permissions=permissions)
+        session.bind(identity)
+        first = session.realm.enter(session)
+        self.proofs.watch(session)
+        if other:
+            presence.bound(session, known, sender)
+            if last:
+                presence.users.went(session.realm, was)
+            if first:
+                presence.users.came(session.realm, identity.user)
+        after = self._server_side(session)
+        for name in before.keys() - after.keys():
+            self._router.channels.part(session, name)
+        for name, role in after.items():
+            self._router.channels.join(session, name, SubscribeOptions(role=role))
+
+    def revoke(self, realm: str, token_id: str) -> int:
+        """Close all sessions of a token; returns how many."""
+        sessions = self.proofs.of_token(realm, token_id)
+        for session in sessions:
+            self.close(session, kinds.REVOKED, "the token was revoked")
+        return len(sessions)
+
+
+def _occur(hub: Hub, event: str, session: Session, reason: str = "") -> None:
+    if hub.on_occurrence is not None:
+        at_ms = int(hub.wall() * 1000)
+        hub.on_occurrence(
+            LifecycleEvent(
+                event, session.realm.name, at_ms, user=session.user, session=session.id, device=session.device,
+                reason=reason,
+            )
+        )  # fmt: skip
+
+
+def realm_of(hub: Hub, name: str) -> Realm:
+    """Where sessions are; one that has none yet is made."""
+    realm = hub.realms.get(name)
+    if realm is None:
+        realm = hub.realms[name] = Realm(name, hub.directory)
+    return realm
+
+
+def _drop_realm(hub: Hub, realm: Realm) -> None:
+    if not realm.sessions and hub.realms.get(realm.name) is realm:
+        del hub.realms[realm.name]
+
+
+def _goes_on(realm: Realm, identity: Identity, device: str, peer: IPeer, hello: Hello) -> Session | None:
+    """The session that a login of another protocol takes up, by user and device."""
+    if not isinstance(hello, Login) or not hello.go_on or peer.machine is None:
+        return None
+    known = realm.devices.get((identity.user, device))
+    if known is None or known.memory is None or not peer.machine.knows(known.memory):
+        return None
+    return known if can_resume(known, known.memory.received) else None
+
+
+def can_resume(session: Session, received: int) -> bool:
+    """Whether all that the client lacks is still kept, when it has ``received`` frames."""
+    return session.unacked is not None and session.sent - len(session.unacked) <= received <= session.sent
+
+
+def hash_of(secret: str) -> bytes:
+    """What is kept of a client's secret."""
+    return hashlib.sha256(secret.encode()).digest()

@@ -1,0 +1,330 @@
+"""A session of another node that this one takes.
+
+    take ─▶ who it is ─▶ a member of all that it was in, collecting ─▶ everybody knows ─▶ every node marks the moment
+         ─▶ what was collected there, then what was collected here ─▶ it waits for its client, or has it
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from itertools import accumulate
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from twisted.logger import Logger
+
+from relay import errors
+from relay.core.channels.subscription_grants import SubscriptionGrant
+from relay.core.internode.outbound import age_of
+from relay.core.queues.migration import take_over
+from relay.core.realm import key_of
+from relay.core.rpc.pending_calls import RoutedCall, error_of
+from relay.core.sessions.manager import realm_of
+from relay.core.sessions.migration import messages, presence
+from relay.core.sessions.migration.outgoing import LOOK_S
+from relay.core.sessions.migration.pending_calls import LINGER_S, PreviousNode
+from relay.core.sessions.migration.tables import leaves, never_came, waits, wakes
+from relay.core.sessions.session import Session, kept_bytes
+from relay.dialects.registry import ROWS
+from relay.wire import kinds
+from relay.wire.handshake import RegisterOptions
+from relay.wire.internode import MARK, MARKED, OLDER, TAKE, Target
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.core.router import Router
+    from relay.core.sessions.migration.manager import MigrationManager
+
+log = Logger(namespace="relay.core.moves.arriving")
+
+ARRIVE_S: Final = 5.0
+"""So long a session may take to arrive."""
+ASK_AGAIN_S: Final = 0.25
+"""Before nodes are asked for their marks again. Mostly they are only busy, and would be more so."""
+SEQ_GAP: Final = 1 << 20
+"""Pulls are numbered here so far behind those that its old node goes on to give; no round is full within some moves."""
+NOTHING: Final = Message(0)
+"""Goes with a target that says all."""
+
+Done = Callable[[Session | None, errors.RelayError | None], object]
+
+
+class IncomingMigration:
+    """``node``: where it is, as a bit. ``done`` hears once what became of it."""
+
+    def __init__(self, moves: MigrationManager, node: int, wanted: messages.TakeoverRequest, done: Done) -> None:
+        self.name = wanted.move
+        self._moves = moves
+        self._ticket = moves.arrivals.begin()
+        self._mark: Target | None = None
+        self._asked, self._asked_s = 0, 0.0
+        """The nodes that were asked for it last, and when."""
+        self._hub = moves.hub
+        self._node = node
+        self._done: Done | None = done
+        self._session: Session | None = None
+        self._marked = 0
+        self._kept: list[Message] = []
+        self._leaving: messages.FinalState | None = None
+        self._whole = self._cleared = False
+        self._dialect = ""
+        self._until_s = self._hub.clock.seconds() + ARRIVE_S
+        self._patient_until_s = self._until_s - ARRIVE_S / 2
+        self._exact = wanted.exact
+        elsewhere = self._elsewhere = moves.elsewhere
+        ask = Message(kinds.PULL, body=msgspec.json.encode(wanted))
+        stop = elsewhere.pull(node, "-", Target(TAKE, node=node), ask, None, self._heard)
+        self._origin = PreviousNode(moves.router, elsewhere, node, self.name, stop)
+        self._look()
+
+    # --- what comes for it meanwhile --------------------------------------------------------------------------------
+
+    def sends(self, message: Message) -> bool:
+        """It is collected here."""
+        return False
+
+    def misses(self, message: Message) -> bool | None:
+        """What a node has sent before its mark is collected where the session was."""
+        source = self._moves.source.node
+        return False if source and not source & self._marked else None
+
+    def closes(self, reason: int, text: str) -> bool:
+        """It ends here."""
+        return False
+
+    # --- what its node says -----------------------------------------------------------------------------------------
+
+    def _heard(self, reply: Message | None) -> None:
+        """A step; a last reply; an error; None: that node is lost."""
+        if reply is None or reply.kind == kinds.ERROR:
+            self._origin.lost = True
+            if self._leaving is None or len(self._kept) < self._leaving.kept:
+                gone = errors.Unavailable("the node of the session is gone", temporary=False)
+                self.fail(gone if reply is None else error_of(reply))
+            self._origin.forget()
+        elif reply.flags & kinds.MORE:
+            # Not an attribute: that cycle would keep the session until the collector comes.
+            steps: dict[int, Callable[[Message], object]] = {
+                messages.ENTER: self._told, messages.KEPT: self._more, messages.LEFT: self._left,
+                messages.LATE: self._origin.late, messages.CLEAR: self._clear,
+                messages.CLOSE: partial(_close, self._moves, self._session),
+            }  # fmt: skip
+            try:
+                steps[reply.seq](reply)
+            except (msgspec.DecodeError, errors.RelayError) as error:
+                log.warn("taking over a session failed: {error}", error=str(error))
+                self.fail(errors.Unavailable(str(error), temporary=False))
+        else:
+            self._origin.lost = True
+
+    def _told(self, reply: Message) -> None:
+        """Who it is. What was stored before now comes to the other node, or is known there."""
+        entering = messages.read(reply, messages.InitialState)
+        self._moves.catch_up((each.name for each in entering.subscriptions), partial(self._enter, entering))
+
+    def _enter(self, entering: messages.InitialState, caught_up: bool) -> None:
+        if self._exact and not caught_up:
+            self.fail(errors.Unavailable("this node lags behind the histories"))
+        if self._done is None:
+            return
+        try:
+            session = self._session = self._origin.session = self._made(entering)
+            _join(self._moves.router, session, entering)
+        except errors.RelayError as error:
+            log.warn("session {id} cannot move here: {error}", id=entering.id, error=str(error))
+            error.temporary = False
+            self.fail(error)
+            return
+        if not entering.asleep:
+            wakes(self._moves, session)
+        if entering.node != self._moves.prefix and not self._moves.own(session.id):
+            self._elsewhere.moved(session.id, True)
+        # What this node has sent until now goes there.
+        self._say_marked(session, presence.NOT_YET if self.name else presence.linked(self._moves))
+
+        def prepared() -> None:
+            self._mark = Target(MARK, session.id, text=f"{entering.node}-", move=self.name)
+            self._elsewhere.when_told(known)
+
+        def known() -> None:
+            # Not before: on a crowded link its old node would let it go, and not know where it is.
+            if self._done is not None and self.name:
+                self._say_marked(session, presence.linked(self._moves))
+            self._ask_for_marks()
+
+        presence.prepare(self._moves, session, prepared)
+
+    def _say_marked(self, session: Session, text: str) -> None:
+        """To its old node; ``text``: as ``Leaving.marked`` takes it."""
+        marked = Target(MARKED, session.id, text=text, node=self._node, move=self.name)
+        self._elsewhere.tell("-", marked, NOTHING, None, None)
+
+    def _ask_for_marks(self) -> None:
+        others = self._moves.others() & ~self._node & ~self._marked
+        now_s = self._hub.clock.seconds()
+        due = others & ~self._asked or now_s >= self._asked_s + ASK_AGAIN_S
+        if others and due and self._mark is not None and self._done is not None:
+            self._asked, self._asked_s = others, now_s
+            self._elsewhere.tell("-", msgspec.structs.replace(self._mark, node=others), NOTHING, None, None)
+
+    def _made(self, entering: messages.InitialState) -> Session:
+        hub, identity = self._hub, entering.proved.identity()
+        if entering.id in hub.sessions:
+            raise errors.Conflict("it is here already")
+        realm = realm_of(hub, identity.realm)
+        if entering.device and (identity.user, entering.device) in realm.devices:
+            raise errors.Conflict("its device has another session here")
+        session = Session(
+            hub, entering.id, identity, realm, entering.device, entering.started_at, self._moves.sessions.close
+        )
+        session.placed, session.asleep = entering.placed, True
+        session.awaited = entering.awaited
+        session.secret_hash = entering.secret
+        session.unacked = deque()
+        self._dialect = entering.dialect
+        session.next_seq = (entering.next_seq + SEQ_GAP) % (1 << 32)
+        session.moving = self
+        hub.sessions[session.id] = session
+        realm.enter(session)
+        self._moves.sessions.proofs.watch(session)
+        return session
+
+    def _more(self, reply: Message) -> None:
+        self._kept.extend(messages.unpack(reply.body, self._hub.clock.seconds()))
+        self._go_on()
+
+    def _left(self, reply: Message) -> None:
+        self._leaving = messages.read(reply, messages.FinalState)
+        self._marked |= self._node
+        self._go_on()
+
+    def _clear(self, reply: Message) -> None:
+        self._cleared = True
+        self._go_on()
+
+    # --- on its way -------------------------------------------------------------------------------------------------
+
+    def marked(self, node: int, text: str) -> None:
+        """What follows from ``node`` comes here."""
+        self._marked |= node
+        self._go_on()
+
+    def _look(self) -> None:
+        """Nodes may be lost, and say nothing any more; others come, and were not asked."""
+        if self._done is None:
+            return
+        if self._hub.clock.seconds() >= self._until_s:
+            self.fail(errors.Unavailable("it takes too long", temporary=False))
+            return
+        if self._mark is not None:
+            self._elsewhere.when_told(self._ask_for_marks)
+        self._go_on()
+        self._hub.wheel.after(LOOK_S, self._look)
+
+    def _go_on(self) -> None:
+        """Begin with it, when all of it is here."""
+        leaving = self._leaving
+        if self._whole or self._done is None or leaving is None or len(self._kept) < leaving.kept:
+            return
+        unclear = leaving.clears and not (self._cleared or self._origin.lost)
+        if (unclear or self._moves.others() & ~self._marked) and self._hub.clock.seconds() < self._patient_until_s:
+            return
+        if self._session is not None:
+            self._whole = True
+            self._moves.catch_up(self._session.subscriptions, partial(self._arrive, leaving))
+
+    def _arrive(self, leaving: messages.FinalState, caught_up: bool) -> None:
+        session, done = self._session, self._done
+        lags = self._exact and not caught_up and self._hub.clock.seconds() < self._patient_until_s
+        if session is None or done is None or lags:
+            self._whole = False  # again at the next look: what it has got there would come here, too
+            return
+        own = session.unacked
+        if own is None or session.sent != len(own):
+            self.fail(errors.LimitExceeded("too much came for it", temporary=False))
+            return
+        known = set(filter(None, map(_place, self._kept)))
+        places = list(accumulate(_place(each) not in known for each in own))
+        own = deque(each for each in own if _place(each) not in known)
+        for pending in session.pending.values():
+            assert isinstance(pending, RoutedCall)
+            pending.index = leaving.sent + places[pending.index - 1]
+        session.sent, session.handed, session.received = leaving.sent + len(own), leaving.handed, leaving.received
+        session.unacked = deque([*self._kept, *own])
+        session.unacked_bytes = sum(map(kept_bytes, session.unacked))
+        self._origin.stays(leaving.calls, leaving.pending)
+        will = None if leaving.will is None else leaving.will.left()
+        self._moves.sessions.wills.take_over(session, will, [each.left() for each in leaving.wills])
+        self._kept = []
+        session.moving = self._done = None
+        waits(self._moves, session, leaving.window_s)
+        if leaving.memory is not None:
+            restored = ROWS[self._dialect].restored
+            assert restored is not None
+            session.memory = restored(leaving.memory)
+            self._moves.lasts(session, self._dialect)
+            self._moves.sessions.stored.take_over(session, self._dialect, leaving.window_s)
+        clients = self._moves.router.queues.clients
+        if clients is not None:
+            take_over(clients, session, leaving.consumed)
+        self._say_marked(session, "")
+        if session.device:
+            # Its device may have begun another session meanwhile, on a node that was not there to be told.
+            older = Target(OLDER, session.user, session.device, text=age_of(session))
+            self._elsewhere.tell(session.realm.name, older, NOTHING, None, None)
+        presence.compare(self._moves, session, presence.known(leaving.seen, own))
+        self._hub.wheel.after(LINGER_S, self._origin.rest)
+        self._moves.arrivals.end(self._ticket)
+        done(session, None)
+
+    def fail(self, error: errors.RelayError) -> None:
+        """It does not come."""
+        done, self._done = self._done, None
+        if done is None:
+            return
+        session = self._session
+        if session is not None and not session.ended:
+            session.moving = None
+            self._moves.router.procedures.lost(session)
+            never_came(self._moves, session)
+            leaves(self._moves, session)
+            session.ended = True
+        self._origin.leave()
+        self._moves.arrivals.end(self._ticket)
+        done(None, error)
+
+
+def _join(router: Router, session: Session, entering: messages.InitialState) -> None:
+    """It is in all that it was in."""
+    for each in entering.subscriptions:
+        options = each.options
+        if options.info is not None:
+            options = msgspec.structs.replace(options, info=msgspec.Raw(msgspec.json.encode(options.info)))
+        router.channels.join(session, each.name, options)
+        subscription = session.subscriptions[each.name]
+        subscription.since, subscription.id = each.since, each.id
+        if each.ends_at is not None:
+            permit = SubscriptionGrant(session.identity.permissions, each.ends_at)
+            router.channels.permits.set(session, each.name, permit)
+    for name in entering.groups:
+        router.channels.groups.join(session, name)
+    for found in entering.registrations:
+        offer = RegisterOptions(found.policy, found.weight, found.concurrency, found.labels)
+        router.procedures.provide(session, found.name, found.prefix, offer, found.since_ms)
+        for key, since_ms in found.keys.items():
+            router.procedures.routes.bind(session.registrations[key_of(found.name, found.prefix)], key, since_ms)
+
+
+def _close(moves: MigrationManager, session: Session | None, reply: Message) -> None:
+    closed = messages.read(reply, messages.CloseRecord)
+    if session is not None:
+        moves.sessions.close(session, closed.reason, closed.text)
+
+
+def _place(message: Message) -> tuple[object, ...] | None:
+    """What a message is that both nodes know by themselves, from a history or a directory that they share."""
+    if message.kind == kinds.EVENT and message.get(kinds.OFFSET) is not None:
+        return message.name, message.get(kinds.EPOCH), message.get(kinds.OFFSET)
+    return (message.kind, message.name) if message.kind in (kinds.OCCUPIED, kinds.VACATED) else None

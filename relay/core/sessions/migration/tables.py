@@ -1,0 +1,97 @@
+"""A session in the tables of its node: it comes from another one, or goes there, and nobody is told."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from relay.core.channels.presence import member_of
+from relay.wire import kinds
+from relay.wire.handshake import write
+from relay.wire.internode import WATCHERS, Target
+
+if TYPE_CHECKING:
+    from relay.core.realm import Subscription
+    from relay.core.sessions.migration.manager import MigrationManager
+    from relay.core.sessions.session import Session
+    from relay.wire.handshake import Member
+
+MOVED: Final = Target(WATCHERS, text="moved")
+
+
+def wakes(moves: MigrationManager, session: Session) -> None:
+    """It is a member here, as it was there."""
+    session.asleep = False
+    presence, realm = moves.router.presence, session.realm
+    for each in session.subscriptions.values():
+        if each.channel.pattern:
+            continue
+        each.channel.asleep -= 1
+        if len(each.channel.members) - each.channel.asleep == 1:
+            presence.occupied(realm.name, each.channel.name)
+        _tell(moves, session, each, kinds.JOINED)
+    if session.user and realm.awake(session.user) == 1:
+        presence.users.came(realm, session.user)
+
+
+def leaves(moves: MigrationManager, session: Session) -> None:
+    """It is in no table any more, but in those of the pulls that are under way."""
+    router, realm = moves.router, session.realm
+    awake, session.asleep = not session.asleep, True
+    for name, each in list(session.subscriptions.items()):
+        channel = each.channel
+        channel.asleep += awake and not channel.pattern
+        router.channels.part(session, name)
+        if awake and not channel.pattern:
+            _tell(moves, session, each, kinds.LEFT)
+            if len(channel.members) == channel.asleep and not router.presence.absences.count(realm.name, name):
+                router.presence.vacated(realm.name, name)
+    groups = router.channels.groups
+    for name in groups.of(session):
+        groups.part(session, name)
+    groups.ended(session)
+    for key in list(session.registrations):
+        router.procedures.withdraw(session, key)
+    realm.leave(session)
+    if awake and session.user and not realm.awake(session.user):
+        router.presence.users.went(realm, session.user)
+    moves.sessions.forget(session)
+
+
+def elsewhere(moves: MigrationManager, session: Session, name: str, member: Member) -> bool:
+    """Whether who watches a channel here knows the member on another node, and will be told when it leaves that."""
+    lists = moves.elsewhere.members(session.realm.name, name)
+    return any(each.key == member.key for found in lists for each in found.members)
+
+
+def never_came(moves: MigrationManager, session: Session) -> None:
+    """Who watches here was not told if it has left its old node meanwhile: it was taken to be here."""
+    presence = moves.router.presence
+    for each, member in () if session.asleep else presence.told(session):
+        name = each.channel.name
+        if each.channel.watchers and moves.hub.rule(name).joined_left and not elsewhere(moves, session, name, member):
+            told = write(kinds.LEFT, member, 0, name)
+            told.sender = session.sender
+            presence.tell_watchers(session.realm, told, session)
+
+
+def waits(moves: MigrationManager, session: Session, window_s: float) -> None:
+    """For its client, so long; whoever it has to answer hears after a while that it is away."""
+    sessions, wheel = moves.sessions, moves.hub.wheel
+    sessions.detached += 1
+    window = wheel.after(window_s, lambda: sessions.end(session, "it moved; not resumed", window_s))
+    session.window = window
+    grace_s = sessions.grace_s(session)
+    if session.awaited or grace_s > 0:  # else they have heard, or its client is about to go on with it
+        wheel.after(grace_s, lambda: sessions.grace_over(session, window))
+
+
+def _tell(moves: MigrationManager, session: Session, subscription: Subscription, kind: int) -> None:
+    """Where somebody watches the channel it is known on which node its members are."""
+    name, hub = subscription.channel.name, moves.hub
+    if name.startswith("$") or hub.elsewhere is None:
+        return
+    rule = hub.rule(name)
+    if rule.presence and rule.joined_left:
+        told = write(kind, member_of(session, subscription), 0, name)
+        told.sender = session.sender
+        hub.elsewhere.tell(session.realm.name, MOVED, told, None, None)

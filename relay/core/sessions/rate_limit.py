@@ -1,0 +1,57 @@
+"""The rates of one connection: who sends faster is read more slowly, and who sends far too fast is closed."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from relay.util.limits import TokenBucket
+
+if TYPE_CHECKING:
+    from relay.config import Limits
+    from relay.interfaces import IPeer
+    from relay.util.timer_wheel import TimerCall, TimerWheel
+    from relay.wire.message import Message
+
+HEAD_BYTES: Final = 16
+"""What a frame counts beside its body and name, about."""
+
+
+class ConnectionRateLimiter:
+    """``peer`` is paused while it has to wait. ``use`` before the first message."""
+
+    __slots__ = ("_bytes", "_debt", "_delay_s_max", "_frames", "_peer", "_wheel")
+
+    def __init__(self, peer: IPeer, wheel: TimerWheel) -> None:
+        self._peer = peer
+        self._wheel = wheel
+        self._frames: TokenBucket | None = None
+        self._bytes: TokenBucket | None = None
+        self._debt: TimerCall | None = None
+        self._delay_s_max = 0.0
+
+    def use(self, limits: Limits) -> None:
+        """Take the rates of the configuration."""
+        now = self._wheel.clock.seconds()
+        frames, size = limits.frames_per_s_max, limits.bytes_per_s_max
+        self._frames = TokenBucket(frames, frames * limits.rate_burst_s, now) if frames else None
+        self._bytes = TokenBucket(size, size * limits.rate_burst_s, now) if size else None
+        self._delay_s_max = limits.rate_delay_s_max
+
+    def keeps(self, message: Message) -> bool:
+        """Count a message; over the rate, read on only when the debt is paid. False: the debt is too large for that."""
+        now = self._wheel.clock.seconds()
+        wait_s = self._frames.take(1, now) if self._frames is not None else 0.0
+        if self._bytes is not None:
+            wait_s = max(wait_s, self._bytes.take(len(message.body) + len(message.name) + HEAD_BYTES, now))
+        if wait_s > self._delay_s_max:
+            return False
+        if wait_s > 0:
+            if self._debt is not None:
+                self._debt.cancel()
+            self._peer.pause("rate")
+            self._debt = self._wheel.after(wait_s, self._paid)
+        return True
+
+    def _paid(self) -> None:
+        self._debt = None
+        self._peer.resume("rate")

@@ -1,0 +1,73 @@
+"""What a client is told when its session begins, or goes on."""
+
+from __future__ import annotations
+
+import functools
+from typing import TYPE_CHECKING
+
+from relay.core.sessions.drain import OPERATE
+from relay.wire import filters
+from relay.wire.handshake import Hello, Limits, Welcome
+
+if TYPE_CHECKING:
+    from relay.config import Config
+    from relay.core.hub import Hub
+    from relay.core.sessions.session import Session
+    from relay.interfaces import IPeer
+
+
+def welcome(
+    hub: Hub, node: str, session: Session, hello: Hello, secret: str, subscriptions: tuple[str, ...]
+) -> Welcome:
+    """The answer to ``hello``. ``node``: this one's name; ``secret``: for a resume; ``subscriptions``: those that the
+    server has made."""
+    config = hub.config
+    limits = config.limits
+    expires_at = session.identity.expires_at
+    return Welcome(
+        session=session.id,
+        node=node,
+        realm=session.realm.name,
+        user=session.user,
+        device=session.device,
+        secret=secret,
+        received=session.received,
+        resume_window_ms=int(config.timing.resume_window_s * 1000) if session.unacked is not None else 0,
+        resume_ack_bytes=config.timing.resume_ack_bytes if session.unacked is not None else 0,
+        heartbeat_ms=int(config.timing.heartbeat_for(hello.heartbeat_ms) * 1000),
+        expires_in_ms=None if expires_at is None else max(0, int((expires_at - hub.wall()) * 1000)),
+        features=(*_features(session, hello), *hub.features),
+        filters=tuple(filters.known()),
+        addresses=config.addresses,
+        subscriptions=subscriptions,
+        limits=Limits(
+            _frame_bytes_max(config, session.peer), limits.metadata_bytes_max, limits.pending_pulls_max,
+            limits.subscriptions_max, limits.registrations_max,
+        ),
+    )  # fmt: skip
+
+
+def filters_of(hello: Hello) -> frozenset[int]:
+    """The transfer filters that its client can undo."""
+    known = filters.known()
+    return _shared(frozenset(known[name] for name in hello.filters if name in known))
+
+
+@functools.lru_cache(maxsize=64)
+def _shared(numbers: frozenset[int]) -> frozenset[int]:
+    """The same object for sessions with the same filters: each takes 216 bytes."""
+    return numbers
+
+
+def _features(session: Session, hello: Hello) -> tuple[str, ...]:
+    """What both sides can (``docs/protocol.md`` section 5)."""
+    asked = tuple(name for name in ("renew", OPERATE) if name in hello.features)
+    return asked if session.unacked is None else ("resume", *asked)
+
+
+def _frame_bytes_max(config: Config, peer: IPeer | None) -> int:
+    """The largest frame that a client may send on its connection: on WebSocket a message has a limit, too."""
+    most = config.limits.frame_bytes_max
+    if peer is None or peer.transport not in ("ws", "wss"):
+        return most
+    return min([most, *(each.websocket.message_bytes_max for each in config.listeners if each.name == peer.listener)])

@@ -1,0 +1,1 @@
+"""The WAMP meta API."""

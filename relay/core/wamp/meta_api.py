@@ -1,0 +1,180 @@
+"""WAMP's questions about a realm: ``wamp.session.…``, ``wamp.registration.…``, ``wamp.subscription.…``.
+
+Clients of all protocols are in the answers, as far as they are on this node. Who may call such a procedure may ask;
+sessions are ended, or lose what they have, only by who has a permission for names that begin with ``wamp.``, as ``**``
+is everybody's.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from zope.interface import implementer
+
+from relay import errors
+from relay.core.realm import key_of
+from relay.core.wamp.meta_events import MetaEventPublisher
+from relay.core.wamp.meta_objects import (  # fmt: skip
+    Answer,
+    MetaObject,
+    about,
+    registrations,
+    session_details,
+    sessions_of,
+    subscriptions,
+)
+from relay.dialects.wamp import payload
+from relay.dialects.wamp.errors import ERROR
+from relay.dialects.wamp.match_table import PREFIX, WILDCARD, entry
+from relay.dialects.wamp.uris import EXACT, number, uri_of
+from relay.interfaces import ILocalProvider, IResponder
+from relay.wire import kinds, names
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.realm import Realm
+    from relay.core.router import Router
+    from relay.core.sessions.session import Session
+
+OWN: Final = "$wamp"
+KILL: Final = "$wamp.session.kill"
+REMOVE: Final = ("$wamp.registration.remove_callee", "$wamp.subscription.remove_subscriber")
+KINDS: Final = (EXACT, PREFIX, WILDCARD)
+
+
+class _Unknown(errors.ApplicationError):
+    """An error with a URI of WAMP's."""
+
+    def __init__(self, uri: str) -> None:
+        super().__init__(uri, data={"error": ERROR + uri, "args": [uri.replace("_", " ")]})
+
+
+def door(session: Session, name: str) -> None:
+    """Raises ``Denied`` when ``session`` may not call ``name``."""
+    wanted = name[1:]
+    permissions = session.identity.permissions
+    if name.startswith(KILL) or name in REMOVE:
+        allowed = any(each.startswith("wamp.") and names.matches(each, wanted) for each in permissions.permit.call)
+    else:
+        allowed = permissions.allows("call", wanted)
+    if not allowed:
+        raise errors.Denied(f"no permission `call` for procedure {wanted}")
+
+
+@implementer(ILocalProvider)
+class MetaProcedure:
+    """One procedure. ``answer`` gets the caller, and the args."""
+
+    def __init__(self, answer: Callable[..., Answer]) -> None:
+        self._answer = answer
+
+    def pull(self, session: Session, message: Message, answer: IResponder) -> None:
+        """As ``ILocalProvider``."""
+        try:
+            args, kwargs = payload.unpack(message)
+            values, named = msgspec.json.decode(args or b"[]"), msgspec.json.decode(kwargs or b"{}")
+            text = ": ".join(str(named[key]) for key in ("reason", "message") if named.get(key))
+            found = self._answer(session, *values, **{"text": text} if named else {})
+            answer.reply(msgspec.json.encode(found), kinds.JSON)
+        except errors.RelayError as error:
+            answer.fail(error)
+        except (TypeError, ValueError, AttributeError) as error:
+            answer.fail(errors.BadBody(f"{uri_of(message.name[1:])}: {error}"))
+
+    def push(self, session: Session, message: Message) -> None:
+        """Nobody hears the answer."""
+        raise errors.Unsupported("this procedure answers calls only; it cannot be pushed to")
+
+
+def add_procedures(hub: Hub, router: Router) -> None:
+    """All of them, behind their door, and what they can be told of."""
+    hub.doors[OWN] = door
+    asked: dict[str, Callable[..., Answer]] = {
+        "session.count": lambda caller, roles=None: len(sessions_of(caller.realm, roles)),
+        "session.list": lambda caller, roles=None: [number(each.id) for each in sessions_of(caller.realm, roles)],
+        "session.get": lambda caller, id_: session_details(session_of(caller.realm, id_)),
+        "session.kill": lambda caller, id_, text="": kill(caller, [session_of(caller.realm, id_)], text),
+        "session.kill_by_authid": lambda caller, authid, text="": kill(
+            caller, [each for each in caller.realm.sessions if each.user == authid], text
+        ),
+        "session.kill_by_authrole": lambda caller, role, text="": kill(caller, sessions_of(caller.realm, [role]), text),
+        "session.kill_all": lambda caller, text="": kill(caller, list(caller.realm.sessions), text),
+    }
+
+    def revoke_procedure(session: Session, thing: MetaObject, text: str) -> bool:
+        return router.procedures.revoke(session, key_of(thing.what.name, thing.prefix), text)
+
+    def revoke_topic(session: Session, thing: MetaObject, text: str) -> bool:
+        why = errors.Denied(text or "the subscription was revoked")
+        return router.channels.revoke(session, thing.what.name, why, thing.prefix)
+
+    asked |= _about_things("registration", registrations, "callee", revoke_procedure)
+    asked |= _about_things("subscription", subscriptions, "subscriber", revoke_topic)
+    for name, answer in asked.items():
+        hub.local[f"{OWN}.{name}"] = MetaProcedure(answer)
+    MetaEventPublisher(hub)
+
+
+def _about_things(
+    kind: str,
+    all_of: Callable[[Realm], dict[int, MetaObject]],
+    who: str,
+    revoke: Callable[[Session, MetaObject, str], bool],
+) -> dict[str, Callable[..., Answer]]:
+    def one(caller: Session, id_: int) -> MetaObject:
+        found = all_of(caller.realm).get(id_)
+        if found is None:
+            raise _Unknown(f"no_such_{kind}")
+        return found
+
+    def listed(caller: Session) -> Answer:
+        things = all_of(caller.realm).values()
+        return {each: [thing.id for thing in things if thing.match == each] for each in KINDS}
+
+    def lookup(caller: Session, uri: str, options: dict[str, str] | None = None) -> Answer:
+        id_ = number(f"{(options or {}).get('match', EXACT)} {uri}")
+        return id_ if id_ in all_of(caller.realm) else None
+
+    def match(caller: Session, uri: str) -> Answer:
+        name = names.to_name(uri)
+        found = [each for each in all_of(caller.realm).values() if entry(each.uri, each.match).takes(name)]
+        # Exact before the longest prefix, that before wildcards.
+        found.sort(key=lambda each: (KINDS.index(each.match), -len(each.uri)))
+        ids = [each.id for each in found]
+        return (ids or None) if kind == "subscription" else next(iter(ids), None)
+
+    def remove(caller: Session, id_: int, session: int, text: str = "") -> Answer:
+        thing = one(caller, id_)
+        its = next((each for each in thing.sessions if number(each.id) == session), None)
+        if its is None:
+            raise _Unknown("no_such_session")
+        return revoke(its, thing, text)
+
+    return {
+        f"{kind}.list": listed,
+        f"{kind}.lookup": lookup,
+        f"{kind}.match": match,
+        f"{kind}.get": lambda caller, id_: about(one(caller, id_)),
+        f"{kind}.list_{who}s": lambda caller, id_: [number(each.id) for each in one(caller, id_).sessions],
+        f"{kind}.count_{who}s": lambda caller, id_: len(one(caller, id_).sessions),
+        f"{kind}.remove_{who}": remove,
+    }
+
+
+def session_of(realm: Realm, id_: int) -> Session:
+    """The one with this id. Raises for an unknown one."""
+    found = next((each for each in realm.sessions if number(each.id) == id_), None)
+    if found is None:
+        raise _Unknown("no_such_session")
+    return found
+
+
+def kill(caller: Session, sessions: Iterable[Session], text: str) -> int:
+    """End them, but never the caller; how many."""
+    others = [each for each in sessions if each is not caller]
+    for each in others:
+        each.close(kinds.KICKED, text)
+    return len(others)

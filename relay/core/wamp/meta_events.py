@@ -1,0 +1,107 @@
+"""What WAMP clients are told of a realm, when they subscribe to it: ``wamp.session.on_join`` and so on.
+
+    Hub.watch ─▶ events wait for the end of the turn ─▶ who subscribes gets them, in order
+
+So an event comes behind the answer to the request that it is about. Clients of all protocols are in it, as far as they
+are on this node; what nobody subscribes to costs nothing.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from relay import errors
+from relay.core.realm import Channel, Procedure
+from relay.core.wamp.meta_objects import about, session_details, thing_of
+from relay.dialects.wamp import payload
+from relay.dialects.wamp.uris import number
+from relay.wire import kinds
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.sessions.session import Session
+
+ON_JOIN: Final = "$wamp.session.on_join"
+ON_LEAVE: Final = "$wamp.session.on_leave"
+SUBSCRIPTION: Final = "$wamp.subscription."
+REGISTRATION: Final = "$wamp.registration."
+WORDS: Final = {
+    (SUBSCRIPTION, True): ("on_create", "on_subscribe"), (SUBSCRIPTION, False): ("on_delete", "on_unsubscribe"),
+    (REGISTRATION, True): ("on_create", "on_register"), (REGISTRATION, False): ("on_delete", "on_unregister"),
+}  # fmt: skip
+"""For the first and the last, and for each."""
+TOPICS: Final = (ON_JOIN, ON_LEAVE, *(what + word for (what, _), words in WORDS.items() for word in words))
+
+
+class MetaEventPublisher:
+    """Who wants to hear of what."""
+
+    def __init__(self, hub: Hub) -> None:
+        self._hub = hub
+        self._subscribers: dict[str, dict[Session, None]] = {topic: {} for topic in TOPICS}
+        self._waiting: list[tuple[str, Session, list[Any]]] = []  # Any: args of an event
+        for topic in self._subscribers:
+            hub.topics[topic] = partial(self._subscribe, topic)
+
+    def _subscribe(self, topic: str, session: Session, wanted: bool) -> None:
+        """Raises ``Denied``."""
+        if not session.identity.permissions.allows("subscribe", topic[1:]):
+            raise errors.Denied(f"no permission `subscribe` for {topic[1:]}")
+        if wanted:
+            self._subscribers[topic][session] = None
+        else:
+            self._subscribers[topic].pop(session, None)
+        self._look()
+
+    def _look(self) -> None:
+        """Be told while somebody wants to hear."""
+        self._hub.watch = self if any(self._subscribers.values()) else None
+
+    def session(self, session: Session, begins: bool) -> None:
+        """As ``IWatch``."""
+        if begins:
+            self._tell(ON_JOIN, session, [session_details(session)])
+            return
+        self._tell(ON_LEAVE, session, [number(session.id), session.user, session.identity.known_as])
+        for subscribers in self._subscribers.values():
+            subscribers.pop(session, None)
+        self._look()
+
+    def interest(self, session: Session, what: Channel | Procedure, prefix: str, begins: bool) -> None:
+        """As ``IWatch``."""
+        kind = SUBSCRIPTION if isinstance(what, Channel) else REGISTRATION
+        thing = thing_of(what, prefix)
+        id_ = number(session.id)
+        first_or_last, each = WORDS[kind, begins]
+        alone = not _others(session, what, prefix)
+        if alone and begins:
+            self._tell(kind + first_or_last, session, [id_, about(thing)])
+        self._tell(kind + each, session, [id_, thing.id])
+        if alone and not begins:
+            self._tell(kind + first_or_last, session, [id_, thing.id])
+
+    def _tell(self, topic: str, session: Session, args: list[Any]) -> None:  # Any: as above
+        if self._subscribers[topic]:
+            if not self._waiting:
+                self._hub.clock.callLater(0, self._send)
+            self._waiting.append((topic, session, args))
+
+    def _send(self) -> None:
+        """All that was told in this turn. Who joins or leaves does not hear so itself."""
+        waiting, self._waiting = self._waiting, []
+        for topic, session, args in waiting:
+            body, codec = payload.pack(msgspec.json.encode(args), b"")
+            itself = session if topic in (ON_JOIN, ON_LEAVE) else None
+            receivers = [each for each in self._subscribers[topic] if each.realm is session.realm]
+            self._hub.deliver(Message(kinds.EVENT, topic, body, codec), receivers, itself)
+
+
+def _others(session: Session, what: Channel | Procedure, prefix: str) -> bool:
+    """Whether anybody but ``session`` has it."""
+    if isinstance(what, Procedure):
+        return any(each.session is not session for each in what.providers)
+    return any(member is not session and prefix in its.prefixes for member, its in what.members.items())

@@ -1,0 +1,73 @@
+"""What the kinds, properties and codes of Cable are in relay, and back.
+
+=========================  =====================================================================
+a message of kind 3        a push named ``cable.3``; in a channel the metadata ``cable.kind``
+property 7                 the metadata ``cable.7``; 1 and 2, user and channel, are where it goes
+a message to all           has the metadata ``cable.to``, so that its receivers get no property 1
+=========================  =====================================================================
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from relay import errors
+from relay.dialects.cable.packets import Properties
+from relay.dialects.length_prefixed import whole
+from relay.dialects.payloads import is_json, text_or_raw
+from relay.wire import kinds
+from relay.wire.message import Message
+
+PREFIX: Final = "cable."
+KIND: Final = "cable.kind"
+TO_ALL: Final = {"cable.to": "all"}
+NAMES: Final = tuple(f"{PREFIX}{number}" for number in range(256))
+"""Of kinds, and of properties."""
+NUMBERS: Final = {name: number for number, name in enumerate(NAMES)}
+BYTES: Final = {name: bytes((number,)) for name, number in NUMBERS.items()}
+
+ACCEPTED, AUTH_FAILED, SERVER_ERROR = 0, 1, 3
+"""Of CONNACK."""
+INVALID_PACKET: Final = 6
+INTERNAL_ERROR: Final = 7
+CLOSE_CODES: Final = {
+    kinds.NORMAL: 0, kinds.KICKED: 1, kinds.IDLE: 3, kinds.UNAUTHORIZED: 4, kinds.EXPIRED: 4, kinds.REVOKED: 4,
+    kinds.HANDSHAKE_TIMEOUT: 5, kinds.PROTOCOL: INVALID_PACKET, kinds.TOO_LARGE: INVALID_PACKET, kinds.REPLACED: 8,
+    kinds.DRAIN: 9, kinds.SLOW_CONSUMER: 10, kinds.RATE: 10, kinds.LIMIT: 10,
+}  # fmt: skip
+
+OK: Final = 200
+FAILED: Final = 102
+STATUSES: Final = {
+    errors.NotFound.code: 100, errors.NoProvider.code: 100, errors.NoReceiver.code: 100,
+    errors.Unauthenticated.code: 101, errors.Expired.code: 101, errors.BadBody.code: 103, errors.Denied.code: 104,
+    errors.Refused.code: 104, errors.BadName.code: 255, errors.Unsupported.code: 255,
+}  # fmt: skip
+ERRORS: Final = {status: code for code, status in reversed(STATUSES.items())}
+"""The first of each."""
+
+
+def codec_of(payload: bytes) -> int:
+    """JSON for an object or an array of it, text for other UTF-8, else raw."""
+    if not payload:
+        return kinds.RAW
+    return kinds.JSON if payload[0] in b"{[" and is_json(payload) else text_or_raw(payload)
+
+
+def metadata_of(properties: Properties) -> dict[str, str]:
+    """For relay."""
+    return {NAMES[key]: value for key, value in properties.items()}
+
+
+def properties_of(message: Message) -> Properties:
+    """Back."""
+    metadata = message.get(kinds.METADATA) or {}
+    return {NUMBERS[key]: value for key, value in metadata.items() if key in NUMBERS}
+
+
+def kind_of(message: Message) -> int:
+    """Of a push or an event; 0 where it says none."""
+    said = whole((message.get(kinds.METADATA) or {}).get(KIND, ""))
+    if said is not None and 0 <= said < len(NAMES):
+        return said
+    return NUMBERS.get(message.name, 0) if message.kind == kinds.PUSH else 0

@@ -1,0 +1,231 @@
+"""One client of Cable.
+
+    CONNECT ─▶ hello, the client id as the device      MESSAGE ─▶ push or publish, by its kind
+    REQUEST ◀─▶ a call, in both directions              CLOSE ◀─▶ goodbye
+
+Messages are not acknowledged, so one that is refused is told to the log alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import Final
+
+from relay import errors
+from relay.config.cable import Cable as Options
+from relay.config.cable import To
+from relay.dialects.base import ListenerSettings, SharedEncoding
+from relay.dialects.cable import mapping, packets
+from relay.dialects.cable.mapping import NAMES, codec_of, metadata_of, properties_of
+from relay.dialects.cable.packets import CHANNEL, CLIENT, NO_PROPERTIES, USER, Properties, Reader, packet
+from relay.dialects.challenge_auth import is_token
+from relay.dialects.length_prefixed import ANSWERS, NOTHING, TOLD, LengthPrefixedProtocol, hello, sentence_of
+from relay.wire import kinds, names
+from relay.wire.handshake import Goodbye, Login, read, write
+from relay.wire.message import Fields, Message
+
+IDS: Final = 0x10000
+TABLES_KNOWN_MAX: Final = 64
+
+
+class EncodedMessage(SharedEncoding):
+    """A message on its way out. ``packet``: what all get of it, once somebody did."""
+
+    packet = b""
+
+
+class CableProtocol(LengthPrefixedProtocol[bytes]):
+    """See the module. A request is noted by its id."""
+
+    name = "cable"
+    encode = EncodedMessage
+
+    def __init__(self, setting: ListenerSettings) -> None:
+        super().__init__(setting)
+        self._table = _table_of(setting.listener.cable)
+        self._greeted = self._welcomed = False
+        self._calls: dict[bytes, int] = {}
+        """The core's numbers of the calls that the client has not answered, by their ids."""
+        self._to_me = ("", NO_PROPERTIES)
+        """The user, and the properties of a message that is for him."""
+
+    def size_of(self, data: bytes, at: int) -> int:
+        """As ``LengthPrefixedProtocol``."""
+        return packets.size_of(data, at)
+
+    def take(self, frame: bytes) -> Iterable[Message]:
+        """As ``LengthPrefixedProtocol``."""
+        # Fast path: from one user to another.
+        plain = packets.to_user(frame) if self._greeted else None
+        if plain is not None and (not self._table or self._table.get(plain[0]) == "user"):
+            kind, user, payload = plain
+            return (Message(kinds.PUSH, NAMES[kind], payload, codec_of(payload), 0, 0, {kinds.USER: user}),)
+        body = Reader(frame)
+        if not self._greeted:
+            return (self._connect(body),)
+        match body.type:
+            case packets.MESSAGE:
+                return self._message(body.byte(), _carried(body), body.rest())
+            case packets.REQUEST:
+                number, name = body.data(2), names.to_name(body.text())
+                return (_with(kinds.PULL, name, _carried(body), body.rest(), self.ask(number)),)
+            case packets.RESPONSE:
+                return self._response(self._calls.pop(body.data(2), 0), body.byte(), _carried(body), body.rest())
+            case packets.PING:
+                self.line.write(packet(packets.PONG))
+            case packets.CLOSE:
+                return (write(kinds.GOODBYE, Goodbye(kinds.NORMAL)),)
+            case packets.PONG | packets.CONNECT | packets.CONNACK:
+                pass
+            case _:
+                raise errors.RemoteProtocolError(f"the type {body.type} of a packet is unknown")
+        return NOTHING
+
+    def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
+        """As ``Machine``."""
+        assert isinstance(shared, EncodedMessage)
+        message = shared.message
+        if message.kind == kinds.PUSH and message.fields is None:
+            # Fast path: from one user to another.
+            user = self.identity.user
+            if self._to_me[0] != user:
+                self._to_me = user, packets.properties({USER: user} if user else {})
+            before = mapping.BYTES.get(message.name, b"\0") + self._to_me[1]
+            head = packets.head(packets.MESSAGE, len(before) + len(message.body))
+            self.line.write(head + before, message.body, key, flags)
+        elif message.kind in TOLD:
+            self.line.write(b"", shared.packet or self._told(shared), key, flags)
+        elif message.kind in ANSWERS:
+            self._answered(message)
+        elif message.kind == kinds.PULL:
+            self._call(message)
+        elif message.kind == kinds.CANCEL:
+            self._calls.pop(_id_of(message), None)
+        elif message.kind == kinds.PING:
+            self.line.write(packet(packets.PING))
+        elif message.kind == kinds.WELCOME:
+            self._welcomed = True
+            self._coded(packets.CONNACK, mapping.ACCEPTED)
+        elif message.kind == kinds.GOODBYE:
+            if self.refused is not None and not self._welcomed:
+                self._coded(packets.CONNACK, mapping.SERVER_ERROR if self.refused.temporary else mapping.AUTH_FAILED)
+            else:
+                reason = read(message, Goodbye).reason
+                self._coded(packets.CLOSE, mapping.CLOSE_CODES.get(reason, mapping.INTERNAL_ERROR))
+
+    # --- from the client --------------------------------------------------------------------------------------------
+
+    def _connect(self, body: Reader) -> Message:
+        if body.type != packets.CONNECT:
+            raise errors.RemoteProtocolError("CONNECT is expected first")
+        self._greeted = True
+        _, user, client, password = body.byte(), body.text(), body.text(), body.text()
+        if not self.setting.listener.cable.passwords:
+            password = ""
+        if is_token(password):
+            return hello(Login(user=user, device=client, token=password, client=self.name))
+        return hello(Login(user=user, device=client, password=password, client=self.name))
+
+    def _message(self, kind: int, properties: Properties, payload: bytes) -> Iterable[Message]:
+        named: To = "user" if USER in properties else "channel" if CHANNEL in properties else "procedure"
+        to = self._table.get(kind) if self._table else named
+        if to == "user" and USER in properties:
+            return (_with(kinds.PUSH, NAMES[kind], properties, payload, fields={kinds.USER: properties.pop(USER)}),)
+        if to == "channel" and CHANNEL in properties:
+            channel = names.to_name(properties.pop(CHANNEL))
+            said = {mapping.KIND: str(kind)} if kind else None
+            return (_with(kinds.PUBLISH, channel, properties, payload, more=said),)
+        if to == "all":
+            return (_with(kinds.PUSH, NAMES[kind], properties, payload, 0, {kinds.ALL: True}, mapping.TO_ALL),)
+        if to == "procedure":
+            return (_with(kinds.PUSH, NAMES[kind], properties, payload),)
+        if to != "none":
+            why = "is not in cable.kinds" if to is None else f"names no {to}"
+            self.setting.warn("cable kind", f"cable: a message of the kind {kind} {why}, and is dropped")
+        return NOTHING
+
+    def _response(self, seq: int, status: int, properties: Properties, payload: bytes) -> Iterable[Message]:
+        if not seq:
+            return NOTHING
+        if status == mapping.OK:
+            return (_with(kinds.REPLY, "", properties, payload, seq),)
+        code = mapping.ERRORS.get(status, errors.APPLICATION_CODE_MIN)
+        sentence = payload.decode(errors="replace") or f"the client answered with the status {status}"
+        fields: Fields = {kinds.ERROR_CODE: code, kinds.OUTCOME: "unknown"}
+        return (Message(kinds.ERROR, "", sentence.encode(), kinds.TEXT, 0, seq, fields),)
+
+    # --- to the client ----------------------------------------------------------------------------------------------
+
+    def _told(self, parcel: EncodedMessage) -> bytes:
+        """The packet of a push or an event: as its sender wrote it, with the user or channel that it is for."""
+        message, user = parcel.message, self.identity.user
+        properties = properties_of(message)
+        for_all = message.kind == kinds.EVENT or mapping.TO_ALL.items() <= message.get(kinds.METADATA, {}).items()
+        if message.kind == kinds.EVENT:
+            properties = _before(CHANNEL, names.to_text(message.name), properties)
+        elif user and not for_all:
+            properties = _before(USER, user, properties)
+        body = b"%c%b%b" % (mapping.kind_of(message), packets.properties(properties), message.body)
+        found = packet(packets.MESSAGE, body)
+        if for_all:
+            parcel.packet = found
+        return found
+
+    def _answered(self, message: Message) -> None:
+        """Of an answer in parts the client gets the last."""
+        number = self.answered(message)
+        if number is None:
+            if message.kind == kinds.ERROR and message.get(kinds.ERROR_CODE) != errors.NoReceiver.code:
+                self.unheard(message, f"a message to {message.name} is refused")
+        elif not message.flags & kinds.MORE:
+            status, payload = mapping.OK, message.body
+            if message.kind == kinds.ERROR:
+                status = mapping.STATUSES.get(message.get(kinds.ERROR_CODE), mapping.FAILED)
+                payload = sentence_of(message).encode()
+            before = b"%b%c%b" % (number, status, packets.properties(properties_of(message)))
+            self.line.write(packets.head(packets.RESPONSE, len(before) + len(payload)) + before, payload)
+
+    def _call(self, message: Message) -> None:
+        number = _id_of(message)
+        if number in self._calls:
+            self.refuse(message, errors.Full("the client has not answered an earlier call with this id"))
+            return
+        self._calls[number] = message.seq
+        before = number + packets.text(names.to_text(message.name)) + packets.properties(properties_of(message))
+        self.line.write(packets.head(packets.REQUEST, len(before) + len(message.body)) + before, message.body)
+
+    def _coded(self, type_: int, code: int) -> None:
+        self.line.write(packet(type_, bytes((code,)) + NO_PROPERTIES))
+
+
+def _carried(body: Reader) -> Properties:
+    """The properties that go on; the client's id, by which datagrams say whose they are, does not."""
+    properties = body.properties()
+    properties.pop(CLIENT, None)
+    return properties
+
+
+def _with(
+    kind: int, name: str, properties: Properties, payload: bytes, seq: int = 0, fields: Fields | None = None,
+    more: dict[str, str] | None = None,
+) -> Message:  # fmt: skip
+    """A message whose metadata are ``properties`` and ``more``."""
+    if properties or more:
+        fields = {**(fields or {}), kinds.METADATA: metadata_of(properties) | (more or {})}
+    return Message(kind, name, payload, codec_of(payload), 0, seq, fields)
+
+
+def _before(key: int, value: str, properties: Properties) -> Properties:
+    """``properties`` with one more, which no sender can forge or crowd out."""
+    properties.pop(key, None)
+    return {key: value} | properties
+
+
+def _id_of(call: Message) -> bytes:
+    return (call.seq % IDS).to_bytes(2)
+
+
+@lru_cache(TABLES_KNOWN_MAX)
+def _table_of(options: Options) -> dict[int, To]:
+    return {each.kind: each.to for each in options.kinds}

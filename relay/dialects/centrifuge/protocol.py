@@ -1,0 +1,350 @@
+"""One Centrifuge client's connection: connect, then each command to what the core is asked for.
+
+    waiting ──connect──▶ checking ──welcome, and the server's own subscriptions──▶ open ──▶ closed
+
+Commands may follow connect in the same frame: the core holds them back. What it says to them before the client has the
+reply to connect is held back here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import ClassVar, Final
+
+import msgspec
+
+from relay.dialects.base import DialectProtocol, ListenerSettings, SharedEncoding
+from relay.dialects.centrifuge import codes, replies
+from relay.dialects.centrifuge import commands as c
+from relay.dialects.centrifuge.channels import Subscription, channel_of
+from relay.dialects.centrifuge.client_info import shown
+from relay.dialects.centrifuge.codes import BAD_COMMAND, INVALID_TOKEN, CentrifugeProtocolError
+from relay.dialects.centrifuge.encodings import JSON, PROTOBUF, Encoding, Json
+from relay.dialects.centrifuge.pushes import EncodedPush, JsonPush, ProtobufPush, publication, push
+from relay.dialects.centrifuge.replies import PendingCommand, PendingSubscription
+from relay.dialects.centrifuge.requests import CommandHandler
+from relay.dialects.centrifuge.tokens import ServerSideSubscription, claims_of
+from relay.errors import BadBody, Expired, FrameTooLarge, LimitExceeded, RemoteProtocolError
+from relay.wire import kinds, names
+from relay.wire.handshake import Login, Welcome, read, write
+from relay.wire.message import Message
+
+WAITING: Final = 0
+CHECKING: Final = 1
+OPEN: Final = 2
+CLOSED: Final = 3
+
+PING: Final[Json] = {}
+HEARTBEATS_TO_PING: Final = 1.5
+"""So long after the last sign of life the core asks for another, at the latest."""
+VERSION: Final = "relay"
+FRAME: Final = 0
+"""The number of the one that all clients of a form get."""
+FOSSIL: Final = "fossil"
+"""The deltas that SDKs know."""
+PLACE: Final = ("recoverable", "positioned", "epoch", "offset", "data")
+"""What a push says about a subscription."""
+
+
+class CentrifugeProtocol(DialectProtocol):
+    """See the module. Subclasses say the form."""
+
+    form: ClassVar[Encoding]
+    ends_apart = True
+    answers_pings = True
+    """Its client does."""
+    address = ""
+    """By which the client sends commands where it cannot write to the connection."""
+
+    def __init__(self, setting: ListenerSettings) -> None:
+        super().__init__(setting)
+        self.state = WAITING
+        self._options = setting.listener.centrifuge
+        self._requests = CommandHandler(setting, self.form, self._say)
+        self.ready = self._requests.ready
+        self._unwanted: list[str] = []
+        """The core has subscribed to them, and the client was told an error."""
+        self._connect_id = 0
+        self._welcome: Welcome | None = None
+        """Until the client has the reply to connect."""
+        self._user = self._session = ""
+        self._own: dict[str, Json] = {}
+        """The server's subscriptions for this client, as the reply to connect has them."""
+        self._missing = 0
+        """How many of them are not answered yet."""
+        self._held: list[bytes] = []
+        self._held_bytes = 0
+        self._close = 0
+        """The code, where relay's reason does not say it."""
+        self._pinged_at = 0.0
+
+    # --- from the client ------------------------------------------------------------------------------------------
+
+    def receive(self, data: bytes) -> Iterator[Message]:
+        """The commands of a frame."""
+        try:
+            if len(data) > self.frame_bytes_max:
+                raise FrameTooLarge(f"the message has {len(data)} bytes; at most {self.frame_bytes_max} are allowed")
+            while self._unwanted:
+                yield Message(kinds.UNSUBSCRIBE, self._unwanted.pop())
+            for id_, request in self.form.read(data, self._options.commands_max):
+                if request is None:
+                    yield Message(kinds.PONG)
+                elif (self.state == WAITING) != (type(request) is c.Connect):
+                    raise CentrifugeProtocolError(BAD_COMMAND, "connect comes first, and once")
+                elif type(request) is c.Connect:
+                    yield from self._connect(id_, request)
+                elif type(request) is c.Send:
+                    self._sent()
+                else:
+                    yield from self._requests.of(id_, request)
+        except RemoteProtocolError as error:
+            self.failed = error
+
+    def _connect(self, id_: int, request: c.Connect) -> Iterator[Message]:
+        self.state = CHECKING
+        self._connect_id = id_
+        claims = self._requests.claims = claims_of(request.token)
+        client = f"{request.name}/{request.version}".strip("/") or "Centrifuge"
+        given = request.data if bytes(request.data) else None
+        self._requests.user = claims.sub
+        asked = {channel: wish for channel, wish in request.subs.items() if self._requests.may(channel)}
+        wanted = dict.fromkeys([*claims.channels, *claims.subs], c.Subscribe()) | asked
+        self._missing = len(wanted)
+        yield write(kinds.HELLO, Login(token=request.token, client=client, info=given))
+        for channel, wish in wanted.items():
+            own = claims.subs.get(channel) or ServerSideSubscription()
+            try:
+                message = self._requests.join(0, msgspec.structs.replace(wish, channel=channel, token=""), own)
+            except (BadBody, LimitExceeded) as error:
+                raise CentrifugeProtocolError(BAD_COMMAND, f"{channel}: {error}") from None
+            yield message
+
+    def _sent(self) -> None:
+        """Nobody takes what the client sends; but who only sends is never pinged, and takes the server for lost."""
+        now = self.setting.wall()
+        if now - self._pinged_at >= self.setting.timing.heartbeat_s:
+            self._ping(now)
+
+    # --- to the client --------------------------------------------------------------------------------------------
+
+    def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
+        """As ``DialectProtocol``."""
+        assert isinstance(shared, EncodedPush)
+        message = shared.message
+        kind = message.kind
+        # Fast path: a publication. One that has a place in a history is never left out for a slow client.
+        if kind == kinds.EVENT:
+            subscription = self._requests.channels.get(message.name)
+            if subscription is not None and subscription.live:
+                if subscription.wants is not None and not subscription.wants(message.get(kinds.TAGS) or {}):
+                    return
+                if subscription.delta:
+                    data = shared.after(subscription.base)
+                    subscription.base = shared.payload
+                    self._write(data)  # what comes next follows from it
+                elif message.get(kinds.OFFSET):
+                    self._write(shared.data)
+                else:
+                    self._write(shared.data, key, flags)
+        elif kind in (kinds.REPLY, kinds.ERROR):
+            if message.seq in self._requests.asked:
+                self._answered(message)
+        elif kind == kinds.WELCOME:
+            welcome = self._welcome = read(message, Welcome)
+            self._user, self._session = welcome.user, welcome.session
+            self._requests.user = welcome.user
+            if not self._missing:
+                self._open()
+        elif kind == kinds.PING:
+            self._ping(self.setting.wall())
+        elif kind == kinds.GOODBYE:
+            self._farewell()
+        elif shared.data:
+            if kind == kinds.UNSUBSCRIBE and not self._requests.drop(message.name):
+                return
+            self._write(shared.data)
+
+    def _answered(self, message: Message) -> None:
+        asked = self._requests.asked[message.seq]
+        request = asked.request
+        if message.flags & kinds.MORE:
+            if type(request) is c.History:
+                with suppress(BadBody):  # somebody's who says that it is JSON
+                    asked.found.append(publication(message, self.form))
+            return
+        del self._requests.asked[message.seq]
+        if type(request) is c.Subscribe:
+            self._joined(asked, message)
+        elif message.kind == kinds.ERROR:
+            if type(request) is c.Refresh:
+                expired = message.get(kinds.ERROR_CODE) == Expired.code
+                self._end(codes.EXPIRED if expired else INVALID_TOKEN)
+            else:
+                self._say({"id": asked.id, "error": codes.error_of(message)})
+        elif type(request) is c.History:
+            self._say({"id": asked.id} | replies.history(message, asked))
+        else:
+            what, result = _RESULTS[type(request)]
+            try:
+                self._reply(asked.id, what, result(self, asked, message))
+            except BadBody as error:
+                self._say({"id": asked.id, "error": codes.error(codes.INTERNAL, str(error))})
+
+    def _refreshed(self, asked: PendingCommand, message: Message) -> Json:
+        """The new token holds from now on. One for other channels is for another connection, which the SDK opens."""
+        before, claims = self._requests.claims, asked.detail
+        self._requests.claims = claims
+        if {*claims.channels, *claims.subs} != {*before.channels, *before.subs}:
+            self._end(codes.INSUFFICIENT)
+        left_ms = msgspec.json.decode(message.body)["expires_in_ms"]
+        return self._client() | replies.lifetime(None if left_ms is None else left_ms / 1000)
+
+    def _joined(self, asked: PendingCommand, message: Message) -> None:
+        """The core has subscribed, or refuses to."""
+        joining: PendingSubscription = asked.detail
+        subscription = joining.subscription
+        current = self._requests.channels.get(asked.name) is subscription
+        failed = codes.error_of(message) if message.kind == kinds.ERROR else None
+        said = {} if failed is not None else replies.subscribed(message, joining)
+        if joining.wish.flag & 2 and said.get("was_recovering") and not said.get("recovered"):
+            failed = codes.error(codes.UNRECOVERABLE)
+            if current:
+                self._unwanted.append(asked.name)
+        if failed is None:
+            subscription.live = True
+            patterns = self._options.delta
+            if joining.wish.delta == FOSSIL and any(names.matches(each, asked.name) for each in patterns):
+                subscription.delta = said["delta"] = True
+        elif current:
+            del self._requests.channels[asked.name]
+        if joining.server_side:
+            self._missing -= 1
+            if self.state == OPEN and failed is None:
+                place: Json = {key: said[key] for key in PLACE if key in said}
+                self._say(push(joining.wish.channel, "subscribe", place))
+            elif failed is None:
+                self._own[joining.wish.channel] = said
+            if not self._missing:
+                self._open()
+        elif failed is not None:
+            self._say({"id": asked.id, "error": failed})
+        else:
+            self._reply(asked.id, "subscribe", said)
+            if current and self.state == OPEN and not subscription.delta and subscription.wants is None:
+                self.ready[asked.name] = FRAME  # those with a place in a history come to ``send`` all the same
+            if subscription.join_leave:
+                me = shown(self._user, self._session, subscription.info)
+                self._say(push(joining.wish.channel, "join", {"info": me}))
+
+    def _open(self) -> None:
+        """The reply to connect, then what waits for it."""
+        welcome = self._welcome
+        if welcome is None or self.state != CHECKING:
+            return
+        self.state = OPEN
+        self._welcome = None
+        for name in welcome.subscriptions:
+            if not names.is_pattern(name) and name not in self._requests.channels:
+                self._requests.channels[name] = Subscription(live=True)
+                self._own[channel_of(name)] = {}
+        heartbeat_s = welcome.heartbeat_ms / 1000
+        left_ms = welcome.expires_in_ms
+        said = self._client() | replies.lifetime(None if left_ms is None else left_ms / 1000)
+        said |= {"ping": max(1, round(heartbeat_s * HEARTBEATS_TO_PING)), "node": welcome.node}
+        if self.answers_pings:
+            said["pong"] = True
+        if self.address:
+            said["session"] = self.address
+        if self._own:
+            said["subs"] = self._own
+        self._own = {}
+        self._reply(self._connect_id, "connect", said)
+        held, self._held = self._held, []
+        for data in held:
+            self._write(data)
+
+    def _client(self) -> Json:
+        return {"client": self._session, "version": VERSION}
+
+    def _farewell(self) -> None:
+        """The close code says why; a token that has expired is an error, after which the SDK asks for another."""
+        state, self.state = self.state, CLOSED
+        if state == CHECKING and isinstance(self.refused, Expired):
+            said = {"id": self._connect_id, "error": codes.error(codes.TOKEN_EXPIRED)}
+            self.line.write(self.form.write(said))
+
+    def _end(self, code: int) -> None:
+        """Close the connection."""
+        self._close = self._close or code
+        self.line.overflow()
+
+    def joined(self, name: str) -> None:
+        """As ``DialectProtocol``."""
+        if not names.is_pattern(name) and name not in self._requests.channels:
+            self._requests.channels[name] = Subscription(live=True)
+            self._say(push(channel_of(name), "subscribe", {}))
+
+    def parted(self, name: str) -> None:
+        """As ``DialectProtocol``."""
+        if self._requests.drop(name):
+            said = {"code": codes.BY_THE_SERVER, "reason": "unsubscribed by the server"}
+            self._say(push(channel_of(name), "unsubscribe", said))
+
+    def dismiss(self, code: int) -> None:
+        """As ``DialectProtocol``."""
+        self._close = code
+
+    def close_code(self, reason: int) -> int:
+        """As ``DialectProtocol``."""
+        if isinstance(self.failed, CentrifugeProtocolError):
+            return self.failed.close
+        return self._close or codes.CLOSES[reason]
+
+    def _ping(self, now: float) -> None:
+        self._pinged_at = now
+        self._say(PING)
+
+    def _reply(self, id_: int, what: str, result: Json) -> None:
+        self._say({"id": id_, what: result})
+
+    def _say(self, said: Json) -> None:
+        self._write(self.form.write(said))
+
+    def _write(self, data: bytes, key: str | None = None, flags: int = 0) -> None:
+        if self.state == OPEN:
+            self.line.write(data, b"", key, flags)
+        elif self.state == CHECKING:
+            self._held.append(data)
+            self._held_bytes += len(data)
+            if self._held_bytes > self._options.held_bytes_max:
+                self._open()  # the server's other subscriptions come as pushes
+
+
+class CentrifugeJson(CentrifugeProtocol):
+    """Frames of text."""
+
+    name = "centrifuge.json"
+    text = True
+    form = JSON
+    encode = JsonPush
+
+
+class CentrifugeProtobuf(CentrifugeProtocol):
+    """Binary frames."""
+
+    name = "centrifuge.protobuf"
+    form = PROTOBUF
+    encode = ProtobufPush
+
+
+_RESULTS: Final[dict[type, tuple[str, Callable[[CentrifugeProtocol, PendingCommand, Message], Json]]]] = {
+    c.Publish: ("publish", lambda machine, asked, message: {}),
+    c.Unsubscribe: ("unsubscribe", lambda machine, asked, message: {}),
+    c.Presence: ("presence", lambda machine, asked, message: replies.presence(message)),
+    c.PresenceStats: ("presence_stats", lambda machine, asked, message: replies.presence_stats(message)),
+    c.Rpc: ("rpc", lambda machine, asked, message: {"data": machine.form.data(message)}),
+    c.Refresh: ("refresh", CentrifugeProtocol._refreshed),
+    c.SubRefresh: ("sub_refresh", lambda machine, asked, message: replies.lifetime(asked.detail)),
+}

@@ -1,0 +1,96 @@
+"""One client of due.
+
+It has no login: its session begins with the connection and speaks for nobody, until a handler binds it to a user. The
+protocol has no errors either: a frame that is refused gets no answer, and the log says why.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from relay.dialects.base import DialectScheduler, ListenerSettings, SharedEncoding
+from relay.dialects.due.frames import HEARTBEAT, SIZE_BYTES, form_of
+from relay.dialects.length_prefixed import NOTHING, TOLD, LengthPrefixedProtocol, hello
+from relay.errors import Unsupported
+from relay.wire import kinds
+from relay.wire.handshake import Login
+from relay.wire.message import Message
+
+SILENT_INTERVALS_MAX: Final = 2.5
+
+
+class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
+    """See the module. A request is noted by its route and seq."""
+
+    name = "due"
+
+    def __init__(self, setting: ListenerSettings) -> None:
+        super().__init__(setting)
+        self._options = setting.listener.due
+        self.form = form_of(self._options)
+
+    def opened(self, turns: DialectScheduler) -> Iterable[Message]:
+        """The session begins."""
+        super().opened(turns)
+        if self._options.heartbeat == "tick":
+            turns.after(self._options.heartbeat_s, self._tick)
+        return (hello(Login(client=self.name, silence_s=self._options.heartbeat_s * SILENT_INTERVALS_MAX)),)
+
+    def size_of(self, data: bytes, at: int) -> int:
+        """As ``LengthPrefixedProtocol``."""
+        if len(data) < at + SIZE_BYTES:
+            return 0
+        size: int = self.form.size.unpack_from(data, at)[0]
+        return SIZE_BYTES + size
+
+    def take(self, frame: bytes) -> Iterable[Message]:
+        """As ``LengthPrefixedProtocol``; one that is too short for route and seq is passed over, as due does."""
+        form = self.form
+        if len(frame) > SIZE_BYTES and frame[SIZE_BYTES] & HEARTBEAT:
+            if self._options.heartbeat == "resp":
+                self._beat()
+            return NOTHING
+        if len(frame) < form.head.size:
+            if len(frame) > SIZE_BYTES:
+                self.setting.warn("due short", "due: a frame is too short for due.route_bytes and due.seq_bytes")
+            return NOTHING
+        head = form.head.unpack_from(frame)
+        kind, name = form.meaning(head[2])
+        fields = None
+        if head[2] in form.stateful:
+            if self.identity is None or not self.identity.user:
+                self.setting.warn("due unbound", f"due: {name} is stateful, and the session is bound to no user")
+                return NOTHING
+            fields = {kinds.ORDERING_KEY: self.identity.user}
+        seq = self.ask((head[2], head[3] if form.has_seq else 0)) if kind == kinds.PULL else 0
+        return (Message(kind, name, frame[form.head.size :], form.codec, 0, seq, fields),)
+
+    def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
+        """As ``Machine``."""
+        message, form = shared.message, self.form
+        if message.kind == kinds.REPLY:
+            place = self.answered(message)
+            if place is not None and message.fields is not None:
+                place = form.place_of(message, *place)
+            if place is not None:
+                self.line.write(form.head_of(place[0], place[1], len(message.body)), message.body)
+        elif message.kind in TOLD:
+            place = form.place_of(message)
+            if place is None:
+                sentence = f"due: {message.name!r} has no route; name it in due.routes, or give the metadata due.route"
+                self.setting.warn("due route", sentence)
+            else:
+                self.line.write(form.head_of(*place, len(message.body)), message.body, key, flags)
+        elif message.kind == kinds.ERROR:
+            place = self.answered(message)
+            self.unheard(message, f"{message.name if place is None else form.meaning(place[0])[1]} is not answered")
+        elif message.kind == kinds.PULL:
+            self.refuse(message, Unsupported("clients of due answer no calls"))
+
+    def _tick(self) -> None:
+        self._beat()
+        self.turns.after(self._options.heartbeat_s, self._tick)
+
+    def _beat(self) -> None:
+        self.line.write(self.form.heartbeat(self.setting.wall() if self._options.heartbeat_time else None))

@@ -1,0 +1,96 @@
+"""The functions that every Majula node has, of the provider ``init``. A procedure of the same name comes first."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from datetime import UTC, datetime
+from typing import Final, Protocol, TypeVar
+
+import msgspec
+
+from relay.dialects.majula.frames import UNREADABLE, Int64
+from relay.dialects.majula.names import INIT
+from relay.errors import BadBody
+
+T = TypeVar("T")
+
+ALL_FUNCTIONS: Final = "allrpcs"
+_json: Final = msgspec.json.encode
+
+
+class BuiltinContext(Protocol):
+    """What some of them ask."""
+
+    def wall(self) -> float:
+        """Unix time in seconds."""
+
+    def random_bytes(self, size: int) -> bytes:
+        """Unpredictable bytes."""
+
+
+class _Sum(msgspec.Struct):
+    a: Int64 | float
+    b: Int64 | float
+
+
+class _Range(msgspec.Struct):
+    min: Int64
+    max: Int64
+
+
+class _Text(msgspec.Struct):
+    s: str
+
+
+class _Provider(msgspec.Struct):
+    rpc_provider: str = INIT
+
+
+def parameters(params: bytes, type_: type[T]) -> T:
+    """``Params`` as ``type_``; a number may be written as a text, as in a URL. Raises ``BadBody``."""
+    try:
+        return msgspec.json.decode(params, type=type_, strict=False)
+    except UNREADABLE as error:
+        raise BadBody(f"Params: {error}") from None
+
+
+def listed(params: bytes, services: Iterable[tuple[str, str]]) -> bytes:
+    """The result of ``allrpcs``. Raises ``BadBody``."""
+    wanted = parameters(params, _Provider).rpc_provider
+    found = {function for provider, function in services if provider == wanted}
+    if wanted == INIT:
+        found |= {*OWN, ALL_FUNCTIONS}
+    return _json([{"name": each, "note": ""} for each in sorted(found)])
+
+
+def _add(params: bytes, node: str, world: BuiltinContext) -> bytes:
+    given = parameters(params, _Sum)
+    return _json({"sum": given.a + given.b})
+
+
+def _randint(params: bytes, node: str, world: BuiltinContext) -> bytes:
+    given = parameters(params, _Range)
+    if given.min > given.max:
+        raise BadBody("Params: min is above max")
+    return _json({"value": given.min + int.from_bytes(world.random_bytes(16)) % (given.max - given.min + 1)})
+
+
+def _time(params: bytes, node: str, world: BuiltinContext) -> bytes:
+    return _json({"time": rfc3339(world.wall())})
+
+
+def rfc3339(unix_s: float) -> str:
+    """A time as Go reads it."""
+    return datetime.fromtimestamp(unix_s, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+OWN: Final[dict[str, Callable[[bytes, str, BuiltinContext], bytes]]] = {
+    "add": _add,
+    "echo": lambda params, node, world: _json({"echo": msgspec.Raw(params)}),
+    "longtext": lambda params, node, world: _json({"data": "HelloWorld " * 100}),
+    "randint": _randint,
+    "reverse": lambda params, node, world: _json({"reversed": parameters(params, _Text).s[::-1]}),
+    "time": _time,
+    "whoami": lambda params, node, world: _json({"id": node}),
+}
+"""Each makes its result of the parameters and the node's id, both JSON. They raise ``BadBody``."""

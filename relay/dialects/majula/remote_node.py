@@ -1,0 +1,326 @@
+"""One Majula node as a client of the core, however many hops away it is.
+
+=======================  ===============================================================================
+from the node            for the core
+=======================  ===============================================================================
+floods of its topics     subscribe, unsubscribe
+floods of its functions  register, unregister; but for those that every node has
+TopicPublish             publish
+RpcRequest               a call
+RpcResponse              the answer to a call that it got as RpcRequest
+P2PMessage               a push to the user
+=======================  ===============================================================================
+
+An event that came from a Majula node goes to none: that node has sent it to all its subscribers itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from relay import errors
+from relay.dialects.base import DialectScheduler, SharedEncoding
+from relay.dialects.length_prefixed import ANSWERS, LengthPrefixedProtocol, hello, sentence_of
+from relay.dialects.majula import frames, names
+from relay.dialects.majula.advertisements import Services, Topics
+from relay.dialects.majula.builtin_functions import ALL_FUNCTIONS, OWN, listed
+from relay.dialects.majula.frames import Frame
+from relay.dialects.payloads import checked, is_json
+from relay.dialects.registry import MAJULA
+from relay.wire import kinds
+from relay.wire.bodies import decode_body, encode_body
+from relay.wire.handshake import Goodbye, Login, RegisterOptions, write
+from relay.wire.message import Fields, Message
+from relay.wire.names import NAME_BYTES_MAX
+
+if TYPE_CHECKING:
+    from relay.dialects.majula.network import Network
+
+NULL: Final = msgspec.Raw(b"null")
+EVERY_NODES: Final = (names.INIT, "raft")
+"""Providers whose functions are about the node that is asked: they are called by its user only."""
+OPENING: Final = "_"
+"""So the functions of ``init`` begin that have a node dial an address or open a file."""
+NOT_FOUND: Final = "function not found or no callback registered"
+NO_PROVIDER: Final = errors.number_of(errors.NoProvider())
+ENVELOPE_BYTES: Final = 1024
+"""Of a message beside its ``Data``, with room for the ids that each hop changes."""
+OFFER: Final = msgspec.json.encode(RegisterOptions(policy="round_robin"))
+
+
+class Request(msgspec.Struct, rename="pascal"):
+    """``Data`` of an RpcRequest."""
+
+    fun: str
+    params: msgspec.Raw = NULL
+
+
+class Response(msgspec.Struct, rename="pascal"):
+    """``Data`` of an RpcResponse."""
+
+    fun: str = ""
+    result: msgspec.Raw = NULL
+    error: str | None = ""
+
+
+class P2PMessage(msgspec.Struct):
+    """``Data`` of a P2PMessage."""
+
+    target_client: str
+    payload: msgspec.Raw = NULL
+
+
+class _Failed(msgspec.Struct):
+    """A result that says that the call has failed."""
+
+    error: Any = None  # Any: mostly a text
+
+
+class PendingRpc(msgspec.Struct):
+    """A node's call. ``params`` are kept only where a function of ``OWN`` may have to answer."""
+
+    invoke_id: int
+    function: str
+    params: bytes | None = None
+
+
+class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
+    """For the network: ``came_by``, the neighbour that brought the node's last message, at ``heard_s``; ``routed``: it
+    has had a route."""
+
+    name = MAJULA
+
+    def __init__(self, node: str, network: Network) -> None:
+        super().__init__(network.home.setting)
+        self.node = node
+        self.came_by = ""
+        self.heard_s = network.home.now()
+        self.routed = False
+        self.ended = False
+        self._network = network
+        self._say: Callable[[Message], None]
+        self._channels: set[str] = set()
+        self._procedures: set[str] = set()
+        self._calls: dict[int, int] = {}
+        """By InvokeId, the core's numbers of the calls that the node has not answered; ``_invoked``: the other way."""
+        self._invoked: dict[int, int] = {}
+
+    def connect(self, identity: Any, say: Callable[[Message], None]) -> None:  # Any: the core's Identity
+        """``say`` hands a message to the core at once."""
+        self.identity, self._say = identity, say
+
+    def opened(self, turns: DialectScheduler) -> Iterable[Message]:
+        """The network watches over the node's life, not the core."""
+        super().opened(turns)
+        return (hello(Login(client="majula node", silence_s=0)),)
+
+    def leave(self) -> None:
+        """The node cannot be reached any more."""
+        if not self.ended:
+            self.ended = True
+            self.turns.tell(write(kinds.GOODBYE, Goodbye(kinds.NORMAL, text="the Majula network")))
+
+    def closed(self) -> None:
+        """As ``Machine``."""
+        self.ended = True
+
+    def hear(self, frame: Frame) -> None:
+        """A message of the node. Raises ``BadBody``."""
+        match frame.type:
+            case frames.PUBLISH:
+                topic, _, payload = frame.data.partition("|")
+                body = payload.encode()
+                codec = kinds.JSON if is_json(body) else kinds.TEXT
+                self._say(Message(kinds.PUBLISH, names.channel_of(topic), body, codec))
+            case frames.REQUEST:
+                self._request(frame)
+            case frames.RESPONSE:
+                self._response(frame)
+            case frames.P2P:
+                private = frames.inside(frame, P2PMessage)
+                fields: Fields = {kinds.USER: private.target_client}
+                self._say(Message(kinds.PUSH, names.PRIVATE, bytes(private.payload), kinds.JSON, fields=fields))
+            case frames.TOPIC_INIT:
+                self._subscribe(self._channels | {names.channel_of(frame.data)})
+            case frames.TOPIC_EXIT:
+                self._subscribe(self._channels - {names.channel_of(frame.data)})
+            case frames.TOPICS:
+                self._subscribe({names.channel_of(each) for each in frames.inside(frame, Topics).topics or ()})
+            case frames.SERVICES:
+                functions = (frames.inside(frame, Services).functions or {}).items()
+                offered = {names.procedure_of(by, each) for each, by in functions if by not in EVERY_NODES}
+                self._change(self._procedures, offered, kinds.REGISTER, kinds.UNREGISTER)
+
+    def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
+        """As ``Machine``."""
+        message = shared.message
+        try:
+            if message.kind in ANSWERS:
+                self._answered(message)
+            elif message.kind == kinds.EVENT:
+                self._event(message)
+            elif message.kind == kinds.PULL or (message.kind == kinds.PUSH and message.name in self._procedures):
+                self._call(message)
+            elif message.kind == kinds.PUSH:
+                private = P2PMessage(names.client_of(message.name), msgspec.Raw(json_of(message)))
+                self._send(frames.carrying(frames.P2P, private))
+            elif message.kind == kinds.CANCEL:
+                self._calls.pop(self._invoked.pop(message.seq, 0), None)
+            elif message.kind == kinds.UNREGISTER:
+                self._procedures.discard(message.name)
+            elif message.kind == kinds.GOODBYE:
+                self.ended = True
+        except errors.RelayError as error:
+            if message.kind == kinds.PULL:
+                self.refuse(message, error)
+            else:
+                self.setting.warn("majula unsent", f"majula: {message.name!r} is not sent to {self.node!r}: {error}")
+
+    def respond(self, asked: PendingRpc, result: bytes = b"null", error: str = "") -> None:
+        """Answer a call of the node."""
+        response = Response(asked.function, msgspec.Raw(result), error)
+        try:
+            self._send(frames.carrying(frames.RESPONSE, response, invoke_id=asked.invoke_id))
+        except errors.BadBody as large:
+            response = Response(asked.function[:NAME_BYTES_MAX], NULL, str(large))
+            self._network.send(self.node, frames.carrying(frames.RESPONSE, response, invoke_id=asked.invoke_id))
+
+    # --- from the node ----------------------------------------------------------------------------------------------
+
+    def _subscribe(self, channels: set[str]) -> None:
+        self._change(self._channels, channels, kinds.SUBSCRIBE, kinds.UNSUBSCRIBE)
+
+    def _change(self, held: set[str], wanted: Collection[str], begin: int, end: int) -> None:
+        for name in held.difference(wanted):
+            held.remove(name)
+            self._say(Message(end, name))
+        limit = self._network.options.topics_max
+        for name in sorted(set(wanted) - held):
+            if len(name) > NAME_BYTES_MAX:
+                sentence = f"majula: topics and functions of {self.node!r} with more than {NAME_BYTES_MAX} bytes"
+                self.setting.warn("majula names", f"{sentence} are ignored")
+                continue
+            if len(held) >= limit:
+                sentence = f"majula: topics and functions of {self.node!r} beyond {limit} are ignored"
+                self.setting.warn("majula topics", f"{sentence} (majula.topics_max)")
+                return
+            held.add(name)
+            self._say(Message(begin, name, OFFER if begin == kinds.REGISTER else b"", kinds.JSON))
+
+    def _request(self, frame: Frame) -> None:
+        network, request = self._network, frames.inside(frame, Request)
+        params = b"{}" if request.params == NULL else bytes(request.params)
+        own = frame.entity == names.INIT
+        asked = PendingRpc(frame.invoke_id, request.fun, params if own and request.fun in OWN else None)
+        # A sender's repetition has a new VersionSeq. After its restart, the same id is another member's.
+        if network.seen.again((self, frame.invoke_id, frame.entity, frame.data), network.home.now()):
+            self.respond(asked, error=f"duplicate invokeId: {frame.invoke_id}")
+        elif own and request.fun == ALL_FUNCTIONS:
+            try:
+                self.respond(asked, listed(params, network.home.services()))
+            except errors.BadBody as error:
+                self.respond(asked, error=str(error))
+        elif own and request.fun.startswith(OPENING):
+            network.home.open(self.node, request.fun, params, partial(self.respond, asked))
+        else:
+            fields: Fields = {kinds.DEADLINE_MS: round(network.options.call_timeout_s * 1000)}
+            name = names.procedure_of(frame.entity, request.fun)
+            self._say(Message(kinds.PULL, name, params, kinds.JSON, 0, self.ask(asked), fields))
+
+    def _response(self, frame: Frame) -> None:
+        response = frames.inside(frame, Response)
+        seq = self._calls.pop(frame.invoke_id, 0)
+        if not seq:
+            return
+        del self._invoked[seq]
+        result = bytes(response.result)
+        failure = response.error or _failure_in(result)
+        if failure:
+            missing = failure == NOT_FOUND
+            fields: Fields = {
+                kinds.ERROR_CODE: NO_PROVIDER if missing else errors.APPLICATION_CODE_MIN,
+                kinds.OUTCOME: "not_done" if missing else "unknown",
+            }
+            self._say(Message(kinds.ERROR, "", failure.encode(), kinds.TEXT, 0, seq, fields))
+        else:
+            self._say(Message(kinds.REPLY, "", result, kinds.JSON, 0, seq))
+
+    # --- to the node ------------------------------------------------------------------------------------------------
+
+    def _answered(self, message: Message) -> None:
+        """Of an answer in parts the node gets the last."""
+        asked = self.answered(message)
+        if asked is None:
+            if message.kind == kinds.ERROR:
+                self.unheard(message, f"a message of {self.node!r} is refused")
+            return
+        try:
+            if message.kind == kinds.REPLY:
+                if not message.flags & kinds.MORE:
+                    self.respond(asked, json_of(message))
+            elif message.get(kinds.ERROR_CODE) != NO_PROVIDER:
+                self.respond(asked, error=sentence_of(message) or "the call has failed")
+            elif asked.params is None:
+                self.respond(asked, error=NOT_FOUND)
+            else:
+                self.respond(asked, OWN[asked.function](asked.params, self._network.options.node, self.setting))
+        except errors.BadBody as error:
+            self.respond(asked, error=str(error))
+
+    def _event(self, message: Message) -> None:
+        topic = names.topic_of(message.name)
+        if topic is None or (message.sender is not None and names.node_of(message.sender.user) is not None):
+            return
+        try:
+            payload = (json_of(message) if message.codec == kinds.MSGPACK else message.body).decode()
+        except UnicodeDecodeError:
+            raise errors.BadBody("the payload of a topic must be UTF-8") from None
+        self._send(Frame(frames.PUBLISH, f"{topic}|{payload}"))
+
+    def _call(self, message: Message) -> None:
+        service = names.service_of(message.name)
+        if service is None:
+            raise errors.BadName(f"{message.name} is no function of Majula")
+        if service[0] == names.INIT and service[1].startswith(OPENING):
+            raise errors.Denied(f"{message.name} opens tunnels or files; only majula.forwards may call it")
+        params = json_of(message).strip()
+        if params != b"null" and not params.startswith(b"{"):
+            raise errors.BadBody("the parameters of a Majula function must be a JSON object")
+        invoke_id = next(self._network.invoke_ids)
+        request = Request(service[1], msgspec.Raw(b"{}" if params == b"null" else params))
+        if not self._send(frames.carrying(frames.REQUEST, request, service[0], invoke_id)):
+            raise errors.NoReceiver(f"there is no route to the node {self.node}")
+        if message.kind == kinds.PULL:
+            self._calls[invoke_id], self._invoked[message.seq] = message.seq, invoke_id
+
+    def _send(self, frame: Frame) -> bool:
+        """As ``Network.send``. Escaped, a body may be seven times as large: then it would overflow the link that all
+        clients share. Raises ``BadBody``."""
+        limit = self.setting.limits.frame_bytes_max
+        if len(msgspec.json.encode(frame.data)) + ENVELOPE_BYTES > limit:
+            raise errors.BadBody(f"as a message of Majula it has more than {limit} bytes (limits.frame_bytes_max)")
+        return self._network.send(self.node, frame)
+
+
+def json_of(message: Message) -> bytes:
+    """A body as a JSON value: text is a string, bytes are a string of base64, as Go has them. Raises ``BadBody``."""
+    if not message.body and message.codec != kinds.TEXT:
+        return b"null"
+    if message.codec == kinds.JSON:
+        return checked(message.body)
+    if message.codec in (kinds.MSGPACK, kinds.TEXT):
+        return encode_body(decode_body(message.body, message.codec), kinds.JSON)
+    return msgspec.json.encode(message.body)
+
+
+def _failure_in(result: bytes) -> str:
+    """A result with the key ``error`` is a failure in Majula."""
+    try:
+        error = msgspec.json.decode(result, type=_Failed).error if result.startswith(b"{") else None
+        return "" if error is None else str(error)
+    except frames.UNREADABLE:
+        return "the call has failed"

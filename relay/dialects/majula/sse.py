@@ -1,0 +1,79 @@
+"""Clients of ``/majula/sub`` and ``/majula/h``: packages as server-sent events."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from relay import errors
+from relay.dialects.base import ListenerSettings, SharedEncoding
+from relay.dialects.http_streaming import HttpStreamProtocol
+from relay.dialects.length_prefixed import hello, sentence_of
+from relay.dialects.majula import names, packages
+from relay.dialects.majula.client import DEVICE
+from relay.dialects.majula.login import Admit
+from relay.dialects.majula.packages import EncodedMessage
+from relay.wire import kinds
+from relay.wire.handshake import Login
+from relay.wire.message import Message
+
+SILENCE_S: Final = 25.0
+"""The core pings an idle response every three fifths of it: Majula's 15 s."""
+
+
+class MajulaSseProtocol(HttpStreamProtocol):
+    """With ``topic`` it hears that, and is nobody; else it is ``client``, and hears what is sent to it. The response
+    begins with ``start`` when the core has agreed; else it is what ``refusal`` makes. Raises ``Denied``."""
+
+    name = "majula.events"
+    encode = EncodedMessage
+    beat = b": ping\n\n"
+
+    def __init__(
+        self, setting: ListenerSettings, here: str, client: str, topic: str, admit: Admit, start: bytes,
+        refusal: Callable[[errors.RelayError], bytes],
+    ) -> None:  # fmt: skip
+        super().__init__(setting)
+        self._here = here
+        self._client = "" if topic else client
+        self._topic = topic
+        self.identity, self._token = admit(self._client)
+        self._start = start
+        self._refusal = refusal
+        self._error: errors.RelayError | None = None
+
+    def receive(self, data: bytes) -> Iterator[Message]:
+        """What the request asks for, once."""
+        device = DEVICE if self._client else ""
+        yield hello(Login(user=self._client, device=device, token=self._token, client=DEVICE, silence_s=SILENCE_S))
+        if self._topic:
+            yield Message(kinds.SUBSCRIBE, names.channel_of(self._topic), seq=1)
+
+    def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
+        """As ``Machine``."""
+        assert isinstance(shared, EncodedMessage)
+        message = shared.message
+        if message.kind == kinds.EVENT:
+            self._write(shared.published("PUBLISH"), key, flags)
+        elif message.kind == kinds.PUSH and self._client:
+            self._write(packages.private(message, self._here), key, flags)
+        elif message.kind == kinds.PING and not self._start:
+            self.line.ping()
+        elif message.kind == (kinds.REPLY if self._topic else kinds.WELCOME):
+            self._begin()
+        elif message.kind in (kinds.ERROR, kinds.UNSUBSCRIBE):
+            self._error = errors.BY_CODE.get(message.get(kinds.ERROR_CODE), errors.Refused)(sentence_of(message))
+            self.line.leave()
+
+    def last(self, reason: int, text: str) -> bytes:
+        """An HTTP error, where there was nothing to hear."""
+        return self._refusal(self.refused or self._error or errors.Unavailable(text)) if self._start else b""
+
+    def _begin(self) -> None:
+        if self._start:
+            self.line.write(self._start)
+            self._start = b""
+
+    def _write(self, package: bytes, key: str | None, flags: int) -> None:
+        self._begin()
+        self.line.write(b"data: %b\n\n" % package, b"", key, flags)

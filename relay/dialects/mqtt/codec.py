@@ -1,0 +1,257 @@
+"""The bytes of MQTT: numbers, texts and properties (MQTT 5 sections 1.5 and 2.2.2).
+
+u8, u16, u32   big-endian              length   7 bits a byte, the lowest first, the top bit: more follow
+text           u16 length, UTF-8       binary   u16 length, bytes
+properties     length, then (number, value) each; a further one is a line in ``PROPERTIES``
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from relay.dialects.mqtt.codes import BAD_ALIAS, MALFORMED, PROTOCOL, MqttProtocolError
+
+LENGTH_MAX: Final = 268_435_455
+TEXT_BYTES_MAX: Final = 65_535
+
+PAYLOAD_FORMAT: Final = 0x01
+EXPIRY: Final = 0x02
+CONTENT_TYPE: Final = 0x03
+RESPONSE_TOPIC: Final = 0x08
+CORRELATION: Final = 0x09
+SUBSCRIPTION: Final = 0x0B
+SESSION_EXPIRY: Final = 0x11
+ASSIGNED_ID: Final = 0x12
+KEEP_ALIVE: Final = 0x13
+METHOD: Final = 0x15
+DATA: Final = 0x16
+PROBLEMS: Final = 0x17
+WILL_DELAY: Final = 0x18
+WANTS_RESPONSES: Final = 0x19
+RESPONSES: Final = 0x1A
+OTHER_SERVER: Final = 0x1C
+REASON: Final = 0x1F
+RECEIVE_MAX: Final = 0x21
+ALIAS_MAX: Final = 0x22
+ALIAS: Final = 0x23
+PAIR: Final = 0x26
+PACKET_MAX: Final = 0x27
+
+Properties = dict[int, Any]
+"""By number. Any: the number decides; PAIR has a list of pairs."""
+NONE: Final[Properties] = {}
+
+
+class Reader:
+    """What is read of ``data`` from ``at`` to ``end``. Every method raises ``MqttProtocolError`` where that is too
+    little."""
+
+    __slots__ = ("at", "data", "end")
+
+    def __init__(self, data: bytes, at: int = 0, end: int | None = None) -> None:
+        self.data = data
+        self.at = at
+        self.end = len(data) if end is None else end
+
+    def take(self, size: int) -> bytes:
+        """So many bytes."""
+        at = self.at
+        self.at = at + size
+        if self.at > self.end:
+            raise MqttProtocolError(MALFORMED, "a packet ends inside a field")
+        return self.data[at : self.at]
+
+    def number(self, size: int) -> int:
+        """A whole number of so many bytes."""
+        return int.from_bytes(self.take(size))
+
+    def length(self) -> int:
+        """A length, in its shortest form."""
+        value = 0
+        for place in range(4):
+            byte = self.take(1)[0]
+            value |= (byte & 0x7F) << 7 * place
+            if not byte & 0x80:
+                if place and not byte:
+                    break
+                return value
+        raise MqttProtocolError(MALFORMED, "a length has more than four bytes")
+
+    def binary(self) -> bytes:
+        """Bytes with their length."""
+        return self.take(self.number(2))
+
+    def text(self) -> str:
+        """A text with its length."""
+        return text_of(self.binary())
+
+    def rest(self) -> bytes:
+        """All that is left."""
+        return self.take(self.end - self.at)
+
+    def finish(self) -> None:
+        """Nothing may be left."""
+        if self.at != self.end:
+            raise MqttProtocolError(MALFORMED, f"a packet has {self.end - self.at} bytes after its last field")
+
+    def properties(self, where: str) -> Properties:
+        """Those of a packet; ``where``: its letter in ``PROPERTIES``."""
+        size = self.length()
+        if not size:
+            return NONE
+        inner = Reader(self.data, self.at, self.at + size)
+        self.take(size)
+        found: Properties = {}
+        while inner.at < inner.end:
+            number = inner.length()
+            known = PROPERTIES.get(number)
+            if known is None:
+                raise MqttProtocolError(MALFORMED, f"property {number} is unknown")
+            read, allowed = known
+            if where not in allowed:
+                raise MqttProtocolError(PROTOCOL, f"property {number} is not allowed in this packet")
+            value = read(inner)
+            if number == PAIR:
+                found.setdefault(PAIR, []).append(value)
+            elif number in found:
+                raise MqttProtocolError(PROTOCOL, f"property {number} is repeated")
+            else:
+                found[number] = value
+        return found
+
+
+def text_of(data: bytes) -> str:
+    """``data`` as text. Raises ``MqttProtocolError``."""
+    try:
+        text = data.decode()
+    except UnicodeDecodeError:
+        raise MqttProtocolError(MALFORMED, "a text is not UTF-8") from None
+    if "\0" in text:
+        raise MqttProtocolError(MALFORMED, "a text contains U+0000")
+    return text
+
+
+def _bit(reader: Reader) -> int:
+    value = reader.number(1)
+    if value > 1:
+        raise MqttProtocolError(PROTOCOL, f"a property must be 0 or 1, not {value}")
+    return value
+
+
+def _positive(size: int, reason: int = PROTOCOL) -> Callable[[Reader], int]:
+    def read(reader: Reader) -> int:
+        value = reader.number(size) if size else reader.length()
+        if not value:
+            raise MqttProtocolError(reason, "a property is 0, which is not allowed")
+        return value
+
+    return read
+
+
+def _number(size: int) -> Callable[[Reader], int]:
+    return lambda reader: reader.number(size)
+
+
+def _topic(reader: Reader) -> str:
+    text = reader.text()
+    if not text or "+" in text or "#" in text:
+        raise MqttProtocolError(PROTOCOL, f"{text!r} is not a valid response topic")
+    return text
+
+
+def _pair(reader: Reader) -> tuple[str, str]:
+    return reader.text(), reader.text()
+
+
+PROPERTIES: Final[dict[int, tuple[Callable[[Reader], Any], str]]] = {  # Any: as Properties
+    PAYLOAD_FORMAT: (_bit, "PW"),
+    EXPIRY: (_number(4), "PW"),
+    CONTENT_TYPE: (Reader.text, "PW"),
+    RESPONSE_TOPIC: (_topic, "PW"),
+    CORRELATION: (Reader.binary, "PW"),
+    SUBSCRIPTION: (_positive(0), "S"),
+    SESSION_EXPIRY: (_number(4), "CD"),
+    METHOD: (Reader.text, "CX"),
+    DATA: (Reader.binary, "CX"),
+    PROBLEMS: (_bit, "C"),
+    WILL_DELAY: (_number(4), "W"),
+    WANTS_RESPONSES: (_bit, "C"),
+    REASON: (Reader.text, "ADX"),
+    RECEIVE_MAX: (_positive(2), "C"),
+    ALIAS_MAX: (_number(2), "C"),
+    ALIAS: (_positive(2, BAD_ALIAS), "P"),
+    PAIR: (_pair, "CPWSUADX"),
+    PACKET_MAX: (_positive(4), "C"),
+    # Only a server sends these.
+    **dict.fromkeys((ASSIGNED_ID, KEEP_ALIVE, RESPONSES, 28, 36, 37, 40, 41, 42), (Reader.rest, "")),
+}
+"""What clients send: how it is read, and where it may stand: C CONNECT, P PUBLISH, W will, S SUBSCRIBE, U UNSUBSCRIBE,
+A the four acknowledgements, D DISCONNECT, X AUTH."""
+
+# --- writing ------------------------------------------------------------------------------------------------------
+
+SHORT: Final = tuple(bytes((size,)) for size in range(128))
+"""Lengths of one byte."""
+_SIZES: Final = {
+    PAYLOAD_FORMAT: 1, EXPIRY: 4, SESSION_EXPIRY: 4, KEEP_ALIVE: 2, PROBLEMS: 1, WILL_DELAY: 4, WANTS_RESPONSES: 1,
+    RECEIVE_MAX: 2, ALIAS_MAX: 2, ALIAS: 2, PACKET_MAX: 4,
+}  # fmt: skip
+"""Of the numbers among the properties, in bytes."""
+
+
+def length(size: int) -> bytes:
+    """``size`` as a length."""
+    if size < 128:
+        return SHORT[size]
+    if size < 16_384:
+        return bytes((size & 0x7F | 0x80, size >> 7))
+    found = bytearray()
+    while size > 127:
+        found.append(size & 0x7F | 0x80)
+        size >>= 7
+    found.append(size)
+    return bytes(found)
+
+
+def packet(first: int, *parts: bytes) -> bytes:
+    """A whole one."""
+    body = b"".join(parts)
+    return bytes((first,)) + length(len(body)) + body
+
+
+def binary(data: bytes) -> bytes:
+    """Bytes with their length."""
+    return len(data).to_bytes(2) + data
+
+
+def text(value: str) -> bytes:
+    """A text with its length; what is too long for one is cut."""
+    data = value.encode()
+    if len(data) > TEXT_BYTES_MAX:
+        data = data[:TEXT_BYTES_MAX].decode(errors="ignore").encode()
+    return binary(data)
+
+
+def properties(values: Properties) -> bytes:
+    """With their length."""
+    inner = entries(values)
+    return length(len(inner)) + inner
+
+
+def entries(values: Properties) -> bytes:
+    """Without it."""
+    found = []
+    for number, value in values.items():
+        if number == PAIR:
+            found += [b"\x26" + text(key) + text(each) for key, each in value]
+            continue
+        size = _SIZES.get(number)
+        if size is not None:
+            written = value.to_bytes(size)
+        elif number == SUBSCRIPTION:
+            written = length(value)
+        else:
+            written = text(value) if isinstance(value, str) else binary(value)
+        found.append(bytes((number,)) + written)
+    return b"".join(found)

@@ -1,0 +1,161 @@
+"""CONNECT as relay's login, and the answer to it."""
+
+from __future__ import annotations
+
+import math
+import re
+from typing import TYPE_CHECKING, Any, Final
+
+from relay.dialects.challenge_auth import TO_BE_PROVED, AuthChallenge, is_token
+from relay.dialects.mqtt import codec as wire
+from relay.dialects.mqtt import scram
+from relay.dialects.mqtt.codec import Properties
+from relay.dialects.mqtt.codes import BAD_METHOD, CLIENT_ID, MqttProtocolError
+from relay.dialects.mqtt.packets import CONNACK, V5, Connect, Will
+from relay.dialects.mqtt.payload import codec_of, fields_of
+from relay.dialects.mqtt.topics import name_of
+from relay.wire import kinds
+from relay.wire.handshake import Login
+from relay.wire.message import Message
+from relay.wire.names import NAME_BYTES_MAX
+
+if TYPE_CHECKING:
+    from relay.config.mqtt import Mqtt
+
+ID_BYTES: Final = 12
+PATIENCE: Final = 1.5
+"""Keep alives of silence after which a client is lost (MQTT 5 section 3.1.2.10)."""
+FOR_EVER: Final = 0xFFFF_FFFF
+TOKEN: Final = "relay-token"
+"""The method of clients that renew their JSON Web Token without a new connection."""
+_CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f]")
+
+
+class ConnectResult:
+    """What a client's CONNECT comes to. ``session_s``: how long its session waits for it; ``assigned``: the client id
+    that relay has made for it, '' for none. Raises ``MqttProtocolError``."""
+
+    __slots__ = ("_options", "assigned", "connect", "keep_alive_s", "method", "question", "session_s")
+
+    def __init__(self, connect: Connect, options: Mqtt, unique: str) -> None:
+        self.connect = connect
+        self._options = options
+        client = connect.client
+        if len(client.encode()) > NAME_BYTES_MAX or _CONTROL.search(client):
+            raise MqttProtocolError(
+                CLIENT_ID, f"a client id has at most {NAME_BYTES_MAX} bytes, and no control characters"
+            )
+        if not client and connect.level != V5 and not connect.clean:
+            raise MqttProtocolError(CLIENT_ID, "a persistent session (Clean Session 0) needs a client id")
+        self.assigned = "" if client else unique
+        self.method: str = connect.properties.get(wire.METHOD, "")
+        if self.method not in ("", TOKEN, scram.METHOD):
+            raise MqttProtocolError(BAD_METHOD, f"the method {self.method!r} is unknown; use {TOKEN} or {scram.METHOD}")
+        self.question: AuthChallenge | None = None
+        wanted = FOR_EVER
+        if connect.level == V5:
+            wanted = connect.properties.get(wire.SESSION_EXPIRY, 0)
+        elif connect.clean:
+            wanted = 0
+        self.session_s = self.capped(wanted)
+        self.keep_alive_s = connect.keep_alive_s
+        longest = int(options.keep_alive_s_max)
+        if connect.level == V5 and longest and not 0 < self.keep_alive_s <= longest:
+            self.keep_alive_s = longest
+
+    def capped(self, wanted: int) -> float:
+        """A session expiry as it is granted, in seconds."""
+        return min(math.inf if wanted == FOR_EVER else wanted, self._options.session_s_max)
+
+    def login(self) -> Login:
+        """For the core. A password that looks like a JSON Web Token is one, whatever user stands beside it."""
+        connect = self.connect
+        user, info = connect.user, None
+        password = text_or_none(connect.password or b"")
+        by_token = is_token(password)
+        if self.method:
+            data = text_or_none(connect.properties.get(wire.DATA, b""))
+            by_token = self.method == TOKEN
+            password = data if by_token else TO_BE_PROVED
+            if not by_token:
+                user, info = scram.user_of(data), {"wamp": {"method": self.method, "extra": {"first": data}}}
+        return Login(
+            user="" if by_token else user,
+            password="" if by_token else password,
+            token=password if by_token else "",
+            info=info,
+            device=self.assigned or connect.client,
+            go_on=not connect.clean,
+            silence_s=self.keep_alive_s * PATIENCE,
+            client="MQTT 5" if connect.level == V5 else "MQTT 3.1.1",
+        )
+
+    def accepted(self, present: bool, packet_bytes_max: int, answers: str) -> bytes:
+        """CONNACK; ``present``: the session was there before. ``answers``: as ``Kept`` has it."""
+        if self.connect.level != V5:
+            return bytes((CONNACK, 2, present, 0))
+        options = self._options
+        said: Properties = {wire.RECEIVE_MAX: options.receive_max, wire.PACKET_MAX: packet_bytes_max}
+        if options.topic_aliases_max:
+            said[wire.ALIAS_MAX] = options.topic_aliases_max
+        wanted = self.connect.properties.get(wire.SESSION_EXPIRY, 0)
+        if wanted and self.session_s != wanted:
+            said[wire.SESSION_EXPIRY] = int(self.session_s)
+        if self.keep_alive_s != self.connect.keep_alive_s:
+            said[wire.KEEP_ALIVE] = self.keep_alive_s
+        if self.assigned:
+            said[wire.ASSIGNED_ID] = self.assigned
+        if answers and self.connect.properties.get(wire.WANTS_RESPONSES):
+            said[wire.RESPONSES] = answers
+        if self.method:
+            said[wire.METHOD] = self.method
+        if self.question is not None:
+            said[wire.DATA] = self.question.welcome["data"].encode()
+        return wire.packet(CONNACK, bytes((present, 0)), wire.properties(said))
+
+
+class PreConnackBuffer:
+    """A ``Line`` until CONNACK, which has to be the first packet: what is written waits for it."""
+
+    gate: Any = None  # Any: as ``Line``
+    session: Any = None  # Any: likewise
+
+    def __init__(self) -> None:
+        self.frames: list[bytes] = []
+
+    def write(self, head: bytes, body: bytes = b"", key: str | None = None, flags: int = 0) -> None:
+        """Keep it."""
+        self.frames.append(head + body)
+
+    def ping(self) -> None:
+        """Nobody is there yet."""
+
+    def changed(self) -> None:
+        """Nothing is stored yet."""
+
+    def answered(self, answer: object) -> bool:
+        """It is the connection's own line that asks."""
+        return False
+
+    def overflow(self) -> None:
+        """What may come before CONNACK is bounded by what is read."""
+
+
+def text_or_none(data: bytes) -> str:
+    """``data`` as text; what is none proves nothing."""
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return TO_BE_PROVED
+
+
+def will_of(will: Will, guess: bool) -> tuple[float, Message]:
+    """What is published for a client that is lost, and how long after. Raises ``BadName`` or ``Denied``."""
+    properties = will.properties
+    flags = (kinds.RETAINED if will.retain else 0) | (0 if will.qos else kinds.UNRELIABLE)
+    fields = fields_of(properties) if properties else None
+    if will.qos == 2:
+        fields = (fields or {}) | {kinds.LEVEL: 2}
+    codec = codec_of(will.payload, properties, guess)
+    message = Message(kinds.PUBLISH, name_of(will.topic), will.payload, codec, flags, 0, fields)
+    return float(properties.get(wire.WILL_DELAY, 0)), message

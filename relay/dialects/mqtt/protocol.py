@@ -1,0 +1,329 @@
+"""One MQTT client's connection: CONNECT, then each packet to the part that it is for.
+
+    waiting ──CONNECT──▶ checking ──welcome──▶ open ──DISCONNECT──▶ closed       (closed from anywhere: a broken packet)
+
+What the client sends before it has CONNACK is in the same order as what it sends later; the core holds it back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Final
+
+from relay.dialects.base import DialectProtocol, ListenerSettings, SessionState, SharedEncoding
+from relay.dialects.challenge_auth import AuthChallenge
+from relay.dialects.mqtt import codec, codes
+from relay.dialects.mqtt.codec import Properties, Reader
+from relay.dialects.mqtt.codes import PROTOCOL, WITH_WILL, MqttProtocolError
+from relay.dialects.mqtt.connect import ID_BYTES, TOKEN, ConnectResult, PreConnackBuffer, text_or_none, will_of
+from relay.dialects.mqtt.framing import PacketFramer
+from relay.dialects.mqtt.inbound import InboundPublishes
+from relay.dialects.mqtt.outbound import PACKET_BYTES_MAX, OutboundPublishes
+from relay.dialects.mqtt.packets import (
+    AUTH,
+    CONNACK,
+    CONNECT,
+    DISCONNECT,
+    PUBACK,
+    PUBLISH,
+    PUBREL,
+    V5,
+    Ack,
+    Auth,
+    Connect,
+    Disconnect,
+    Ping,
+    Publish,
+    Subscribe,
+    Unsubscribe,
+    UnsupportedVersion,
+    read,
+)
+from relay.dialects.mqtt.payload import EncodedPublish
+from relay.dialects.mqtt.requests import SubscribeHandler
+from relay.dialects.mqtt.session_state import MqttSessionState
+from relay.dialects.mqtt.topics import ANSWERS
+from relay.errors import RelayError, RemoteProtocolError, Unauthenticated
+from relay.wire import kinds
+from relay.wire.handshake import Goodbye, Welcome, write
+from relay.wire.handshake import read as read_body
+from relay.wire.message import Message
+
+WAITING: Final = 0
+CHECKING: Final = 1
+OPEN: Final = 2
+CLOSED: Final = 3
+
+PLAIN: Final = (PUBLISH, PUBLISH | 0x02, PUBACK)
+PUBLICATIONS: Final = (PUBLISH, PUBLISH | 0x02)
+NOTHING: Final[tuple[Message, ...]] = ()
+REASONS_FIT: Final = 2048
+"""A client that takes no larger packets is sent no texts: they could be too long."""
+
+
+class MqttProtocol(DialectProtocol):
+    """See the module."""
+
+    name = "mqtt"
+    encode = EncodedPublish
+
+    def __init__(self, setting: ListenerSettings) -> None:
+        super().__init__(setting)
+        self.state = WAITING
+        self.level = 0
+        self._options = setting.listener.mqtt
+        self._frames = PacketFramer()
+        self._kept = MqttSessionState()
+        self.ready = self._kept.subscriptions.ready
+        self._will: tuple[float, Message] | None = None
+        self._has_proof = False
+        self._reasons = False
+        """The client wants texts for what is refused."""
+        # There from CONNECT on.
+        self._greeting: ConnectResult
+        self._inbound: InboundPublishes
+        self._outbound: OutboundPublishes
+        self._requests: SubscribeHandler
+
+    # --- from the client ------------------------------------------------------------------------------------------
+
+    def receive(self, data: bytes) -> Iterable[Message]:
+        """As ``DialectProtocol``. On a WebSocket packets need not begin where messages do."""
+        # Fast path: nothing but one plain publication, as small ones mostly come.
+        if self.state == OPEN and not self._frames.pieces and len(data) > 3 and data[0] in PUBLICATIONS:
+            size, start = data[1], 2
+            if size > 127:
+                size, start = (size & 127 | data[2] << 7, 3) if 0 < data[2] < 128 else (0, 0)
+            if start + size == len(data) <= self.frame_bytes_max:
+                message = self._inbound.plain(data[0], data, start, len(data))
+                if message is not None:
+                    return (message,)
+        return self._packets(data)
+
+    def _packets(self, data: bytes) -> Iterator[Message]:
+        """What all that ``data`` completes means."""
+        frames = self._frames
+        frames.feed(data)
+        try:
+            while self.state != CLOSED and (found := frames.next(self.frame_bytes_max)) is not None:
+                first, start, end = found
+                # Fast path: a plain publication, or PUBACK.
+                if first in PLAIN and self.state == OPEN:
+                    if first != PUBACK:
+                        message = self._inbound.plain(first, frames.data, start, end)
+                        if message is not None:
+                            yield message
+                            continue
+                    elif end - start == 2 and (number := int.from_bytes(frames.data[start:end])):
+                        self._outbound.acknowledged(first, number)
+                        continue
+                body = Reader(frames.data, start, end)
+                if self.state == WAITING:
+                    if first != CONNECT:
+                        raise MqttProtocolError(None, "CONNECT expected")
+                    yield self._connect(read(first, body, 0))
+                    continue
+                packet = read(first, body, self.level)
+                if self.state == CHECKING and self._greeting.method and type(packet) not in (Auth, Disconnect):
+                    raise MqttProtocolError(PROTOCOL, "only AUTH and DISCONNECT may come while a client is identified")
+                if type(packet) is Publish:
+                    message = self._inbound.publish(packet)
+                    if message is not None:
+                        yield message
+                else:
+                    yield from _HANDLERS[type(packet)](self, packet)
+        except RemoteProtocolError as error:
+            self.failed = error
+            if isinstance(error, UnsupportedVersion):
+                self.level = error.level
+
+    def _connect(self, packet: Any) -> Message:  # Any: a Connect
+        assert isinstance(packet, Connect)
+        self.level = packet.level
+        properties = packet.properties
+        bytes_max = properties.get(codec.PACKET_MAX, PACKET_BYTES_MAX)
+        self._has_proof = packet.password is not None or codec.METHOD in properties
+        self._reasons = bool(properties.get(codec.PROBLEMS, 1)) and bytes_max >= REASONS_FIT
+        unique = f"mqtt-{self.setting.random_bytes(ID_BYTES).hex()}"
+        greeting = self._greeting = ConnectResult(packet, self._options, unique)
+        if packet.will is not None:
+            try:
+                self._will = will_of(packet.will, self._options.guess_payload)
+            except RelayError as error:
+                raise MqttProtocolError(codes.OF_ERRORS[error.code], f"the will: {error}") from None
+        self.state = CHECKING
+        self.window_s = greeting.session_s
+        in_flight_max = min(properties.get(codec.RECEIVE_MAX, self._options.in_flight_max), self._options.in_flight_max)
+        window = self._kept.window
+        window.under_way_max, window.waiting_max = in_flight_max, self._options.waiting_max
+        window.waiting_bytes_max = self._options.waiting_bytes_max
+        if properties.get(codec.WANTS_RESPONSES):
+            self._kept.answers = f"{ANSWERS}{self.setting.random_bytes(ID_BYTES).hex()}/"
+        early = PreConnackBuffer()
+        self._inbound = InboundPublishes(self._kept, early, self.level, self._options, self._reasons)
+        self._outbound = OutboundPublishes(self._kept, early, self.level, bytes_max, self.setting.wall)
+        subscriptions_max = self.setting.limits.subscriptions_max
+        self._requests = SubscribeHandler(self._kept, early, self.level, self._options, subscriptions_max)
+        return write(kinds.HELLO, greeting.login())
+
+    def _ack(self, packet: Ack) -> Iterable[Message]:
+        if packet.kind == PUBREL:
+            self._inbound.release(packet.id)
+        else:
+            self._outbound.acknowledged(packet.kind, packet.id, packet.code)
+        return NOTHING
+
+    def _ping(self, packet: Ping) -> Iterable[Message]:
+        self._inbound.line.write(b"\xd0\0")
+        return NOTHING
+
+    def _disconnect(self, packet: Disconnect) -> Iterable[Message]:
+        wanted = packet.properties.get(codec.SESSION_EXPIRY)
+        if wanted is not None:
+            if wanted and not self.window_s:
+                raise MqttProtocolError(PROTOCOL, "DISCONNECT cannot prolong a session that ends with its connection")
+            self.window_s = self._greeting.capped(wanted)
+        if packet.code != WITH_WILL:
+            self._will = None
+        self.state = CLOSED
+        yield write(kinds.GOODBYE, Goodbye(kinds.NORMAL, reconnect=bool(self.window_s)))
+
+    def _second(self, packet: Connect) -> Iterable[Message]:
+        raise MqttProtocolError(PROTOCOL, "CONNECT may be sent only once")
+
+    def _auth(self, packet: Auth) -> Iterable[Message]:
+        """A further step of the login, or a new token."""
+        method = self._greeting.method
+        if not method or packet.properties.get(codec.METHOD) != method:
+            raise MqttProtocolError(PROTOCOL, "AUTH must name the method that CONNECT named")
+        data = text_or_none(packet.properties.get(codec.DATA, b""))
+        if self.state == CHECKING:
+            if packet.code != codes.CONTINUE or not self.line.answered(data):
+                raise MqttProtocolError(PROTOCOL, "AUTH is not expected now")
+            return NOTHING
+        if packet.code != codes.AGAIN or method != TOKEN:
+            raise MqttProtocolError(codes.BAD_METHOD, f"only the method {TOKEN} supports a new authentication")
+        return self._requests.refresh(data)
+
+    # --- to the client --------------------------------------------------------------------------------------------
+
+    def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
+        """As ``DialectProtocol``."""
+        assert isinstance(shared, EncodedPublish)
+        message = shared.message
+        kind = message.kind
+        if kind == kinds.EVENT:
+            self._outbound.event(shared, key, flags)
+        elif kind >= kinds.SESSION_KIND_MIN:
+            if self._kept.window.unnumbered() and kind in (kinds.REPLY, kinds.ERROR) and message.seq:
+                calls = self._inbound.calls
+                if calls and (result := calls.answered(message)) is not None:
+                    self._outbound.result(EncodedPublish(result))
+                elif not self._inbound.answered(message):
+                    self._requests.answered(message)
+        elif kind == kinds.WELCOME:
+            self._welcome(read_body(message, Welcome))
+        elif kind == kinds.GOODBYE:
+            self._farewell(read_body(message, Goodbye))
+
+    def challenge(self, question: AuthChallenge) -> None:
+        """As ``DialectProtocol``."""
+        self._greeting.question = question
+        said = {codec.METHOD: question.method, codec.DATA: question.extra["data"].encode()}
+        self.line.write(codec.packet(AUTH, bytes((codes.CONTINUE,)), codec.properties(said)))
+
+    def _welcome(self, welcome: Welcome) -> None:
+        self.state = OPEN
+        self._outbound.welcome = welcome
+        self.line.write(self._greeting.accepted(welcome.resumed, self.frame_bytes_max, self._kept.answers))
+        early = self._inbound.line
+        assert isinstance(early, PreConnackBuffer)
+        for part in (self._inbound, self._outbound, self._requests):
+            part.line = self.line
+        for frame in early.frames:
+            self.line.write(frame)
+
+    def _farewell(self, goodbye: Goodbye) -> None:
+        """Why the connection ends: in CONNACK or, in MQTT 5, DISCONNECT."""
+        state, self.state = self.state, CLOSED
+        reason = codes.OF_CLOSES.get(goodbye.reason, codes.UNSPECIFIED)
+        if isinstance(self.failed, MqttProtocolError):
+            if self.failed.reason is None:
+                return
+            reason = self.failed.reason
+        if state == OPEN:
+            if self._requests.refusal:
+                reason, goodbye = codes.DENIED, Goodbye(kinds.UNAUTHORIZED, text=self._requests.refusal)
+            if goodbye.reconnect_to:
+                reason = codes.OTHER_SERVER
+            if self.level == V5:
+                self.line.write(codec.packet(DISCONNECT, bytes((reason,)), self._reason(goodbye)))
+            return
+        if state == CLOSED or not self.level or goodbye.reason == kinds.HANDSHAKE_TIMEOUT:
+            return
+        if self.refused is not None and not self.refused.temporary:
+            reason = codes.OF_ERRORS.get(self.refused.code, reason)
+            if isinstance(self.refused, Unauthenticated) and self._has_proof:
+                reason = codes.BAD_LOGIN
+        old = codes.old_refusal(reason)
+        if self.level == V5:
+            self.line.write(codec.packet(CONNACK, bytes((0, codes.refusal(reason))), self._reason(goodbye)))
+        elif old is not None:
+            self.line.write(bytes((CONNACK, 2, 0, old)))
+
+    def _reason(self, goodbye: Goodbye) -> bytes:
+        text = goodbye.text or goodbye.name
+        said: Properties = {codec.REASON: text} if text and self._reasons else {}
+        if goodbye.reconnect_to:
+            said[codec.OTHER_SERVER] = goodbye.reconnect_to
+        return codec.properties(said)
+
+    # --- the session ----------------------------------------------------------------------------------------------
+
+    def recall(self, memory: SessionState | None) -> SessionState | None:
+        """As ``DialectProtocol``."""
+        if isinstance(memory, MqttSessionState):
+            now, self._kept = self._kept, memory
+            memory.join(now)
+            memory.window.under_way_max = now.window.under_way_max
+            memory.window.waiting_max = now.window.waiting_max
+            memory.window.waiting_bytes_max = now.window.waiting_bytes_max
+            memory.window.resumed()
+            for part in (self._inbound, self._outbound, self._requests):
+                part.kept = memory
+        elif not self.window_s:
+            return None
+        self._outbound.counts = True
+        return self._kept
+
+    def knows(self, memory: SessionState) -> bool:
+        """As ``DialectProtocol``."""
+        return isinstance(memory, MqttSessionState)
+
+    def last_words(self) -> Iterable[tuple[float, Message]]:
+        """The will."""
+        return () if self._will is None else (self._will,)
+
+    def unfinished(self) -> Iterable[Message]:
+        """As ``DialectProtocol``."""
+        return self._outbound.unfinished()
+
+    @property
+    def busy(self) -> bool:  # type: ignore[override]  # the others have a constant
+        """As ``DialectProtocol``."""
+        return next(self._kept.window.waiting(), None) is not None
+
+    def close_code(self, reason: int) -> int:
+        """Of the WebSocket: MQTT has said more."""
+        return 1000
+
+
+_HANDLERS: Final[dict[type, Callable[[MqttProtocol, Any], Iterable[Message]]]] = {  # Any: the type decides
+    Ack: MqttProtocol._ack,
+    Ping: MqttProtocol._ping,
+    Subscribe: lambda mqtt, packet: mqtt._requests.subscribe(packet),
+    Unsubscribe: lambda mqtt, packet: mqtt._requests.unsubscribe(packet),
+    Disconnect: MqttProtocol._disconnect,
+    Connect: MqttProtocol._second,
+    Auth: MqttProtocol._auth,
+}

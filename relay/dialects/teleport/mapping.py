@@ -1,0 +1,88 @@
+"""What the routes, codecs and statuses of Teleport are in relay, and back."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Final
+
+from relay import errors
+from relay.config.teleport import Naming
+from relay.dialects.length_prefixed import sentence_of
+from relay.dialects.teleport.frames import Frame, Status
+from relay.wire import kinds, names
+from relay.wire.bodies import decode_body, encode_body
+from relay.wire.message import Fields, Message
+
+JSON: Final = ord("j")
+PLAIN: Final = ord("s")
+CODECS: Final = {JSON: kinds.JSON, PLAIN: kinds.TEXT, ord("p"): kinds.PROTOBUF, ord("f"): kinds.FORM}
+"""All others, XML and Thrift among them, are raw."""
+LETTERS: Final = {codec: letter for letter, codec in CODECS.items()} | {kinds.WAMP: JSON}
+
+NOT_FOUND: Final = Status(404, "Not Found")
+UNAUTHORIZED: Final = Status(401, "Unauthorized")
+BAD_MESSAGE: Final = Status(400, "Bad Message")
+TIMEOUT: Final = Status(408, "Handle Timeout")
+BAD_GATEWAY: Final = Status(502, "Bad Gateway")
+INTERNAL: Final = Status(500, "Internal Server Error")
+STATUSES: Final = {
+    error.code: status
+    for status, some in (
+        (NOT_FOUND, (errors.NotFound, errors.NoProvider, errors.NoReceiver)),
+        (BAD_MESSAGE, (errors.BadBody, errors.BadName, errors.Unsupported)),
+        (UNAUTHORIZED, (errors.Denied, errors.Unauthenticated, errors.Expired, errors.Refused)),
+        (TIMEOUT, (errors.DeadlineExceeded,)),
+        (BAD_GATEWAY, (errors.ProviderLost, errors.Unavailable)),
+    )
+    for error in some
+}
+ERRORS: Final = {status.code: code for code, status in reversed(STATUSES.items())}
+"""The first of each."""
+CAUSE_LETTERS_MAX: Final = 1000
+APPLICATION_CODE_MAX: Final = 2**31 - 1
+ROUTES_KNOWN_MAX: Final = 4096
+ROUTE_LETTERS_MAX: Final = 256
+
+
+def name_of(route: str) -> str:
+    """``/group/home/test`` and ``group.home.test`` are both that name. One that is too long stays so."""
+    return _name_of(route[: ROUTE_LETTERS_MAX + 1])
+
+
+def route_of(name: str, naming: Naming) -> str:
+    """Back."""
+    return f"/{names.to_text(name, '/')}" if naming == "http" else names.to_text(name)
+
+
+def body_of(message: Message, letter: int = PLAIN) -> tuple[int, bytes]:
+    """Codec and body for a peer; ``letter``: the codec of what is raw. Raises ``BadBody``."""
+    if message.codec == kinds.MSGPACK:
+        return JSON, encode_body(decode_body(message.body, kinds.MSGPACK), kinds.JSON)
+    return LETTERS.get(message.codec, letter), message.body
+
+
+def status_of(error: Message) -> Status:
+    """What an error of relay's is for a peer; applications keep their numbers."""
+    code, sentence = error.get(kinds.ERROR_CODE, 1), sentence_of(error)[:CAUSE_LETTERS_MAX]
+    if errors.APPLICATION_CODE_MIN <= code <= APPLICATION_CODE_MAX:
+        return Status(code, sentence)
+    known = STATUSES.get(code, INTERNAL)
+    return Status(known.code, known.message, sentence)
+
+
+def answer_of(frame: Frame, seq: int) -> Message:
+    """A peer's reply for the core."""
+    fields: Fields = {kinds.METADATA: frame.meta} if frame.meta else {}
+    status = frame.status
+    if status is None:
+        return Message(kinds.REPLY, "", frame.body, CODECS.get(frame.codec, kinds.RAW), 0, seq, fields or None)
+    own = errors.APPLICATION_CODE_MIN <= status.code <= APPLICATION_CODE_MAX
+    fields[kinds.ERROR_CODE] = status.code if own else ERRORS.get(status.code, errors.APPLICATION_CODE_MIN)
+    fields[kinds.OUTCOME] = "unknown"
+    sentence = ": ".join(filter(None, (status.message, status.cause)))
+    return Message(kinds.ERROR, "", sentence.encode(), kinds.TEXT, 0, seq, fields)
+
+
+@lru_cache(ROUTES_KNOWN_MAX)
+def _name_of(route: str) -> str:
+    return names.to_name(route[1:], "/") if route.startswith("/") else names.to_name(route)

@@ -1,0 +1,209 @@
+"""One peer of Teleport or erpc.
+
+=========================================  ======================================================================
+from the peer                              for the core
+=========================================  ======================================================================
+CALL, PUSH                                 a call of the procedure with that name, or a push to it
+… with the metadata ``relay.user``         of that user; to that user
+… to ``/relay/publish``, ``subscribe``,    the same for the channel in the metadata ``relay.channel``
+``unsubscribe``
+… to ``/heartbeat``, ``/heart/beat``       nothing: it is answered here
+REPLY                                      the answer to a call that came to it as CALL
+AUTH_CALL                                  the hello, where the listener wants one
+=========================================  ======================================================================
+
+Pushes and events come to it as PUSH.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from relay.dialects.base import DialectScheduler, ListenerSettings, SharedEncoding
+from relay.dialects.challenge_auth import is_token
+from relay.dialects.length_prefixed import ANSWERS, NOTHING, TOLD, LengthPrefixedProtocol, hello, text_of
+from relay.dialects.teleport import frames, mapping
+from relay.dialects.teleport.frames import AUTH_CALL, AUTH_REPLY, CALL, PUSH, REPLY, SIZE_BYTES, Frame, Status
+from relay.dialects.teleport.mapping import CODECS, JSON, PLAIN, UNAUTHORIZED
+from relay.errors import RelayError, RemoteProtocolError
+from relay.wire import kinds
+from relay.wire.handshake import Login, RegisterOptions, write
+from relay.wire.message import Fields, Message
+
+HEARTBEATS: Final = ("heartbeat", "heart.beat")
+CHANNELS: Final = {
+    "relay.publish": kinds.PUBLISH, "relay.subscribe": kinds.SUBSCRIBE, "relay.unsubscribe": kinds.UNSUBSCRIBE,
+}  # fmt: skip
+CHANNEL: Final = "relay.channel"
+USER: Final = "relay.user"
+SEQ_MAX: Final = 2**31 - 1
+AUTH_FIRST: Final = "AUTH_CALL is expected first (teleport.auth)"
+NO_AUTH: Final = "this listener takes no AUTH_CALL now; it is the first frame where teleport.auth is true"
+
+
+class TeleportProtocol(LengthPrefixedProtocol[Frame]):
+    """See the module. A request is noted by its frame, less the body."""
+
+    name = "teleport"
+
+    def __init__(self, setting: ListenerSettings) -> None:
+        super().__init__(setting)
+        self._options = setting.listener.teleport
+        self._version = frames.VERSIONS.get(self._options.version)
+        self._greeted = False
+        self._login: Frame | None = None
+        """The AUTH_CALL that is not answered yet."""
+        self._calls: dict[bytes, int] = {}
+        """The core's numbers of the calls that the peer has not answered, by the seq that it got."""
+        self._sent = 0
+
+    def opened(self, turns: DialectScheduler) -> Iterable[Message]:
+        """The session begins, unless the peer has to say who it is."""
+        super().opened(turns)
+        return NOTHING if self._options.auth else self._greet(Login(client=self.name, silence_s=0))
+
+    def size_of(self, data: bytes, at: int) -> int:
+        """As ``LengthPrefixedProtocol``."""
+        if len(data) < at + SIZE_BYTES:
+            return 0
+        size: int = frames.SIZE.unpack_from(data, at)[0]
+        if size <= SIZE_BYTES:
+            raise RemoteProtocolError(f"a frame of {size} bytes")
+        return size
+
+    def take(self, data: bytes) -> Iterable[Message]:
+        """As ``LengthPrefixedProtocol``."""
+        if self._version is None:
+            self._version = frames.version_of(data, self.unpacked_max(data))
+        frame = frames.read_plain(data) if self._version is frames.V6 else None
+        if frame is None:
+            frame = frames.read(self._version, data, self.unpacked_max(data))
+        if not self._greeted:
+            return self._log_in(frame)
+        if frame.type in (CALL, PUSH):
+            return self._request(frame)
+        if frame.type == REPLY:
+            seq = self._calls.pop(frame.seq, 0)
+            return (mapping.answer_of(frame, seq),) if seq else NOTHING
+        if frame.type != AUTH_CALL:
+            raise RemoteProtocolError(f"the type {frame.type} of a frame is unknown")
+        self._answer(frame, status=Status(UNAUTHORIZED.code, UNAUTHORIZED.message, NO_AUTH))
+        return NOTHING
+
+    def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
+        """As ``Machine``."""
+        message = shared.message
+        if message.kind in ANSWERS:
+            self._answered(message)
+        elif message.kind in TOLD or message.kind == kinds.PULL:
+            self._tell(message, key, flags)
+        elif message.kind == kinds.CANCEL:
+            self._calls.pop(self._own_seq(message.seq), None)
+        elif message.kind in (kinds.WELCOME, kinds.GOODBYE) and self._login is not None:
+            login, self._login = self._login, None
+            if message.kind == kinds.WELCOME:
+                self._answer(login, PLAIN, b"pass")
+            else:
+                self._answer(login, status=Status(UNAUTHORIZED.code, UNAUTHORIZED.message, str(self.refused or "")))
+
+    # --- from the peer ----------------------------------------------------------------------------------------------
+
+    def _greet(self, login: Login) -> list[Message]:
+        self._greeted = True
+        offer = write(kinds.REGISTER, RegisterOptions(policy="round_robin"))
+        return [hello(login), *(Message(offer.kind, name, offer.body, offer.codec) for name in self._options.provides)]
+
+    def _log_in(self, frame: Frame) -> Iterable[Message]:
+        if frame.type != AUTH_CALL:
+            self._answer(frame, status=Status(UNAUTHORIZED.code, UNAUTHORIZED.message, AUTH_FIRST))
+            raise RemoteProtocolError(AUTH_FIRST)
+        self._login = frame
+        proof = text_of(frame.body, "the body of AUTH_CALL")
+        if frame.codec == JSON:
+            proof = proof.strip().strip('"')
+        user, colon, password = proof.partition(":")
+        if is_token(proof) or not colon:
+            return self._greet(Login(token=proof, client=self.name, silence_s=0))
+        return self._greet(Login(user=user, password=password, client=self.name, silence_s=0))
+
+    def _request(self, frame: Frame) -> Iterable[Message]:
+        route, meta, body = frame.route, frame.meta, frame.body
+        if "?" in route:
+            route, _, query = route.partition("?")
+            meta = frames.pairs_of(query.encode()) | (meta or {})
+        name = mapping.name_of(route)
+        if name in HEARTBEATS:
+            if frame.type == CALL:
+                self._answer(frame, JSON, b"null")
+            return NOTHING
+        kind = kinds.PULL if frame.type == CALL else kinds.PUSH
+        fields: Fields = {}
+        if meta is not None:
+            if USER in meta:
+                fields[kinds.USER] = meta.pop(USER)
+            elif name in CHANNELS and CHANNEL in meta:
+                kind, name = CHANNELS[name], meta.pop(CHANNEL)
+                body = body if kind == kinds.PUBLISH else b""
+            if meta:
+                fields[kinds.METADATA] = meta
+        frame.body, frame.meta = b"", None
+        seq = self.ask(frame) if frame.type == CALL else 0
+        codec = CODECS.get(frame.codec, kinds.RAW) if body else kinds.RAW
+        return (Message(kind, name, body, codec, 0, seq, fields or None),)
+
+    # --- to the peer ------------------------------------------------------------------------------------------------
+
+    def _answered(self, message: Message) -> None:
+        """Of an answer in parts the peer gets the last."""
+        asked = self.answered(message)
+        if asked is None:
+            if message.kind == kinds.ERROR:
+                self.unheard(message, f"{message.name} is refused")
+        elif message.kind == kinds.ERROR:
+            self._answer(asked, status=mapping.status_of(message))
+        elif message.flags & kinds.MORE:
+            return
+        elif self._version is frames.V6 and not (message.fields or asked.pipe or message.codec == kinds.MSGPACK):
+            # Fast path: the body goes as it is, behind a head without status and meta.
+            codec = mapping.LETTERS.get(message.codec, asked.codec)
+            self.line.write(frames.plain_reply(asked.seq, codec, len(message.body)), message.body)
+        else:
+            try:
+                self._answer(asked, *mapping.body_of(message, asked.codec), message.get(kinds.METADATA))
+            except RelayError as error:
+                self._answer(asked, status=Status(mapping.INTERNAL.code, mapping.INTERNAL.message, str(error)))
+
+    def _answer(
+        self, asked: Frame, codec: int = 0, body: bytes = b"", meta: dict[str, str] | None = None,
+        status: Status | None = None,
+    ) -> None:  # fmt: skip
+        version = self._version
+        assert version is not None
+        type_ = REPLY if self._greeted and asked.type != AUTH_CALL else AUTH_REPLY
+        if version.cause:
+            reply = Frame(type_, asked.seq, asked.route, codec or asked.codec, body, meta, status, asked.pipe)
+        else:
+            reply = Frame(type_, asked.seq, "", codec, body, meta, status, asked.pipe)
+        self.line.write(frames.write(version, reply))
+
+    def _tell(self, message: Message, key: str | None, flags: int) -> None:
+        calls = message.kind == kinds.PULL
+        self._sent += 1
+        seq = self._own_seq(message.seq if calls else self._sent)
+        route = mapping.route_of(message.name, self._options.naming)
+        try:
+            frame = Frame(CALL if calls else PUSH, seq, route, *mapping.body_of(message), message.get(kinds.METADATA))
+            data = frames.write(self._version or frames.V6, frame)
+        except RelayError as error:
+            if calls:
+                self.refuse(message, error)
+            else:
+                self.setting.warn("teleport unwritten", f"teleport: {message.name!r} cannot be sent: {error}")
+            return
+        if calls:
+            self._calls[seq] = message.seq
+        self.line.write(b"", data, key, flags)
+
+    def _own_seq(self, number: int) -> bytes:
+        return (self._version or frames.V6).seq_of((number - 1) % SEQ_MAX + 1)

@@ -1,0 +1,129 @@
+"""Errors of relay as error URIs with args and kwargs, and a callee's error as relay's.
+
+A callee's error travels as the error that clients of other protocols read, ``{"message", "data"}``, whose data are
+``{"error": URI, "args": […], "kwargs": {…}}``.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+from msgspec import Raw
+
+from relay import errors
+from relay.dialects.payloads import checked
+from relay.dialects.wamp.payload import NOTHING, Parts, written
+from relay.dialects.wamp.uris import is_uri
+from relay.wire import contracts, kinds
+from relay.wire.message import Message
+
+ERROR: Final = "wamp.error."
+CANCELED: Final = f"{ERROR}canceled"
+INVALID_URI: Final = f"{ERROR}invalid_uri"
+NO_AVAILABLE_CALLEE: Final = f"{ERROR}no_available_callee"
+NO_SUCH_REALM: Final = f"{ERROR}no_such_realm"
+NO_SUCH_REGISTRATION: Final = f"{ERROR}no_such_registration"
+NO_SUCH_SUBSCRIPTION: Final = f"{ERROR}no_such_subscription"
+NO_AUTH_METHOD: Final = f"{ERROR}no_auth_method"
+HISTORY_UNAVAILABLE: Final = f"{ERROR}history_unavailable"
+OTHER_POLICY: Final = f"{ERROR}procedure_exists_with_different_invocation_policy"
+ALL_BUSY: Final = "crossbar.error.max_concurrency_reached"
+PAYLOAD_SIZE_EXCEEDED: Final = f"{ERROR}payload_size_exceeded"
+PROTOCOL_VIOLATION: Final = f"{ERROR}protocol_violation"
+UNAVAILABLE: Final = f"{ERROR}unavailable"
+AUTHENTICATION_FAILED: Final = f"{ERROR}authentication_failed"
+NOT_AUTHORIZED: Final = f"{ERROR}not_authorized"
+
+URIS: Final[dict[int, str]] = {
+    errors.Unsupported.code: f"{ERROR}feature_not_supported",
+    errors.BadName.code: INVALID_URI,
+    errors.BadBody.code: f"{ERROR}invalid_argument",
+    errors.Denied.code: NOT_AUTHORIZED,
+    errors.Refused.code: NOT_AUTHORIZED,
+    errors.NoProvider.code: f"{ERROR}no_such_procedure",
+    errors.ProviderLost.code: CANCELED,
+    errors.DeadlineExceeded.code: f"{ERROR}timeout",
+    errors.Cancelled.code: CANCELED,
+    errors.Conflict.code: f"{ERROR}procedure_already_exists",
+    errors.APPLICATION_CODE_MIN: f"{ERROR}runtime_error",
+}
+"""For those that WAMP has a word for."""
+
+
+def uri_for(code: int) -> str:
+    """The URI of an error of the core."""
+    known = errors.BY_CODE.get(code)
+    return URIS.get(code) or f"relay.error.{code if known is None else known.label}"
+
+
+def reason(message: Message, what: str) -> str:
+    """Why the core has ended a subscription or a registration."""
+    return split(message.body.decode("utf-8", "replace"), f"wamp.{what}.revoked")[0]
+
+
+def split(text: str, otherwise: str) -> tuple[str, str]:
+    """URI and words of a reason that somebody gave as ``URI: words``. Clients take a URI alone: ``otherwise``, when
+    there is none."""
+    uri, _, words = text.partition(": ")
+    return (uri, words) if "." in uri and is_uri(uri) else (otherwise, text)
+
+
+class ErrorData(msgspec.Struct, omit_defaults=True):
+    """The data of a callee's error."""
+
+    error: str
+    args: Raw = Raw(b"[]")
+    kwargs: Raw = Raw(b"{}")
+
+
+class ErrorBody(msgspec.Struct):
+    """The body of an error; ``data``: a ``ErrorData``, or what an application's own clients gave."""
+
+    message: str = ""
+    data: Raw = Raw(b"null")
+
+
+_body: Final = msgspec.json.Decoder(ErrorBody).decode
+_detail: Final = msgspec.json.Decoder(ErrorData).decode
+
+
+def pack(uri: str, parts: Parts) -> tuple[bytes, int]:
+    """Body and codec for a callee's error."""
+    args, kwargs = parts
+    text = uri
+    values: Any = msgspec.json.decode(args) if args else []  # Any: the callee's
+    if isinstance(values, list) and values and isinstance(values[0], str):
+        text = values[0]
+    detail = ErrorData(uri, Raw(args or b"[]"), Raw(kwargs or b"{}"))
+    return msgspec.json.encode(ErrorBody(text, Raw(msgspec.json.encode(detail)))), kinds.JSON
+
+
+def unpack(message: Message) -> tuple[str, Parts]:
+    """URI, args and kwargs (JSON) of an error."""
+    code = message.get(kinds.ERROR_CODE, errors.InternalError.code)
+    text = message.body.decode("utf-8", "replace")
+    data = b""
+    if message.codec == kinds.JSON:
+        try:
+            body = _body(checked(message.body))
+        except (msgspec.DecodeError, errors.BadBody):
+            pass  # shown as the text that it is
+        else:
+            text, data = body.message, bytes(body.data)
+            try:
+                detail = _detail(data)
+            except msgspec.DecodeError:
+                pass  # an application's own
+            else:
+                args, kwargs = bytes(detail.args), bytes(detail.kwargs)
+                return detail.error, (b"" if args in NOTHING else args, b"" if kwargs in NOTHING else kwargs)
+    uri = uri_for(code)
+    if code == errors.Conflict.code and contracts.OTHER_POLICY in text:
+        uri = OTHER_POLICY
+    elif code == errors.LimitExceeded.code and contracts.ALL_BUSY in text:
+        uri = ALL_BUSY
+    elif code == errors.NoProvider.code and contracts.ALL_DECLINED in text:
+        uri = NO_AVAILABLE_CALLEE
+    args = msgspec.json.encode([written(text)])
+    return uri, (args, b'{"data":%b}' % data if data not in (b"", b"null") else b"")

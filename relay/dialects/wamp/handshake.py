@@ -1,0 +1,152 @@
+"""The handshake: realm, method, challenge; what comes of it is the login for the core."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from relay.dialects.challenge_auth import CRYPTOSIGN, SCRAM, TO_BE_PROVED, WAMPCRA, AuthChallenge, is_token
+from relay.dialects.wamp import errors
+from relay.dialects.wamp.broker import ANONYMOUS
+from relay.dialects.wamp.features import roles
+from relay.dialects.wamp.messages import Authenticate, Hello, HelloDetails
+from relay.dialects.wamp.uris import number
+from relay.wire.handshake import Login, Resume, Welcome
+
+if TYPE_CHECKING:
+    from relay.config import Listener
+
+TICKET: Final = "ticket"
+SIGNED: Final = (WAMPCRA, CRYPTOSIGN, SCRAM)
+METHODS: Final = (ANONYMOUS, TICKET, *SIGNED)
+TUTORIALS: Final = "realm1"
+"""The realm that every WAMP tutorial uses."""
+PROVIDER: Final = "relay"
+PASSED_THROUGH: Final = "payload_passthru_mode"
+ENCRYPTED: Final = "payload_transparency"
+TAKES_PARTS: Final = "Wampy.js"
+"""A client that takes calls in parts, and does not say so."""
+
+
+class HandshakeAborted(Exception):
+    """The handshake ends: ``uri`` says why."""
+
+    def __init__(self, uri: str, text: str) -> None:
+        super().__init__(text)
+        self.uri = uri
+
+
+class ClientFeatures(msgspec.Struct, frozen=True):
+    """What a client can, as a callee, and which it is where that counts: Autobahn has no name for itself."""
+
+    interruptible: bool = False
+    revocable: bool = False
+    revocable_topics: bool = False
+    takes_parts: bool = False
+    opens: frozenset[str] = frozenset()
+    autobahn_js: bool = False
+    autobahn_python: bool = False
+
+
+def abilities(details: HelloDetails) -> ClientFeatures:
+    """As its hello says."""
+    known = _features(details, "callee")
+    interruptible = "call_canceling" in known
+    python = not details.agent and ENCRYPTED in known
+    return ClientFeatures(
+        interruptible,
+        "registration_revocation" in known,
+        "subscription_revocation" in _features(details, "subscriber"),
+        (interruptible and "progressive_call_invocations" in known) or (details.agent or "").startswith(TAKES_PARTS),
+        (known | _features(details, "subscriber") | _features(details, "caller")) & {PASSED_THROUGH, ENCRYPTED},
+        not (details.agent or python or interruptible),
+        python,
+    )
+
+
+def _features(details: HelloDetails, role: str) -> frozenset[str]:
+    """Those that the client has in a role."""
+    given = details.roles.get(role)
+    features = given.get("features") if isinstance(given, dict) else None
+    return frozenset(key for key, has in features.items() if has is True) if isinstance(features, dict) else frozenset()
+
+
+class Handshake:
+    """One client's. ``realm``: as it named it."""
+
+    __slots__ = ("_listener", "client", "hello", "method", "question", "realm")
+
+    def __init__(self, listener: Listener) -> None:
+        self._listener = listener
+        self.hello: Hello | None = None
+        self.client = ClientFeatures()
+        self.question: AuthChallenge | None = None
+        self.method = ""
+        self.realm = ""
+
+    def begin(self, hello: Hello) -> Login | None:
+        """The login, or None when a challenge comes before. Raises ``HandshakeAborted``."""
+        if not hello.details.roles:
+            raise HandshakeAborted(errors.PROTOCOL_VIOLATION, "HELLO needs at least one role")
+        offered = hello.details.authmethods or [ANONYMOUS]
+        self.method = next((each for each in offered if each in METHODS), "")
+        if not self.method:
+            raise HandshakeAborted(
+                errors.NO_AUTH_METHOD, f"none of the methods {', '.join(offered)}; there are {', '.join(METHODS)}"
+            )
+        self.hello = hello
+        self.client = abilities(hello.details)
+        self.realm = self._realm(hello.realm or "")
+        if self.method == TICKET:
+            return None
+        details = hello.details
+        if self.method not in SIGNED:
+            return self._login()
+        info = {"wamp": {"method": self.method, "extra": details.authextra or {}}}
+        return self._login(details.authid or "", TO_BE_PROVED, info=info)
+
+    def answer(self, message: Authenticate) -> Login:
+        """The login with the client's proof."""
+        assert self.hello is not None
+        ticket = message.signature
+        if is_token(ticket):
+            return self._login(token=ticket)
+        return self._login(self.hello.details.authid or "", ticket)
+
+    def details(self, welcome: Welcome, identity: Any) -> dict[str, Any]:  # Any: as Machine and the message have it
+        """Of WELCOME."""
+        extra = identity.extra if isinstance(identity.extra, dict) else {}
+        if self.question is not None:
+            extra = extra | self.question.welcome
+        return ({"authextra": extra} if extra or self.question is not None else {}) | {
+            "realm": self.realm or welcome.realm,
+            "authid": welcome.user or f"anonymous-{number(welcome.session):x}",
+            "authrole": identity.known_as,
+            "authmethod": self.method,
+            "authprovider": PROVIDER,
+            "roles": roles(),
+        }
+
+    def _realm(self, wanted: str) -> str:
+        """The realm for the core, '' for the listener's or the proof's. Raises ``HandshakeAborted``."""
+        known = self._listener.wamp.realms or (self._listener.realm, TUTORIALS)
+        if wanted and wanted not in known and self.method == ANONYMOUS:
+            raise HandshakeAborted(errors.NO_SUCH_REALM, f"there is no realm {wanted!r}; there are {', '.join(known)}")
+        return wanted
+
+    def _login(self, user: str = "", password: str = "", token: str = "", info: object = None) -> Login:
+        listener = self._listener
+        details = self.hello.details if self.hello is not None else None
+        assert details is not None
+        resume = None
+        if details.resume_token:
+            session, _, secret = details.resume_token.partition(":")
+            if number(session) == details.resume_session:
+                resume = Resume(session, secret)
+        alias = self.realm == TUTORIALS and not listener.wamp.realms
+        return Login(
+            realm="" if alias or self.realm == listener.realm else self.realm,
+            user=user, password=password, token=token, info=info, client=details.agent or "WAMP",
+            features=("resume",) if details.resumable else (), resume=resume,
+        )  # fmt: skip

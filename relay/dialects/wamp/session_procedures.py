@@ -1,0 +1,212 @@
+"""Procedures of the router's own that concern one client alone: its testaments, and what its topics have kept.
+
+wamp.session.add_testament(topic, args, kwargs, publish_options=, scope=)      wamp.session.flush_testaments(scope=)
+wamp.subscription.get_events(subscription, limit=, reverse=, after_publication=, before_publication=, …)
+"""
+
+from __future__ import annotations
+
+import math
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from msgspec import Raw
+
+from relay.dialects.wamp import errors, payload
+from relay.dialects.wamp.broker import NO_OPTIONS, NOTHING, OFFSETS, Requested
+from relay.dialects.wamp.match_table import MatchEntry
+from relay.dialects.wamp.messages import Call, PublishOptions
+from relay.dialects.wamp.uris import EXACT, name_of, uri_of
+from relay.errors import BadBody, BadName
+from relay.wire import kinds
+from relay.wire.handshake import HistoryOptions, write
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.dialects.wamp.protocol import WampProtocol
+    from relay.dialects.wamp.writer import EncodedMessage
+
+ADD_TESTAMENT: Final = "wamp.session.add_testament"
+FLUSH_TESTAMENTS: Final = "wamp.session.flush_testaments"
+GET_EVENTS: Final = "wamp.subscription.get_events"
+DESTROYED: Final = "destroyed"
+LOOKED_AT: Final = 10_000
+"""Publications at most, where some of them are left out by their time."""
+SCOPES: Final = {DESTROYED: math.inf, "detached": 0.0}
+"""With the seconds that each waits: for ever is until the session ends."""
+
+
+class Testament(msgspec.Struct):
+    """The parameters of ADD_TESTAMENT."""
+
+    topic: str
+    args: Raw = Raw(b"[]")
+    kwargs: Raw = Raw(b"{}")
+    publish_options: PublishOptions | None = None
+    scope: str = DESTROYED
+
+
+class FlushTestaments(msgspec.Struct):
+    """Those of FLUSH_TESTAMENTS."""
+
+    scope: str = DESTROYED
+
+
+class GetEvents(msgspec.Struct):
+    """Those of GET_EVENTS. Times are texts, ``2026-05-01T12:00:00Z``."""
+
+    subscription: int
+    limit: int = 10
+    reverse: bool = False
+    topic: str = ""
+    from_time: datetime | None = None
+    after_time: datetime | None = None
+    before_time: datetime | None = None
+    until_time: datetime | None = None
+    after_publication: int = 0
+    from_publication: int = 0
+    before_publication: int = 0
+    until_publication: int = 0
+
+
+class EventHistoryResult(msgspec.Struct):
+    """An answer to GET_EVENTS that is being collected."""
+
+    request: int
+    entry: MatchEntry
+    topic: str
+    most: int
+    until_ms: float
+    found: list[Any] = msgspec.field(default_factory=list)
+
+
+class SessionProcedures:
+    """One client's. ``testaments``: what is published when it is gone, by scope; ``_sizes``: of what they came with."""
+
+    __slots__ = ("_sizes", "testaments", "wamp")
+
+    def __init__(self, wamp: WampProtocol) -> None:
+        self.wamp = wamp
+        self.testaments: list[tuple[str, Message]] = []
+        self._sizes: list[int] = []
+
+    def call(self, message: Call) -> Requested | None:
+        """A call of one of them; None: it is none."""
+        handle = {ADD_TESTAMENT: self._add, FLUSH_TESTAMENTS: self._flush, GET_EVENTS: self._events}
+        own = handle.get(message.procedure)
+        if own is None:
+            return None
+        try:
+            return own(message)
+        except (BadBody, BadName) as error:
+            self.wamp.refuse(Call, message.request, errors.URIS[error.code], str(error))
+            return NOTHING
+
+    def last_words(self) -> list[tuple[float, Message]]:
+        """As ``Machine`` has it."""
+        return [(SCOPES[scope], message) for scope, message in self.testaments]
+
+    def _add(self, message: Call) -> Requested:
+        given = self._parameters(message, Testament)
+        _check_scope(given.scope)
+        limits = self.wamp.setting.listener.wamp
+        if len(self.testaments) >= limits.testaments_max:
+            raise BadBody(f"a session has at most {limits.testaments_max} testaments (wamp.testaments_max)")
+        size = len(bytes(message.args)) + len(bytes(message.kwargs))
+        if sum(self._sizes) + size > limits.testament_bytes_max:
+            text = f"the testaments of a session have at most {limits.testament_bytes_max} bytes"
+            raise BadBody(f"{text} (wamp.testament_bytes_max)")
+        try:
+            body, codec = payload.pack(bytes(given.args), bytes(given.kwargs))
+        except msgspec.DecodeError as error:
+            raise BadBody(f"{ADD_TESTAMENT}: {error}") from None
+        options = given.publish_options or NO_OPTIONS
+        self.testaments.append((given.scope, self.wamp.broker.made(name_of(given.topic), options, body, codec)))
+        self._sizes.append(size)
+        self.wamp.line.changed()
+        self.wamp.say(50, message.request, {})
+        return NOTHING
+
+    def _flush(self, message: Call) -> Requested:
+        scope = self._parameters(message, FlushTestaments).scope
+        _check_scope(scope)
+        kept = [place for place, (each, _) in enumerate(self.testaments) if each != scope]
+        count = len(self.testaments) - len(kept)
+        self.testaments = [self.testaments[place] for place in kept]
+        self._sizes = [self._sizes[place] for place in kept]
+        self.wamp.line.changed()
+        self.wamp.say(50, message.request, {}, [count])
+        return NOTHING
+
+    def _events(self, message: Call) -> Requested:
+        given = self._parameters(message, GetEvents)
+        entry = self.wamp.broker.topics.get(given.subscription)
+        if entry is None:
+            self.wamp.refuse(Call, message.request, errors.NO_SUCH_SUBSCRIPTION, "not one of this session's")
+            return NOTHING
+        if entry.match != EXACT and not given.topic:
+            raise BadBody(f"{entry.uri!r} is a pattern, and each of its topics has a history: say which, by topic=")
+        name = name_of(given.topic) if given.topic else entry.name
+        if not entry.takes(name):
+            raise BadBody(f"topic: {given.topic!r} is not one of {entry.uri!r}")
+        after = max(given.after_publication % OFFSETS, given.from_publication % OFFSETS - 1, 0)
+        before = min(each for each in (
+            given.before_publication % OFFSETS or OFFSETS, (given.until_publication % OFFSETS or OFFSETS) + 1,
+        ))  # fmt: skip
+        since = max(_ms(given.from_time, 0), _ms(given.after_time, -1) + 1)
+        until = min(_ms(given.until_time, math.inf), _ms(given.before_time, math.inf) - 1)
+        most = max(1, given.limit)
+        options = HistoryOptions(
+            after=after, before=before if before < OFFSETS else 0, since_time=int(since), backwards=given.reverse,
+            limit=most if until == math.inf else LOOKED_AT,
+        )  # fmt: skip
+        events = EventHistoryResult(message.request, entry, uri_of(name), most, until)
+        return (
+            write(kinds.HISTORY, options, self.wamp.requests.ask(EventHistoryResult, message.request, events), name),
+        )
+
+    def event(self, events: EventHistoryResult, parcel: EncodedMessage) -> None:
+        """One of the replies to the request for a history: a publication, or the end."""
+        message = parcel.message
+        if not message.flags & kinds.MORE:
+            text = msgspec.json.encode([events.found])
+            self.wamp.write(self.wamp.form.write((50, events.request, {}), self.wamp.form.tail((text, b""))))
+            return
+        accepted_at = message.get(kinds.ACCEPTED_AT, 0)
+        if len(events.found) >= events.most or accepted_at > events.until_ms:
+            return
+        args, kwargs = payload.unpack(message)
+        events.found.append({
+            "timestamp": iso(accepted_at), "subscription": events.entry.id,
+            "publication": parcel.publication, "details": {"topic": events.topic},
+            "args": Raw(args or b"[]"), "kwargs": Raw(kwargs or b"{}"),
+        })  # fmt: skip
+
+    def _parameters(self, message: Call, type_: Any) -> Any:  # Any: one of the types above
+        """Positional ones by their order. Raises ``BadBody``."""
+        args, kwargs = self.wamp.form.parts(message.args, message.kwargs)
+        try:
+            values = msgspec.json.decode(args or b"[]", type=list[Raw])
+            named = msgspec.json.decode(kwargs or b"{}", type=dict[str, Raw])
+            given = dict(zip(type_.__struct_fields__, values, strict=False)) | named
+            return msgspec.json.decode(msgspec.json.encode(given), type=type_)
+        except msgspec.DecodeError as error:
+            raise BadBody(f"{message.procedure}: {error}") from None
+
+
+def iso(unix_ms: float) -> str:
+    """A time as WAMP writes it."""
+    return datetime.fromtimestamp(unix_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def _ms(time: datetime | None, otherwise: float) -> float:
+    """Unix time of a parameter; without a zone it is UTC."""
+    if time is None:
+        return otherwise
+    return (time if time.tzinfo is not None else time.replace(tzinfo=UTC)).timestamp() * 1000
+
+
+def _check_scope(scope: str) -> None:
+    if scope not in SCOPES:
+        raise BadBody(f"scope: one of {', '.join(SCOPES)}, not {scope!r}")

@@ -1,0 +1,65 @@
+"""The files of a directory, as they are on the disk at the moment of the request.
+
+Nothing is served whose name, or that of a directory on the way, begins with a dot, nor what a symbolic link leads to
+outside of the directory. A directory stands for its ``index.html``, and is never listed.
+"""
+
+from __future__ import annotations
+
+import mimetypes
+from collections.abc import AsyncGenerator
+from http import HTTPStatus
+from pathlib import Path
+from typing import Final
+from urllib.parse import quote
+
+from relay.http.message import Headers, HttpError, Request, Response
+from relay.http.response_writer import PIECE_BYTES_MAX
+from relay.http.site import Route
+from relay.http.static_memory import has
+
+INDEX: Final = "index.html"
+TYPES: Final = {".js": "text/javascript", ".mjs": "text/javascript", ".wasm": "application/wasm"}
+"""Browsers insist on these, and the tables of systems differ."""
+
+
+def routes(folder: str) -> list[Route]:
+    """For all paths that no other route has; and for ``/``, if there is a page for it."""
+    async def serve(request: Request) -> Response:
+        return _answer(Path(folder), request)
+
+    paths = ("/*", "/") if Path(folder, INDEX).is_file() else ("/*",)
+    return [Route("GET", path, serve) for path in paths]
+
+
+def _answer(folder: Path, request: Request) -> Response:
+    words = [each for each in request.rest.split("/") if each]
+    try:
+        root = folder.resolve(strict=True)
+        file = root.joinpath(*words)
+        if any(each.startswith(".") for each in words):
+            raise FileNotFoundError
+        if (file / INDEX).is_file():
+            if not request.path.endswith("/"):
+                place = f"./{quote(words[-1])}/{'?' if request.query else ''}{request.query}".encode("latin-1")
+                return Response(b"", HTTPStatus.PERMANENT_REDIRECT, [(b"Location", place)])
+            file /= INDEX
+        if not file.resolve(strict=True).is_relative_to(root) or not file.is_file():
+            raise FileNotFoundError
+        file.open("rb").close()
+        status = file.stat()
+    except (OSError, ValueError, RuntimeError):  # the others: a NUL in the name, a loop of links
+        raise HttpError(HTTPStatus.NOT_FOUND, "there is no page at this path") from None
+    tag = b'"%x-%x"' % (status.st_mtime_ns, status.st_size)
+    headers: Headers = [(b"ETag", tag), (b"Cache-Control", b"no-cache"), (b"X-Content-Type-Options", b"nosniff")]
+    if has(request, tag):
+        return Response(status=HTTPStatus.NOT_MODIFIED, headers=headers)
+    kind = TYPES.get(file.suffix) or mimetypes.types_map.get(file.suffix.lower(), "application/octet-stream")
+    kind += "; charset=utf-8" if kind.startswith("text/") else ""
+    return Response(_content(file), headers=[(b"Content-Type", kind.encode()), *headers], length=status.st_size)
+
+
+async def _content(file: Path) -> AsyncGenerator[bytes, None]:
+    with file.open("rb") as opened:
+        while piece := opened.read(PIECE_BYTES_MAX):
+            yield piece

@@ -1,0 +1,234 @@
+"""The store of files over HTTP: uploads by tus 1.0.0 (https://tus.io), downloads with Range (RFC 9110 section 14).
+
+====================  =================================================================================================
+``POST /files``       begins an upload: ``Upload-Length``, and ``Upload-Metadata`` with ``filename`` and perhaps ``to``
+                      and ``keep_s``
+``HEAD /files/ID``    with ``Tus-Resumable``: how far it has come
+``PATCH /files/ID``   more of it
+``DELETE /files/ID``  deletes it
+``GET /files/ID``     the whole file or one range; for its sender, its receiver, and who has ``?key=``
+====================  =================================================================================================
+"""
+
+from __future__ import annotations
+
+import base64
+import hmac
+import re
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from email.utils import formatdate
+from functools import partial
+from http import HTTPStatus
+from typing import Final
+from urllib.parse import quote
+
+from relay import errors
+from relay.core.identity import Identity
+from relay.http import static_memory as tags
+from relay.http.message import NO_STORE, Handler, Headers, HttpError, Request, Response, RouteLimits
+from relay.http.site import Route
+from relay.nat.files.partial_file import PartialFile
+from relay.nat.files.store import PATH, FileRepository, StoredFile
+from relay.wire.files import PIECE_BYTES, SIZE_MAX
+
+VERSION: Final = b"1.0.0"
+TUS: Final[Headers] = [(b"Tus-Resumable", VERSION)]
+EXPOSED: Final = (
+    b"Location, Upload-Offset, Upload-Length, Upload-Expires, Tus-Resumable, Tus-Version, Tus-Max-Size, Tus-Extension, "
+    b"Content-Range, Content-Disposition, ETag"
+)
+INERT: Final[Headers] = [
+    (b"Content-Type", b"application/octet-stream"), (b"X-Content-Type-Options", b"nosniff"),
+    (b"Content-Security-Policy", b"sandbox"), (b"Cache-Control", b"private, no-cache"), (b"Accept-Ranges", b"bytes"),
+]  # fmt: skip
+"""What anybody has uploaded never runs as a page of this site."""
+STATUSES: Final[tuple[tuple[type[errors.RelayError], int], ...]] = (
+    (errors.Unauthenticated, 401), (errors.Expired, 401), (errors.Denied, 403), (errors.NotFound, 404),
+    (errors.Conflict, 409), (errors.LimitExceeded, 413), (errors.BadName, 400), (errors.BadBody, 400),
+)  # fmt: skip
+
+_NUMBER: Final = re.compile(rb"[0-9]{1,15}")
+_RANGE: Final = re.compile(rb"bytes=([0-9]{0,15})-([0-9]{0,15})")
+
+
+class FileHttpApi:
+    """``identify(token)``: whose it is. ``shared(request)``: the headers for a page of another site; raises
+    ``HttpError`` for one that may not ask."""
+
+    def __init__(
+        self,
+        shelf: FileRepository,
+        identify: Callable[[str], Awaitable[Identity]],
+        shared: Callable[[Request], Headers],
+    ) -> None:
+        self._shelf = shelf
+        self._identify = identify
+        self._shared = shared
+
+    def routes(self) -> list[Route]:
+        """For a ``Site``."""
+        long, one = RouteLimits(SIZE_MAX, None, None), f"{PATH}/*"
+        table = (
+            ("OPTIONS", PATH, self._options), ("OPTIONS", one, self._options), ("POST", PATH, self._create),
+            ("POST", one, self._overridden), ("HEAD", one, self._head), ("PATCH", one, self._patch),
+            ("DELETE", one, self._delete), ("GET", one, self._get),
+        )  # fmt: skip
+        return [Route(method, path, partial(self._answer, handler), long) for method, path, handler in table]
+
+    async def _answer(self, handler: Handler, request: Request) -> Response:
+        common = [*TUS, *self._shared(request), (b"Access-Control-Expose-Headers", EXPOSED)]
+        try:
+            if request.method not in ("GET", "HEAD", "OPTIONS") and request.get(b"tus-resumable") != VERSION:
+                raise HttpError(412, "uploads go by tus: Tus-Resumable: 1.0.0 is expected", [(b"Tus-Version", VERSION)])
+            response = await handler(request)
+        except HttpError as refused:
+            raise HttpError(refused.status, refused.sentence, [*refused.headers, *common]) from None
+        except errors.RelayError as error:
+            status = next((status for kind, status in STATUSES if isinstance(error, kind)), 500)
+            status = 503 if error.temporary and status in (413, 500) else status
+            scheme = [(b"WWW-Authenticate", b"Bearer")] if status == 401 else []
+            raise HttpError(status, str(error), [*common, *scheme]) from None
+        response.headers = [*response.headers, *common]
+        return response
+
+    async def _who(self, request: Request) -> Identity:
+        scheme, _, token = (request.get(b"authorization") or b"").partition(b" ")
+        if scheme.lower() != b"bearer":
+            raise errors.Unauthenticated("a client's token is needed: Authorization: Bearer TOKEN")
+        return await self._identify(token.strip().decode("ascii", "replace"))
+
+    async def _options(self, request: Request) -> Response:
+        headers = [
+            (b"Tus-Version", VERSION), (b"Tus-Extension", b"creation,expiration,termination"),
+            (b"Tus-Max-Size", b"%d" % self._shelf.config.user_bytes_max),
+            (b"Access-Control-Allow-Methods", b"GET, HEAD, POST, PATCH, DELETE"),
+            (b"Access-Control-Allow-Headers", request.all(b"access-control-request-headers")),
+        ]  # fmt: skip
+        return Response(status=HTTPStatus.NO_CONTENT, headers=headers)
+
+    async def _create(self, request: Request) -> Response:
+        who, shelf, said = await self._who(request), self._shelf, _metadata(request)
+        size, keep_s = _number(request.get(b"upload-length"), "Upload-Length"), said.get("keep_s", "0").encode()
+        name = said.get("filename") or said.get("name", "")
+        kept = await shelf.begin(who, said.get("to", who.user), name, size, "", _number(keep_s, "keep_s"))
+        if not size:
+            await shelf.finish(kept)
+        # Relative, so that it holds behind a proxy that adds a prefix.
+        place = f"{'' if request.path.endswith('/') else 'files/'}{kept.record.id}".encode()
+        return Response(status=HTTPStatus.CREATED, headers=[(b"Location", place), _expires(kept)])
+
+    async def _overridden(self, request: Request) -> Response:
+        methods = {b"PATCH": self._patch, b"DELETE": self._delete}
+        handler = methods.get(request.all(b"x-http-method-override")) if request.rest else self._create
+        if handler is None:
+            raise HttpError(HTTPStatus.METHOD_NOT_ALLOWED, f"an upload begins with POST {PATH}, and goes on with PATCH")
+        return await handler(request)
+
+    async def _head(self, request: Request) -> Response:
+        if request.get(b"tus-resumable") is None:
+            return await self._get(request)
+        shelf, kept = self._shelf, await self._upload(request)
+        record = kept.record
+        offset = record.size if record.whole else await shelf.note(kept)
+        if offset == record.size:
+            await shelf.finish(kept)  # the request that brought the last bytes may have broken off
+        headers = [(b"Upload-Offset", b"%d" % offset), (b"Upload-Length", b"%d" % record.size), NO_STORE]
+        return Response(headers=[*headers, _expires(kept)])
+
+    async def _patch(self, request: Request) -> Response:
+        shelf, kept = self._shelf, await self._upload(request)
+        if request.media_type != b"application/offset+octet-stream":
+            raise HttpError(415, "Content-Type: application/offset+octet-stream is expected")
+        offset = _number(request.get(b"upload-offset"), "Upload-Offset")
+        await shelf.write(kept, partial(_append, offset, b""))
+        async for data in request:
+            await shelf.write(kept, partial(_append, offset, data))
+            offset += len(data)
+        await (shelf.finish(kept) if offset == kept.record.size else shelf.note(kept))
+        return Response(status=HTTPStatus.NO_CONTENT, headers=[(b"Upload-Offset", b"%d" % offset), _expires(kept)])
+
+    async def _upload(self, request: Request) -> StoredFile:
+        kept = self._shelf.find(await self._who(request), request.rest, sending=True)
+        if kept.record.root and not kept.record.whole:
+            raise errors.Conflict("this file is being sent by a client, not over HTTP")
+        return kept
+
+    async def _delete(self, request: Request) -> Response:
+        who, shelf = await self._who(request), self._shelf
+        kept = shelf.files.get(request.rest)
+        await shelf.remove(shelf.find(who, request.rest, sending=kept is not None and not kept.record.whole))
+        return Response(status=HTTPStatus.NO_CONTENT)
+
+    async def _get(self, request: Request) -> Response:
+        shelf = self._shelf
+        kept = shelf.files.get(request.rest)
+        if not request.query.startswith("key="):
+            kept = shelf.find(await self._who(request), request.rest)
+        elif not (kept and kept.record.whole and hmac.compare_digest(request.query.encode(), _query(kept))):
+            raise errors.NotFound("there is no stored file with this id and key; it may have expired")
+        assert kept is not None
+        record = kept.record
+        tag, name = f'"{record.root}"'.encode(), quote(record.name, safe="").encode()
+        headers = [*INERT, (b"ETag", tag), (b"Content-Disposition", b"attachment; filename*=UTF-8''" + name)]
+        if tags.has(request, tag):
+            return Response(status=HTTPStatus.NOT_MODIFIED, headers=headers)
+        wanted = _range(request.all(b"range"), record.size) if request.get(b"if-range") in (None, tag) else None
+        if wanted is None:
+            return Response(_pieces(shelf, kept, range(record.size)), headers=headers, length=record.size)
+        headers.append((b"Content-Range", b"bytes %d-%d/%d" % (wanted[0], wanted[-1], record.size)))
+        return Response(_pieces(shelf, kept, wanted), HTTPStatus.PARTIAL_CONTENT, headers, len(wanted))
+
+
+def _query(kept: StoredFile) -> bytes:
+    return f"key={kept.record.key}".encode()
+
+
+def _append(offset: int, data: bytes, part: PartialFile) -> None:
+    if offset != part.offset:
+        raise errors.Conflict(f"the upload has {part.offset} bytes, not {offset}; ask with HEAD")
+    part.append(data)
+
+
+async def _pieces(shelf: FileRepository, kept: StoredFile, wanted: range) -> AsyncGenerator[bytes, None]:
+    for offset in wanted[::PIECE_BYTES]:
+        try:
+            yield await shelf.read(kept, offset, min(PIECE_BYTES, wanted.stop - offset))
+        except errors.NotFound:  # deleted meanwhile: the answer is shorter than it said, which ends the connection
+            return
+
+
+def _range(header: bytes, size: int) -> range | None:
+    """The one range that is asked for; None: the whole file, also for several. Raises ``HttpError``."""
+    found = _RANGE.fullmatch(header)
+    if found is None or not (found[1] or found[2]) or (found[1] and found[2] and int(found[2]) < int(found[1])):
+        return None
+    first, last = found.groups()
+    if first:
+        wanted = range(int(first), min(size, int(last) + 1) if last else size)
+    else:
+        wanted = range(max(0, size - int(last)), size)
+    if not wanted:
+        raise HttpError(416, f"the file has {size} bytes", [(b"Content-Range", b"bytes */%d" % size)])
+    return wanted
+
+
+def _number(value: bytes | None, what: str) -> int:
+    if value is None or not _NUMBER.fullmatch(value):
+        raise HttpError(HTTPStatus.BAD_REQUEST, f"{what} must be a whole number")
+    return int(value)
+
+
+def _metadata(request: Request) -> dict[str, str]:
+    pairs = [each.strip().partition(b" ") for each in request.all(b"upload-metadata").split(b",")]
+    try:
+        return {
+            key.decode(): base64.b64decode(value, validate=True).decode()
+            for key, _, value in pairs
+            if key in (b"filename", b"name", b"to", b"keep_s")
+        }
+    except ValueError:
+        raise HttpError(HTTPStatus.BAD_REQUEST, "Upload-Metadata: each value must be UTF-8 in base64") from None
+
+
+def _expires(kept: StoredFile) -> tuple[bytes, bytes]:
+    return b"Upload-Expires", formatdate(kept.record.expires_at, usegmt=True).encode()

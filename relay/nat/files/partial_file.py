@@ -1,0 +1,213 @@
+"""A file that is arriving. Its methods block, and one at a time may run.
+
+On the disk it is the file itself, with holes, and behind it the hash of each chunk that has been verified. So the one
+file is all that a break leaves, and says what is missing. Nothing is flushed on the way: when it is opened again each
+chunk is compared with its hash, which also finds what a power cut has torn.
+"""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import os
+import shutil
+import stat
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+from relay.errors import BadBody, LimitExceeded, Refused, RelayError
+from relay.wire.files import CHUNK_BYTES, HASH_BYTES, ChunkPart, chunk_bytes, chunks_of
+
+BEGUN_MAX: Final = 64
+"""Chunks of which some pieces have come; the oldest is given up for a further one."""
+_NONE: Final = bytes(HASH_BYTES)
+
+
+@contextmanager
+def disk() -> Iterator[None]:
+    """What the disk refuses becomes a sentence that the sender may be told: it has no path."""
+    try:
+        yield
+    except OSError as error:
+        raise _of_disk(error) from error
+
+
+def _of_disk(error: OSError) -> RelayError:
+    if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
+        return LimitExceeded("the receiver's disk is full; when there is room, sending again goes on", temporary=False)
+    if error.errno == errno.ELOOP:
+        return Refused("there is a symbolic link in the file's place at the receiver, and none is followed")
+    return Refused(f"the receiver's disk refuses the file: {error.strerror}")
+
+
+def check_room(folder: Path, size: int) -> None:
+    """Raises ``LimitExceeded`` unless so many bytes are free."""
+    with disk():
+        if shutil.disk_usage(folder).free < size:
+            raise LimitExceeded("the receiver's disk has no room for the file", temporary=False)
+
+
+def open_plain(path: Path, flags: int) -> int:
+    """A descriptor of a regular file, never of what a link leads to. Raises ``OSError``."""
+    descriptor = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
+    if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+        os.close(descriptor)
+        raise OSError(errno.EINVAL, "it is no regular file")
+    return descriptor
+
+
+def hashes_of(descriptor: int, size: int) -> bytes:
+    """Of all chunks. Raises ``OSError``."""
+    return b"".join([_hash(descriptor, size, chunk) for chunk in range(chunks_of(size))])
+
+
+def root_of(hashes: bytes | bytearray) -> str:
+    """Of a file with these."""
+    return hashlib.sha256(hashes).hexdigest()
+
+
+def sync_folder(folder: Path) -> None:
+    """Put the names in it on the disk. Raises ``OSError``."""
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _hash(descriptor: int, size: int, chunk: int) -> bytes:
+    return hashlib.sha256(os.pread(descriptor, chunk_bytes(size, chunk), chunk * CHUNK_BYTES)).digest()
+
+
+class PartialFile:
+    """Opens or makes ``path``. ``done``: bytes of verified chunks. Everything raises ``RelayError``."""
+
+    def __init__(self, path: Path, size: int) -> None:
+        self.path = path
+        self.size = size
+        self.done = 0
+        self._begun: dict[int, tuple[int, Any]] = {}  # Any: hashlib's
+        """By chunk: how many bytes have come, and their hash so far."""
+        with disk():
+            self._descriptor = open_plain(path, os.O_RDWR | os.O_CREAT)
+            try:
+                self._hashes = self._verified()
+            except OSError:
+                self.close()
+                raise
+
+    def has(self, chunk: int) -> bool:
+        """Whether it is there and verified."""
+        return self._hashes[chunk * HASH_BYTES : (chunk + 1) * HASH_BYTES] != _NONE
+
+    def have(self) -> bytes:
+        """A bit for each chunk, as ``Accepted`` has them."""
+        bits = bytearray(-(-chunks_of(self.size) // 8))
+        for chunk in filter(self.has, range(chunks_of(self.size))):
+            bits[chunk >> 3] |= 1 << (chunk & 7)
+        return bytes(bits)
+
+    def write(self, piece: ChunkPart) -> None:
+        """The next piece of a chunk, or its first. A chunk that is not what its hash says is missing again."""
+        chunk, end = piece.chunk, piece.offset + len(piece.data)
+        if chunk >= chunks_of(self.size) or end > chunk_bytes(self.size, chunk):
+            raise BadBody(f"the sender sends more than the {self.size} bytes that it has offered")
+        if self.has(chunk):
+            return
+        at, running = self._begun.pop(chunk, (0, None))
+        if not piece.offset:
+            running = hashlib.sha256()
+        elif piece.offset != at:
+            raise BadBody(f"a piece of chunk {chunk} is missing", temporary=True)
+        running.update(piece.data)
+        self._put(piece.data, chunk * CHUNK_BYTES + piece.offset)
+        if end < chunk_bytes(self.size, chunk):
+            self._begun[chunk] = end, running
+            if len(self._begun) > BEGUN_MAX:
+                del self._begun[next(iter(self._begun))]
+            return
+        digest = running.digest()
+        if piece.digest not in (None, digest):
+            raise BadBody(f"chunk {chunk} is not what its hash says; has the file changed meanwhile?", temporary=True)
+        self._put(digest, self.size + chunk * HASH_BYTES)
+        self._hashes[chunk * HASH_BYTES : (chunk + 1) * HASH_BYTES] = digest
+        self.done += end
+
+    @property
+    def offset(self) -> int:
+        """Of one that is written by ``append``: how many bytes it has."""
+        return self.done + self._begun.get(self.done // CHUNK_BYTES, (0,))[0]
+
+    def append(self, data: bytes) -> None:
+        """For who sends in order, and no hashes."""
+        rest = memoryview(data)
+        while rest:
+            chunk, offset = divmod(self.offset, CHUNK_BYTES)
+            if self.offset >= self.size:
+                raise BadBody(f"the sender sends more than the {self.size} bytes that it has offered")
+            self.write(ChunkPart("", chunk, offset, None, rest[: CHUNK_BYTES - offset]))
+            rest = rest[CHUNK_BYTES - offset :]
+
+    def continue_at(self, offset: int) -> None:
+        """Before ``append``: so many bytes were there when ``sync`` last returned."""
+        chunk = next((each for each in range(chunks_of(self.size)) if not self.has(each)), chunks_of(self.size))
+        self._hashes[chunk * HASH_BYTES :] = bytes(len(self._hashes) - chunk * HASH_BYTES)
+        self.done = min(self.size, chunk * CHUNK_BYTES)
+        if self.done < offset < self.done + CHUNK_BYTES:
+            with disk():
+                self.append(os.pread(self._descriptor, offset - self.done, self.done))
+
+    def sync(self) -> None:
+        """Put what has come on the disk."""
+        with disk():
+            os.fsync(self._descriptor)
+
+    def seal(self, root: str = "") -> str:
+        """Put the whole file on the disk; its root. ``Refused`` when that is not ``root``, and the file is deleted."""
+        if self.done < self.size:
+            raise BadBody(f"only {self.done} of the {self.size} bytes that were offered have come", temporary=True)
+        found = root_of(self._hashes)
+        if root and found != root:
+            self.discard()
+            raise Refused("the chunks are not those of the file that was offered: their hashes give another root")
+        self.sync()
+        return found
+
+    def strip(self) -> None:
+        """After ``seal``: leave the file alone, without the hashes."""
+        with disk():
+            os.ftruncate(self._descriptor, self.size)
+        self.sync()
+
+    def discard(self) -> None:
+        """Close and delete it."""
+        self.close()
+        with disk():
+            self.path.unlink(missing_ok=True)
+
+    def close(self) -> None:
+        """Leave it on the disk as it is."""
+        descriptor, self._descriptor = self._descriptor, -1
+        if descriptor >= 0:
+            os.close(descriptor)
+
+    def _verified(self) -> bytearray:
+        if os.fstat(self._descriptor).st_nlink > 1:
+            raise OSError(errno.EMLINK, "the partial file has a second name")
+        count = chunks_of(self.size)
+        noted = os.pread(self._descriptor, count * HASH_BYTES, self.size)
+        hashes = bytearray(count * HASH_BYTES)
+        for chunk in range(len(noted) // HASH_BYTES):
+            digest = noted[chunk * HASH_BYTES : (chunk + 1) * HASH_BYTES]
+            if digest != _NONE and digest == _hash(self._descriptor, self.size, chunk):
+                hashes[chunk * HASH_BYTES : (chunk + 1) * HASH_BYTES] = digest
+                self.done += chunk_bytes(self.size, chunk)
+        return hashes
+
+    def _put(self, data: bytes | memoryview, at: int) -> None:
+        with disk():
+            while data:
+                count = os.pwrite(self._descriptor, data, at)
+                data, at = data[count:], at + count

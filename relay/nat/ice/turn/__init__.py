@@ -1,0 +1,1 @@
+"""The TURN server's state machine. It does no I/O."""

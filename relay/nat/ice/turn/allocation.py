@@ -1,0 +1,181 @@
+"""One allocation of a TURN server, and the way of its packets (RFC 8656 sections 9 to 12).
+
+::
+
+    client ── ChannelData: number u16 · length u16 · data ──▶ channel ───▶ relayed port ──▶ peer
+           ── Send indication ───────────────────────────────▶ permission ─▶
+    client ◀─ ChannelData, or a Data indication ◀──────────── permission ◀─ relayed port ◀── peer
+
+No packet reads a clock: ``expire`` takes away what is over.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from typing import Any, Final, Protocol
+
+from relay.nat.ice import stun
+from relay.nat.ice.stun import Place, StunMessage
+from relay.nat.ice.turn.accounts import Account
+from relay.nat.ice.turn.peer_policy import Verdict
+
+CHANNEL: Final = struct.Struct(">HH")
+HEAD_BYTES: Final = CHANNEL.size
+"""Counts for the quotas: an empty packet is not for free."""
+DATA_BYTES_MAX: Final = 65_000
+"""With the header of an indication it still fits a datagram."""
+
+_pack = CHANNEL.pack
+_unpack = CHANNEL.unpack_from
+
+
+class ClientTransport(Protocol):
+    """Where clients come: a UDP port, or one connection. ``padded``: it is a stream, whose frames end at 4 bytes."""
+
+    allocations: dict[Any, Allocation]  # Any: the client's address as the socket gives it
+    padded: bool
+
+    def send(self, datagrams: Sequence[bytes], place: Any) -> None:  # Any: as above
+        """Send, or drop."""
+
+    def released(self) -> None:
+        """One of its allocations has ended."""
+
+
+class RelayedPort(Protocol):
+    """A relayed port."""
+
+    def send(self, datagrams: Sequence[bytes], place: Place) -> None:
+        """Send, or drop."""
+
+
+class RelayState:
+    """What all allocations of a server share: who has which relayed address, and the counts."""
+
+    __slots__ = ("by_relayed", "bytes", "dropped", "packets")
+
+    def __init__(self) -> None:
+        self.by_relayed: dict[Place, Allocation] = {}
+        self.packets = 0
+        self.bytes = 0
+        self.dropped = 0
+
+
+class ChannelBinding:
+    """``leaves``: its peer is outside of the node."""
+
+    __slots__ = ("leaves", "number", "peer", "until")
+
+    def __init__(self, number: int, peer: Place, leaves: bool, until: float) -> None:
+        self.number = number
+        self.peer = peer
+        self.leaves = leaves
+        self.until = until
+
+
+class Allocation:
+    """``until``: when it ends unless it is refreshed, ``ends``: in any case. ``due``: nothing of it expires before.
+    ``made``: the request's id and its answer, for when that is lost."""
+
+    __slots__ = (
+        "account", "by_peer", "channels", "client", "due", "ends", "made", "permissions", "relay", "relayed", "traffic",
+        "until", "username", "wire",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        wire: ClientTransport,
+        client: Any,
+        relay: RelayedPort,
+        relayed: Place,
+        username: str,
+        account: Account,
+        traffic: RelayState,
+    ) -> None:  # Any: as in Wire
+        self.wire = wire
+        self.client = client
+        self.relay = relay
+        self.relayed = relayed
+        self.username = username
+        self.account = account
+        self.traffic = traffic
+        self.until = self.ends = self.due = 0.0
+        self.made = b"", b""
+        self.permissions: dict[str, tuple[float, Verdict]] = {}
+        self.channels: dict[int, ChannelBinding] = {}
+        self.by_peer: dict[Place, ChannelBinding] = {}
+
+    def channel_data(self, datagrams: Sequence[bytes]) -> None:
+        """From the client, each of at least 4 bytes. Those in a row for one channel leave together."""
+        run: list[bytes] = []
+        last = None
+        for datagram in datagrams:
+            number, size = _unpack(datagram)
+            channel = self.channels.get(number)
+            if channel is None or len(datagram) < size + 4:
+                self.traffic.dropped += 1
+                continue
+            if channel is not last:
+                if last is not None:
+                    self.to_peer(run, last.peer, last.leaves)
+                run, last = [], channel
+            run.append(datagram[4 : size + 4])
+        if last is not None:
+            self.to_peer(run, last.peer, last.leaves)
+
+    def to_peer(self, run: list[bytes], peer: Place, leaves: bool) -> None:
+        """Relay what the client may send there."""
+        account, traffic = self.account, self.traffic
+        size = sum(map(len, run))
+        # Fast path: the account covers all.
+        if account.left >= size + HEAD_BYTES * len(run):
+            account.left -= size + HEAD_BYTES * len(run)
+        else:
+            run = [data for data in run if account.pay(len(data) + HEAD_BYTES)]
+            size = sum(map(len, run))
+        if leaves:
+            self.relay.send(run, peer)
+        elif (inside := traffic.by_relayed.get(peer)) is not None:
+            inside.from_peers([(data, self.relayed) for data in run])
+        else:
+            traffic.dropped += len(run)
+            return
+        traffic.packets += len(run)
+        traffic.bytes += size
+
+    def from_peers(self, batch: Sequence[tuple[bytes, Place]]) -> None:
+        """Datagrams have come to the relayed port."""
+        account, traffic, wire = self.account, self.traffic, self.wire
+        out: list[bytes] = []
+        for data, peer in batch:
+            size = len(data)
+            if peer[0] not in self.permissions or size > DATA_BYTES_MAX:
+                traffic.dropped += 1
+                continue
+            if not account.pay(size + HEAD_BYTES):
+                continue
+            channel = self.by_peer.get(peer)
+            if channel is None:
+                # Indications are not answered: their id only has to differ.
+                told = {stun.XOR_PEER_ADDRESS: [peer], stun.DATA: data}
+                transaction = (traffic.packets + len(out)).to_bytes(stun.TRANSACTION_BYTES)
+                out.append(
+                    stun.encode(StunMessage(stun.DATA_METHOD, stun.INDICATION, transaction, told), fingerprint=False)
+                )
+            elif wire.padded:
+                out.append(_pack(channel.number, size) + data + bytes(-size % 4))
+            else:
+                out.append(_pack(channel.number, size) + data)
+            traffic.bytes += size
+        if out:
+            traffic.packets += len(out)
+            wire.send(out, self.client)
+
+    def expire(self, now: float) -> None:
+        """Take away permissions and channels whose time is over, and set ``due``."""
+        self.permissions = {host: each for host, each in self.permissions.items() if each[0] > now}
+        self.channels = {number: each for number, each in self.channels.items() if each.until > now}
+        self.by_peer = {each.peer: each for each in self.channels.values()}
+        times = [*(until for until, _ in self.permissions.values()), *(each.until for each in self.channels.values())]
+        self.due = min([self.until, *times])

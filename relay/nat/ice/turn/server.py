@@ -1,0 +1,303 @@
+"""A TURN server's requests (RFC 8656), without I/O: who is let in, and what each method does.
+
+=================  ===================================================================================================
+Allocate           a relayed UDP port for this client's address; EVEN-PORT may reserve the next one for 30 s
+Refresh            more time, at most an hour; 0 ends it
+CreatePermission   peers' addresses from and to which datagrams pass, for 300 s
+ChannelBind        a number that stands for a peer's address and port, for 600 s
+=================  ===================================================================================================
+
+A request without proof is answered with a nonce, in at most three times its size, and leaves nothing behind.
+Credentials that have expired make no new allocation; one that they have made can be kept up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Any, Final, Protocol
+
+from relay.config.direct import Turn
+from relay.errors import RemoteProtocolError
+from relay.nat.ice import stun
+from relay.nat.ice.binding import AMPLIFICATION_MAX
+from relay.nat.ice.stun import Place, StunMessage
+from relay.nat.ice.turn import accounts as accounts
+from relay.nat.ice.turn.allocation import Allocation, ChannelBinding, ClientTransport, RelayedPort, RelayState
+from relay.nat.ice.turn.peer_policy import PeerPolicy, Verdict
+
+LIFETIME_S: Final = 600
+LIFETIME_S_MAX: Final = 3600
+PERMISSION_S: Final = 300
+CHANNEL_S: Final = 600
+RESERVED_S: Final = 30
+CHANNELS: Final = range(0x4000, 0x8000)
+"""RFC 8656 ends at 0x4FFF; clients of RFC 5766 go on."""
+UDP: Final = 17
+FAMILIES: Final = {1: False, 2: True}
+"""Whether it is IPv6."""
+RESERVE: Final = 0x80
+MESSAGE_BYTES_MAX: Final = 65_555
+
+REASONS: Final = {
+    400: "Bad Request", 401: "Unauthorized", 403: "Forbidden", 420: "Unknown Attribute", 437: "Allocation Mismatch",
+    438: "Stale Nonce", 440: "Address Family not Supported", 441: "Wrong Credentials",
+    442: "Unsupported Transport Protocol", 443: "Peer Address Family Mismatch", 486: "Allocation Quota Reached",
+    508: "Insufficient Capacity",
+}  # fmt: skip
+
+Said = dict[int, Any]
+"""Attributes of an answer. Any: as in ``StunMessage``."""
+
+
+class RelayAllocator(Protocol):
+    """The sockets and addresses of the machine."""
+
+    def open(self, host: str, ports: range, count: int) -> list[tuple[RelayedPort, int]]:
+        """``count`` free ports in a row, the first of them in ``ports``; none if there are none."""
+
+    def serve(self, relay: RelayedPort, allocation: Allocation) -> None:
+        """Give it what comes to that port."""
+
+    def close(self, relay: RelayedPort) -> None:
+        """Give the port back."""
+
+    def is_own(self, host: str) -> bool:
+        """Whether the machine has that address."""
+
+    def own_ports(self) -> Collection[int]:
+        """Those on which the node listens."""
+
+    def random_bytes(self, size: int) -> bytes:
+        """Unpredictable ones."""
+
+
+class _Refusal(Exception):
+    """A request gets that error code."""
+
+
+class TurnServer:
+    """``wall``: seconds since 1970, for credentials; ``clock``: for everything else. ``refused``: requests by code."""
+
+    def __init__(
+        self,
+        config: Turn,
+        secret: bytes,
+        machine: RelayAllocator,
+        clock: Callable[[], float],
+        wall: Callable[[], float],
+    ) -> None:
+        self.traffic = RelayState()
+        self.accounts = accounts.Accounts(config, clock)
+        self.refused = dict.fromkeys(REASONS, 0)
+        self._config = config
+        self._secret = secret
+        self._machine = machine
+        self._clock = clock
+        self._wall = wall
+        self._peers = PeerPolicy(config, machine.is_own, machine.own_ports)
+        self._reserved: dict[bytes, tuple[RelayedPort, Place, accounts.Account, float]] = {}
+        self._methods = {
+            stun.REFRESH: self._refresh,
+            stun.CREATE_PERMISSION: self._permit,
+            stun.CHANNEL_BIND: self._bind,
+        }
+
+    def reconfigure(self, config: Turn, secret: bytes) -> None:
+        """For requests to come."""
+        self._config = self.accounts.config = config
+        self._secret = secret
+        self._peers = PeerPolicy(config, self._machine.is_own, self._machine.own_ports)
+
+    def credentials(self, realm: str, user: str) -> tuple[str, str]:
+        """Username and password, good for ``credentials_s``."""
+        return accounts.credentials(self._secret, realm, user, self._wall() + self._config.credentials_s)
+
+    def receive(self, wire: ClientTransport, datagram: bytes, client: Any) -> None:  # Any: as in Wire
+        """A STUN message that is no binding request."""
+        try:
+            asked = stun.decode(datagram, MESSAGE_BYTES_MAX)
+        except RemoteProtocolError:
+            return
+        allocation = wire.allocations.get(client)
+        if asked.kind == stun.INDICATION and asked.method == stun.SEND and allocation is not None:
+            self._send(allocation, asked)
+        elif asked.kind == stun.REQUEST and (asked.method == stun.ALLOCATE or asked.method in self._methods):
+            key = b""
+            try:
+                key = self._key(datagram, asked, client, allocation)
+                told = self._carry_out(wire, client, asked, key)
+            except _Refusal as refusal:
+                told = self._error(asked, refusal.args[0], client, key)
+            if key or len(told) <= AMPLIFICATION_MAX * len(datagram):
+                wire.send([told], client)
+
+    def tick(self) -> None:
+        """About a second has passed."""
+        now = self._clock()
+        for allocation in [each for each in self.traffic.by_relayed.values() if each.due <= now]:
+            if allocation.until <= now:
+                self.release(allocation)
+            else:
+                allocation.expire(now)
+        for token in [token for token, (*_, until) in self._reserved.items() if until <= now]:
+            relay, _, account, _ = self._reserved.pop(token)
+            self._machine.close(relay)
+            self.accounts.give_back(account)
+        self.accounts.sweep()
+
+    def release(self, allocation: Allocation) -> None:
+        """End it."""
+        del self.traffic.by_relayed[allocation.relayed], allocation.wire.allocations[allocation.client]
+        self._machine.close(allocation.relay)
+        self.accounts.give_back(allocation.account)
+        allocation.wire.released()
+
+    def stop(self) -> None:
+        """End all."""
+        for allocation in list(self.traffic.by_relayed.values()):
+            self.release(allocation)
+        while self._reserved:
+            self._machine.close(self._reserved.popitem()[1][0])
+
+    def _key(self, datagram: bytes, asked: StunMessage, client: Place, allocation: Allocation | None) -> bytes:
+        """That of the user who has signed it (RFC 8489 section 9.2.4)."""
+        if not asked.signed:
+            raise _Refusal(401)
+        username, realm, nonce = (asked.attributes.get(each) for each in (stun.USERNAME, stun.REALM, stun.NONCE))
+        if username is None or realm is None or nonce is None:
+            raise _Refusal(400)
+        key, now = accounts.key_of(self._secret, username), self._wall()
+        kept_up = allocation is not None and allocation.username == username
+        if not stun.is_signed(datagram, asked, key) or not (kept_up or accounts.is_current(username, now)):
+            raise _Refusal(401)
+        if not accounts.is_fresh(self._secret, client, nonce, now):
+            raise _Refusal(438)
+        return key
+
+    def _error(self, asked: StunMessage, code: int, client: Place, key: bytes) -> bytes:
+        self.refused[code] += 1
+        said: Said = {stun.ERROR_CODE: (code, REASONS[code])}
+        if code in (401, 438):
+            nonce = accounts.nonce_for(self._secret, client, int(self._wall()) + accounts.NONCE_S)
+            said |= {stun.REALM: accounts.REALM, stun.NONCE: nonce}
+        elif code == stun.UNKNOWN_ATTRIBUTE:
+            said[stun.UNKNOWN_ATTRIBUTES] = stun.unknown_in(asked)
+        return stun.reply(asked, said, key)
+
+    def _carry_out(
+        self, wire: ClientTransport, client: Any, asked: StunMessage, key: bytes
+    ) -> bytes:  # Any: as in Wire
+        if stun.unknown_in(asked):
+            raise _Refusal(stun.UNKNOWN_ATTRIBUTE)
+        allocation = wire.allocations.get(client)
+        if asked.method == stun.ALLOCATE and allocation is None:
+            return self._allocate(wire, client, asked, key)
+        if allocation is not None and asked.method == stun.ALLOCATE and asked.transaction == allocation.made[0]:
+            return allocation.made[1]
+        if allocation is None or asked.method == stun.ALLOCATE:
+            raise _Refusal(437)
+        if allocation.username != asked.attributes[stun.USERNAME]:
+            raise _Refusal(441)
+        return stun.reply(asked, self._methods[asked.method](allocation, asked.attributes), key)
+
+    # --- the methods ----------------------------------------------------------------------------------------------
+
+    def _allocate(self, wire: ClientTransport, client: Any, asked: StunMessage, key: bytes) -> bytes:  # Any: as in Wire
+        wishes, now = asked.attributes, self._clock()
+        if wishes.get(stun.REQUESTED_TRANSPORT) != UDP:
+            raise _Refusal(442 if stun.REQUESTED_TRANSPORT in wishes else 400)
+        said: Said = {}
+        if stun.RESERVATION_TOKEN in wishes:
+            if stun.EVEN_PORT in wishes or stun.REQUESTED_ADDRESS_FAMILY in wishes:
+                raise _Refusal(400)
+            if wishes[stun.RESERVATION_TOKEN] not in self._reserved:
+                raise _Refusal(508)
+            relay, relayed, account, _ = self._reserved.pop(wishes[stun.RESERVATION_TOKEN])
+        else:
+            (relay, relayed, account), *reserved = self._ports(wishes)
+            for each in reserved:
+                token = said[stun.RESERVATION_TOKEN] = self._machine.random_bytes(8)
+                self._reserved[token] = (*each, now + RESERVED_S)
+        allocation = Allocation(wire, client, relay, relayed, wishes[stun.USERNAME], account, self.traffic)
+        allocation.ends = now + self._config.allocation_s_max
+        wire.allocations[client] = self.traffic.by_relayed[relayed] = allocation
+        self._machine.serve(relay, allocation)
+        said |= {stun.XOR_RELAYED_ADDRESS: relayed, stun.XOR_MAPPED_ADDRESS: stun.plain(client)}
+        told = stun.reply(asked, said | self._refresh(allocation, {stun.LIFETIME: wishes.get(stun.LIFETIME) or 1}), key)
+        allocation.made = asked.transaction, told
+        return told
+
+    def _ports(self, wishes: Said) -> list[tuple[RelayedPort, Place, accounts.Account]]:
+        """One, and the next if it is to be reserved; each counts for the quotas."""
+        config = self._config
+        six = FAMILIES.get(wishes.get(stun.REQUESTED_ADDRESS_FAMILY, 1))
+        host = next((each for each in config.addresses if (":" in each) is six), None)
+        if host is None:
+            raise _Refusal(440)
+        count = 2 if wishes.get(stun.EVEN_PORT, 0) & RESERVE else 1
+        if len(self.traffic.by_relayed) + len(self._reserved) + count > config.allocations_max:
+            raise _Refusal(508)
+        taken = [each for _ in range(count) if (each := self.accounts.take(wishes[stun.USERNAME])) is not None]
+        step = 2 if stun.EVEN_PORT in wishes else 1
+        ports = range(config.port_min + config.port_min % step, config.port_max + 2 - count, step)
+        opened = self._machine.open(host, ports, count) if len(taken) == count else []
+        if not opened:
+            for each in taken:
+                self.accounts.give_back(each)
+            raise _Refusal(508 if len(taken) == count else 486)
+        named = stun.written(host if six else config.public_address or host)
+        return [(relay, (named, port), account) for (relay, port), account in zip(opened, taken, strict=True)]
+
+    def _refresh(self, allocation: Allocation, wishes: Said) -> Said:
+        now, wished = self._clock(), wishes.get(stun.LIFETIME, LIFETIME_S)
+        if not wished:
+            self.release(allocation)
+            return {stun.LIFETIME: 0}
+        allocation.until = min(allocation.ends, now + min(max(wished, LIFETIME_S), LIFETIME_S_MAX))
+        allocation.due = min(allocation.due, allocation.until)
+        return {stun.LIFETIME: max(0, round(allocation.until - now))}
+
+    def _permit(self, allocation: Allocation, wishes: Said) -> Said:
+        """For all that are named, or none."""
+        verdicts: dict[str, Verdict] = {}
+        hosts = {host for host, _ in wishes.get(stun.XOR_PEER_ADDRESS, ())}
+        if not hosts:
+            raise _Refusal(400)
+        if len(hosts | allocation.permissions.keys()) > self._config.peers_max:
+            raise _Refusal(508)
+        for host in hosts:
+            if (":" in host) != (":" in allocation.relayed[0]):
+                raise _Refusal(443)
+            verdicts[host] = self._peers.verdict(host)
+            if verdicts[host] == "refused":
+                raise _Refusal(403)
+        until = self._clock() + PERMISSION_S
+        allocation.permissions |= {host: (until, verdict) for host, verdict in verdicts.items()}
+        allocation.due = min(allocation.due, until)
+        return {}
+
+    def _bind(self, allocation: Allocation, wishes: Said) -> Said:
+        number, peers = wishes.get(stun.CHANNEL_NUMBER, 0), wishes.get(stun.XOR_PEER_ADDRESS, ())
+        if number not in CHANNELS or len(peers) != 1:
+            raise _Refusal(400)
+        peer = peers[0]
+        if allocation.channels.get(number) is not allocation.by_peer.get(peer):
+            raise _Refusal(400)
+        if number not in allocation.channels and len(allocation.channels) >= self._config.peers_max:
+            raise _Refusal(508)
+        inside = peer in self.traffic.by_relayed
+        if not inside and not self._peers.leaves(self._peers.verdict(peer[0]), peer[1]):
+            raise _Refusal(403)
+        self._permit(allocation, wishes)
+        channel = ChannelBinding(number, peer, not inside, self._clock() + CHANNEL_S)
+        allocation.channels[number] = allocation.by_peer[peer] = channel
+        return {}
+
+    def _send(self, allocation: Allocation, asked: StunMessage) -> None:
+        peers, data = asked.attributes.get(stun.XOR_PEER_ADDRESS), asked.attributes.get(stun.DATA)
+        permission = allocation.permissions.get(peers[0][0]) if peers else None
+        if not peers or permission is None or data is None or stun.unknown_in(asked):
+            self.traffic.dropped += 1
+            return
+        leaves = peers[0] not in self.traffic.by_relayed and self._peers.leaves(permission[1], peers[0][1])
+        allocation.to_peer([data], peers[0], leaves)

@@ -1,0 +1,1 @@
+"""Drivers that run HAProxy or nginx as the reverse proxy."""

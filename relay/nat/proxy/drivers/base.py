@@ -1,0 +1,249 @@
+"""What the drivers for other programs share: the table as such a program needs it, and keeping one up to date.
+
+    table, backends' states ──▶ Plan ──▶ Driver.apply, one at a time ──fails──▶ ``error``; again after ``AGAIN_S``
+
+What a program cannot do, it passes to the node's own proxy, which goes by the same table: tunnels, procedures, backends
+by name, ``allow``, ``deny``, ``https_only``, challenges of ACME. Health is checked by the node for all drivers.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
+from twisted.internet.abstract import isIPAddress, isIPv6Address
+from twisted.internet.defer import Deferred, succeed
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from relay.config import proxy as config
+from relay.config.addresses import host_and_port
+from relay.nat.proxy import child_process
+from relay.nat.proxy.acme import CHALLENGES
+from relay.nat.proxy.connectors import PROCEDURE, TUNNEL, UNIX
+from relay.nat.proxy.proxy import Proxy
+from relay.nat.proxy.routes import patterns_of, rank_of
+from relay.nat.proxy.validation import place_of
+
+log = Logger(namespace="relay.proxy")
+
+AGAIN_S: Final = 3.0
+PROGRAM_S: Final = 30.0
+"""For the program to start, to check a file, to answer a command, or to end."""
+LOOK_S: Final = 0.05
+STRIP_SEGMENTS_MAX: Final = 8
+NODE: Final = ""
+"""In the place of a pool's name: the node's own proxy."""
+DOTS: Final = r"^[^?]*(/|%2f|\x5c|%5c)([.]|%2e){1,2}(/|%2f|\x5c|%5c|;|[?]|$)"
+"""Finds ``.`` and ``..`` as segments of a target, as ``routes.plain_path`` does."""
+
+
+class DriverFailed(Exception):
+    """The program does not go by the plan; the sentence says why."""
+
+
+class Rule(NamedTuple):
+    """A route. ``prefix`` has no slash at its end."""
+
+    host: str
+    prefix: str
+    pool: str
+    strip: bool = False
+
+    def pattern(self) -> str:
+        """A regular expression for the beginning of its paths. Whether a path with ``;`` leads to a route of the
+        node's, only the node can tell."""
+        plain = f"{pattern_of(self.prefix)}(/|$)"
+        return f"({plain}|/[^;]*;)" if self.pool == NODE and self.prefix else plain
+
+
+class Server(NamedTuple):
+    """A backend. ``name``: what its cookie says; ``share``: its weight of the moment."""
+
+    name: str
+    address: str
+    weight: int
+    share: float
+    down: bool
+    draining: bool
+
+
+class DriverConfig(NamedTuple):
+    """``rules``: the first that fits counts. ``pools``: without their backends, which are in ``servers``. ``node``: the
+    address of the node's own proxy, which takes what no rule does; '' for none."""
+
+    rules: tuple[Rule, ...]
+    pools: dict[str, config.Pool]
+    servers: dict[str, tuple[Server, ...]]
+    node: str
+
+
+def pattern_of(text: str) -> str:
+    """A regular expression for a host or path of a table, without a backslash."""
+    return "".join(f"[{letter}]" if letter in ".+" else letter for letter in text)
+
+
+class ExternalProxyDriver:
+    """``node()``: see ``DriverConfig``. ``error``: why the program does not go by the table; '' when it does."""
+
+    name = ""
+    policies: tuple[config.Policy, ...] = ()
+    """Those that the program has."""
+
+    def __init__(self, reactor: Any, proxy: Proxy, folder: Path, node: Callable[[], str]) -> None:  # Any: all of it
+        self.error = ""
+        self._reactor = reactor
+        self._proxy = proxy
+        self._options = proxy.options.outside
+        self._folder = folder
+        self._node = node
+        self._program: child_process.ChildProcess | None = None
+        self._file = self._options.program or self.name
+        self._due = self._working = self._stopped = False
+        self._again = 0.0
+        self._waiting: list[Deferred[None]] = []
+
+    def problems(self, table: config.Table) -> Iterator[str]:
+        """As ``table.problems``."""
+        pools = {each.name: each for each in table.pools}
+        for index, route in enumerate(table.routes):
+            if not self._node() and not self._takes(route, pools[route.pool]):
+                yield (
+                    f"routes[{index}]: {self.name} has to pass this route to the node: add a listener with the "
+                    "protocol proxy, without tls, and with 127.0.0.1 in proxies.trusted"
+                )
+
+    def start(self) -> None:
+        """Follow the proxy from now on."""
+        self._proxy.watchers.append(self._changed)
+        self._changed()
+
+    def tick(self) -> None:
+        """Try again what has failed."""
+        if self.error and not self._working and self._reactor.seconds() >= self._again:
+            self._changed()
+
+    def settled(self) -> Deferred[None]:
+        """Fires when all changes up to now have been applied, or have failed."""
+        if not self._working:
+            return succeed(None)
+        self._waiting.append(Deferred())
+        return self._waiting[-1]
+
+    async def stop(self) -> None:
+        """End the program."""
+        self._stopped = True
+        await self.settled()
+        program, self._program = self._program, None
+        if program is not None:
+            program.signal(signal.SIGTERM)
+            await program.ended.addTimeout(PROGRAM_S, self._reactor)
+
+    async def apply(self, plan: DriverConfig) -> None:
+        """Have the program go by ``plan``, after starting it if need be. Raises ``DriverFailed``, ``OSError``."""
+        raise NotImplementedError
+
+    # --- for the drivers --------------------------------------------------------------------------------------------
+
+    async def _run(self, *arguments: str) -> None:
+        """Run the program once. Raises ``DriverFailed``."""
+        ended = await child_process.run(self._reactor, [self._file, *arguments], PROGRAM_S)
+        if not ended.good:
+            raise DriverFailed(ended.said)
+
+    async def _launch(self, arguments: Sequence[str], ready: Callable[[], Awaitable[bool]]) -> None:
+        """Start it for good. Raises ``DriverFailed``."""
+        # So it ends with a node that is killed, and leaves the port to the next.
+        bound = ["setpriv", "--pdeathsig", "TERM"] if child_process.found("setpriv") else []
+        command = [*bound, child_process.found(self._file) or self._file, *arguments]
+        program = self._program = child_process.start(self._reactor, command)
+        program.ended.addCallback(self._ended, program)
+        await self._until(ready)
+
+    async def _until(self, ready: Callable[[], Awaitable[bool]]) -> None:
+        end = self._reactor.seconds() + PROGRAM_S
+        while not await ready():
+            if self._program is None:
+                raise DriverFailed(self.error)
+            if self._reactor.seconds() > end:
+                raise DriverFailed(f"it is not ready after {PROGRAM_S:g} s")
+            await deferLater(self._reactor, LOOK_S)
+
+    # --- inside -----------------------------------------------------------------------------------------------------
+
+    def _ended(self, ended: child_process.ProcessResult, program: child_process.ChildProcess) -> None:
+        if program is self._program:
+            self._program = None
+            self._fail(f"it has ended: {ended.said}")
+
+    def _fail(self, error: str) -> None:
+        if error != self.error:
+            log.error("{name} does not go by the proxy's table: {error}", name=self.name, error=error)
+        self.error = error
+        self._again = self._reactor.seconds() + AGAIN_S
+
+    def _changed(self) -> None:
+        self._due = True
+        if not self._working and not self._stopped:
+            self._working = True
+            Deferred.fromCoroutine(self._work()).addErrback(lambda failure: log.failure("the proxy's driver", failure))
+
+    async def _work(self) -> None:
+        try:
+            await deferLater(self._reactor, 0)  # a table is changed in several steps
+            while self._due and not self._stopped:
+                self._due = False
+                waiting, self._waiting = self._waiting, []
+                try:
+                    await self.apply(self._plan())
+                    self.error = ""
+                except (DriverFailed, OSError) as error:
+                    self._fail(str(error))
+                finally:
+                    for each in waiting:
+                        each.callback(None)
+        finally:
+            self._working = False
+            waiting, self._waiting = self._waiting, []
+            for each in waiting:
+                each.callback(None)
+
+    def _takes(self, route: config.Route, pool: config.Pool) -> bool:
+        if route.allow or route.deny or route.https_only or pool.policy not in self.policies:
+            return False
+        if route.strip_prefix and route.path.count("/") > STRIP_SEGMENTS_MAX:
+            return False
+        return all(_is_plain(each.address) for each in pool.backends)
+
+    def _plan(self) -> DriverConfig:
+        proxy, node = self._proxy, self._node()
+        pools = {each.name: each for each in proxy.table.pools}
+        hosts = {each.host for each in proxy.table.routes}
+        # Tunnels come and go: they need a rule only where one of the table could take their requests.
+        offered = [each.route for each in proxy.offers.values() if each.route is not None]
+        offered = [each for each in offered if each.host[:1] in ("", "*") or hosts & set(patterns_of(each.host))]
+        rules = [] if proxy.options.acme is None else [Rule("", CHALLENGES.rstrip("/"), NODE)]
+        ranked = [(each, self._takes(each, pools[each.pool])) for each in proxy.table.routes]
+        ranked += [(each, False) for each in offered]
+        for route, taken in sorted(ranked, key=lambda each: rank_of(each[0]), reverse=True):
+            rules.append(Rule(*place_of(route), route.pool if taken else NODE, taken and route.strip_prefix))
+        used = sorted({each.pool for each in rules} - {NODE})
+        servers = {
+            name: tuple(
+                Server(each.mark.decode(), each.way.name, each.way.weight, each.share, each.down, each.draining)
+                for each in proxy.pools[name].backends
+            )
+            for name in used
+        }
+        return DriverConfig(tuple(rules), {name: replace(pools[name], backends=()) for name in used}, servers, node)
+
+
+def _is_plain(address: str) -> bool:
+    """Whether any program can connect to it, and always to the same place."""
+    if address.startswith((UNIX, TUNNEL, PROCEDURE)):
+        return address.startswith(UNIX)
+    host = host_and_port(address)[0]
+    return isIPAddress(host) or isIPv6Address(host)

@@ -1,0 +1,350 @@
+"""The driver for HAProxy: changes go through its runtime socket, so that no connection notices them.
+
+Routes are a map, which is replaced in one transaction; servers are added and removed one by one. HAProxy cannot be
+given a ``backend`` while it runs, so its file has spare ones of each kind (a policy, with the limits of a pool), and a
+new pool moves into one. Only when there is none, HAProxy gets another file and reloads.
+
+    new servers ──▶ the map ──▶ old servers take no more ──their connections have ended──▶ they are deleted
+"""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import tempfile
+from collections.abc import Callable, Iterator
+from math import ceil
+from pathlib import Path
+from typing import Any, Final, NamedTuple, get_args
+
+from twisted.internet import protocol
+from twisted.internet.defer import Deferred, TimeoutError
+from twisted.internet.error import ConnectError
+from twisted.python.failure import Failure
+
+from relay.config import proxy as config
+from relay.http.message import HttpPeer
+from relay.nat.proxy.connectors import UNIX, SocketConnector
+from relay.nat.proxy.drivers.base import (
+    DOTS,
+    NODE,
+    PROGRAM_S,
+    STRIP_SEGMENTS_MAX,
+    DriverConfig,
+    DriverFailed,
+    ExternalProxyDriver,
+    pattern_of,
+)
+from relay.nat.proxy.proxy import Proxy
+from relay.nat.proxy.versions import replace
+
+MAP: Final = "haproxy.map"
+PAYLOAD_BYTES_MAX: Final = 8192
+"""A command has to fit into HAProxy's buffer of 16 KiB."""
+BALANCE: Final = {"least_connections": "leastconn", "two_choices": "random(2)"}
+
+HEAD: Final = """\
+# Written by relay.
+global
+    default-path config
+    noreuseport
+    stats socket '{socket}' mode 600 level admin
+defaults
+    mode http
+    timeout connect {connect_ms}
+    timeout client 30s
+    timeout http-request 30s
+    timeout server 1d
+    retries {retries}
+    option redispatch 1
+    http-reuse always
+frontend relay
+    bind {listen}
+{directives}
+    http-request deny deny_status 400 if {{ pathq -i -m reg '{dots}' }}
+    http-request deny deny_status 400 if {{ req.fhdr(host) -m reg '[^][A-Za-z0-9_.:-]' }}
+    http-request del-header upgrade unless {{ req.hdr(upgrade) -i websocket }}
+    http-request del-header '^(x[-_]forwarded.*|forwarded|x[-_]real[-_]ip|proxy)$' -m reg
+    http-request set-header X-Forwarded-For %[src]
+    http-request set-header X-Forwarded-Proto %[ssl_fc,iif(https,http)]
+    http-request set-header X-Forwarded-Host %[req.hdr(host)]
+    http-request set-header X-Request-Id %[uuid]
+    http-request set-var(txn.path) path,url_dec,regsub(//+,/,g)
+    http-request set-var(txn.host) 'req.hdr(host),lower,regsub("[.]*(:[0-9]*)?$","")'
+    http-request set-var(txn.route) str(),concat(,txn.host),concat(,txn.path),map_reg({map},node)
+{strips}
+    use_backend %[var(txn.route),field(1,|)]
+backend node
+    timeout tunnel 1d
+    {node}"""
+
+
+class PoolConfig(NamedTuple):
+    """What of a pool stands in HAProxy's file."""
+
+    balance: str
+    cookie: str
+    body_bytes_max: int
+    answer_s: float
+    silence_s: float
+
+
+class ServerConfig(NamedTuple):
+    """Of a server. ``state``: ready, drain or maint."""
+
+    address: str
+    weight: int
+    state: str
+    requests_max: int
+
+
+def kind_of(pool: config.Pool) -> PoolConfig:
+    """See ``PoolConfig``."""
+    balance = BALANCE.get(pool.policy, "roundrobin")
+    if pool.policy == "hash":
+        what, _, header = pool.hash_by.partition(":")
+        balance = {"address": "source", "path": "uri path-only", "header": f"hdr({header})"}[what]
+    cookie = pool.cookie if pool.policy == "cookie" else ""
+    return PoolConfig(balance, cookie, pool.body_bytes_max, pool.answer_s, pool.silence_s)
+
+
+class HAProxy(ExternalProxyDriver):
+    """See the module. A slot is a ``backend`` of HAProxy's; ``_servers`` is what HAProxy has in each."""
+
+    name = "haproxy"
+    policies = get_args(config.Policy)
+
+    def __init__(self, reactor: Any, proxy: Proxy, folder: Path, node: Callable[[], str]) -> None:  # Any: as there
+        super().__init__(reactor, proxy, folder, node)
+        self._socket = ""
+        self._head = ""
+        self._kinds: dict[str, PoolConfig] = {}
+        self._slots: dict[str, str] = {}
+        self._servers: dict[str, dict[str, ServerConfig]] = {}
+        self._map: list[str] = []
+        self._untidy = False
+
+    def tick(self) -> None:
+        """Servers that still had connections are deleted later."""
+        super().tick()
+        if self._untidy and not self.error:
+            self._changed()
+
+    async def stop(self) -> None:
+        """As ``ExternalProxyDriver``."""
+        await super().stop()
+        if self._socket:
+            shutil.rmtree(Path(self._socket).parent, ignore_errors=True)
+
+    async def apply(self, plan: DriverConfig) -> None:
+        """As ``ExternalProxyDriver``."""
+        # Not in the data directory: the path of a socket has to be short.
+        self._socket = self._socket or tempfile.mkdtemp(prefix="relay-haproxy-") + "/socket"
+        head = self._head_for(plan)
+        known, self._head = self._head, ""  # what fails half-way is mended by a new file
+        if self._program is not None and head == known and self._place(plan):
+            await self._change(plan)
+        else:
+            await self._load(plan, head)
+        self._head = head
+
+    # --- by the socket ----------------------------------------------------------------------------------------------
+
+    def _place(self, plan: DriverConfig) -> bool:
+        """Find each pool a slot; False: there are not enough."""
+        slots = {
+            name: slot
+            for name, slot in self._slots.items()
+            if name in plan.pools and self._kinds[slot] == kind_of(plan.pools[name])
+        }
+        free = [slot for slot in self._kinds if slot not in self._slots.values() and not self._servers[slot]]
+        for name in plan.pools.keys() - slots.keys():
+            fitting = [slot for slot in free if self._kinds[slot] == kind_of(plan.pools[name])]
+            if not fitting:
+                return False
+            slots[name] = fitting[0]
+            free.remove(fitting[0])
+        self._slots = slots
+        return True
+
+    async def _change(self, plan: DriverConfig) -> None:
+        wanted = {slot: _settings(plan, name) for name, slot in self._slots.items()}
+        for slot, servers in wanted.items():
+            # Those that take requests first, so that there is always one.
+            for name, setting in sorted(servers.items(), key=lambda each: each[1].state != "ready"):
+                await self._set(slot, name, setting)
+        lines = self._lines(plan)
+        if lines != self._map:
+            version = (await self._say(f"prepare map {MAP}", "New version created:")).rpartition(" ")[2]
+            for payload in _payloads(lines):
+                await self._say(f"add map @{version} {MAP} <<\n{payload}")
+            await self._say(f"commit map @{version} {MAP}")
+            self._map = lines
+        self._untidy = False
+        for slot, servers in self._servers.items():
+            for name in servers.keys() - wanted.get(slot, {}).keys():
+                await self._set(slot, name, servers[name]._replace(state="maint"))
+                if "Server deleted" in await self._ask(f"del server {slot}/{name}"):
+                    del servers[name]
+                else:
+                    self._untidy = True
+
+    async def _set(self, slot: str, name: str, new: ServerConfig) -> None:
+        server, old = f"{slot}/{name}", self._servers[slot].get(name)
+        if old is None:
+            await self._say(f"add server {server} {_line(new)}", "New server registered")
+            old = new._replace(state="maint")
+        if new.weight != old.weight:
+            await self._say(f"set server {server} weight {new.weight}")
+        if new.requests_max != old.requests_max:
+            await self._say(f"set maxconn server {server} {new.requests_max}")
+        if new.state != old.state:
+            await self._say(f"set server {server} state {new.state}")
+        self._servers[slot][name] = new
+
+    async def _say(self, command: str, expected: str = "") -> str:
+        answer = await self._ask(command)
+        if expected not in answer or (answer and not expected):
+            raise DriverFailed(f"to `{command.partition(chr(10))[0]}` it says: {answer or 'nothing'}")
+        return answer
+
+    async def _ask(self, command: str) -> str:
+        question = RuntimeCommand(command)
+        try:
+            await SocketConnector(self._reactor, UNIX + self._socket).open(question, HttpPeer())
+            return await question.answer.addTimeout(PROGRAM_S, self._reactor)
+        except (ConnectError, TimeoutError) as error:
+            raise DriverFailed(f"its socket does not answer: {error}") from None
+
+    async def _process(self) -> str:
+        """The number of the one that answers; '' for none."""
+        try:
+            return (await self._ask("show info")).partition("\nPid: ")[2].partition("\n")[0]
+        except DriverFailed:
+            return ""
+
+    # --- by the file ------------------------------------------------------------------------------------------------
+
+    async def _load(self, plan: DriverConfig, head: str) -> None:
+        kinds = [kind_of(pool) for pool in plan.pools.values()]
+        usual = [kind_of(config.Pool(name="", policy=policy)) for policy in self.policies]
+        kinds += list(dict.fromkeys([*usual, *kinds])) * self._options.spare_pools
+        self._kinds = {f"pool{number}": kind for number, kind in enumerate(kinds)}
+        self._slots = dict(zip(plan.pools, self._kinds, strict=False))
+        self._servers = {slot: {} for slot in self._kinds}
+        self._servers.update({slot: _settings(plan, name) for name, slot in self._slots.items()})
+        self._map, self._untidy = self._lines(plan), False
+        lines = [line for slot, kind in self._kinds.items() for line in _backend(slot, kind, self._servers[slot])]
+        file = self._folder / "haproxy.cfg"
+        replace(self._folder / MAP, "".join(self._map).encode())
+        replace(file, "\n".join([head, *lines, ""]).encode())
+        await self._run("-c", "-f", str(file))
+        before = await self._process()
+
+        async def ready() -> bool:
+            return await self._process() not in ("", before)
+
+        if self._program is None:
+            await self._launch(("-W", "-db", "-f", str(file)), ready)
+        else:
+            self._program.signal(signal.SIGUSR2)
+            await self._until(ready)
+
+    def _head_for(self, plan: DriverConfig) -> str:
+        options = self._proxy.options
+        strips = (
+            f"    http-request replace-path '^(?:/+[^/]+){{{count}}}/?(.*)' '/\\1' "
+            f"if {{ var(txn.route),field(2,|) -m str {count} }}"
+            for count in range(1, STRIP_SEGMENTS_MAX + 1)
+        )
+        return HEAD.format(
+            socket=self._socket, connect_ms=ceil(options.connect_s * 1000), retries=options.tries_max - 1, dots=DOTS,
+            listen=_address(self._options.listen), map=MAP, strips="\n".join(strips),
+            directives="\n".join(f"    {each}" for each in self._options.directives),
+            node=f"server node {_address(plan.node)}" if plan.node else "http-request deny deny_status 404",
+        )  # fmt: skip
+
+    def _lines(self, plan: DriverConfig) -> list[str]:
+        lines = []
+        for rule in plan.rules:
+            host = pattern_of(rule.host).replace("*", "[^/]+") or "[^/]*"
+            slot = "node" if rule.pool == NODE else self._slots[rule.pool]
+            lines.append(f"^{host}{rule.pattern()} {slot}|{rule.prefix.count('/') * rule.strip}\n")
+        return lines
+
+
+class RuntimeCommand(protocol.Protocol):
+    """One command over the runtime socket, which closes after its answer."""
+
+    def __init__(self, command: str) -> None:
+        self.answer: Deferred[str] = Deferred(self._cancelled)
+        self._command = command
+        self._said: list[bytes] = []
+
+    def _cancelled(self, _: Deferred[str]) -> None:
+        assert self.transport is not None
+        self.transport.loseConnection()
+
+    def connectionMade(self) -> None:
+        """Ask."""
+        assert self.transport is not None
+        self.transport.write(self._command.encode() + b"\n")
+
+    def dataReceived(self, data: bytes) -> None:
+        """Collect."""
+        self._said.append(data)
+
+    def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
+        """That was all."""
+        if not self.answer.called:
+            self.answer.callback(b"".join(self._said).decode(errors="replace").strip())
+
+
+def _settings(plan: DriverConfig, name: str) -> dict[str, ServerConfig]:
+    """Weights are as large as they can be, so that a slow start has steps."""
+    pool, servers = plan.pools[name], plan.servers[name]
+    most = 1 if pool.policy == "round_robin" else max((each.weight for each in servers), default=1)
+    return {
+        each.name: ServerConfig(
+            each.address, max(1, round(each.share * (config.WEIGHT_MAX // most))),
+            "maint" if each.down else "drain" if each.draining else "ready", pool.requests_max,
+        )
+        for each in servers
+    }  # fmt: skip
+
+
+def _address(address: str) -> str:
+    if address.startswith(UNIX):
+        return "unix@" + address.removeprefix(UNIX)
+    return "ipv6@" + address.replace("[", "").replace("]", "") if address.startswith("[") else address
+
+
+def _line(setting: ServerConfig) -> str:
+    return f"{_address(setting.address)} weight {setting.weight} maxconn {setting.requests_max}"
+
+
+def _backend(slot: str, kind: PoolConfig, servers: dict[str, ServerConfig]) -> Iterator[str]:
+    yield f"backend {slot}\n    balance {kind.balance}\n    hash-type consistent"
+    yield f"    timeout server {ceil(max(kind.answer_s, kind.silence_s))}s\n    timeout tunnel {ceil(kind.silence_s)}s"
+    yield f"    http-request deny deny_status 413 if {{ req.hdr_val(content-length) gt {kind.body_bytes_max} }}"
+    if kind.cookie:
+        cookie = f"{kind.cookie}=%s; Path=/; HttpOnly; SameSite=Lax"
+        yield f"    http-request set-var(txn.was) req.cook({kind.cookie})"
+        yield "    use-server %[var(txn.was)] if { var(txn.was) -m found }"
+        yield f"    http-response add-header Set-Cookie '{cookie}' unless {{ srv_name,strcmp(txn.was) eq 0 }}"
+    for name, setting in servers.items():
+        if setting.state == "drain":
+            # A file cannot say so; without a weight a server takes only the clients that it has.
+            setting = servers[name] = setting._replace(weight=0, state="ready")
+        yield f"    server {name} {_line(setting)}{' disabled' if setting.state == 'maint' else ''}"
+
+
+def _payloads(lines: list[str]) -> Iterator[str]:
+    payload = ""
+    for line in lines:
+        if len(payload) + len(line) > PAYLOAD_BYTES_MAX:
+            yield payload
+            payload = ""
+        payload += line
+    if payload:
+        yield payload

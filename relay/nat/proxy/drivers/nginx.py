@@ -1,0 +1,174 @@
+"""The driver for nginx: the table becomes a file, which is checked by ``nginx -t`` and then reloaded.
+
+A file that nginx refuses is replaced by the last good one. A reload closes the connections that clients keep, and a
+request that is sent at that moment is lost; so there is one only when the file has changed, and at most one a second.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import ceil
+from pathlib import Path
+from typing import Final
+
+from twisted.internet.task import deferLater
+
+from relay.config import proxy as config
+from relay.nat.proxy.drivers.base import (
+    DOTS,
+    NODE,
+    DriverConfig,
+    DriverFailed,
+    ExternalProxyDriver,
+    Rule,
+    Server,
+    pattern_of,
+)
+from relay.nat.proxy.routes import patterns_of
+from relay.nat.proxy.versions import replace
+
+RELOAD_S_MIN: Final = 1.0
+NODE_S: Final = 86_400
+"""The node has time limits of its own."""
+
+MAIN: Final = """\
+# Written by relay.
+daemon off;
+pid nginx.pid;
+error_log stderr warn;
+worker_processes auto;
+events { worker_connections 16384; }
+http {
+    access_log off;
+    server_tokens off;
+    keepalive_requests 1000000;
+    server_names_hash_bucket_size 512;
+    server_names_hash_max_size 65536;
+    client_body_temp_path temp;
+    proxy_temp_path temp;
+    fastcgi_temp_path temp;
+    scgi_temp_path temp;
+    uwsgi_temp_path temp;
+    include nginx-table.conf;
+}
+"""
+UPGRADES: Final = """\
+# Written by relay, anew with each change of its table.
+map $http_upgrade $relay_upgrade { default ""; ~*^websocket$ websocket; }
+map $relay_upgrade $relay_connection { default ""; websocket upgrade; }"""
+EACH_SERVER: Final = f"""\
+    if ($request_uri ~* "{DOTS}") {{ return 400; }}
+    proxy_http_version 1.1;
+    proxy_buffering off;
+    proxy_request_buffering off;
+    proxy_set_header Host $http_host;
+    proxy_set_header Upgrade $relay_upgrade;
+    proxy_set_header Connection $relay_connection;
+    proxy_set_header X-Forwarded-For $remote_addr;
+    proxy_set_header X-Forwarded-Proto $scheme;
+    proxy_set_header X-Forwarded-Host $http_host;
+    proxy_set_header X-Request-Id $request_id;
+    proxy_set_header Forwarded "";
+    proxy_set_header X-Real-Ip "";
+    proxy_set_header Proxy "";"""
+
+
+class Nginx(ExternalProxyDriver):
+    """See the module."""
+
+    name = "nginx"
+    policies = ("round_robin", "weighted", "least_connections", "two_choices", "hash")
+    _loaded = b""
+    _loaded_at = float("-inf")
+
+    async def apply(self, plan: DriverConfig) -> None:
+        """As ``ExternalProxyDriver``."""
+        options, folder = self._options, self._folder
+        text = "\n".join([*rendered(plan, self._proxy.options), ""]).encode()
+        runs = bool(options.include) or self._program is not None
+        if runs and text == self._loaded:
+            return
+        file, arguments = Path(options.include), options.arguments
+        if not options.include:
+            file, arguments = folder / "nginx-table.conf", ("-p", f"{folder}/", "-c", "nginx.conf", "-e", "stderr")
+            replace(folder / "nginx.conf", MAIN.encode())
+        good = file.read_bytes() if file.exists() else b""
+        replace(file, text)
+        try:
+            await self._run(*arguments, "-t", "-q")
+        except DriverFailed:
+            replace(file, good)
+            raise
+        if runs:
+            await deferLater(self._reactor, max(0.0, self._loaded_at + RELOAD_S_MIN - self._reactor.seconds()))
+            await self._run(*arguments, "-s", "reload")
+        else:
+            (folder / "nginx.pid").unlink(missing_ok=True)
+            await self._launch(arguments, self._ready)
+        self._loaded, self._loaded_at = text, self._reactor.seconds()
+
+    async def _ready(self) -> bool:
+        """It writes the number of its process when it listens."""
+        pid = self._folder / "nginx.pid"
+        return pid.exists() and pid.stat().st_size > 0
+
+
+def rendered(plan: DriverConfig, options: config.Proxy) -> Iterator[str]:
+    """The lines of the file, for an ``http`` block."""
+    yield UPGRADES
+    upstreams = {name: f"relay_{number}" for number, name in enumerate(plan.pools)}
+    kept = f"    keepalive {max(1, options.idle_connections_max)};\n    keepalive_requests 1000000;\n}}"
+    for name, pool in plan.pools.items():
+        if plan.servers[name]:
+            yield f"upstream {upstreams[name]} {{  # {name}"
+            yield from _upstream(pool, plan.servers[name])
+            yield kept
+    if plan.node:
+        yield f"upstream relay_node {{\n    server {plan.node};\n{kept}"
+    for host in dict.fromkeys(["", *(each.host for each in plan.rules)]):
+        # In somebody else's nginx the default server is theirs.
+        if not host and options.outside.include and all(each.host for each in plan.rules):
+            continue
+        yield f"server {{\n    listen {options.outside.listen}{'' if host else ' default_server'};"
+        yield f"    server_name {host or '_'};\n{EACH_SERVER}"
+        yield f"    proxy_connect_timeout {ceil(options.connect_s * 1000)}ms;"
+        yield f"    proxy_next_upstream_tries {options.tries_max};"
+        yield from (f"    {each}" for each in options.outside.directives)
+        fitting = set(patterns_of(host))
+        for rule in [*(each for each in plan.rules if each.host in fitting), Rule("", "", NODE)]:
+            yield f'    location ~ "^{rule.pattern()}" {{'
+            yield from (f"        {each}" for each in _location(rule, plan, upstreams))
+            yield "    }"
+            if not rule.prefix:
+                break
+        yield "}"
+
+
+def _upstream(pool: config.Pool, servers: tuple[Server, ...]) -> Iterator[str]:
+    if pool.policy == "hash":
+        kind, _, header = pool.hash_by.partition(":")
+        key = {"address": "$remote_addr", "path": "$uri", "header": f"$http_{header.lower().replace('-', '_')}"}[kind]
+        yield f"    hash {key} consistent;"
+    elif pool.policy in ("least_connections", "two_choices"):
+        yield "    least_conn;" if pool.policy == "least_connections" else "    random two least_conn;"
+    for each in servers:
+        yield (
+            f"    server {each.address} weight={1 if pool.policy == 'round_robin' else each.weight} "
+            f"max_fails={pool.fails_max} fail_timeout={ceil(pool.rest_s)}s max_conns={pool.requests_max}"
+            f"{' down' if each.down or each.draining else ''};"
+        )
+
+
+def _location(rule: Rule, plan: DriverConfig, upstreams: dict[str, str]) -> Iterator[str]:
+    if rule.pool == NODE:
+        yield f"client_max_body_size 0; proxy_read_timeout {NODE_S}s;"
+        yield "proxy_pass http://relay_node;" if plan.node else "return 404;"
+        return
+    if all(each.down or each.draining for each in plan.servers[rule.pool]):
+        yield "return 503;"
+        return
+    pool = plan.pools[rule.pool]
+    yield f"client_max_body_size {pool.body_bytes_max}; proxy_read_timeout {ceil(max(pool.answer_s, pool.silence_s))}s;"
+    if rule.strip and rule.prefix:
+        yield f'rewrite "(?s)^{pattern_of(rule.prefix)}/?(.*)$" /$1 break;'
+    yield f"proxy_pass http://{upstreams[rule.pool]};"

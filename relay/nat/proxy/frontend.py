@@ -1,0 +1,111 @@
+"""The proxy's side of one listener: for each request the route is found, or the reason why there is none."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from http import HTTPStatus
+from typing import Final
+
+from relay.http.client_address import ClientAddressResolver
+from relay.http.connection import HttpConnection, HttpFactory, RequestProcessor
+from relay.http.exchange import HttpExchange
+from relay.http.head import ParsedHead
+from relay.http.message import HeadCache, HttpError, Request, Response
+from relay.http.site import Route
+from relay.nat.proxy import headers
+from relay.nat.proxy.acme import CHALLENGES, challenge
+from relay.nat.proxy.proxy import Proxy
+from relay.nat.proxy.request import RequestForwarder
+from relay.nat.proxy.routes import RouteEntry, RouteIndex, first_for, host_of
+
+NO_ROUTE: Final = HTTPStatus.NOT_FOUND, "there is no route for this host and path"
+NOT_ADMITTED: Final = HTTPStatus.FORBIDDEN, "this address may not use this route"
+NO_PATH: Final = HTTPStatus.METHOD_NOT_ALLOWED, "this proxy takes requests for paths only"
+
+
+class RouteMatch(HeadCache):
+    """What holds for all requests of a connection with the same headers, as long as ``routes`` are in force."""
+
+    __slots__ = ("address", "asked", "entries", "routes")
+
+    def __init__(
+        self, head: ParsedHead, options: object, routes: RouteIndex, address: str, asked: headers.RequestHeaders
+    ) -> None:
+        super().__init__(head.headers, options)
+        self.routes = routes
+        self.address = address
+        self.asked = asked
+        self.entries: list[RouteEntry] = routes.of_host(host_of(asked.host))
+
+
+class ProxyFrontend(HttpFactory):
+    """``locality()``: the listener's of the moment. ``admits(address)``: whether a client may come in whom a trusted
+    proxy names."""
+
+    def __init__(
+        self,
+        proxy: Proxy,
+        locality: Callable[[], ClientAddressResolver],
+        admits: Callable[[str], bool],
+        refused: Callable[[], None],
+    ) -> None:
+        super().__init__(self, proxy.clock, proxy.wheel, refused=refused)
+        self._proxy = proxy
+        self._locality = locality
+        self._admits = admits
+        self._own: Route | None = None
+
+    def exchange(self, connection: HttpConnection, head: ParsedHead) -> RequestProcessor:
+        """What serves the request ``head``."""
+        proxy = self._proxy
+        visit = connection.known
+        try:
+            if not (
+                isinstance(visit, RouteMatch)
+                and visit.routes is proxy.routes
+                and visit.options is self.options
+                and visit.headers == head.headers
+            ):
+                visit = connection.known = self._visit(connection, head)
+            if head.path[:1] != "/":
+                raise HttpError(*NO_PATH)
+            acme = proxy.options.acme
+            if acme is not None and head.path.startswith(CHALLENGES):
+                return self._answer(connection, head, challenge(acme, head.path))
+            entry = first_for(visit.entries, head.path)
+            if entry is None:
+                raise HttpError(*NO_ROUTE)
+            if entry.networks is not None and not entry.networks.admits(visit.address):
+                raise HttpError(*NOT_ADMITTED)
+        except HttpError as refused:
+            proxy.refused += 1
+            return self._answer(connection, head, refused)
+        if entry.route.https_only and not visit.asked.secure:
+            place = f"https://{host_of(visit.asked.host)}{proxy.https_port()}{head.target}".encode("latin-1")
+            return self._answer(connection, head, Response(b"", HTTPStatus.PERMANENT_REDIRECT, [(b"Location", place)]))
+        target = entry.stripped(head.target) if entry.route.strip_prefix else head.target
+        return RequestForwarder(connection, head, proxy, entry.pool, visit.asked, target, visit.address)
+
+    def find(self, request: Request) -> Route:
+        """For the ``HttpExchange`` that is being made: what the proxy answers itself."""
+        assert self._own is not None
+        return self._own
+
+    def _visit(self, connection: HttpConnection, head: ParsedHead) -> RouteMatch:
+        client, locality = connection.client, self._locality()
+        address, trusted = client.host, locality.trusts(client.host)
+        if trusted:
+            address = locality.client(address, head.headers).address
+            if address != client.host and not self._admits(address):
+                raise HttpError(*NOT_ADMITTED)
+        asked = headers.asked(head.headers, address, client.secure, trusted)
+        return RouteMatch(head, self.options, self._proxy.routes, address, asked)
+
+    def _answer(self, connection: HttpConnection, head: ParsedHead, answer: Response | HttpError) -> HttpExchange:
+        async def give(request: Request) -> Response:
+            if isinstance(answer, HttpError):
+                raise HttpError(answer.status, answer.sentence)
+            return answer
+
+        self._own = Route("", "", give)
+        return HttpExchange(connection, head)

@@ -1,0 +1,150 @@
+"""Heads on their way through the proxy. Neither side ever sees the other's framing: each head is written anew.
+
+A request loses what is about its connection (RFC 9110 section 7.6.1), and what its client says of itself in the headers
+that proxies write, also when they are spelled with ``_``. An answer that could be read in two ways is none.
+"""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+from typing import Final
+
+import msgspec
+
+from relay.http.client_address import X_FORWARDED
+from relay.http.head import CHUNKED, REMEMBERED_BYTES_MAX
+from relay.http.message import Headers
+
+UNTIL_CLOSED: Final = -2
+"""The ``length`` of a body that ends with its connection."""
+
+HOP_BY_HOP: Final = frozenset((
+    b"connection", b"keep-alive", b"proxy-connection", b"proxy-authenticate", b"proxy-authorization", b"te", b"trailer",
+    b"transfer-encoding", b"upgrade", b"content-length",
+))  # fmt: skip
+WRITTEN_HERE: Final = HOP_BY_HOP | {
+    b"host", b"expect", b"http2-settings", b"forwarded", b"x-real-ip", b"x-request-id", b"proxy",
+}  # fmt: skip
+"""``Proxy`` becomes ``HTTP_PROXY`` in the environment of CGI programs."""
+
+_WORD: Final = re.compile(rb"[\w.:=@/+-]{1,200}", re.ASCII)
+_ANSWER: Final = re.compile(
+    rb"HTTP/1\.([01]) (([1-5]\d\d)(?: [\t -~\x80-\xff]*)?)\r\n((?:[\w!#$%&'*+.^`|~-]+:[\t -~\x80-\xff]*\r\n)*)\r\n",
+    re.ASCII,
+)
+
+
+class BadBackendResponse(Exception):
+    """What a backend has sent is no answer; the sentence says why."""
+
+
+class RequestHeaders(msgspec.Struct):
+    """What follows from the headers of a request. ``lines``: those for the backend. ``upgrade``: to what; ``id``: by
+    which a trusted proxy knows the request; ``secure``: it came to the first proxy with TLS."""
+
+    lines: bytes
+    host: bytes
+    upgrade: bytes
+    id: bytes
+    secure: bool
+    sized: bool
+
+
+def asked(headers: Headers, address: str, secure: bool, trusted: bool) -> RequestHeaders:
+    """For a request of the client at ``address``. ``trusted``: it comes through a proxy whose word counts."""
+    found = dict(headers)
+    named = _words(b",".join([value for name, value in headers if name == b"connection"]))
+    host = found.get(b"host", b"")
+    lines = [b"Host: %b\r\n" % host]
+    for name, value in headers:
+        dashed = name.replace(b"_", b"-")
+        if dashed not in WRITTEN_HERE and name not in named and not dashed.startswith(X_FORWARDED):
+            lines.append(b"%b: %b\r\n" % (name, value))
+    known = b""
+    if trusted:
+        secure = found.get(b"x-forwarded-proto", b"https" if secure else b"").lower() == b"https"
+        known = found.get(b"x-request-id", b"")
+    scheme, client = b"https" if secure else b"http", address.encode() or b"unknown"
+    lines.append(
+        b'X-Forwarded-For: %b\r\nX-Forwarded-Proto: %b\r\nX-Forwarded-Host: %b\r\n'
+        b'Forwarded: for=%b;proto=%b;host="%b"\r\n'
+        % (client, scheme, host, b'"[%b]"' % client if b":" in client else client, scheme, host)
+    )  # fmt: skip
+    upgrade = found.get(b"upgrade", b"") if b"upgrade" in named else b""
+    # Behind an upgrade to HTTP/2 or TLS further requests would pass that no route has seen.
+    if not _WORD.fullmatch(upgrade) or upgrade.lower().startswith((b"h2", b"http", b"tls")):
+        upgrade = b""
+    known = known if _WORD.fullmatch(known) else b""
+    return RequestHeaders(b"".join(lines), host, upgrade, known, secure, b"content-length" in found)
+
+
+class ResponseHeaders(msgspec.Struct):
+    """The head of an answer. ``lines``: for the client, from the status on, but for those about the framing;
+    ``keep``: the connection may be used again."""
+
+    status: int
+    lines: bytes
+    length: int
+    keep: bool
+    upgrade: bytes
+
+
+def answer(head: bytes) -> ResponseHeaders:
+    """Of ``head``, with its empty line. Raises ``BadBackendResponse``."""
+    return _remembered(head) if len(head) <= REMEMBERED_BYTES_MAX else _answer(head)
+
+
+def _answer(head: bytes) -> ResponseHeaders:
+    match = _ANSWER.fullmatch(head)
+    if match is None:
+        raise BadBackendResponse("the head of its answer is not HTTP/1.1")
+    lines: list[bytes] = []
+    ours: dict[bytes, bytes] = {}
+    for line in match[4].split(b"\r\n")[:-1]:
+        name, _, value = line.partition(b":")
+        name = name.lower()
+        if name in HOP_BY_HOP:
+            value = value.strip(b" \t")
+            ours[name] = ours[name] + b"," + value if name in ours else value
+        else:
+            lines.append(line)
+    named = _words(ours.get(b"connection", b""))
+    if named - {b"close", b"keep-alive", b""}:
+        lines = [each for each in lines if each.partition(b":")[0].lower() not in named]
+    length = _length(ours.get(b"content-length"), ours.get(b"transfer-encoding"))
+    keep = b"close" not in named and (match[1] == b"1" or b"keep-alive" in named)
+    first = b"HTTP/1.1 " + (match[2] if len(match[2]) > len(match[3]) else match[3] + b" ")
+    return ResponseHeaders(int(match[3]), b"\r\n".join([first, *lines, b""]), length, keep, ours.get(b"upgrade", b""))
+
+
+_remembered: Final = lru_cache(maxsize=256)(_answer)
+
+
+def _length(length: bytes | None, coding: bytes | None) -> int:
+    if coding is not None:
+        if length is not None or coding.lower() != b"chunked":
+            raise BadBackendResponse(
+                "its answer has a Transfer-Encoding other than chunked, or a Content-Length beside it"
+            )
+        return CHUNKED
+    if length is None:
+        return UNTIL_CLOSED
+    if not length.isdigit() or len(length) > 18:
+        raise BadBackendResponse("the Content-Length of its answer is not one number")
+    return int(length)
+
+
+def cookie_of(headers: Headers, wanted: bytes) -> bytes:
+    """The value of the cookie ``wanted``; b'' without it."""
+    for header, cookies in headers:
+        if header == b"cookie":
+            for cookie in cookies.split(b";"):
+                name, _, value = cookie.strip().partition(b"=")
+                if name == wanted:
+                    return value
+    return b""
+
+
+def _words(value: bytes) -> set[bytes]:
+    return {each.strip(b" \t") for each in value.lower().split(b",")}

@@ -1,0 +1,167 @@
+"""A procedure as a backend: a request becomes a call, and its result the answer.
+
+    call     {"method", "path", "query", "headers": {name: value}, and "body": text, or "data": Base64 if it is none}
+    result   {"status": 200, "headers": {name: value or values}, "body": text or any other value, or "data": Base64}
+
+For the proxy it is a backend like the others: behind a pipe in memory stands a server of ``relay.http``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from http import HTTPStatus
+from typing import Annotated, Any, Final
+
+import msgspec
+from twisted.internet.defer import Deferred, succeed
+from twisted.internet.interfaces import IProtocol, IReactorTime
+from twisted.internet.protocol import connectionDone
+from twisted.logger import Logger
+
+from relay import errors
+from relay.http.connection import HttpFactory, HttpOptions
+from relay.http.message import JSON, TEXT, HttpError, HttpPeer, Request, Response, RouteLimits
+from relay.http.response_writer import head_of
+from relay.http.site import Route
+from relay.nat.proxy.headers import HOP_BY_HOP
+from relay.util.log_throttle import LogThrottle, and_others
+from relay.util.timer_wheel import TimerWheel
+
+log = Logger(namespace="relay.proxy")
+
+HEAD_BYTES_MAX: Final = 1_048_576
+"""The listener has bounded the head; the proxy has added some lines."""
+STATUS_OF: Final[dict[type[Exception], int]] = {
+    errors.NoProvider: HTTPStatus.SERVICE_UNAVAILABLE, errors.DeadlineExceeded: HTTPStatus.GATEWAY_TIMEOUT,
+}  # fmt: skip
+
+Call = Callable[[str, bytes], Awaitable[bytes]]
+"""Calls a procedure with JSON, and gives its result as JSON. Raises ``RelayError``."""
+
+
+class Result(msgspec.Struct, forbid_unknown_fields=True):
+    """See the module."""
+
+    status: Annotated[int, msgspec.Meta(ge=200, le=599)] = 200
+    headers: dict[Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9_-]+\Z")], str | list[str]] = {}
+    body: Any = None  # Any: JSON
+    data: bytes = b""
+
+
+class ProcedureConnector:
+    """An ``Opener``. ``bytes_max()``: the largest body of the moment."""
+
+    def __init__(
+        self, name: str, call: Call, clock: IReactorTime, wheel: TimerWheel, bytes_max: Callable[[], int]
+    ) -> None:
+        self._name = name
+        self._call = call
+        self._clock = clock
+        self._bytes_max = bytes_max
+        self._seldom = LogThrottle(clock)
+        self._server = HttpFactory(self, clock, wheel, HttpOptions(HEAD_BYTES_MAX))
+
+    def open(self, protocol: IProtocol, client: HttpPeer) -> Deferred[None]:
+        """As ``Opener``."""
+        server = self._server.buildProtocol(None)
+        near, far = MemoryPipeEnd(self._clock, protocol), MemoryPipeEnd(self._clock, server)
+        near.other, far.other = far, near
+        server.makeConnection(far)  # type: ignore[arg-type]  # as much of a transport as is used
+        protocol.makeConnection(near)  # type: ignore[arg-type]  # as above
+        return succeed(None)
+
+    def find(self, request: Request) -> Route:
+        """Every request is one for the procedure; the proxy watches the time."""
+        return Route("", "", self._answer, RouteLimits(self._bytes_max(), None, None))
+
+    async def _answer(self, request: Request) -> Response:
+        names = dict(request.headers).keys() - HOP_BY_HOP
+        headers = {name.decode("latin-1"): request.all(name).decode("latin-1") for name in sorted(names)}
+        asked = {"method": request.method, "path": request.path, "query": request.query, "headers": headers}
+        body = await request.read()
+        content: dict[str, object]
+        try:
+            content = {"body": body.decode()}
+        except UnicodeDecodeError:
+            content = {"data": body}
+        try:
+            result = await self._call(self._name, msgspec.json.encode({**asked, **content}))
+            return _response(msgspec.json.decode(result, type=Result))
+        except (errors.RelayError, msgspec.DecodeError, ValueError) as error:
+            others = self._seldom.due("")
+            if others is not None:
+                log.warn(
+                    "procedure {name} gave no answer for the proxy: {error}{others}",
+                    name=self._name, error=str(error), others=and_others(others),
+                )  # fmt: skip
+            status = STATUS_OF.get(type(error), HTTPStatus.BAD_GATEWAY)
+            raise HttpError(status, "the service gave no valid answer") from None
+
+
+def _response(result: Result) -> Response:
+    """Raises ``ValueError`` for headers that cannot be sent."""
+    headers = [
+        (name.encode(), value.encode("latin-1"))
+        for name, values in result.headers.items()
+        for value in ([values] if isinstance(values, str) else values)
+    ]
+    body, kind = result.data, (b"Content-Type", b"application/octet-stream")
+    if isinstance(result.body, str):
+        body, kind = result.body.encode(), TEXT
+    elif result.body is not None:
+        body, kind = msgspec.json.encode(result.body), JSON
+    if body and not any(name.lower() == b"content-type" for name, _ in headers):
+        headers.append(kind)
+    head_of(result.status, headers, b"")
+    return Response(body, result.status, headers)
+
+
+class MemoryPipeEnd:
+    """One end of a pipe in memory, as a transport. What is written arrives in a later turn. Nothing is ever paused: a
+    request and a result are bounded, and in memory as a whole anyway."""
+
+    other: MemoryPipeEnd
+
+    def __init__(self, clock: IReactorTime, protocol: IProtocol) -> None:
+        self._clock = clock
+        self._protocol: IProtocol | None = protocol
+        self._coming: list[bytes] = []
+        self._closing = False
+
+    def write(self, data: bytes) -> None:
+        """For the other end."""
+        if not self._closing:
+            self.other.expect(data)
+
+    def expect(self, data: bytes | None) -> None:
+        """``data`` comes from the other end; None: nothing more does."""
+        if not self._coming and not self._closing:
+            self._clock.callLater(0, self._deliver)
+        if data is None:
+            self._closing = True
+        else:
+            self._coming.append(data)
+
+    def _deliver(self) -> None:
+        coming, self._coming = self._coming, []
+        closing, protocol = self._closing, self._protocol
+        if protocol is None:
+            return
+        if coming:
+            protocol.dataReceived(b"".join(coming))
+        if closing:
+            self._protocol = None
+            protocol.connectionLost(connectionDone)
+
+    def _nothing(self, *given: object) -> None:
+        pass
+
+    # --- what is used of a transport --------------------------------------------------------------------------------
+
+    def loseConnection(self) -> None:
+        """Both ends close."""
+        self.expect(None)
+        self.other.expect(None)
+
+    abortConnection = loseConnection
+    pauseProducing = resumeProducing = registerProducer = unregisterProducer = _nothing

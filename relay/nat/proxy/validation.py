@@ -1,0 +1,113 @@
+"""What makes a table of routes and pools one that can be used."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from collections.abc import Iterator
+from typing import Final
+
+from relay.config.addresses import host_and_port
+from relay.config.proxy import Outside, Pool, Proxy, Route, Table
+from relay.errors import BadName
+from relay.nat.proxy.child_process import found
+from relay.nat.proxy.connectors import PROCEDURE, TUNNEL, UNIX
+from relay.wire.names import check_name
+
+HOST_LETTERS_MAX: Final = 253
+PATH_LETTERS_MAX: Final = 1024
+UNIX_LETTERS_MAX: Final = 107
+
+# These come into the files of other programs, and onto a command line: nothing in them means anything there.
+_NAME: Final = r"[a-z0-9_][a-z0-9_-]{0,62}(?:\.[a-z0-9_][a-z0-9_-]{0,62})*"
+_HOST: Final = re.compile(rf"(?:\*\.)?{_NAME}")
+_SERVER: Final = re.compile(rf"{_NAME}|[0-9a-f:.]+", re.IGNORECASE | re.ASCII)
+_PATH: Final = re.compile(r"/|(?:/(?!\.\.?(?:/|\Z))[A-Za-z0-9_.~@:+=,-]+)+/?")
+_UNIX: Final = re.compile(r"/[A-Za-z0-9_./@+=,-]+")
+
+
+def of_section(options: Proxy) -> Iterator[str]:
+    """As ``problems``, for the section of the configuration."""
+    yield from problems(options, options)
+    outside = options.outside
+    if options.driver == "builtin":
+        if outside != Outside():
+            yield "outside: has no effect with the driver builtin"
+        return
+    if outside.listen.startswith((UNIX, TUNNEL, PROCEDURE)) or of_address(outside.listen):
+        yield f"outside.listen: expected HOST:PORT, such as 0.0.0.0:80, got {outside.listen!r}"
+    if found(outside.program or options.driver) is None:
+        yield f"outside.program: there is no program {outside.program or options.driver}; install it, or name its file"
+    if outside.include and options.driver != "nginx":
+        yield "outside.include: is for the driver nginx"
+
+
+def problems(table: Table, options: Proxy) -> Iterator[str]:
+    """One sentence for each thing that is wrong, beginning with its place."""
+    if len(table.routes) > options.routes_max:
+        yield f"routes: there are more than {options.routes_max} (proxy.routes_max)"
+    if max(len(table.pools), sum(len(pool.backends) for pool in table.pools)) > options.backends_max:
+        yield f"pools: there are more than {options.backends_max} pools or backends (proxy.backends_max)"
+    pools: dict[str, int] = {}
+    for index, pool in enumerate(table.pools):
+        if pools.setdefault(pool.name, index) != index:
+            yield f"pools[{index}].name: {pool.name!r} is the name of pools[{pools[pool.name]}] too"
+        yield from (f"pools[{index}].{each}" for each in _backends(pool))
+    places: dict[tuple[str, str, int], int] = {}
+    for index, route in enumerate(table.routes):
+        yield from (f"routes[{index}].{each}" for each in of_route(route))
+        if route.pool not in pools:
+            yield f"routes[{index}].pool: there is no pool {route.pool!r}"
+        first = places.setdefault((*place_of(route), route.priority), index)
+        if first != index:
+            yield f"routes[{index}]: routes[{first}] has the same host, path and priority"
+
+
+def place_of(route: Route) -> tuple[str, str]:
+    """Its host, and its path without a slash at the end."""
+    return route.host, route.path.rstrip("/")
+
+
+def of_route(route: Route) -> Iterator[str]:
+    """As ``problems``, for one route on its own."""
+    if route.host and (len(route.host) > HOST_LETTERS_MAX or not _HOST.fullmatch(route.host)):
+        yield f"host: expected a name in small letters without a port, or *. and such a name, got {route.host[:80]!r}"
+    if len(route.path) > PATH_LETTERS_MAX or not _PATH.fullmatch(route.path):
+        yield f"path: expected a path such as /api/v1, of letters, digits and _.~@:+=,- only, got {route.path[:80]!r}"
+    for name, networks in (("allow", route.allow), ("deny", route.deny)):
+        for index, network in enumerate(networks):
+            try:
+                ipaddress.ip_network(network, strict=False)
+            except ValueError:
+                yield f"{name}[{index}]: expected a network such as 10.0.0.0/8 or ::1/128, got {network[:80]!r}"
+
+
+def _backends(pool: Pool) -> Iterator[str]:
+    addresses: dict[str, int] = {}
+    for index, backend in enumerate(pool.backends):
+        if addresses.setdefault(backend.address, index) != index:
+            yield f"backends[{index}].address: {backend.address!r} is in this pool twice"
+        problem = of_address(backend.address)
+        if problem:
+            yield f"backends[{index}].address: {problem}"
+
+
+def of_address(address: str) -> str:
+    """What is wrong with the address of a backend; '' for nothing."""
+    rest = address.partition(":")[2]
+    if address.startswith(UNIX):
+        fits = _UNIX.fullmatch(rest) and len(rest) <= UNIX_LETTERS_MAX
+        return "" if fits else f"expected an absolute path of at most {UNIX_LETTERS_MAX} plain letters after unix:"
+    if address.startswith((TUNNEL, PROCEDURE)):
+        try:
+            check_name(rest)
+        except BadName as error:
+            return str(error)
+        return "procedures that begin with $ are the node's own" if rest.startswith("$") else ""
+    try:
+        host, _ = host_and_port(address)
+    except ValueError:
+        host = ""
+    if address != address.strip() or len(host) > HOST_LETTERS_MAX or not _SERVER.fullmatch(host):
+        return f"expected HOST:PORT, unix:/PATH, tunnel:NAME or procedure:NAME, got {address[:80]!r}"
+    return ""

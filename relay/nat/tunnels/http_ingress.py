@@ -1,0 +1,163 @@
+"""HTTP tunnels as backends of the reverse proxy: a route for the name, and a way for each of its tunnels."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from twisted.internet.address import UNIXAddress
+from twisted.internet.defer import Deferred, fail, succeed
+from twisted.internet.error import ConnectionDone, ConnectionLost, ConnectionRefusedError
+from twisted.internet.interfaces import IAddress, IProtocol
+from twisted.python.failure import Failure
+
+from relay.config.proxy import Policy, Route
+from relay.errors import Full
+from relay.http.message import HttpPeer
+from relay.nat.proxy.connectors import TUNNEL, DynamicBackend
+from relay.nat.proxy.proxy import Proxy
+from relay.nat.tunnels.endpoints import Tunnel, TunnelEndpoint
+from relay.wire.tunnels.messages import Balance
+from relay.wire.tunnels.resumable_pipe import Soon
+
+POLICIES: Final[dict[Balance, Policy]] = {
+    "alone": "round_robin", "round_robin": "round_robin", "weighted": "weighted", "sticky": "cookie",
+}  # fmt: skip
+
+
+class HttpIngress:
+    """The door of an HTTP name; ``base``: such as ``https://{}:8443``. Raises what ``Proxy.offer`` does."""
+
+    port = 0
+
+    def __init__(self, name: TunnelEndpoint, proxy: Proxy, base: str, soon: Soon) -> None:
+        wanted = name.wanted
+        self.url = base.format(wanted.host) + wanted.path
+        self._name = name
+        self._proxy = proxy
+        self._soon = soon
+        self._route = Route(
+            host=wanted.host, path=wanted.path or "/", pool=TUNNEL + wanted.name, allow=wanted.allow, deny=wanted.deny
+        )
+        self._ways: dict[Tunnel, DynamicBackend] = {}
+        self._offer()
+
+    def changed(self) -> None:
+        """As ``Door``."""
+        usable = self._name.usable()
+        if usable != list(self._ways):
+            self._ways = {each: self._ways.get(each) or self._way(each) for each in usable}
+            self._offer()
+
+    def secret_for(self, tunnel: Tunnel) -> bytes:
+        """It has no datagrams."""
+        return b""
+
+    def answer(self, tunnel: Tunnel, flow: int, data: bytes) -> None:
+        """It has no datagrams."""
+
+    def close(self) -> None:
+        """As ``Door``."""
+        self._proxy.withdraw(self._name.wanted.name)
+
+    def _way(self, tunnel: Tunnel) -> DynamicBackend:
+        wanted, opener = tunnel.wanted, _Opener(tunnel, self._soon)
+        return DynamicBackend(
+            f"{tunnel.carrier.label}-{tunnel.number}", opener, wanted.weight, shared=not wanted.announced
+        )
+
+    def _offer(self) -> None:
+        wanted = self._name.wanted
+        self._proxy.offer(wanted.name, list(self._ways.values()), self._route, POLICIES[wanted.balance])
+
+
+class _Opener:
+    def __init__(self, tunnel: Tunnel, soon: Soon) -> None:
+        self._tunnel = tunnel
+        self._soon = soon
+
+    def open(self, protocol: IProtocol, client: HttpPeer) -> Deferred[Any]:  # Any: as ``Opener``
+        try:
+            transport = StreamTransport(self._tunnel, protocol, client, self._soon)
+        except Full as error:
+            return fail(ConnectionRefusedError(string=str(error)))
+        protocol.makeConnection(transport)  # type: ignore[arg-type]  # it has what ``Opener`` promises, no more
+        return succeed(protocol)
+
+
+class StreamTransport:
+    """A stream of ``tunnel`` as the transport of ``protocol``. Raises ``Full``."""
+
+    def __init__(self, tunnel: Tunnel, protocol: IProtocol, client: HttpPeer, soon: Soon) -> None:
+        self._protocol: IProtocol | None = protocol
+        self._soon = soon
+        self._producer: Any = None  # Any: an IPushProducer
+        self._full = self._paused = False
+        unknown = "::" if ":" in client.host else "0.0.0.0"
+        self._passage = tunnel.open(self, client.host, getattr(client.address, "port", 0), unknown)
+        self.write = self._passage.write
+
+    # --- ITransport, IConsumer, IPushProducer -----------------------------------------------------------------------
+
+    def pauseProducing(self) -> None:
+        self._paused = True
+        self._passage.pause()
+
+    def resumeProducing(self) -> None:
+        # As with a socket, what has waited comes in a turn of its own.
+        if self._paused:
+            self._paused = False
+            self._soon(self._resume)
+
+    def loseConnection(self) -> None:
+        self._passage.close()
+        self.closed("")
+
+    def abortConnection(self) -> None:
+        self._passage.reset("the visitor has gone")
+        self.closed("the connection was aborted")
+
+    def registerProducer(self, producer: Any, streaming: bool) -> None:  # Any: an IPushProducer
+        self._producer = producer
+        if self._full:
+            producer.pauseProducing()
+
+    def unregisterProducer(self) -> None:
+        self._producer = None
+
+    def getPeer(self) -> IAddress:
+        return UNIXAddress(None)
+
+    # --- Sink -------------------------------------------------------------------------------------------------------
+
+    def data(self, data: bytes) -> None:
+        """A part of an answer."""
+        if self._protocol is not None:
+            self._protocol.dataReceived(data)
+
+    def ended(self) -> None:
+        """HTTP knows no half-close."""
+        self.loseConnection()
+
+    def closed(self, why: str) -> None:
+        """The protocol is told in a turn of its own."""
+        protocol, self._protocol = self._protocol, None
+        if protocol is not None:
+            reason = Failure(ConnectionLost(why) if why else ConnectionDone())
+            self._soon(lambda: self._lost(protocol, reason))
+
+    def writable(self, yes: bool) -> None:
+        """For the producer."""
+        if self._full == yes:
+            self._full = not yes
+            if self._producer is not None:
+                (self._producer.resumeProducing if yes else self._producer.pauseProducing)()
+
+    def _resume(self) -> None:
+        if not self._paused:
+            self._passage.resume()
+
+    def _lost(self, protocol: IProtocol, reason: Failure) -> None:
+        producer, self._producer = self._producer, None
+        if producer is not None:
+            producer.stopProducing()
+        protocol.connectionLost(reason)

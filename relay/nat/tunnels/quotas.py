@@ -1,0 +1,105 @@
+"""What a user, or a token, may use of tunnels, and has used."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from relay.config.tunnels import OwnQuota, Quota, Tunnels, port_range
+from relay.core.identity import Identity
+from relay.core.permissions import Rule
+from relay.util.limits import TokenBucket
+
+DAY_S: Final = 86_400
+BURST_S: Final = 0.25
+"""Of its rate, so much may pass at once."""
+
+Key = tuple[str, str, str]
+"""Realm, user, and the token's id where the quota is the token's."""
+
+
+def buckets(bytes_per_s: int, now: float) -> tuple[TokenBucket, TokenBucket] | None:
+    """One for each direction; None without a limit."""
+    if not bytes_per_s:
+        return None
+    return TokenBucket(bytes_per_s, bytes_per_s * BURST_S, now), TokenBucket(bytes_per_s, bytes_per_s * BURST_S, now)
+
+
+class Account:
+    """``today``: bytes in both directions. ``buckets``: towards the client, and from it."""
+
+    def __init__(self, quota: Quota, now: float) -> None:
+        self.quota = quota
+        self.buckets = buckets(quota.bytes_per_s_max, now)
+        self.tunnels = self.streams = self.today = 0
+
+    def use(self, quota: Quota, now: float) -> None:
+        """Go by ``quota`` from now on."""
+        if quota.bytes_per_s_max != self.quota.bytes_per_s_max:
+            self.buckets = buckets(quota.bytes_per_s_max, now)
+        self.quota = quota
+
+    @property
+    def spent(self) -> str:
+        """Why nothing more passes today; '': it does."""
+        most = self.quota.bytes_per_day_max
+        return f"the {most} bytes of the day are used up (bytes_per_day_max)" if 0 < most <= self.today else ""
+
+
+class Accounts:
+    """All accounts. One is kept while it has a tunnel or a stream, or bytes of the day that count."""
+
+    def __init__(self, config: Tunnels) -> None:
+        self.config = config
+        self._accounts: dict[Key, Account] = {}
+        self._day = 0
+
+    def of(self, identity: Identity, now: float) -> Account:
+        """The account of who has this identity; sessions without a user share one."""
+        key, quota = self._find(identity.realm, identity.user, identity.token_id)
+        account = self._accounts.get(key)
+        if account is None:
+            account = self._accounts[key] = Account(quota, now)
+        return account
+
+    def reconfigure(self, config: Tunnels, now: float) -> None:
+        """Other quotas; what is open stays."""
+        self.config = config
+        for key, account in self._accounts.items():
+            account.use(self._find(*key)[1], now)
+
+    def tick(self, unix_s: float) -> None:
+        """Begin a new day when it is time, and forget accounts that say nothing."""
+        day, self._day = self._day, int(unix_s // DAY_S)
+        for key, account in list(self._accounts.items()):
+            if day and day != self._day:
+                account.today = 0
+            if not (account.tunnels or account.streams or (account.today and account.quota.bytes_per_day_max)):
+                del self._accounts[key]
+
+    def ports(self, quota: Quota) -> Iterator[int]:
+        """The ports that ``quota`` may take."""
+        own = isinstance(quota, OwnQuota) and quota.ports
+        reserved = [] if own else [port_range(each) for other in self.config.quotas for each in other.ports]
+        for each in own or self.config.quota.ports:
+            yield from (port for port in port_range(each) if not any(port in taken for taken in reserved))
+
+    def has_host(self, quota: Quota, host: str) -> bool | None:
+        """Whether ``host`` is for ``quota``; None: no quota names it."""
+        if isinstance(quota, OwnQuota) and _names(quota, host):
+            return True
+        if any(_names(other, host) for other in self.config.quotas):
+            return False
+        return _names(self.config.quota, host) or None
+
+    def _find(self, realm: str, user: str, token: str) -> tuple[Key, Quota]:
+        for quota in self.config.quotas:
+            if quota.realm == realm and token in quota.tokens:
+                return (realm, user, token), quota
+            if quota.realm == realm and user and Rule(quota.users, "").allows_user(user):
+                return (realm, user, ""), quota
+        return (realm, user, ""), self.config.quota
+
+
+def _names(quota: Quota, host: str) -> bool:
+    return any(host.endswith(each[1:]) if each.startswith("*.") else host == each for each in quota.hosts)

@@ -1,0 +1,103 @@
+"""What a node consists of, and in which order. A new capability needs its module and one line here."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from relay.config import Config
+from relay.node.admin import AdminService
+from relay.node.admission import AdmissionService
+from relay.node.auth import AuthService
+from relay.node.bridges.tracing import TracingService
+from relay.node.bridges.webhooks import WebhookService
+from relay.node.core import CoreService
+from relay.node.handlers import HandlerService
+from relay.node.listeners import ListenersService
+from relay.node.nat.direct import DirectPathService
+from relay.node.nat.files import FileService
+from relay.node.nat.proxy.service import ProxyService
+from relay.node.nat.tunnels.service import TunnelService
+from relay.node.service import NodeService
+from relay.node.storage import StorageService
+
+if TYPE_CHECKING:
+    from relay.node.workers.identity import WorkerIdentity
+
+
+def capabilities(config: Config, place: WorkerIdentity | None = None) -> Iterator[type[NodeService]]:
+    """They are made and started in this order, and stop in the opposite one; each may use those before it. ``place``:
+    as in ``Capabilities``."""
+    yield StorageService
+    # Without their sections nothing of Redis, the cluster and the mesh is loaded.
+    if config.redis is not None:
+        from relay.node.bridges.redis_stores import RedisStorageService
+
+        yield RedisStorageService
+    yield CoreService
+    if config.redis is not None:
+        from relay.node.bridges.redis import RedisService
+
+        yield RedisService
+    yield AuthService
+    yield WebhookService
+    yield from _with_others(config, place)
+    yield HandlerService
+    yield DirectPathService
+    yield ProxyService
+    yield TunnelService
+    yield FileService
+    yield AdmissionService
+    if config.due_cluster is not None:
+        from relay.node.compat.due.service import DueService
+
+        yield DueService
+    if config.majula.token:
+        from relay.node.compat.majula.service import MajulaService
+
+        yield MajulaService
+    if config.rooms.classes:
+        from relay.node.rooms import RoomService
+
+        yield RoomService
+    if place is not None:
+        from relay.node.workers.connection_counts import ConnectionCountService
+
+        yield ConnectionCountService
+    yield TracingService
+    yield AdminService
+    yield ListenersService
+    if place is not None and not place.number:
+        from relay.node.workers.supervisor import WorkerSupervisor
+
+        yield WorkerSupervisor
+
+
+def _with_others(config: Config, place: WorkerIdentity | None) -> Iterator[type[NodeService]]:
+    """What joins this process to other workers, nodes and systems."""
+    if config.registry is not None:
+        from relay.node.bridges.registry import RegistryService
+
+        yield RegistryService
+    if config.cluster is not None and not (place and place.number):
+        from relay.node.cluster.service import ClusterNodeService
+
+        yield ClusterNodeService
+    if config.mesh is not None:
+        from relay.node.cluster.mesh import MeshService
+
+        yield MeshService
+    if place is not None:
+        from relay.node.workers.links import WorkerLinkService
+        from relay.node.workers.shared_state import SharedStateService
+
+        yield WorkerLinkService
+        yield SharedStateService
+    if config.bus is not None:
+        from relay.node.bridges.bus import BusService
+
+        yield BusService
+    if config.bridges:
+        from relay.node.bridges.brokers import BridgeService
+
+        yield BridgeService

@@ -1,0 +1,101 @@
+"""Who a client is: authenticators, revoked tokens, and the threads that check passwords."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from twisted.internet.threads import deferToThreadPool
+from twisted.python.threadpool import ThreadPool
+
+from relay.config import Config
+from relay.core.auth.chain import AuthenticatorChain, elsewhere
+from relay.core.auth.dynamic import ProcedureAuthorizer, ProcedureCaller
+from relay.core.auth.revocations import Revocations
+from relay.core.identity import Identity
+from relay.interfaces import IPeer
+from relay.node.core import CoreService
+from relay.node.service import NodeService, NodeServices
+from relay.wire.handshake import Hello
+
+if TYPE_CHECKING:
+    from relay.bridges.redis.users import RedisUserDirectory
+
+
+class AuthService(NodeService):
+    """Those of the configuration, of plugins, and of a Redis that keeps users."""
+
+    def __init__(self, node: NodeServices) -> None:
+        config = node.config
+        self._node = node
+        self._threads = ThreadPool(0, max(1, config.auth.scrypt_threads_max), "relay-scrypt")
+        self.revocations = Revocations(
+            Path(config.data), time.time, partial(deferToThreadPool, node.reactor, self._threads), node.keeps_data
+        )
+        self._users = _users_in_redis(node)
+        self._authentication = self._made(config)
+        self._realms = _realms(config)
+        self._authorizes = False
+        self._authorize(config)
+
+    def identify(self, hello: Hello, peer: IPeer) -> Identity | Awaitable[Identity]:
+        """Who ``hello`` speaks for; see ``AuthenticatorChain.identify``."""
+        found = self._authentication.identify(hello, peer, self._realms.get(peer.listener, "default"))
+        return found if self._users is None else self._users.let_in(found)
+
+    async def of_token(self, token: str) -> Identity:
+        """Who a JSON Web Token speaks for; see ``AuthenticatorChain.of_token``."""
+        return await self._authentication.of_token(token)
+
+    def startService(self) -> None:
+        """Start the threads."""
+        super().startService()
+        self._threads.start()
+
+    def stopService(self) -> None:
+        """End requests and threads."""
+        super().stopService()
+        self._authentication.stop()
+        self._threads.stop()
+
+    def reconfigure(self, config: Config) -> None:
+        """Other authenticators and realms, for sessions to come."""
+        self._authorize(config)
+        made = self._made(config)
+        self._authentication.stop()
+        self._authentication = made
+        self._realms = _realms(config)
+
+    def _authorize(self, config: Config) -> None:
+        """Have an authorizer asked from now on; what it is asked about is as configured then."""
+        procedures = config.auth.procedures
+        if procedures is not None and procedures.authorizer and not self._authorizes:
+            self._authorizes = True
+            core = self._node[CoreService]
+            core.hooks.add(ProcedureAuthorizer(core.hub, ProcedureCaller(core.hub, core.router)))
+
+    def _made(self, config: Config) -> AuthenticatorChain:
+        core = self._node[CoreService]
+        plugins = core.plugins if self._users is None else (*core.plugins, self._users)
+        asks = config.auth.http or any(each.jwks_url for each in config.auth.jwt)
+        return AuthenticatorChain(
+            config.auth, self._node.reactor, core.http_client() if asks else None, self._threads, plugins,
+            core.hub.clock_watch.look, self.revocations.check, not elsewhere(config),
+            ProcedureCaller(core.hub, core.router),
+        )  # fmt: skip
+
+
+def _users_in_redis(node: NodeServices) -> RedisUserDirectory | None:
+    if node.config.redis is None:
+        return None
+    from relay.node.bridges.redis import RedisService
+
+    return node[RedisService].users
+
+
+def _realms(config: Config) -> dict[str, str]:
+    """The realm of each listener's sessions, where their proof names none."""
+    return {each.label: each.realm for each in config.listeners}

@@ -1,0 +1,1 @@
+"""Services that connect the node to brokers, Redis, registries, webhooks and OpenTelemetry."""

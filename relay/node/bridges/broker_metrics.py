@@ -1,0 +1,35 @@
+"""What sources, sinks and the bus count, for ``/metrics``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from relay.bridges.brokers.reconnect import ReconnectingService
+
+
+class BrokerCollector(Collector):
+    """``relay_WHAT_…``, by the broker's kind and the name of each of ``routes``."""
+
+    def __init__(self, what: str, routes: Sequence[ReconnectingService]) -> None:
+        self._what = what
+        self._routes = routes
+
+    def collect(self) -> Iterator[Metric]:
+        name, labels = f"relay_{self._what}", ["kind", "route"]
+        up = GaugeMetricFamily(f"{name}_up", "1 while it is connected to its broker.", labels=labels)
+        failed = CounterMetricFamily(f"{name}_failures", "Connections lost or not had; refused writes.", labels=labels)
+        delivered = CounterMetricFamily(f"{name}_delivered", "Messages that were passed on.", labels=labels)
+        waiting = GaugeMetricFamily(f"{name}_waiting", "Messages in the outbox, or for relay's store.", labels=labels)
+        dropped = CounterMetricFamily(f"{name}_dropped", "Messages that are not passed on.", labels=[*labels, "reason"])
+        for route in self._routes:
+            which, counts = [route.site.broker.kind, route.site.name], route.counts
+            up.add_metric(which, route.up)
+            failed.add_metric(which, counts.failed)
+            delivered.add_metric(which, counts.delivered)
+            waiting.add_metric(which, counts.waiting)
+            for reason, count in sorted(counts.dropped.items()):
+                dropped.add_metric([*which, reason], count)
+        yield from (up, failed) if self._what == "bus" else (up, failed, delivered, waiting, dropped)

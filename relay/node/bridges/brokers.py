@@ -1,0 +1,130 @@
+"""The sources and sinks of the section ``bridges``, joined to the core."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any
+
+from twisted.internet.defer import Deferred, gatherResults
+
+from relay.bridges.brokers.feeds import OutboxFeed, QueueFeed
+from relay.bridges.brokers.from_broker import RecordImporter
+from relay.bridges.brokers.interfaces import KINDS, BrokerRecord, ConnectionParams, module_of
+from relay.bridges.brokers.reconnect import ReconnectingService, Wakeup
+from relay.bridges.brokers.sink import Feed, Sink
+from relay.bridges.brokers.source import Source
+from relay.bridges.brokers.to_broker import RecordExporter
+from relay.bridges.outbox.fair_share import client_of, sender_of
+from relay.bridges.outbox.outbox import DurableOutbox
+from relay.config import bridges
+from relay.core.lifecycle_events import LifecycleEvent, in_trace
+from relay.core.metrics import DeliveryCounts
+from relay.core.queues.registry import SINKS
+from relay.node.bridges.broker_metrics import BrokerCollector
+from relay.node.bridges.webhooks import WebhookService
+from relay.node.core import CoreService
+from relay.node.service import NodeService, NodeServices
+from relay.node.storage import StorageService
+from relay.wire.message import Message
+
+
+class BridgeService(NodeService):
+    """Of several workers the first has the connections and the outboxes; the others hand it their publications."""
+
+    def __init__(self, node: NodeServices) -> None:
+        self._node = node
+        self._core = node[CoreService]
+        self._sources: list[Source] = []
+        self._sinks: list[Sink] = []
+        self._outboxes: dict[str, OutboxFeed] = {}
+        self._keep: Callable[[str, BrokerRecord, str], None] = self._take if node.keeps_data else self._hand_over
+        if node.place is not None:
+            self._work().take("bridged", tuple[str, BrokerRecord, str], lambda worker, told, answer: self._take(*told))
+        for number, bridge in enumerate(node.config.bridges):
+            for sink in bridge.sinks:
+                self._add_sink(sink, bridge, RecordExporter(sink, bridge, number, self._core.hub))
+            for source in bridge.sources if node.keeps_data else ():
+                core = self._core
+                intake = RecordImporter(source, number, KINDS[bridge.kind], core.hub, core.access, core.router.queues)
+                self._sources.append(Source(source, self._site(bridge, source), module_of(bridge.kind), intake.take))
+        self.collectors = (BrokerCollector("bridge", [*self._sources, *self._sinks]),)
+
+    def _site(self, bridge: bridges.Bridge, route: bridges.Route) -> ConnectionParams:
+        config = self._node.config
+        several = any(each is not None for each in (config.cluster, config.mesh, config.redis, config.bus))
+        return ConnectionParams(self._node.reactor, bridge, route.name, self._core.node_id, several)
+
+    def _add_sink(self, config: bridges.Sink, bridge: bridges.Bridge, outgoing: RecordExporter) -> None:
+        node, core = self._node, self._core
+        if config.channel:
+            core.router.channels.groups.tap(partial(self._published, config.name, outgoing))
+        elif config.events:
+            node[WebhookService].tell_also(partial(self._occurred, config.name, outgoing))
+        if not node.keeps_data:
+            return
+        bell, counts = Wakeup(node.reactor), DeliveryCounts()
+        feed: Feed
+        if config.queue:
+            feed = QueueFeed(config, core.router.queues, outgoing, bridge.timeout_s, counts, bell.ring)
+        else:
+            outbox = DurableOutbox(
+                config, node[StorageService].queues, core.hub.wheel, now_ms=_now_ms, random=random.random,
+                later=partial(node.reactor.callLater, 0), counts=counts, changed=bell.ring, prefix=SINKS,
+                client_percent=config.client_percent,
+            )  # fmt: skip
+            feed = self._outboxes[config.name] = OutboxFeed(outbox)
+        self._sinks.append(Sink(config, self._site(bridge, config), module_of(bridge.kind), feed, bell, counts))
+
+    def _published(self, sink: str, outgoing: RecordExporter, realm: str, event: Message) -> None:
+        record = outgoing.published(realm, event)
+        if record is not None:
+            self._keep(sink, record, sender_of(event))
+
+    def _occurred(self, sink: str, outgoing: RecordExporter, occurrence: LifecycleEvent) -> None:
+        record = outgoing.occurred(in_trace(occurrence))
+        if record is not None:
+            self._take(sink, record, client_of(occurrence.user, occurrence.session))
+
+    def _take(self, sink: str, record: BrokerRecord, client: str) -> None:
+        self._outboxes[sink].take(record, _now_ms(), client)
+
+    def _hand_over(self, sink: str, record: BrokerRecord, client: str) -> None:
+        self._work().tell(0, "bridged", (sink, record, client))
+
+    def _work(self) -> Any:  # Any: ``Work``, which is loaded only where there are workers
+        from relay.node.workers.links import WorkerLinkService
+
+        return self._node[WorkerLinkService].work
+
+    # --- IService -----------------------------------------------------------------------------------------------------
+
+    def startService(self) -> None:
+        """Send what waits from before, too."""
+        super().startService()
+        for feed in self._outboxes.values():
+            feed.outbox.start()
+        for each in (*self._sinks, *self._sources):
+            each.startService()
+
+    def drain(self) -> Deferred[None]:
+        """Take nothing more from brokers: other nodes do, or this one after its next start."""
+        return _stop(self._sources)
+
+    def stopService(self) -> Deferred[None]:
+        """What was not sent stays in the store."""
+        super().stopService()
+        stopped = _stop((*self._sources, *self._sinks))
+        for feed in self._outboxes.values():
+            feed.outbox.stop()
+        return stopped
+
+
+def _stop(routes: Iterable[ReconnectingService]) -> Deferred[None]:
+    return gatherResults([each.stopService() for each in routes]).addCallback(lambda _: None)
+
+
+def _now_ms() -> int:
+    return int(time.time() * 1000)

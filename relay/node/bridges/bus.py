@@ -1,0 +1,63 @@
+"""Messages to other nodes through a broker: those of a cluster (``relay.cluster.routing``), over other links."""
+
+from __future__ import annotations
+
+import os
+from typing import Final
+
+import attrs
+from twisted.internet.defer import Deferred
+
+from relay.admin.schema.cluster import ClusterShown, NodeSeen
+from relay.bridges.brokers.bus import BusConnection
+from relay.bridges.brokers.interfaces import ConnectionParams, module_of
+from relay.cluster.routing.peer import options_for
+from relay.node.bridges.broker_metrics import BrokerCollector
+from relay.node.cluster.exchange import join
+from relay.node.cluster.routing_metrics import MessageCollector
+from relay.node.cluster.status import LeaderlessStatus, others
+from relay.node.core import CoreService
+from relay.node.service import NodeService, NodeServices
+
+TOLD_S: Final = 0.5
+FEATURE: Final = "nodes-by-bus"
+"""In the welcome: the nodes share messages and presence, and nothing that is stored."""
+
+
+class BusService(LeaderlessStatus, NodeService):
+    """Where the configuration has the section ``bus``."""
+
+    together = "are on a bus"
+
+    def __init__(self, node: NodeServices) -> None:
+        config, core = node.config.bus, node[CoreService]
+        assert config is not None
+        self._group = config.group
+        options = options_for(config.messages, TOLD_S, node.config.limits.frame_bytes_max)
+        # Events for a node are kept for as long as its link is, not only while it is heard.
+        options = attrs.evolve(options, silent_s=config.silent_s)
+        number = 1 + int.from_bytes(os.urandom(6), "big")
+        site = ConnectionParams(node.reactor, config, "bus", core.node_id)
+        self._bus = BusConnection(config, site, module_of(config.kind), number, options.room)
+        self._exchange = join(node, number, number, self._bus.links, options, features=(FEATURE,))
+        self._bus.links.use(self._exchange.neighbours)
+        self.collectors = (MessageCollector(self._exchange, core.hub.moves), BrokerCollector("bus", [self._bus]))
+
+    def seen(self) -> ClusterShown:
+        """The nodes on the bus, for operators."""
+        own = NodeSeen(node=str(self._bus.links.node), up=self._bus.up, here=True)
+        return ClusterShown(by="bus", name=self._group, nodes=(own, *others(self._exchange)))
+
+    # --- IService -----------------------------------------------------------------------------------------------------
+
+    def startService(self) -> None:
+        """Look for the other nodes."""
+        super().startService()
+        self._exchange.start()
+        self._bus.startService()
+
+    def stopService(self) -> Deferred[None]:
+        """Say goodbye to them."""
+        super().stopService()
+        self._exchange.stop()
+        return self._bus.stopService()

@@ -1,0 +1,129 @@
+"""What a node does with a Redis beside storing: messages to other nodes, and users that a back end keeps there.
+
+Messages between nodes are those of a cluster (``relay.cluster.routing``), over other links.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from relay.admin.schema.cluster import ClusterShown, NodeSeen
+from relay.bridges.redis.history import told
+from relay.bridges.redis.history_subscriber import Place, RedisHistorySubscriber
+from relay.bridges.redis.transport import RedisTransport
+from relay.bridges.redis.users import RedisUserDirectory
+from relay.cluster.routing.exchange import MessageExchange
+from relay.cluster.routing.peer import options_for
+from relay.core.channels.event_filters import receivers
+from relay.node.bridges.redis_stores import RedisStorageService
+from relay.node.cluster.exchange import join
+from relay.node.cluster.routing_metrics import MessageCollector
+from relay.node.cluster.status import LeaderlessStatus, others
+from relay.node.core import CoreService
+from relay.node.service import NodeService, NodeServices
+from relay.wire.names import is_pattern
+
+TOLD_S: Final = 0.2
+FEATURE: Final = "nodes-by-redis"
+"""In the welcome: what reaches other nodes does so at most once, and not while their Redis is away."""
+
+
+class RedisService(LeaderlessStatus, NodeService):
+    """Where the configuration has the section ``redis``. ``users`` is None where it does not keep them."""
+
+    together = "share a Redis"
+
+    def __init__(self, node: NodeServices) -> None:
+        config = node.config.redis
+        assert config is not None
+        self._core = node[CoreService]
+        self._stores = node[RedisStorageService]
+        self._config = config
+        self._links: RedisTransport | None = None
+        self._exchange: MessageExchange | None = None
+        if node.config.cluster is None and node.config.mesh is None:
+            self._links = self._link(node)
+            self._exchange = self._meet(self._links, node)
+            self.collectors = (MessageCollector(self._exchange, self._core.hub.moves),)
+        self.users: RedisUserDirectory | None = None
+        if config.users is not None:
+            memberships = self._core.sessions.memberships
+            self.users = RedisUserDirectory(
+                config.users, self._stores.commands, memberships, self._online, node.reactor
+            )
+
+    def _link(self, node: NodeServices) -> RedisTransport:
+        """To the other nodes. Each hears what is stored in histories, too, of whatever node."""
+        config, stores = self._config, self._stores
+        history = stores.history
+        assert history is not None
+        place = RedisHistorySubscriber(
+            history, self._core.router.histories.told, self._followed, node.reactor, lambda: int(time.time() * 1000)
+        )
+
+        def heard(content: bytes) -> None:
+            for each in told(content):
+                place.heard(*each)
+
+        options = options_for(config.messages, TOLD_S, node.config.limits.frame_bytes_max)
+        # No two lives of processes have the same, so that a copied data directory does no harm.
+        number = int.from_bytes(os.urandom(6), "big")
+        return RedisTransport(
+            number, stores.connect, stores.names, node.reactor, os.urandom, options.room, config.silent_s,
+            config.nodes_max, {history.told_at.encode(): heard}, place.hears,
+        )  # fmt: skip
+
+    def _followed(self, known: Iterable[Place]) -> Iterator[Place]:
+        """The channels with a history in Redis that clients here listen to."""
+        hub = self._core.hub
+        for name, realm in hub.realms.items():
+            for channel in realm.channels:
+                if not is_pattern(channel) and not channel.startswith("$"):
+                    history = hub.rule(channel).history
+                    if history is not None and history.kind == "redis":
+                        yield name, channel
+        for name, channel in known:
+            if name in hub.realms and receivers(hub.realms[name], channel):
+                yield name, channel
+
+    def _meet(self, links: RedisTransport, node: NodeServices) -> MessageExchange:
+        """Exchange messages with the other nodes."""
+        options = options_for(self._config.messages, TOLD_S, node.config.limits.frame_bytes_max)
+        exchange = join(node, links.node, links.node, links, options, features=(FEATURE,))
+        links.use(exchange.neighbours)
+        return exchange
+
+    def seen(self) -> ClusterShown:
+        """The nodes that share the Redis, for operators."""
+        if self._exchange is None or self._links is None:
+            return ClusterShown(by="alone")
+        own = NodeSeen(node=str(self._links.node), up=self._stores.commands.protocol is not None, here=True)
+        return ClusterShown(by="redis", name=self._config.prefix, nodes=(own, *others(self._exchange)))
+
+    def _online(self, user: str) -> bool:
+        assert self._config.users is not None
+        realm = self._core.hub.realms.get(self._config.users.realm)
+        return realm is not None and user in realm.users
+
+    # --- IService -----------------------------------------------------------------------------------------------------
+
+    def startService(self) -> None:
+        """Look for the other nodes, and follow what the back end says of users."""
+        super().startService()
+        if self._exchange is not None and self._links is not None:
+            self._exchange.start()
+            self._links.start()
+        if self.users is not None:
+            self.users.start()
+
+    def stopService(self) -> None:
+        """Say goodbye to the other nodes."""
+        super().stopService()
+        if self._exchange is not None and self._links is not None:
+            self._exchange.stop()
+            self._links.stop()
+        if self.users is not None:
+            self.users.stop()

@@ -1,0 +1,139 @@
+"""A node that has a registry: it finds nodes and services there, and follows its configuration."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+
+from relay.bridges.registries.base import Poller, ServiceCatalog
+from relay.bridges.registries.http_client import RegistryHttpClient, RegistryServers, authorities
+from relay.bridges.registries.kubernetes import Kubernetes
+from relay.bridges.registries.node_discovery import CatalogNodeDiscovery
+from relay.bridges.services.http_client import HttpServiceClient
+from relay.bridges.services.provider import ServiceClient, ServiceProvider
+from relay.config.registry import ACCOUNT, OutsideService, Registry
+from relay.errors import ConfigError, Unavailable
+from relay.interfaces import IRegistry
+from relay.node.bridges.remote_config import WITH_KEYS, RemoteConfig
+from relay.node.core import CoreService
+from relay.node.service import NodeService, NodeServices
+
+log = Logger(namespace="relay.registry")
+
+LOOKING: Final = "following the configuration in the registry"
+
+
+class RegistryService(NodeService):
+    """Where the configuration has the section ``registry``."""
+
+    def __init__(self, node: NodeServices) -> None:
+        section = node.config.registry
+        assert section is not None
+        self._section = section
+        self._reactor = reactor = node.reactor
+        self._catalog = catalog = catalog_for(section, reactor)
+        hub = node[CoreService].hub
+        self._providers = []
+        for service in section.services:
+            provider = ServiceProvider(service, section, catalog, calls_for(service, reactor), reactor)
+            for name in (each.name for each in service.procedures if each.name in hub.local):
+                raise ConfigError(f"registry.services: {name} is provided already, by a handler or another service")
+            hub.provide({each.name: provider for each in service.procedures})
+            self._providers.append(provider)
+        self.collectors = (ServiceCollector(self._providers),)
+        self._follows: Poller | None = None
+        if section.config_key and node.file is not None and node.keeps_data:
+            centre = RemoteConfig(section, node.config.data, catalog, node.file.reload)  # type: ignore[arg-type]  # checked
+            self._follows = Poller(LOOKING, centre.follow, section.look_s, reactor)
+
+    def nodes(self, name: str) -> IRegistry:
+        """Where the nodes of that mesh or cluster find each other."""
+        return CatalogNodeDiscovery(self._section, self._catalog, name, self._reactor)
+
+    def startService(self) -> None:
+        """Begin to ask."""
+        super().startService()
+        for each in self._providers:
+            each.start()
+        if self._follows is not None:
+            self._follows.start()
+
+    def drain(self) -> None:
+        """A node that stops takes no other configuration."""
+        if self._follows is not None:
+            self._follows.stop()
+
+    def stopService(self) -> Deferred[None]:
+        """Leave the registry."""
+        super().stopService()
+        self.drain()
+        return Deferred.fromCoroutine(self._leave())
+
+    async def _leave(self) -> None:
+        for each in self._providers:
+            await each.stop()
+        try:
+            await self._catalog.withdraw()
+        except Unavailable as error:
+            log.warn("this node stays in the registry for registry.ttl_s: {error}", error=str(error))
+        await self._catalog.close()
+
+
+def catalog_for(
+    section: Registry, reactor: Any, account: str = ACCOUNT
+) -> ServiceCatalog:  # Any: with all its interfaces
+    """``account``: a pod's. Raises ``ConfigError``."""
+    if section.kind == "zookeeper":
+        from relay.bridges.registries.zookeeper import ZooKeeper  # it needs kazoo
+
+        return ZooKeeper(section, reactor)
+    ca, of_pod = section.ca, os.path.join(account, "ca.crt")
+    if not ca and section.kind == "kubernetes" and os.path.exists(of_pod):
+        ca = of_pod
+    client = RegistryHttpClient(reactor, authorities(ca, "registry.ca"), section.timeout_s, section.answer_bytes_max)
+    servers = RegistryServers(section.addresses, client.send)
+    if section.kind == "kubernetes":
+        return Kubernetes(section, servers, client.close, Path(account))
+    return WITH_KEYS[section.kind](section, servers, client.close)
+
+
+def calls_for(service: OutsideService, reactor: Any) -> ServiceClient:  # Any: as above
+    """Raises ``ConfigError``."""
+    trust = authorities(service.ca, "registry.services.ca")
+    if service.protocol == "grpc":
+        from relay.bridges.services.grpc_client import GrpcServiceClient  # it needs h2
+
+        return GrpcServiceClient(service, trust, reactor)
+    return HttpServiceClient(
+        RegistryHttpClient(reactor, trust, service.timeout_s, service.reply_bytes_max), service.tls
+    )
+
+
+class ServiceCollector(Collector):
+    """Reads the services when asked."""
+
+    def __init__(self, providers: list[ServiceProvider]) -> None:
+        self._providers = providers
+
+    def collect(self) -> Iterator[Metric]:
+        """Both families."""
+        instances = GaugeMetricFamily(
+            "relay_service_instances", "Instances of a service outside relay.", labels=["service", "state"]
+        )
+        calls = CounterMetricFamily(
+            "relay_service_calls", "Calls of a service outside relay, by their end.", labels=["service", "outcome"]
+        )
+        for each in self._providers:
+            usable = len(each.instances.usable())
+            instances.add_metric([each.name, "usable"], usable)
+            instances.add_metric([each.name, "unusable"], len(each.instances.known) - usable)
+            for outcome, count in each.outcomes.items():
+                calls.add_metric([each.name, outcome], count)
+        yield from (instances, calls)

@@ -1,0 +1,97 @@
+"""Traces for OpenTelemetry, while the configuration has the section ``tracing``."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+from prometheus_client.metrics_core import CounterMetricFamily, Metric
+from prometheus_client.registry import Collector as MetricsCollector
+from twisted.internet.defer import Deferred, DeferredList
+
+from relay.config import Config
+from relay.config.tracing import Tracing
+from relay.node.bridges.webhooks import WebhookService
+from relay.node.core import CoreService
+from relay.node.service import NodeService, NodeServices
+from relay.util.version import release
+
+if TYPE_CHECKING:
+    from relay.bridges.otel.exporter import OtlpPipeline
+    from relay.bridges.otel.spans import SpanRecorder
+
+
+class TracingService(NodeService):
+    """Nothing of OpenTelemetry is loaded without the section."""
+
+    def __init__(self, node: NodeServices) -> None:
+        self._node = node
+        self._config: Tracing | None = None
+        self._ways: list[OtlpPipeline] = []
+        """To the collector of this configuration, behind those of earlier ones, which still count."""
+        self._spans: SpanRecorder | None = None
+        self._ending: list[Deferred[None]] = []
+        self.collectors = (SpanCollector(self),)
+
+    def startService(self) -> None:
+        """Begin: all procedures of the node are there now."""
+        super().startService()
+        self._use(self._node.config.tracing)
+
+    def stopService(self) -> Deferred[Any] | None:
+        """Send what waits, for a short time."""
+        super().stopService()
+        self._use(None)
+        return DeferredList(self._ending) if self._ending else None
+
+    def reconfigure(self, config: Config) -> None:
+        """Another collector, or another part of the messages."""
+        if self.running:
+            self._use(config.tracing)
+
+    def tick(self, now_s: float) -> None:
+        """Others may be recorded."""
+        if self._spans is not None:
+            self._spans.tick()
+
+    def counts(self) -> tuple[int, int]:
+        """Spans that a collector has taken, and those that it has not."""
+        return sum(each.counts[0] for each in self._ways), sum(each.counts[1] for each in self._ways)
+
+    def _use(self, config: Tracing | None) -> None:
+        if config != self._config:
+            self._change(config)
+        webhooks = self._node[WebhookService].webhooks
+        if webhooks is not None:
+            webhooks.on_post = None if self._spans is None else self._spans.posting
+
+    def _change(self, config: Tracing | None) -> None:
+        core = self._node[CoreService]
+        if self._spans is not None:
+            self._spans.end()
+            self._ending = [each for each in self._ending if not each.called] + [self._ways[-1].close()]
+        self._config, self._spans = config, None
+        if config is not None:
+            from relay.bridges.otel.exporter import OtlpPipeline  # for nodes that are traced
+            from relay.bridges.otel.spans import SpanRecorder
+
+            reactor, place = self._node.reactor, self._node.place
+            process = core.node_id if place is None else f"{core.node_id}.{place.number}"
+            self._ways.append(OtlpPipeline(config, reactor, reactor, process, release()))
+            self._spans = SpanRecorder(config, self._ways[-1], core.hub, random.random)
+            self._spans.begin()
+
+
+class SpanCollector(MetricsCollector):
+    """What became of spans, on ``/metrics``."""
+
+    def __init__(self, tracing: TracingService) -> None:
+        self._tracing = tracing
+
+    def collect(self) -> Iterator[Metric]:
+        """All families."""
+        family = CounterMetricFamily("relay_trace_spans", "Spans by what became of them.", labels=["outcome"])
+        for outcome, count in zip(("taken", "lost"), self._tracing.counts(), strict=True):
+            family.add_metric([outcome], count)
+        yield family

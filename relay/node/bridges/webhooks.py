@@ -1,0 +1,100 @@
+"""Webhooks: URLs that the node notifies of its events."""
+
+from __future__ import annotations
+
+import os
+import random
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from relay.admin.handlers.webhooks import without_secrets
+from relay.admin.schema.webhooks import WebhookShown
+from relay.config import Config
+from relay.core.lifecycle_events import LifecycleEvent
+from relay.node.core import CoreService
+from relay.node.service import NodeService, NodeServices
+from relay.node.storage import StorageService
+
+if TYPE_CHECKING:
+    from relay.bridges.webhooks import WebhookDispatcher, WebhookSender
+
+
+class WebhookService(NodeService):
+    """``webhooks`` is there from the first configuration on that has one."""
+
+    def __init__(self, node: NodeServices) -> None:
+        self._node = node
+        self.webhooks: WebhookDispatcher | None = None
+        self._others: list[Callable[[LifecycleEvent], None]] = []
+        self.reconfigure(node.config)
+
+    def tell_also(self, take: Callable[[LifecycleEvent], None]) -> None:
+        """Another part of the node hears what webhooks may; of several workers, that in the first."""
+        self._others.append(take)
+        self.reconfigure(self._node.config)
+
+    def startService(self) -> None:
+        """Send what waits from before, too."""
+        super().startService()
+        if self.webhooks is not None:
+            self.webhooks.startService()
+
+    def stopService(self) -> None:
+        """What was not sent stays in the store."""
+        super().stopService()
+        if self.webhooks is not None:
+            self.webhooks.stopService()
+
+    def reconfigure(self, config: Config) -> None:
+        """Other webhooks; without any, nothing is listened for. Of several workers the first has them."""
+        core = self._node[CoreService]
+        if not self._node.keeps_data:
+            from relay.node.workers.links import WorkerLinkService
+
+            tell = partial(WorkerLinkService.occurred, self._node)
+            core.hub.on_occurrence = tell if config.webhooks or self._others else None
+            return
+        if self.webhooks is not None:
+            self.webhooks.reconfigure(config.webhooks)
+        elif config.webhooks:
+            from relay.bridges.webhooks import WebhookDispatcher  # for nodes that have one
+
+            self.webhooks = WebhookDispatcher(
+                config.webhooks, store=self._node[StorageService].queues, agent=core.http_client,
+                clock=self._node.reactor,
+                wheel=core.hub.wheel, unix_time=time.time, random=random.random, random_bytes=os.urandom,
+                metrics=core.hub.metrics,
+            )  # fmt: skip
+            if self.running:
+                self.webhooks.startService()
+        takers = [*self._others, *([self.webhooks.take] if self.webhooks else ())]
+        hub = core.hub
+        hub.on_occurrence = partial(_tell, takers) if len(takers) > 1 else next(iter(takers), None)
+
+    def shown(self) -> tuple[WebhookShown, ...]:
+        """All of them, for operators."""
+        return tuple(map(_shown, self.webhooks or ()))
+
+    def hurry(self, realm: str, name: str) -> None:
+        """Send now what waits for one."""
+        for each in self.webhooks or ():
+            if (each.config.realm, each.config.name) == (realm, name):
+                each.hurry()
+
+
+def _tell(takers: list[Callable[[LifecycleEvent], None]], occurrence: LifecycleEvent) -> None:
+    for take in takers:
+        take(occurrence)
+
+
+def _shown(webhook: WebhookSender) -> WebhookShown:
+    config, counts, rests_s = webhook.config, webhook.counts, webhook.rests_s
+    return WebhookShown(
+        webhook=config.name, url=without_secrets(config.url), realm=config.realm, events=config.events,
+        channels=config.channels, state="down" if rests_s else "up", waiting=counts.waiting,
+        delivered=counts.delivered, failures=counts.failed, dropped=sum(counts.dropped.values()),
+        error=webhook.error, error_at_ms=int(webhook.error_at * 1000), taken_at_ms=int(webhook.taken_at * 1000),
+        next_at_ms=int((time.time() + rests_s) * 1000) if rests_s else 0,
+    )  # fmt: skip

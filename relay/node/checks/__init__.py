@@ -1,0 +1,1 @@
+"""Configuration checks, and the preflight checks that run before a node starts."""

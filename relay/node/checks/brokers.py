@@ -1,0 +1,115 @@
+"""What is wrong with the sections ``bridges`` and ``bus``; a part of ``relay.node.checks.config``."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Collection, Iterator
+from importlib.util import find_spec
+from typing import Final
+
+import msgspec
+
+from relay.bridges.brokers.interfaces import KINDS
+from relay.bridges.brokers.templates import IN_SINKS, IN_SOURCES, Template
+from relay.config import Config
+from relay.config.addresses import host_and_port
+from relay.config.bridges import Broker, Route, Sink, Source
+from relay.config.webhooks import OCCURRENCES
+from relay.errors import RelayError
+from relay.wire.names import check_name, check_pattern, refuse_own
+
+ONLY: Final = {
+    "virtual_host": ("rabbitmq",), "exchange": ("rabbitmq",), "options": ("kafka",), "transactions": ("kafka",),
+    "jetstream": ("nats",), "start": ("kafka", "nats"),
+}  # fmt: skip
+"""Settings that mean something to some brokers alone."""
+
+
+def problems(config: Config) -> Iterator[str]:
+    """One sentence for each."""
+    if config.bus is not None:
+        yield from _broker("bus", config.bus)
+        for other in ("cluster", "mesh", "redis"):
+            if getattr(config, other) is not None:
+                yield f"bus: does not go with the section {other}; nodes exchange messages in one way"
+    names: dict[str, str] = {}
+    for number, bridge in enumerate(config.bridges):
+        yield from _broker(f"bridges[{number}]", bridge)
+        if not bridge.sources and not bridge.sinks:
+            yield f"bridges[{number}]: without sources or sinks it has no use"
+        routes: dict[str, Route] = {f"sources[{at}]": each for at, each in enumerate(bridge.sources)}
+        routes |= {f"sinks[{at}]": each for at, each in enumerate(bridge.sinks)}
+        for place, route in routes.items():
+            path = f"bridges[{number}].{place}"
+            if names.setdefault(route.name, path) != path:
+                yield f"{path}.name: {route.name!r} is the name of {names[route.name]} too"
+            yield from _route(path, route, bridge.kind)
+
+
+def _broker(path: str, broker: Broker) -> Iterator[str]:
+    kind = KINDS[broker.kind]
+    if find_spec(kind.needs) is None:
+        yield f"{path}: the client for {broker.kind} is not installed: pip install 'relay-messaging[{kind.extra}]'"
+    elif broker.kind == "kafka" and broker.options:
+        from relay.bridges.brokers.kafka import wrong_options
+
+        if wrong := wrong_options(broker.options):
+            yield f"{path}.options: {wrong}"
+    for at, server in enumerate(broker.servers):
+        try:
+            host_and_port(server)
+        except ValueError as error:
+            yield f"{path}.servers[{at}]: {error}"
+    if broker.tls is not None:
+        if bool(broker.tls.certificate) != bool(broker.tls.key):
+            yield f"{path}.tls: give both certificate and key, or neither"
+        for name, file in msgspec.structs.asdict(broker.tls).items():
+            if file and not os.access(file, os.R_OK):
+                yield f"{path}.tls.{name}: {file} cannot be read"
+    yield from _of_others(path, broker, broker.kind)
+
+
+def _of_others(path: str, section: Broker | Route, kind: str) -> Iterator[str]:
+    for field in msgspec.structs.fields(section):
+        value = getattr(section, field.name)
+        if kind not in ONLY.get(field.name, (kind,)) and value not in (field.default, {}):
+            yield f"{path}.{field.name}: is for {' and '.join(ONLY[field.name])}, not for {kind}"
+
+
+def _route(path: str, route: Route, kind: str) -> Iterator[str]:
+    yield from _of_others(path, route, kind)
+    if route.retry_s_min > route.retry_s_max:
+        yield f"{path}.retry_s_min: {route.retry_s_min} is more than retry_s_max, which is {route.retry_s_max}"
+    checks: dict[str, Callable[[str], object]] = {"realm": check_name}
+    if isinstance(route, Source):
+        ends = ("channel", "queue", "user")
+        checks |= dict.fromkeys(("channel", "queue", "route"), lambda text: _name(_example(text, IN_SOURCES)))
+        checks["user"] = lambda text: _example(text, IN_SOURCES)
+        if route.dead_topic == route.topic:
+            yield f"{path}.dead_topic: is the topic that it reads"
+        if kind == "nats" and (" " in route.topic or not route.topic.isprintable()):
+            yield f"{path}.topic: a subject has no white space"
+    else:
+        assert isinstance(route, Sink)
+        ends = ("channel", "queue", "events")
+        checks |= {"channel": check_pattern, "queue": _name}
+        checks |= dict.fromkeys(("topic", "key"), lambda text: _example(text, IN_SINKS))
+        for event in route.events.keys() - set(OCCURRENCES):
+            yield f"{path}.events: {event!r} is none of {', '.join(OCCURRENCES)}"
+    if sum(bool(getattr(route, each)) for each in ends) != 1:
+        yield f"{path}: give exactly one of {', '.join(ends)}"
+    for setting, check in checks.items():
+        try:
+            if text := getattr(route, setting):
+                check(text)
+        except RelayError as error:
+            yield f"{path}.{setting}: {error}"
+
+
+def _example(text: str, words: Collection[str]) -> str:
+    return Template(text, words).example()
+
+
+def _name(text: str) -> None:
+    check_name(text)
+    refuse_own(text)

@@ -1,0 +1,172 @@
+"""Mistakes in the sections that join nodes, ``cluster``, ``mesh`` and ``registry``."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from importlib.util import find_spec
+from typing import Any, Final, cast
+
+from twisted.internet.endpoints import clientFromString
+
+from relay.config import Config
+from relay.config.addresses import host_and_port, multicast_group
+from relay.config.cluster import MEMBERS, Cluster
+from relay.config.mesh import MULTICAST, Mesh
+from relay.config.registry import REGISTRY, SERVICE_PATTERN, Registry
+from relay.errors import BadName, ConfigError
+from relay.node.endpoints import endpoint
+from relay.wire.names import check_name
+
+SECRET_BYTES_MIN: Final = 16
+_URL: Final = re.compile(r"https?://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5})?(/[!-~]*)?")
+ANY_PORT: Final = "tcp:0"
+"""Where a member listens whose file does not say."""
+
+
+def check_cluster(config: Config) -> Iterator[str]:
+    """Nodes have one id and one address each; other machines link with a secret only."""
+    cluster = config.cluster
+    if cluster is None:
+        return
+    listen = cluster.listen or ANY_PORT
+    try:
+        local = endpoint(listen).local
+    except ConfigError as error:
+        yield f"cluster.listen: {error}"
+        local = True
+    else:
+        if (cluster.is_member or cluster.find) and endpoint(listen).kind not in ("tcp", "tcp6"):
+            yield f"cluster.listen: with cluster.find expected a TCP endpoint such as tcp:7400, got {listen}"
+    if not local and not cluster.secret and not cluster.token:
+        yield (
+            f"cluster.secret: other machines can reach {listen}, so the nodes need a shared secret; "
+            "listen on 127.0.0.1 if all of them are on this machine"
+        )
+    elif isinstance(cluster.secret, str) and 0 < len(cluster.secret.encode()) < SECRET_BYTES_MIN:
+        yield (
+            f"cluster.secret: expected at least {SECRET_BYTES_MIN} bytes, at random: "
+            "whoever sees nodes shake hands can try out what could be guessed"
+        )
+    yield from _member(cluster) if cluster.is_member else _peers(cluster)
+    yield from _find("cluster", cluster, config)
+
+
+def _peers(cluster: Cluster) -> Iterator[str]:
+    nodes = [peer.node for peer in cluster.peers]
+    if not cluster.node:
+        yield "cluster.node: missing: which of cluster.peers this node is"
+    elif cluster.node not in nodes:
+        yield f"cluster.peers: this node, {cluster.node}, is missing"
+    if not cluster.listen:
+        yield "cluster.listen: missing: where this node accepts the others, such as tcp:7400"
+    if cluster.token:
+        yield "cluster.token: it is for members, which have no cluster.peers; this node needs cluster.secret"
+    if not any(peer.voter for peer in cluster.peers):
+        yield "cluster.peers: at least one voter is needed"
+    for index, peer in enumerate(cluster.peers):
+        first = nodes.index(peer.node)
+        if first != index:
+            yield f"cluster.peers[{index}].node: {peer.node} is the node of cluster.peers[{first}] too"
+        if peer.node in MEMBERS:
+            yield f"cluster.peers[{index}].node: {MEMBERS[0]} to {MEMBERS[-1]} are the numbers that members draw"
+        try:
+            clientFromString(cast(Any, None), peer.address)  # only its syntax is looked at: no reactor is needed
+        except (ValueError, TypeError, KeyError, IndexError, OSError) as error:
+            yield f"cluster.peers[{index}].address: expected a client endpoint such as tcp:10.0.0.2:7400: {error}"
+
+
+def _member(cluster: Cluster) -> Iterator[str]:
+    if cluster.node or not cluster.find:
+        yield (
+            "cluster.peers: missing: name all nodes there; or, for a member that joins a running cluster, set "
+            "cluster.find and leave out cluster.node"
+        )
+    if cluster.token and cluster.secret:
+        yield "cluster.token: give a token or cluster.secret, not both"
+    if cluster.token and MULTICAST in cluster.find:
+        yield "cluster.find: announcements by multicast are checked with the secret; with a token name HOST:PORT"
+    if isinstance(cluster.token, str) and cluster.token:
+        from relay.cluster.membership.join_tokens import read_token  # it loads the links
+
+        try:
+            read_token(cluster.token)
+        except ValueError as error:
+            yield f"cluster.token: {error}"
+
+
+def check_mesh(config: Config) -> Iterator[str]:
+    """Nodes find each other in one way, and prove that they belong."""
+    mesh = config.mesh
+    if mesh is None:
+        return
+    if config.cluster is not None:
+        yield "mesh: this node is a member of a cluster (section cluster); remove one of the two sections"
+    if isinstance(mesh.secret, str) and len(mesh.secret.encode()) < SECRET_BYTES_MIN:
+        yield (
+            f"mesh.secret: expected at least {SECRET_BYTES_MIN} bytes, at random, the same on all nodes; "
+            "`openssl rand -hex 32` prints some"
+        )
+    if mesh.listen:
+        try:
+            if endpoint(mesh.listen).kind not in ("tcp", "tcp6"):
+                yield f"mesh.listen: expected a TCP endpoint such as tcp:7400, got {mesh.listen}"
+        except ConfigError as error:
+            yield f"mesh.listen: {error}"
+    yield from _find("mesh", mesh, config)
+
+
+def _find(key: str, section: Mesh | Cluster, config: Config) -> Iterator[str]:
+    wanted: list[tuple[str, str, Callable[[str], object]]] = [("group", section.group, multicast_group)]
+    wanted += [("find", each, host_and_port) for each in section.find if each not in (MULTICAST, REGISTRY)]
+    if REGISTRY in section.find and config.registry is None:
+        yield f"{key}.find: `registry` needs the section registry"
+    elif REGISTRY in section.find and not re.match(SERVICE_PATTERN, section.name):
+        yield f"{key}.name: it is the nodes' name in the registry: use letters, digits, and . _ -"
+    for name, text, parse in wanted:
+        try:
+            parse(text)
+        except ValueError as error:
+            yield f"{key}.{name}: {error}"
+
+
+def check_registry(config: Config) -> Iterator[str]:
+    """It can be asked, and has what it is asked for."""
+    registry = config.registry
+    if registry is None:
+        return
+    for index, server in enumerate(registry.servers):
+        if registry.kind == "zookeeper":
+            try:
+                host_and_port(server)
+            except ValueError as error:
+                yield f"registry.servers[{index}]: {error}"
+        elif not _URL.fullmatch(server):
+            yield f"registry.servers[{index}]: expected a URL such as http://10.0.0.5:2379, without a password"
+    if registry.kind == "zookeeper" and find_spec("kazoo") is None:
+        yield "registry: kazoo is not installed: pip install 'relay-messaging[zookeeper]'"
+    if registry.username and not registry.password:
+        yield "registry.password: registry.username needs a password"
+    if isinstance(registry.token, str) and not re.fullmatch(r"[!-~]*", registry.token):
+        yield "registry.token: expected one word of ASCII"
+    if not re.fullmatch(r"[A-Za-z0-9._:-]*", registry.host):
+        yield "registry.host: expected an address or a name, without a port"
+    if registry.config_key and registry.kind not in ("etcd", "consul"):
+        yield "registry.config_key: only etcd and Consul hold a node's configuration"
+    elif registry.config_key and not registry.config_key.lower().endswith((".yaml", ".yml", ".json", ".toml")):
+        yield "registry.config_key: expected a name that ends in .yaml, .json or .toml"
+    yield from _services(registry)
+
+
+def _services(registry: Registry) -> Iterator[str]:
+    for index, service in enumerate(registry.services):
+        key = f"registry.services[{index}]"
+        if service.protocol == "grpc" and find_spec("h2") is None:
+            yield f"{key}.protocol: h2 is not installed: pip install 'relay-messaging[grpc]'"
+        for number, procedure in enumerate(service.procedures):
+            try:
+                check_name(procedure.name)
+            except BadName as error:
+                yield f"{key}.procedures[{number}].name: {error}"
+            if procedure.name.startswith("$"):
+                yield f"{key}.procedures[{number}].name: names that begin with $ are the server's own"

@@ -1,0 +1,134 @@
+"""What the machine has against a configuration that is right: ports that others have, folders that cannot be written.
+
+Looked for before the start, when there is still a terminal to tell it to; and by ``relay config check``. ``--port``
+moves a listener to another port.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from relay.config import Config, Listener
+from relay.config.addresses import PORT_MAX
+from relay.errors import ConfigError
+from relay.node.endpoints import endpoint
+from relay.protocols.listener import endpoint_words, why_not
+
+TRIES_MAX: Final = 100
+"""Ports behind one that is taken, of which the first free one is told."""
+
+
+def moved(config: Config, ports: Iterable[str]) -> Config:
+    """``config`` with listeners on other ports: ``8081`` for the page's, ``NAME=8001``. Raises ``ConfigError``."""
+    listeners = list(config.listeners)
+    for each in ports:
+        name, _, text = each.rpartition("=")
+        if not text.isdecimal() or int(text) > PORT_MAX:
+            raise ConfigError(f"--port {each}: expected a port from 0 to {PORT_MAX}, or NAME=PORT")
+        index = _called(config, name)
+        if index is None:
+            names = ", ".join(listener.label for listener in listeners if _port(listener))
+            raise ConfigError(f"--port {each}: there is no such listener with a port; there are {names or 'none'}")
+        address = _with_port(listeners[index].address, text)
+        listeners[index] = msgspec.structs.replace(listeners[index], address=address)
+    return msgspec.structs.replace(config, listeners=tuple(listeners))
+
+
+def _called(config: Config, name: str) -> int | None:
+    """The listener of that name; without one that of the page."""
+    with_port = [index for index, each in enumerate(config.listeners) if _port(each)]
+    if name:
+        return next((index for index in with_port if config.listeners[index].label == name), None)
+    pages = [index for index in with_port if "http" in config.listeners[index].protocols]
+    return next(iter(pages or with_port), None)
+
+
+def _port(listener: Listener) -> str:
+    return endpoint(listener.address).options.get("port", "")
+
+
+def _with_port(address: str, port: str) -> str:
+    words = endpoint_words(address)
+    if words[0] == "udp":
+        return ":".join([*words[:-1], port])
+    named = next((index for index, word in enumerate(words) if word.startswith("port=")), None)
+    words[named or 1] = f"port={port}" if named else port
+    return ":".join(words)
+
+
+# --- ports ----------------------------------------------------------------------------------------------------------
+
+
+def ports(config: Config) -> Iterator[str]:
+    """What keeps the node from listening now, as this user: first the ports that others have, with free ones."""
+    page = _called(config, "")
+    wanted = {_port(each) for each in config.listeners}
+    taken, free, others = [], [], []
+    for index, listener in enumerate(config.listeners):
+        port = _port(listener)
+        error = _try(listener, int(port)) if port not in ("", "0") else None
+        if error is None:
+            continue
+        if error.errno != errno.EADDRINUSE:
+            others.append(f"cannot listen on {listener.address}: {why_not(error)}")
+            continue
+        taken.append(port)
+        for other in range(int(port) + 1, min(int(port) + TRIES_MAX, PORT_MAX)):
+            if str(other) not in wanted and _try(listener, other) is None:
+                wanted.add(str(other))
+                free.append(f"--port {other}" if index == page else f"--port {listener.label}={other}")
+                break
+    if taken:
+        are = f"port {taken[0]} is" if len(taken) == 1 else f"ports {' and '.join(taken)} are"
+        cure = f"to use free ones, add {' '.join(free)}" if free else "there is no free one nearby"
+        yield f"{are} in use by another program; {cure}"
+    yield from others
+
+
+def free_port(listener: Listener) -> int:
+    """The listener's port, or the next one that is free now."""
+    port = int(_port(listener))
+    return next((each for each in range(port, port + TRIES_MAX) if _try(listener, each) is None), port)
+
+
+def _try(listener: Listener, port: int) -> OSError | None:
+    """Why nobody can listen there now."""
+    found = endpoint(listener.address)
+    interface = "127.0.0.1" if found.interface == "localhost" else found.interface
+    family = socket.AF_INET6 if found.kind == "tcp6" or ":" in interface else socket.AF_INET
+    datagrams = found.kind == "udp"
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM if datagrams else socket.SOCK_STREAM) as probe:
+            if not datagrams:
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if listener.reuse_port:
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+            probe.bind((interface, port))
+    except OSError as error:
+        return error
+    return None
+
+
+# --- folders --------------------------------------------------------------------------------------------------------
+
+
+def folders(config: Config) -> Iterator[tuple[str, bool]]:
+    """What keeps the node from writing its files, and whether that is so for every user."""
+    named = {"data": Path(config.data).absolute()}
+    if config.log.file:
+        named["log.file"] = Path(config.log.file).absolute().parent
+    for setting, folder in named.items():
+        there = folder
+        while setting == "data" and not os.path.lexists(there):
+            there = there.parent  # it is made
+        if not there.is_dir():
+            yield f"{setting}: {there} is {'no folder' if there.exists() else 'not there'}", True
+        elif not os.access(there, os.W_OK | os.X_OK):
+            yield f"{setting}: this user may not write to {there}", False

@@ -1,0 +1,69 @@
+"""What there is to say about a configuration that works, and whose effect may surprise: at the start, in the log, and
+by ``relay config check``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from twisted.logger import Logger
+
+from relay.config import Config, Listener
+from relay.core.auth.chain import IF_ALONE, KINDS, asks_anonymous, elsewhere, proofs
+from relay.node.endpoints import endpoint
+
+log = Logger(namespace="relay.node.advice")
+
+
+def advise(config: Config) -> None:
+    """Log all of it, a line each."""
+    for sentence, serious in notes(config):
+        say = log.warn if serious else log.info
+        say("{sentence}", sentence=sentence)
+
+
+def notes(config: Config) -> Iterator[tuple[str, bool]]:
+    """The sentences, and whether each is a warning."""
+    for sentence in _refused(config):
+        yield sentence, True
+    # Where nobody comes in without proof, only ``/metrics`` is at stake.
+    anonymous = asks_anonymous(config.auth, not elsewhere(config))
+    for sentence in _proxies(config, anonymous):
+        yield sentence, anonymous
+
+
+def _refused(config: Config) -> Iterator[str]:
+    """Anonymous sessions are let in by default, until somebody configures another way to come in."""
+    auth = config.auth
+    if IF_ALONE in auth.order and auth.anonymous.enabled and not asks_anonymous(auth, not elsewhere(config)):
+        order = ", ".join(KINDS)
+        yield (
+            f"anonymous sessions are refused, because {_proofs(config)[0]} is configured. To let them in, write in "
+            f"the section auth: `order: [{order}]`; without the word anonymous they stay out and this line is not "
+            "printed"
+        )
+
+
+def _proofs(config: Config) -> list[str]:
+    """The settings by which users prove who they are."""
+    return [f"auth.{each}" for each in proofs(config.auth)] + [each for each in (elsewhere(config),) if each]
+
+
+def _proxies(config: Config, anonymous: bool) -> Iterator[str]:
+    """A proxy on this machine that sends neither the client's Host nor its address makes everybody local."""
+    exposed = [each.label for each in config.listeners if _may_be_proxied(each, anonymous)]
+    if _proofs(config) and exposed:
+        yield (
+            f"listener {', '.join(exposed)} is reached from this machine only. If a proxy forwards to it, everybody "
+            "counts as on this machine, unless the proxy sends Host and X-Forwarded-For, or the PROXY header: "
+            "docs/proxies.md. Name the proxy in proxies.trusted of the listener, or set its proxy_protocol, and this "
+            "line is not printed"
+        )
+
+
+def _may_be_proxied(listener: Listener, anonymous: bool) -> bool:
+    """``anonymous``: more is at stake than what HTTP shows."""
+    if listener.protocols == ("proxy",):
+        return False
+    if listener.transport != "stream" or not (anonymous or {"http", "websocket"} & set(listener.protocols)):
+        return False
+    return endpoint(listener.address).local and not (listener.proxies.trusted or listener.proxy_protocol)

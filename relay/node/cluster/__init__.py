@@ -1,0 +1,1 @@
+"""Services that make the node part of a cluster or a mesh."""

@@ -1,0 +1,195 @@
+"""``$config.…``: applications' own configuration in the cluster's keys, which clients read and watch.
+
+=========  =============================================  ==============================================================
+put        name, text, format, revision ─▶ revision       the text is read once, here; a mistake is refused
+get        name ─▶ name, revision, format, text, value    ``value``: the text as JSON would have it
+watch      name ─▶ the same, now and after each change    ``revision`` 0: there is none. A slow client gets the newest
+delete     name ─▶ deleted
+=========  =============================================  ==============================================================
+
+A key is ``relay.config.REALM/NAME``. Beside the permission to call, reading needs ``subscribe`` and writing ``publish``
+for ``config.NAME``.
+"""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import Annotated, Any, Final, Literal
+from urllib.parse import quote
+from xml.etree import ElementTree
+
+import msgspec
+import yaml
+from msgspec import Meta
+from twisted.internet.defer import Deferred
+
+from relay import app, errors
+from relay.cluster.coordination.kv_client import KeyValueClient
+from relay.cluster.kv.commands import Compare, Delete, Event, Put, Txn
+from relay.config.loader.parsers import parse_json, parse_yaml
+from relay.wire.names import check_name
+
+PREFIX: Final = "$config"
+KEYS: Final = "relay.config."
+TEXT_LETTERS_MAX: Final = 65_536
+"""Text and value together must fit ``cluster.keys.value_bytes_max``, too."""
+_MISTAKES: Final = (
+    ValueError, TypeError, OverflowError, RecursionError, SyntaxError, yaml.YAMLError, errors.ConfigError,
+)  # fmt: skip
+
+Format = Literal["json", "yaml", "toml", "xml", "text"]
+
+
+class ConfigName(msgspec.Struct, forbid_unknown_fields=True):
+    """Which configuration."""
+
+    name: str
+
+
+class StoredConfig(msgspec.Struct, frozen=True):
+    """The value of a key, as JSON."""
+
+    format: str = ""
+    text: str = ""
+    value: Any = None  # Any: JSON
+
+
+def stored(text: str, form: Format) -> bytes:
+    """Raises ``BadBody``."""
+    try:
+        return msgspec.json.encode(StoredConfig(form, text, _READERS[form](text)))
+    except _MISTAKES as error:
+        raise errors.BadBody(f"text: not {form}: {' '.join(str(error).split()).lstrip(': ')}") from None
+
+
+def _yaml(text: str) -> object:
+    if any(isinstance(each, yaml.AliasEvent) for each in yaml.parse(text, yaml.SafeLoader)):
+        raise ValueError("aliases are not taken, as a few of them make a value of any size")
+    return parse_yaml(text)
+
+
+class _NoTypes(ElementTree.TreeBuilder):
+    def doctype(self, name: str, pubid: str | None, system: str | None) -> None:
+        """Entities are declared there."""
+        raise ValueError("a DOCTYPE is not taken")
+
+
+def _xml(text: str) -> object:
+    root = ElementTree.fromstring(text, ElementTree.XMLParser(target=_NoTypes()))
+    return {root.tag: _element(root)}
+
+
+def _element(element: ElementTree.Element) -> object:
+    """Its text, or an object: attributes as ``@NAME``, children by name, as a list where several have one."""
+    children: dict[str, list[object]] = {}
+    for each in element:
+        children.setdefault(each.tag, []).append(_element(each))
+    found: dict[str, object] = {f"@{name}": value for name, value in element.attrib.items()}
+    found |= {name: each[0] if len(each) == 1 else each for name, each in children.items()}
+    text = (element.text or "").strip()
+    return found | ({"#text": text} if text else {}) if found else text
+
+
+_READERS: Final[dict[str, Callable[[str], object]]] = {
+    "json": parse_json, "yaml": _yaml, "toml": tomllib.loads, "xml": _xml, "text": str,
+}  # fmt: skip
+
+
+@app.route(PREFIX)
+class AppConfig:
+    """``aside(function, *arguments)`` calls it in a thread: a long YAML text takes longer than an election."""
+
+    def __init__(self, keys: KeyValueClient, aside: Callable[..., Awaitable[bytes]]) -> None:
+        self._keys = keys
+        self._aside = aside
+        self._watching: dict[str, set[Deferred[None]]] = {}
+        self._listens = False
+
+    @app.pull
+    async def put(
+        self,
+        ctx: app.Context,
+        name: str,
+        text: Annotated[str, Meta(max_length=TEXT_LETTERS_MAX)],
+        format: Format = "json",
+        revision: Annotated[int, Meta(ge=0, le=2**63 - 1)] | None = None,
+    ) -> dict[str, int]:
+        """Set it; with ``revision`` only if it was last changed there, or with 0 is new. Raises ``Conflict``."""
+        key = _key(ctx, name, "publish")
+        compare = () if revision is None else (Compare(key, "mod", "=", revision),)
+        result = await self._keys.execute(Txn((Put(key, await self._aside(stored, text, format)),), compare))
+        if not result.succeeded:
+            raise errors.Conflict(f"{name} is not at revision {revision}: get it again")
+        return {"revision": result.revision}
+
+    @app.pull
+    async def delete(self, ctx: app.Context, asked: ConfigName) -> dict[str, bool]:
+        """Remove it; whether there was one."""
+        result = await self._keys.execute(Txn((Delete(_key(ctx, asked.name, "publish")),)))
+        return {"deleted": bool(result.outputs[0])}
+
+    @app.pull
+    async def get(self, ctx: app.Context, asked: ConfigName) -> dict[str, object]:
+        """The newest. Raises ``NotFound``."""
+        name, key = asked.name, _key(ctx, asked.name, "subscribe")
+        await self._keys.barrier()
+        if not self._revision(key):
+            raise errors.NotFound(f"there is no configuration {name}")
+        return self._shown(key, name)
+
+    @app.pull
+    async def watch(self, ctx: app.Context, asked: ConfigName) -> AsyncGenerator[dict[str, object], None]:
+        """The newest, and each newer one."""
+        name, key = asked.name, _key(ctx, asked.name, "subscribe")
+        if not self._listens:  # one for all clients: a node has few
+            self._keys.listen(KEYS, self._changed)
+            self._listens = True
+        await self._keys.barrier()
+        while True:
+            told = self._revision(key)
+            yield self._shown(_key(ctx, name, "subscribe"), name)  # permissions may have changed
+            while self._revision(key) == told:
+                await self._change(key)
+
+    async def _change(self, key: str) -> None:
+        waiting: Deferred[None] = Deferred()
+        watching = self._watching.setdefault(key, set())
+        watching.add(waiting)
+        try:
+            await waiting
+        finally:
+            watching.discard(waiting)
+            if not watching and self._watching.get(key) is watching:
+                del self._watching[key]
+
+    def _changed(self, events: list[Event] | None) -> None:
+        for key in list(self._watching) if events is None else {each.pair.key for each in events}:
+            if key in self._watching:  # not now: entries are being applied
+                self._keys.clock.callLater(0, _wake, self._watching.pop(key))
+
+    def _revision(self, key: str) -> int:
+        pair = self._keys.state.keys.get(key)
+        return 0 if pair is None else pair.mod_revision
+
+    def _shown(self, key: str, name: str) -> dict[str, object]:
+        pair = self._keys.state.keys.get(key)
+        try:
+            found = StoredConfig() if pair is None else msgspec.json.decode(pair.value, type=StoredConfig)
+        except msgspec.MsgspecError:
+            raise errors.Conflict(f"the key {key} was not written by {PREFIX}.put") from None
+        return {"name": name, "revision": self._revision(key), **msgspec.structs.asdict(found)}
+
+
+def _wake(watching: set[Deferred[None]]) -> None:
+    for each in list(watching):
+        if not each.called:
+            each.callback(None)
+
+
+def _key(ctx: app.Context, name: str, action: Literal["publish", "subscribe"]) -> str:
+    """Raises ``BadName``, ``Denied``."""
+    check_name(f"config.{name}")
+    if not ctx.session.identity.permissions.allows(action, f"config.{name}"):
+        raise errors.Denied(f"no permission `{action}` for config.{name}")
+    return f"{KEYS}{quote(ctx.session.realm.name, safe='')}/{name}"

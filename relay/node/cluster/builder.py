@@ -1,0 +1,185 @@
+"""The cluster's part of a node, put together: the log and snapshots of ``relay.store`` under the groups of
+``relay.cluster``, threads and the end of the process."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from msgspec import structs
+from twisted.internet.task import LoopingCall
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+from twisted.python.threadpool import ThreadPool
+
+from relay.cluster.identity import load_identity
+from relay.cluster.multiraft.interfaces import RaftStores
+from relay.cluster.multiraft.manager import MultiRaft
+from relay.cluster.routing.peer import MessageOptions
+from relay.cluster.service import ClusterService, ClusterStorage
+from relay.config.cluster import MEMBERS, Cluster
+from relay.errors import ConfigError, RelayError
+from relay.interfaces import IRegistry, IStateMachine
+from relay.node.checks.cluster import ANY_PORT
+from relay.store.filesystem import OsFileSystem
+from relay.store.snapshots import SnapshotStore
+from relay.store.wal.log import EXIT_STATUS_FATAL, WriteAheadLog
+from relay.store.wal.rollback_markers import LogRollbackMarkers
+from relay.store.wal.threads import LogThreads
+from relay.store.wal.writer import GroupWrite, LogOptions
+
+log = Logger(namespace="relay.node.cluster")
+
+DIRECTORY: Final = "cluster"
+MEMBER_DIRECTORY: Final = "member"
+"""In it a member has what other nodes have in the data directory. It is emptied at each start."""
+LOG_DIRECTORY: Final = "log"
+SNAPSHOT_DIRECTORY: Final = "snapshots"
+SWITCH_INTERVAL_S: Final = 0.0005
+"""How long the log's thread waits for the interpreter's lock behind a busy loop; Python's 5 ms would be in every
+commit."""
+CACHED_S: Final = 5.0
+"""Entries of the log stay in memory for so long, up to twice as long: by then they are applied and replicated."""
+EXIT_STATUS_REFUSED: Final = 1
+
+
+def new_member(config: Cluster, data: Path) -> tuple[Cluster, Path]:
+    """The section of a member with the number of this life, and its directory, emptied. Raises ``ConfigError``."""
+    directory = data / MEMBER_DIRECTORY
+    try:
+        data.mkdir(parents=True, exist_ok=True, mode=0o700)
+        # Held until the process ends: a second one must not empty the directory under this one.
+        OsFileSystem().lock(f"{directory}.lock")
+        if directory.exists():
+            shutil.rmtree(directory)
+    except BlockingIOError:
+        raise ConfigError(f"data: another member runs with {data}; each node needs a directory of its own") from None
+    except OSError as error:
+        raise ConfigError(f"{error.filename or directory}: {error.strerror or error}") from None
+    return structs.replace(config, node=secrets.choice(MEMBERS), listen=config.listen or ANY_PORT), directory
+
+
+def make_cluster(
+    config: Cluster,
+    data: Path,
+    reactor: Any,  # Any: the reactor, with all its interfaces
+    machines: Mapping[int, IStateMachine],
+    on_started: Callable[[MultiRaft], object] | None = None,
+    messages: MessageOptions | None = None,
+    registries: Sequence[IRegistry] = (),
+) -> ClusterService:
+    """The service, with its directory opened and its log recovered, which blocks. Raises ``ConfigError``."""
+    directory = data / DIRECTORY
+    identity = load_identity(directory, config.name, config.node, secrets.token_bytes)
+    kept = open_kept(config, directory, identity.incarnation, reactor)
+    return ClusterService(
+        config,
+        identity,
+        kept,
+        machines,
+        reactor,
+        random_bytes=secrets.token_bytes,
+        on_fatal=_end_fatal,
+        on_refused=_end_refused,
+        on_started=on_started,
+        messages=messages or MessageOptions(),
+        registries=registries,
+    )
+
+
+def open_kept(config: Cluster, directory: Path, incarnation: bytes, reactor: Any) -> ClusterStorage:  # Any: as above
+    """Log, snapshots and threads in ``directory`` of that incarnation. Raises ``ConfigError`` when they cannot be
+    trusted or had."""
+    options = LogOptions(
+        segments_max=config.log_bytes_max // LogOptions().segment_bytes,
+        groups_max=min(config.groups_max + 1, LogOptions().groups_max),
+    )
+    files = OsFileSystem()
+    wal = WriteAheadLog(files, str(directory / LOG_DIRECTORY), options)
+    snapshots = SnapshotStore(files, str(directory / SNAPSHOT_DIRECTORY))
+    marks = LogRollbackMarkers(str(directory), wal.directory, incarnation, reactor)
+    try:
+        wal.open()
+        snapshots.open()
+        marks.begin()
+    except ConfigError:
+        raise
+    except RelayError as error:
+        raise ConfigError(str(error)) from None
+    except OSError as error:
+        raise ConfigError(f"{error.filename or directory}: {error.strerror or error}") from None
+    threads = LogThreads(wal, reactor.callFromThread)
+    pool = ThreadPool(0, 1, "relay-snapshots")  # one thread: what is asked for is done in order
+    ageing = LoopingCall(wal.table.age_cache)
+    ageing.clock = reactor
+    started = False
+
+    def start() -> None:
+        nonlocal started
+        started = True
+        sys.setswitchinterval(SWITCH_INTERVAL_S)
+        pool.start()
+        threads.start()
+        marks.start()
+        ageing.start(CACHED_S).addErrback(lambda failure: log.failure("ageing the log's cache", failure))
+
+    def stop(stopped: Callable[[], object]) -> None:
+        def end() -> None:
+            if started:
+                pool.stop()
+            if ageing.running:
+                ageing.stop()
+            wal.close()
+            marks.close()
+            stopped()
+
+        if started and wal.failed is None:
+            threads.stop(end)
+        else:
+            end()
+
+    return ClusterStorage(
+        RaftStores(wal, snapshots, GroupWrite, partial(_background, pool, reactor)), wal.run_once, start, stop
+    )
+
+
+def _background(
+    pool: ThreadPool, reactor: Any, work: Callable[[], Any], done: Callable[[Any, BaseException | None], object]
+) -> None:  # Any: the reactor; what the work gives
+    def told(success: bool, result: Any) -> None:
+        if success:
+            reactor.callFromThread(done, result, None)
+        else:
+            failure: Failure = result
+            reactor.callFromThread(done, None, failure.value)
+
+    pool.callInThreadWithCallback(told, work)
+
+
+def _end_fatal(error: BaseException) -> None:
+    """What is in memory or on the disk cannot be trusted: nothing more may be acknowledged."""
+    try:
+        os.write(2, f"relay: fatal: cluster: {type(error).__name__}: {error}\n".encode())
+    finally:  # also when standard error is closed
+        os._exit(EXIT_STATUS_FATAL)
+
+
+def _end_refused(why: str) -> None:
+    """A node that may not take part does not run: it would answer clients without the cluster's state."""
+    try:
+        os.write(2, f"relay: {why}\n".encode())
+    finally:  # also when standard error is closed
+        os._exit(EXIT_STATUS_REFUSED)
+
+
+def log_bytes(kept: ClusterStorage) -> int:
+    """How large the log of all groups is on the disk."""
+    wal = kept.stores.log
+    assert isinstance(wal, WriteAheadLog)
+    return wal.counters.segments * wal.options.segment_bytes

@@ -1,0 +1,101 @@
+"""What a node had before it was one of several, handed over to the cluster (``relay store import``)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from relay.cluster.slots.manager import SlotManager
+from relay.cluster.slots.queues import SlotQueues
+from relay.errors import RelayError
+from relay.interfaces.records import QueuePut, QueueSettlement
+from relay.interfaces.slot_commands import Import, Pause
+from relay.store.sqlite.tools.export import messages_of, parts, paused_in, taken
+
+log = Logger(namespace="relay.node.joining")
+
+Done = Callable[[RelayError | None], None]
+
+AGAIN_S: Final = 1.0
+"""Before the cluster is asked again."""
+
+
+class DataImport:
+    """``directory``: where the copy is, if there is one."""
+
+    def __init__(self, directory: str, clock: Any) -> None:  # Any: IReactorTime
+        self._directory = directory
+        self._clock = clock
+        self.happened: Callable[[QueuePut | QueueSettlement | Pause], object] = _nothing
+        """Hears what has become of queues: this node may run them."""
+        self._under_way: Deferred[None] | None = None
+
+    def begin(self, slots: SlotManager, queues: SlotQueues) -> None:
+        """The cluster takes something now."""
+        self._under_way = Deferred.fromCoroutine(self._hand_over(slots, queues))
+        self._under_way.addErrback(_not_done)
+
+    def stop(self) -> None:
+        """The rest comes with the next start."""
+        if self._under_way is not None:
+            self._under_way.cancel()
+
+    async def _hand_over(self, slots: SlotManager, queues: SlotQueues) -> None:
+        count = 0
+        for part in parts(self._directory):
+            count += 1
+            await self._until_done(partial(_import, slots, part))
+        for realm, queue in paused_in(self._directory):
+            await self._until_done(partial(queues.pause, realm, queue, True))
+            self.happened(Pause(realm, queue, True))
+        for put, buried in messages_of(self._directory):
+            count += 1
+            await self._until_done(partial(_store, queues.put, put))
+            self.happened(put)
+            if buried is not None:
+                buried.number = put.number
+                await self._until_done(partial(_store, queues.settle, buried))
+                self.happened(buried)
+        taken(self._directory)
+        if count:
+            log.info("the cluster has what this node had before: {count} parts of histories and messages", count=count)
+
+    async def _until_done(self, ask: Callable[[Done], object]) -> None:
+        """Ask until the cluster has taken it, or never will."""
+        while True:
+            asked: Deferred[RelayError | None] = Deferred()
+            try:
+                ask(asked.callback)
+                error = await asked
+            except RelayError as refused:
+                error = refused
+            if error is None:
+                return
+            log.info("handing over what this node had before: {error}", error=str(error))
+            if not error.temporary:
+                return
+            await deferLater(self._clock, AGAIN_S)
+
+
+def _import(slots: SlotManager, part: Import, done: Done) -> None:
+    slots.of(part.realm, part.channel).line.send(part, lambda entry, error: done(error))
+
+
+def _store(store: Callable[..., object], record: QueuePut | QueueSettlement, done: Done) -> None:
+    record.error = None
+    store([record], lambda batch: done(record.error))
+
+
+def _nothing(what: object) -> None:
+    """There are no queues."""
+
+
+def _not_done(failure: Failure) -> None:
+    if not failure.check(CancelledError):
+        log.failure("handing over what this node had before", failure=failure)

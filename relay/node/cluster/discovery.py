@@ -1,0 +1,30 @@
+"""The registries that a section ``mesh`` or ``cluster`` names in ``find``."""
+
+from __future__ import annotations
+
+from relay.cluster.membership.discovery import DnsDiscovery, MulticastDiscovery
+from relay.config.addresses import host_and_port, multicast_group
+from relay.config.cluster import Cluster
+from relay.config.mesh import MULTICAST, Mesh
+from relay.config.registry import REGISTRY
+from relay.interfaces import IRegistry
+from relay.node.service import NodeServices
+
+
+def registries(node: NodeServices, section: Mesh | Cluster) -> list[IRegistry]:
+    """Where ``node`` looks for others, and lets itself be found."""
+    found: list[IRegistry] = []
+    key = type(section).__name__.lower()
+    if MULTICAST in section.find:
+        secret, group = str(section.secret).encode(), multicast_group(section.group)
+        found.append(
+            MulticastDiscovery(secret, section.name, group, section.interface, section.look_s, node.reactor, key)
+        )
+    if REGISTRY in section.find:
+        from relay.node.bridges.registry import RegistryService  # only a node with that section loads it
+
+        found.append(node[RegistryService].nodes(section.name))
+    names = [host_and_port(each) for each in section.find if each not in (MULTICAST, REGISTRY)]
+    if names:
+        found.append(DnsDiscovery(names, section.look_s, node.reactor, key))
+    return found

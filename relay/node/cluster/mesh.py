@@ -1,0 +1,91 @@
+"""A node of a mesh: it finds others by itself, and their clients are one."""
+
+from __future__ import annotations
+
+import os
+import random
+from typing import Any, Final
+
+from twisted.internet.endpoints import serverFromString
+from twisted.internet.error import CannotListenError
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from relay.cluster.links.transport import AcceptFactory
+from relay.cluster.mesh import Mesh, link_options
+from relay.cluster.routing.multihop.codec import HUB
+from relay.cluster.routing.multihop.router import MultiHopRouter
+from relay.cluster.routing.peer import options_for
+from relay.errors import ConfigError
+from relay.node.cluster.discovery import registries
+from relay.node.cluster.exchange import join
+from relay.node.cluster.routing_metrics import MessageCollector, RouteCollector
+from relay.node.cluster.status import MeshStatus
+from relay.node.core import CoreService
+from relay.node.service import NodeService, NodeServices
+
+log = Logger(namespace="relay.mesh")
+
+TOLD_S: Final = 0.2
+PORT: Final = 7400
+NODE_BYTES: Final = 6
+
+
+class MeshService(NodeService):
+    """Where the configuration has the section ``mesh``."""
+
+    def __init__(self, node: NodeServices) -> None:
+        section = node.config.mesh
+        assert section is not None
+        self._section = section
+        self._reactor = node.reactor
+        self._port: Any = None  # Any: IListeningPort
+        options = options_for(section.messages, TOLD_S, node.config.limits.frame_bytes_max)
+        number = int.from_bytes(os.urandom(NODE_BYTES), "big") + 1
+        mesh = self._mesh = Mesh(
+            section.name, str(section.secret).encode(), number, registries(node, section), node.reactor,
+            random.random, os.urandom, nodes_max=section.nodes_max, forget_s=section.forget_s,
+            options=link_options(options.room, options.link_frame_bytes_max, section.nodes_max),
+            direct_max=0 if section.hub else section.direct_max,
+        )  # fmt: skip
+        routes = self._routes = MultiHopRouter(
+            number, number, mesh.links, node.reactor, address=mesh.links.address_of,
+            passed_bytes_max=options.queue_bytes_max, role=HUB if section.hub else 0, learnt=mesh.finder.learn,
+        )  # fmt: skip
+        self._exchange = join(node, number, number, routes, options)
+        mesh.links.use(routes)
+        self.member = MeshStatus("mesh", section.name, self._exchange, routes)
+        self.collectors = (MessageCollector(self._exchange, node[CoreService].hub.moves), RouteCollector(routes))
+
+    def startService(self) -> None:
+        """Take links, and look for others."""
+        super().startService()
+        self._port = self._listen()
+        self._exchange.start()
+        self._routes.start(self._exchange.neighbours)
+        self._mesh.start(self._port.getHost().port)
+
+    def stopService(self) -> Any:  # Any: Deferred, or None
+        """Leave the others."""
+        super().stopService()
+        self._exchange.stop()
+        self._routes.stop()
+        self._mesh.stop()
+        return None if self._port is None else self._port.stopListening()
+
+    def _listen(self) -> Any:  # Any: IListeningPort
+        """Raises ``ConfigError``."""
+        wanted = self._section.listen
+        found = self._try(wanted or f"tcp:{PORT}")
+        if isinstance(found, Failure) and not wanted:
+            found = self._try("tcp:0")
+        if isinstance(found, Failure):
+            found.trap(CannotListenError)
+            raise ConfigError(f"mesh.listen: {found.getErrorMessage()}")
+        log.info("other nodes reach this one at port {port}", port=found.getHost().port)
+        return found
+
+    def _try(self, address: str) -> Any:  # Any: IListeningPort or Failure
+        found: list[Any] = []  # Any: the same; sockets are made at once
+        serverFromString(self._reactor, address).listen(AcceptFactory(self._mesh.links)).addBoth(found.append)
+        return found[0]

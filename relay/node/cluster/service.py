@@ -1,0 +1,252 @@
+"""A node of a cluster: the replicated state, what all nodes have, and messages to clients of other nodes."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from twisted.internet.defer import Deferred
+from twisted.internet.threads import deferToThreadPool
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from relay.admin.handlers.cluster import Change
+from relay.admin.schema.cluster import ClusterShown, MembersChanged
+from relay.cluster.coordination.procedures import told
+from relay.cluster.coordination.raft_elections import RaftElections
+from relay.cluster.coordination.service import NOT_YET, CoordinationService
+from relay.cluster.coordination.shared_tables import ReplicatedTables
+from relay.cluster.membership.dynamic_members import has_joined
+from relay.cluster.multiraft.manager import MultiRaft
+from relay.cluster.routing.multihop.codec import HUB, LEAF
+from relay.cluster.routing.multihop.router import MultiHopRouter
+from relay.cluster.routing.peer import MessageOptions, options_for
+from relay.cluster.routing.remote_history import READ_BYTES_MAX
+from relay.cluster.routing.worker_transport import PrimaryWorkerTransport
+from relay.config import Config
+from relay.config.cluster import MEMBERS
+from relay.core.channels.replicated_last_values import ReplicatedLastValues
+from relay.core.rpc.system_access import SystemProcedureGuard
+from relay.core.sessions.replication import ReplicatedSessions
+from relay.errors import NotFound, Unavailable
+from relay.interfaces import IHistory, IQueueStore, IRaftGroup
+from relay.node.auth import AuthService
+from relay.node.cluster.app_config import PREFIX, AppConfig
+from relay.node.cluster.builder import log_bytes, make_cluster, new_member
+from relay.node.cluster.discovery import registries
+from relay.node.cluster.exchange import join
+from relay.node.cluster.metrics import collector
+from relay.node.cluster.routing_metrics import MessageCollector, RouteCollector
+from relay.node.cluster.shared_tables import SharedTableSync
+from relay.node.cluster.slot_stores import SlotStores
+from relay.node.cluster.status import cluster_seen
+from relay.node.core import CoreService
+from relay.node.service import NodeService, NodeServices
+from relay.node.storage import StorageService
+
+log = Logger(namespace="relay.parts")
+
+ENVELOPE_BYTES: Final = 1024
+"""Of a command with one last value, beside it, at most: names have 255 bytes."""
+LEAVE_S: Final = 2.0
+"""What a stopping node has in the cluster is handed over within this, or goes when its lease is over."""
+
+
+class ClusterNodeService(NodeService):
+    """Where the configuration has the section ``cluster``."""
+
+    def __init__(self, node: NodeServices) -> None:
+        config, core, reactor = node.config, node[CoreService], node.reactor
+        section = config.cluster
+        assert section is not None
+        data = Path(config.data)
+        if section.is_member:
+            section, data = new_member(section, data)
+        hub = core.hub
+        self._core = core
+        self._reactor = reactor
+        self._joined_s: float | None = None
+        shared = self.shared = ReplicatedTables(
+            reactor, SharedTableSync(hub, core.sessions, node[AuthService].revocations).tables
+        )
+        api = self._api = CoordinationService(section, hub, shared)
+        self._config_door = hub.doors[PREFIX] = SystemProcedureGuard(PREFIX, section.api == "local", NOT_YET)
+        messages = message_options(config)
+        self._service = make_cluster(
+            section, data, reactor, api.machines, self._begun, messages, registries(node, section)
+        )
+        self.stores: SlotStores | None = None
+        self._sessions: ReplicatedSessions | None = None
+        if not section.alone:
+            self.stores = SlotStores(
+                config, reactor, hub.wall, core.router.histories.told, self._service.refuse, str(data)
+            )
+            self.stores.slots.on_skipped.append(core.router.histories.skipped)
+            values = core.router.last_values
+            learnt, own = ReplicatedLastValues(hub, values), node[StorageService].last_values
+            self.stores.share_values(learnt, lambda: None if own is None else learnt.hand_over(own))
+            if own is not None:
+                values.load(self.stores.last_values, section.proposal_bytes_max - ENVELOPE_BYTES)
+        service, links = self._service, self._service.message_links
+        routes = self._routes = MultiHopRouter(
+            section.node, service.boot, links, reactor, address=links.address_of,
+            passed_bytes_max=messages.queue_bytes_max, learnt=service.comers.learn,
+            role=LEAF if section.token else 0 if section.is_member else HUB,
+        )  # fmt: skip
+        self.processes = PrimaryWorkerTransport(section.node, routes, reactor, service.boot)
+        self.exchange = join(node, section.node, service.boot, self.processes, messages, shared)
+        links.use(routes)
+        if self.stores is not None:
+            self.stores.share_queues(section.node, core, self.exchange)
+            self._memory = self.stores.share_memory(core, self.exchange, node[StorageService].stores.moving_history)
+            self._sessions = self.stores.share_sessions(core, self.exchange, node[StorageService].sessions)
+            assert hub.moves is not None
+            hub.moves.share(self.stores.catch_up)
+        self.collectors = (
+            collector(service), MessageCollector(self.exchange, hub.moves), RouteCollector(routes),
+        )  # fmt: skip
+
+    def startService(self) -> None:
+        """Look for the other nodes."""
+        super().startService()
+        self.exchange.start()
+        self.processes.start(self.exchange.neighbours)
+        self._routes.start(self.processes.nodes)
+        if self.stores is not None:
+            self.stores.start()
+        if self._sessions is not None:
+            self._sessions.start()
+        self._service.startService()
+        section = self._service.config
+        within_s = math.inf if section.is_member else section.messages.meeting_s
+        self.exchange.delivery.meeting.begin(self._expected, within_s)
+
+    def _expected(self) -> list[int]:
+        """The nodes for which clients wait at the start. A member waits for itself until it has joined, however long:
+        before that it knows no revoked token."""
+        section, dialers = self._service.config, self._service.message_links.dialers
+        if section.is_member:
+            if self._joined_s is None:
+                slots = [] if self.stores is None else [each.number for each in self.stores.slots]
+                if self._service.groups is None or not has_joined(self._service.groups, slots):
+                    return [section.node]
+                self._joined_s = self._reactor.seconds()
+                log.info("this member has joined the cluster, and caught up")
+            if self._reactor.seconds() - self._joined_s > section.messages.meeting_s:
+                return []
+        routed = [node for node, each in self._routes.peers.items() if len(each.hops) > 1]
+        return [node for node, each in dialers.items() if not each.absent] + routed
+
+    def _begun(self, groups: MultiRaft) -> None:
+        """The replicated state is there."""
+        self._api.start(groups, self._reactor, self._core.application)
+        assert self._api.keys is not None
+        aside = partial(deferToThreadPool, self._reactor, self._reactor.getThreadPool())
+        self._core.application.add(AppConfig(self._api.keys, aside), own=True)
+        self._core.hub.provide(self._core.application.providers())
+        self._config_door.closed = ""
+        if self.stores is not None:
+            kept = self._service.kept
+            self.stores.slots.start(groups, kept.stores, self._api.keys, lambda: log_bytes(kept))
+
+    def history(self) -> IHistory:
+        """Durable histories: one for all nodes. There is none on a node that is alone."""
+        assert self.stores is not None
+        return self.stores.history
+
+    def memory(self) -> IHistory:
+        """The same of histories in memory."""
+        return self._memory
+
+    def queues(self) -> IQueueStore:
+        """The same of queues."""
+        assert self.stores is not None
+        return self.stores.queues
+
+    def elections(self) -> RaftElections:
+        """The node's candidacies. Raises ``Unavailable`` while it starts."""
+        if self._api.elections is None:
+            raise Unavailable(NOT_YET)
+        return self._api.elections
+
+    def seen(self) -> ClusterShown:
+        """The cluster as it is now, for operators."""
+        return cluster_seen(self._service, self._api, self.exchange, self._routes)
+
+    def members(self) -> Iterable[int]:
+        """The numbers of the nodes that should be there: by the log, or before it by the file. Members come and go."""
+        if self._api.keys is None:
+            return [each.node for each in self._service.config.peers]
+        status = self._api.keys.group.status()
+        return [node for node in (*status.voters, *status.learners) if node not in MEMBERS]
+
+    def leader(self) -> int:
+        """The number of the node that leads; 0: none is known."""
+        return 0 if self._api.keys is None else self._api.keys.group.leader
+
+    async def hand_over(self, node: int, number: int) -> int:
+        """Have ``node`` (0: the best of the others) lead the group ``number``; who does then."""
+        groups = self._service.groups
+        if groups is None:
+            raise Unavailable(NOT_YET)
+        if number not in groups.groups:
+            raise NotFound(f"there is no group {number}; cluster.show lists them")
+        group = groups.groups[number]
+        await told(lambda done: group.transfer(node, done))
+        return group.leader
+
+    async def change(self, change: Change, node: int) -> MembersChanged:
+        """Add ``node``, give it a vote, or remove it: on the node that leads."""
+        group = self._group()
+        ask = {"add": group.add_learner, "promote": group.promote, "remove": group.remove}[change]
+        found = await told(lambda done: ask(node, done))
+        return MembersChanged(voters=tuple(map(str, found.voters)), learners=tuple(map(str, found.learners)))
+
+    def _group(self) -> IRaftGroup:
+        if self._api.keys is None:
+            raise Unavailable(NOT_YET)
+        return self._api.keys.group
+
+    def drain(self) -> Deferred[None]:
+        """Hand over what this node has in the cluster."""
+        self._core.router.last_values.submit()
+        return Deferred.fromCoroutine(self._leave())
+
+    async def _leave(self) -> None:
+        steps = [self._api.stop]
+        if self.stores is not None and self._sessions is not None:
+            hand_over = self.stores.hand_over_memory
+            steps = [self._sessions.settled, *steps, lambda: Deferred.fromCoroutine(hand_over())]
+        for step in steps:
+            await step().addTimeout(LEAVE_S, self._reactor).addErrback(_not_left)
+
+    def stopService(self) -> Deferred[None]:
+        """Say goodbye to the other nodes, and close the log."""
+        super().stopService()
+        self.exchange.stop()
+        self.processes.stop()
+        self._routes.stop()
+        stores = self.stores
+        if stores is None:
+            return self._service.stopService()
+        stores.slots.stop()
+        return self._service.stopService().addCallback(lambda _: stores.stop())
+
+
+def message_options(config: Config) -> MessageOptions:
+    """Of the links between nodes. A frame takes a page of a history, which may end with a message of the largest size
+    and have another as its last value."""
+    section = config.cluster
+    assert section is not None
+    told_s = 0.2 if section.profile == "lan" else 1.0
+    return options_for(section.messages, told_s, READ_BYTES_MAX + 2 * config.limits.frame_bytes_max)
+
+
+def _not_left(failure: Failure) -> None:
+    log.warn(
+        "handing over to other nodes failed; they take over when the leases of this node end: {error}",
+        error=failure.getErrorMessage(),
+    )

@@ -1,0 +1,73 @@
+"""What all nodes of a cluster have, taken over by this one: memberships of users, revoked tokens."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from relay.core.auth.revocations import TABLE as REVOKED
+from relay.core.auth.revocations import Revocation, Revocations
+from relay.core.hub import Hub
+from relay.core.node_api import MEMBERS
+from relay.core.sessions.manager import SessionManager
+from relay.core.sessions.session import Session
+from relay.errors import RelayError, Unauthenticated
+from relay.wire import kinds
+
+log = Logger(namespace="relay.node.sharing")
+
+_MEMBERSHIP: Final = msgspec.json.Decoder(tuple[str, str, str, str])
+_REVOCATION: Final = msgspec.json.Decoder(Revocation)
+
+
+class SharedTableSync:
+    """``tables`` is for ``relay.cluster.coordination.shared_tables``."""
+
+    def __init__(self, hub: Hub, sessions: SessionManager, revocations: Revocations) -> None:
+        self._hub = hub
+        self._sessions = sessions
+        self._revocations = revocations
+        self.tables = {MEMBERS: self._member, REVOKED: self._revoked}
+
+    def _member(self, value: bytes | None, before: bytes | None) -> None:
+        """A user is a member of a channel from now on, or no more."""
+        memberships = self._sessions.memberships
+        try:
+            if value is not None:
+                memberships.join(*_MEMBERSHIP.decode(value))
+            elif before is not None:
+                memberships.part(*_MEMBERSHIP.decode(before)[:3])
+        except RelayError as error:
+            log.warn("taking over a membership from another node failed: {error}", error=error)
+
+    def _revoked(self, value: bytes | None, before: bytes | None) -> None:
+        """A token or a user's tokens are let in no more: sessions that came in with them end."""
+        if value is None:
+            return
+        line = _REVOCATION.decode(value)
+        if line.until and line.until < self._hub.wall():
+            if self._hub.shared is not None:
+                self._hub.shared.want(REVOKED, f"{line.realm}\0{line.token}\0{line.user}", None)
+            return
+        if not self._revocations.has(line):
+            adding = self._revocations.add(line, self._hub.config.auth.revocations_max)
+            Deferred.fromCoroutine(adding).addErrback(_not_kept)
+        for session in self._meant(line):
+            try:
+                self._revocations.check(session.identity)
+            except Unauthenticated:
+                self._sessions.close(session, kinds.REVOKED, "the token was revoked")
+
+    def _meant(self, line: Revocation) -> list[Session]:
+        if line.token:
+            return list(self._sessions.proofs.of_token(line.realm, line.token))
+        realm = self._hub.realms.get(line.realm)
+        return [] if realm is None else list(realm.users.get(line.user, ()))
+
+
+def _not_kept(failure: Failure) -> None:
+    log.warn("taking over a revocation from another node failed: {error}", error=failure.getErrorMessage())

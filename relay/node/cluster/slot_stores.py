@@ -1,0 +1,257 @@
+"""Durable histories of a cluster on this node: the stores under ``relay.cluster.slots``, and what the node had before
+it joined."""
+
+from __future__ import annotations
+
+import os
+import os.path
+import random
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred, DeferredList
+from twisted.internet.task import LoopingCall
+from twisted.logger import Logger
+
+from relay.cluster.routing.exchange import MessageExchange
+from relay.cluster.slots.history import SlotHistory
+from relay.cluster.slots.last_values import SlotLastValues
+from relay.cluster.slots.manager import SlotManager, SlotOptions
+from relay.cluster.slots.memory_leader import TransferableStore
+from relay.cluster.slots.memory_node import MemoryNode, SlotLeaders
+from relay.cluster.slots.orphaned_sessions import OrphanAdopter
+from relay.cluster.slots.queue_leadership import LedQueues
+from relay.cluster.slots.queue_locator import QueueLocator
+from relay.cluster.slots.queues import SlotQueues
+from relay.cluster.slots.sessions import SlotSessions
+from relay.cluster.slots.state_machine import Told
+from relay.config import Config
+from relay.core.channels.replicated_last_values import ReplicatedLastValues
+from relay.core.queues.cluster.failover import QueueFailover
+from relay.core.queues.cluster.leader import QueueLeader
+from relay.core.queues.cluster.proxy import QueueProxy
+from relay.core.sessions.replication import ReplicatedSessions
+from relay.errors import ConfigError, RelayError
+from relay.interfaces import IHistory
+from relay.interfaces.records import LastValue, Publication, QueuePut, QueueSettlement
+from relay.interfaces.slot_commands import Pause
+from relay.interfaces.storage import ISessionStore
+from relay.node.cluster.builder import DIRECTORY
+from relay.node.cluster.data_import import DataImport
+from relay.node.core import CoreService
+from relay.store.age_clock import AgeClock
+from relay.store.sqlite.replica.store import SqliteReplica
+from relay.store.sqlite.tools.export import held_by
+
+SLOTS_DIRECTORY: Final = "slots"
+LIFE_BITS: Final = 63
+CATCH_UP_S: Final = 1.0
+"""A session that moves waits no longer for histories; then it begins again."""
+KEYS_S_MIN: Final = 120.0
+"""Nodes ask again for a put that was not answered, by a key of their own."""
+
+log = Logger(namespace="relay.node.slots")
+
+
+class SlotStores:
+    """``slots`` and ``history`` are for the cluster and the core. ``refuse`` ends a node that cannot begin; ``data``
+    has the cluster's directory. Raises ``ConfigError`` when the node has histories of its own."""
+
+    def __init__(
+        self,
+        config: Config,
+        reactor: Any,  # Any: IReactorTime and IReactorFromThreads
+        now_s: Callable[[], float],
+        told: Told,
+        refuse: Callable[[str], object],
+        data: str,
+    ) -> None:
+        section = config.cluster
+        assert section is not None
+        own = os.path.join(config.data, config.store.file)
+        channels, queues = held_by(own)
+        if channels or queues:
+            raise ConfigError(
+                f"{own} holds histories ({channels}) and queues ({queues}) that only this node has; a cluster shares "
+                f"them. Run `relay store import {config.data}` to hand them over, then start the node again"
+            )
+        self._reactor = reactor
+        self._directory = str(slots_directory(data))
+        self._options = config.store
+        self._shares = any(each.history is not None and each.history.kind == "durable" for each in config.channels)
+        self._in_memory = any(each.history is not None and each.history.kind == "memory" for each in config.channels)
+        self._memory: MemoryNode | None = None
+        self._now_ms = lambda: int(now_s() * 1000)
+        self._past = AgeClock(self._now_ms, lambda: int(reactor.seconds() * 1000))
+        self._views: list[SqliteReplica] = []
+        self._joining = DataImport(str(slots_directory(config.data)), reactor)
+        self._ticker = LoopingCall(self._tick)
+        self._ticker.clock = reactor
+        self._command_bytes_max = section.proposal_bytes_max
+        self._here = told
+        self._workers: tuple[Told, Callable[[str, Sequence[LastValue]], object]] | None = None
+        self._orphans: OrphanAdopter | None = None
+        dice = self._dice = random.Random(os.urandom(16))
+        self.slots = SlotManager(
+            reactor, self._open, reactor.callFromThread, self._told, lambda: dice.getrandbits(LIFE_BITS),
+            SlotOptions(
+                section.keys.write_timeout_s, section.proposal_bytes_max, _keys_s(config), config.store.keys_max,
+                idle_s=config.store.channel_idle_s,
+            ),
+            refuse, self._begun, now_s,
+        )  # fmt: skip
+        self.history = SlotHistory(self.slots, section.proposal_bytes_max)
+        self.queues = SlotQueues(self.slots, section.proposal_bytes_max)
+        self.last_values = SlotLastValues(self.slots, section.proposal_bytes_max)
+        self._learnt: ReplicatedLastValues | None = None
+        self._values_known: Callable[[], object] = _nothing
+
+    def share_values(self, learnt: ReplicatedLastValues, known: Callable[[], object]) -> None:
+        """Have all nodes know all last values; before ``start``. ``known``: this one does."""
+        self._learnt, self._values_known = learnt, known
+
+    def share_queues(self, node: int, core: CoreService, exchange: MessageExchange) -> None:
+        """Have the clients of all nodes use all queues."""
+        hub, queues = core.hub, core.router.queues
+        nodes = QueueLocator(node, self.slots, exchange)
+        clients = QueueProxy(hub, nodes, queues.hosted, core.router.behind, core.prefix)
+        host = QueueLeader(hub, nodes, queues)
+        nodes.use(host, clients, hub.wheel)
+        leading = nodes.leading = LedQueues(self.slots, QueueFailover(queues, clients, host), self._reactor)
+
+        def happened(what: QueuePut | QueueSettlement | Pause) -> None:
+            if nodes.leads(what.realm, what.queue):
+                leading.happened(what)
+
+        self._joining.happened = happened
+        queues.join(clients)
+
+    def share_sessions(
+        self, core: CoreService, exchange: MessageExchange, own: ISessionStore | None
+    ) -> ReplicatedSessions:
+        """Have stored sessions and wills outlive the node; ``own``: where it kept them before."""
+        first = self._dice.getrandbits(LIFE_BITS - 1)
+        store = SlotSessions(self.slots, exchange, self._reactor, core.prefix, first, self._command_bytes_max, own)
+        replicated = ReplicatedSessions(core.hub, core.sessions, store)
+        self.sessions = store
+        self._orphans = store.serve(replicated)
+        return replicated
+
+    def tell_workers(
+        self, told: Told, skipped: Callable[[], object], values: Callable[[str, Sequence[LastValue]], object]
+    ) -> None:
+        """The node has workers: they hear of publications, that some were passed over, and of last values."""
+        self._workers = told, values
+        self.slots.on_skipped.append(lambda has: skipped())
+
+    def _told(self, realm: str, channel: str, epoch: str, publication: Publication) -> object:
+        if self._workers is None:
+            return self._here(realm, channel, epoch, publication)
+        self._workers[0](realm, channel, epoch, publication)
+        self._here(realm, channel, epoch, publication)
+        return True
+
+    def _learn(self, values: Sequence[LastValue]) -> None:
+        assert self._learnt is not None
+        self._learnt.learn(values)
+        if self._workers is not None:
+            self._workers[1]("learn", values)
+
+    def _found(self, values: Sequence[LastValue], done: Callable[[], None]) -> None:
+        assert self._learnt is not None
+        self._learnt.found(values, done)
+        if self._workers is not None:
+            self._workers[1]("values", values)
+
+    def share_memory(
+        self, core: CoreService, exchange: MessageExchange, new: Callable[[], TransferableStore]
+    ) -> IHistory:
+        """One history in memory for all nodes; ``new`` makes an empty one."""
+        memory = MemoryNode(SlotLeaders(self.slots), exchange, core.router.histories, core.hub.wheel, self._reactor)
+        self._memory = memory
+        memory.lead(self.slots, new)
+        return memory.history
+
+    async def hand_over_memory(self) -> None:
+        """The node is about to stop: wait until others lead the groups whose histories it has, and have taken them."""
+        if self._memory is not None and self._memory.leader is not None:
+            await self._memory.leader.hand_over()
+
+    def catch_up(self, then: Callable[[bool], object]) -> None:
+        """Call with True when the clients here have been told of all that was stored anywhere before; with False when
+        that is not so soon."""
+        if self._memory is not None and self._in_memory:
+            self._memory.settle(lambda: self._catch_up(then))
+        else:
+            self._catch_up(then)
+
+    def _catch_up(self, then: Callable[[bool], object]) -> None:
+        groups = list(self.slots)
+        if not (self._shares and groups):
+            then(not self._shares)
+            return
+        left = len(groups)
+
+        def done(error: RelayError | None) -> None:
+            nonlocal left
+            left -= 1
+            if late.active() and (error is not None or not left):
+                late.cancel()
+                then(error is None)
+
+        late = self._reactor.callLater(CATCH_UP_S, then, False)
+        for each in groups:
+            each.catch_up(done)
+
+    def start(self) -> None:
+        """Begin to trim."""
+        self._ticker.start(self._options.trim_interval_s, now=False).addErrback(
+            lambda failure: log.failure("trimming the cluster's histories has failed", failure)
+        )
+
+    def stop(self) -> Deferred[Any]:  # Any: nobody looks at the result
+        """Close the stores, when the groups have stopped."""
+        if self._ticker.running:
+            self._ticker.stop()
+        self._joining.stop()
+        if self._orphans is not None:
+            self._orphans.stop()
+        return DeferredList([each.stop() for each in self._views])
+
+    def _begun(self) -> None:
+        if self._learnt is not None:
+            self.last_values.begin(self._learn, self._found, self._values_known)
+        if self._orphans is not None:
+            self._orphans.start()
+        self._joining.begin(self.slots, self.queues)
+
+    def _open(self, number: int) -> SqliteReplica:
+        path = os.path.join(self._directory, f"{number}.db")
+        view = SqliteReplica(path, self._options, self._now_ms, past=self._past)
+        view.open()
+        self._views.append(view)
+        return view
+
+    def _tick(self) -> None:
+        for each in self._views:
+            each.tick()
+        if self._memory is not None and self._memory.leader is not None:
+            self._memory.leader.sweep()
+
+
+def _keys_s(config: Config) -> float:
+    """How long idempotency keys last: the longest that any part of the configuration says."""
+    return max([
+        config.history.idempotency_window_s, KEYS_S_MIN, *(each.idempotency_s for each in config.queues),
+        *(each.missed_s + KEYS_S_MIN for each in config.schedules),
+    ])  # fmt: skip
+
+
+def slots_directory(data: str) -> Path:
+    """Where the stores of the cluster's histories are."""
+    return Path(data) / DIRECTORY / SLOTS_DIRECTORY
+
+
+def _nothing() -> None:
+    """Nobody shares last values."""

@@ -1,0 +1,156 @@
+"""The cluster as operators are shown it, read from the running parts when somebody looks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, Literal
+
+import msgspec
+from twisted.internet.defer import Deferred, fail
+
+from relay.admin.handlers.cluster import Change
+from relay.admin.schema.cluster import ClusterShown, GroupSeen, Lag, MembersChanged, NodeSeen
+from relay.config.cluster import MEMBERS
+from relay.errors import Unsupported
+from relay.wire.internode import worker_of
+
+if TYPE_CHECKING:
+    from relay.cluster.coordination.service import CoordinationService
+    from relay.cluster.multiraft.group import GroupStatus
+    from relay.cluster.routing.exchange import MessageExchange
+    from relay.cluster.routing.multihop.router import MultiHopRouter
+    from relay.cluster.service import ClusterService
+
+
+def others(exchange: MessageExchange, routes: MultiHopRouter | None = None) -> list[NodeSeen]:
+    """The other nodes, as messages see them."""
+    neighbours = exchange.neighbours
+    found = [
+        NodeSeen(
+            node=str(each.node), up=bool(each.known.bit & neighbours.usable), sent=each.sent, dropped=each.dropped,
+            waiting_bytes=neighbours.post.waiting_bytes(each), names=len(each.known.bits),
+        )
+        for each in neighbours.all
+        if not worker_of(each.node)
+        if not (each.forgotten and each.node in MEMBERS)
+    ]  # fmt: skip
+    return found if routes is None else [_routed(each, routes) for each in found]
+
+
+def _routed(seen: NodeSeen, routes: MultiHopRouter) -> NodeSeen:
+    cost_us, hops = routes.route(int(seen.node))
+    address = routes.address(int(seen.node))
+    return msgspec.structs.replace(seen, address=address, round_trip_us=cost_us, via=_texts(hops[:-1]))
+
+
+class MeshStatus:
+    """Nodes that exchange messages and share nothing else, for ``relay.admin.handlers.cluster``. ``by``: how they are
+    linked."""
+
+    def __init__(
+        self, by: Literal["mesh", "workers"], name: str, exchange: MessageExchange, routes: MultiHopRouter | None = None
+    ) -> None:
+        self._routes = routes
+        self._by = by
+        self._name = name
+        self._exchange = exchange
+
+    def seen(self) -> ClusterShown:
+        """This node and the others."""
+        own = NodeSeen(node=str(self._exchange.delivery.node), up=True, here=True)
+        return ClusterShown(by=self._by, name=self._name, nodes=(own, *others(self._exchange, self._routes)))
+
+    def members(self) -> tuple[int, ...]:
+        """They come and go: nobody expects one."""
+        return ()
+
+    def leader(self) -> int:
+        """Nobody leads."""
+        return 0
+
+    def hand_over(self, node: int, number: int) -> Deferred[int]:
+        """Nobody can."""
+        return fail(Unsupported("these nodes have no leader: only a cluster has one"))
+
+    def change(self, change: Change, node: int) -> Deferred[MembersChanged]:
+        """Nobody has to be told who is there."""
+        return fail(Unsupported("these nodes come and go by themselves: only a cluster has members"))
+
+
+def cluster_seen(
+    service: ClusterService, api: CoordinationService, exchange: MessageExchange, routes: MultiHopRouter
+) -> ClusterShown:
+    """Members, links and the replicated state."""
+    config, own = service.config, service.identity.node
+    addresses = {each.node: each.address for each in config.peers}
+    addresses |= {node: dialer.address for node, dialer in service.transport.dialers.items()}
+    known = {each.node: each for each in others(exchange, routes)}
+    addresses |= {int(node): each.address for node, each in known.items() if each.up and int(node) not in addresses}
+    status = None if api.keys is None else api.keys.group.status()
+    numbers = sorted({*addresses, *(() if status is None else (*status.voters, *status.learners)), own})
+    nodes = []
+    for node in sorted(numbers, key=lambda each: each != own):
+        seen = known.get(str(node)) or NodeSeen(node=str(node), up=node == own)
+        more: dict[str, Any] = {"address": addresses.get(node, ""), "here": node == own}  # Any: by the field
+        if status is not None:
+            more["member"] = "voter" if node in status.voters else "learner" if node in status.learners else ""
+            if more["member"] and node in MEMBERS:
+                more["member"] = "member"
+            more["leads"] = node == status.leader
+            match = next((each.match for each in status.progress if each.node == node), None)
+            more["behind"] = 0 if match is None else max(0, status.last - match)
+        nodes.append(msgspec.structs.replace(seen, **more))
+    found = ClusterShown(by="cluster", name=config.name, nodes=tuple(nodes), begun=status is not None)
+    if status is None:
+        return found
+    state = api.machine.state
+    return msgspec.structs.replace(
+        found, term=status.term, committed=status.committed, applied=status.applied, keys=len(state.keys),
+        bytes=state.keys.bytes, groups=_groups(service, api),
+    )  # fmt: skip
+
+
+def _groups(service: ClusterService, api: CoordinationService) -> tuple[GroupSeen, ...]:
+    from relay.cluster.slots.manager import KEY, SlotMap  # only a cluster loads it
+
+    assert service.groups is not None
+    pair = api.machine.state.keys.get(KEY)
+    slots = () if pair is None else msgspec.json.decode(pair.value, type=SlotMap).groups
+    return tuple(_group(each.status(), slots.count(number)) for number, each in sorted(service.groups.groups.items()))
+
+
+def _group(status: GroupStatus, slots: int) -> GroupSeen:
+    lags = (Lag(of=str(each.node), entries=status.last - each.match) for each in status.progress)
+    return GroupSeen(
+        group=status.number, slots=slots, leader=str(status.leader or ""), term=status.term,
+        committed=status.committed, applied=status.applied, voters=_texts(status.voters),
+        learners=_texts(status.learners), outgoing=_texts(status.outgoing),
+        behind=tuple(each for each in lags if each.entries > 0 and each.of != str(status.node)),
+    )  # fmt: skip
+
+
+def _texts(nodes: Iterable[int]) -> tuple[str, ...]:
+    return tuple(map(str, nodes))
+
+
+class LeaderlessStatus:
+    """What operators may ask of a cluster, for nodes that meet in another server."""
+
+    together: str
+    """What they do, for errors."""
+
+    def members(self) -> tuple[int, ...]:
+        """They come and go: nobody expects one."""
+        return ()
+
+    def leader(self) -> int:
+        """Nobody leads."""
+        return 0
+
+    def hand_over(self, node: int, number: int) -> Deferred[int]:
+        """Nobody can."""
+        return fail(Unsupported(f"nodes that {self.together} have no leader"))
+
+    def change(self, change: Change, node: int) -> Deferred[MembersChanged]:
+        """Nobody has to be told who is there."""
+        return fail(Unsupported(f"nodes that {self.together} come and go by themselves: only a cluster has members"))

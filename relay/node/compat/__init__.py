@@ -1,0 +1,1 @@
+"""Server-side APIs of the systems that relay can replace."""

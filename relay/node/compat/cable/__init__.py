@@ -1,0 +1,1 @@
+"""Cable's HTTP and gRPC APIs."""

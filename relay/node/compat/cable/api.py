@@ -1,0 +1,230 @@
+"""The API of Cable on the operations of ours: its back ends work as they are, but that they need a key.
+
+``CableApi`` is what both of its faces do; the one over HTTP is here, the one over gRPC in
+``relay.node.compat.cable.grpc``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from http import HTTPStatus
+from typing import Any, Final, TypeVar
+from urllib.parse import parse_qsl
+
+import msgspec
+
+from relay import errors
+from relay.admin.auth import CHALLENGE, THIS_MACHINE, ApiKeyAuthenticator, traced
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.rest import problems
+from relay.admin.rest.csrf import browser_would_tell, from_other_page
+from relay.admin.schema import channels, cluster, messages, node, sessions, users
+from relay.admin.schema.base import PAGE_MAX, Operation, Reply
+from relay.admin.schema.base import Request as Asked
+from relay.dialects.cable.mapping import KIND, NAMES, TO_ALL, codec_of
+from relay.dialects.length_prefixed import whole
+from relay.http.message import JSON, NO_STORE, HttpError, Request, Response, RouteLimits
+from relay.http.site import Route
+from relay.wire import kinds, names
+
+Answer = TypeVar("Answer", bound=Reply)
+Reached = tuple[int, int]
+"""How many sessions a message was for, and how many got it."""
+
+USERS_MAX: Final = 100_000
+PARAMETERS_MAX: Final = 16
+TEXT: Final = (b"Content-Type", b"text/plain; charset=utf-8")
+
+
+class CableApi:
+    """For one caller; all of them raise ``RelayError``."""
+
+    def __init__(self, desk: AdminDispatcher, caller: Caller) -> None:
+        self._desk = desk
+        self._caller = caller
+
+    async def is_online(self, user: str) -> bool:
+        """At any node."""
+        return (await self._ask(users.SHOW_USER, user=user)).sessions > 0
+
+    async def kick_user(self, user: str) -> None:
+        """End all of the user's sessions."""
+        if not user:
+            raise errors.BadBody("uid is needed")
+        await self._ask(sessions.END_SESSIONS, user=user)
+
+    async def kick_node(self, number: int) -> None:
+        """Remove it from the cluster."""
+        await self._ask(cluster.REMOVE_MEMBER, node=number)
+
+    async def send_to_all(self, kind: int, payload: bytes) -> Reached:
+        """To all sessions of the realm."""
+        done = await self._ask(messages.PUSH, name=_name(kind), everybody=True, metadata=TO_ALL, **_content(payload))
+        return done.addressed, done.reached
+
+    async def send_to_user(self, user: str, kind: int, payload: bytes) -> Reached:
+        """That nobody is there is no error."""
+        if not user:
+            raise errors.BadBody("uid is needed")
+        try:
+            done = await self._ask(messages.PUSH, name=_name(kind), user=user, **_content(payload))
+        except errors.NoReceiver:
+            return 0, 0
+        return done.addressed, done.reached
+
+    async def send_to_channel(self, channel: str, kind: int, payload: bytes) -> Reached:
+        """To its members."""
+        metadata = {KIND: str(kind)} if _name(kind) != NAMES[0] else {}
+        done = await self._ask(messages.PUBLISH, channel=names.to_name(channel), metadata=metadata, **_content(payload))
+        return done.reached, done.reached
+
+    async def join(self, user: str, roles: Mapping[str, str]) -> None:
+        """Make the user a member of these channels."""
+        for channel, role in _some(roles):
+            await self._ask(channels.SUBSCRIBE, channel=channel, user=user, role=role)
+
+    async def leave(self, user: str, roles: Mapping[str, str]) -> None:
+        """End that."""
+        for channel, _ in _some(roles):
+            await self._ask(channels.UNSUBSCRIBE, channel=channel, user=user)
+
+    async def channels_of(self, user: str) -> dict[str, str]:
+        """With the user's role in each."""
+        found = await self._ask(users.SHOW_USER, user=user)
+        return {names.to_text(each.channel): each.role for each in found.memberships}
+
+    async def users_of(self, number: str) -> list[str]:
+        """Of that node; '': of all."""
+        found: list[str] = []
+        after = ""
+        while len(found) < USERS_MAX:
+            page = await self._ask(users.LIST_USERS, node=number, after=after, limit=PAGE_MAX)
+            found += [each.user for each in page.users]
+            after = page.next
+            if not after:
+                return found
+        raise errors.LimitExceeded(f"more than {USERS_MAX} users; user.list of relay's own API has pages")
+
+    async def inspect(self) -> Reply:
+        """In relay's own words."""
+        return await self._ask(node.SHOW_NODE)
+
+    async def _ask(self, operation: Operation[Any, Answer], **fields: object) -> Answer:  # Any: its request
+        try:
+            request: Asked = msgspec.convert(fields, operation.request)
+        except msgspec.ValidationError as error:
+            raise errors.BadBody(str(error)) from None
+        reply: Answer = await self._desk.carry_out(operation, request, self._caller)
+        return reply
+
+
+def _name(kind: int) -> str:
+    if not 0 <= kind < len(NAMES):
+        raise errors.BadBody(f"kind: expected 0 to {len(NAMES) - 1}")
+    return NAMES[kind]
+
+
+def _content(payload: bytes) -> dict[str, object]:
+    return {"data": payload, "codec": kinds.CODECS[codec_of(payload)]}
+
+
+def _some(roles: Mapping[str, str]) -> list[tuple[str, str]]:
+    if not 1 <= len(roles) <= messages.MANY_MAX:
+        raise errors.BadBody(f"channels: expected 1 to {messages.MANY_MAX}")
+    return [(names.to_name(channel), role) for channel, role in roles.items()]
+
+
+# --- over HTTP ------------------------------------------------------------------------------------------------------
+
+
+class _Member(msgspec.Struct):
+    """The body of /joinChannel and /leaveChannel."""
+
+    uid: str
+    channels: dict[str, str]
+
+
+class _Node(msgspec.Struct):
+    """The body of /kickNode."""
+
+    id: int
+
+
+async def _answer(methods: CableApi, request: Request, data: bytes) -> object:
+    """What a path answers; None for ``ok``."""
+    query = dict(parse_qsl(request.query, max_num_fields=PARAMETERS_MAX))
+    user = query.get("uid", "")
+    match request.path:
+        case "/inspect":
+            return [await methods.inspect()]
+        case "/isOnline":
+            return {"online": await methods.is_online(user)}
+        case "/listChannels":
+            return await methods.channels_of(user)
+        case "/listUsers":
+            return await methods.users_of(query.get("nodeId", ""))
+        case "/kickUser":
+            await methods.kick_user(user)
+        case "/kickNode":
+            await methods.kick_node(msgspec.json.decode(data, type=_Node).id)
+        case "/joinChannel" | "/leaveChannel":
+            member = msgspec.json.decode(data, type=_Member)
+            await (methods.join if request.path == "/joinChannel" else methods.leave)(member.uid, member.channels)
+        case _:
+            return dict(zip(("total", "success"), await _sent(methods, request, data), strict=True))
+    return None
+
+
+def _sent(methods: CableApi, request: Request, data: bytes) -> Awaitable[Reached]:
+    def header(name: bytes) -> str:
+        return (request.get(b"message-" + name) or b"").decode()
+
+    kind = whole(header(b"kind") or "0")
+    if kind is None:
+        raise errors.BadBody("message-kind: a number expected")
+    if request.path == "/sendToUser":
+        return methods.send_to_user(header(b"uid"), kind, data)
+    if request.path == "/sendToChannel":
+        return methods.send_to_channel(header(b"channel"), kind, data)
+    return methods.send_to_all(kind, data)
+
+
+async def _serve(desk: AdminDispatcher, keys: ApiKeyAuthenticator, request: Request) -> Response:
+    data = await request.read()
+    if from_other_page(request):
+        # /kickUser changes something by GET, which any page can have a browser send.
+        raise HttpError(HTTPStatus.FORBIDDEN, "pages of other origins may not use this API")
+    found = keys.of_back_end(request)
+    caller = traced(found if isinstance(found, Caller) else await found, request)
+    if caller.source == THIS_MACHINE and not browser_would_tell(request):
+        raise HttpError(HTTPStatus.UNAUTHORIZED, "without an API key, ask for localhost or 127.0.0.1", CHALLENGE)
+    try:
+        said = await _answer(CableApi(desk, caller), request, data)
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        raise HttpError(HTTPStatus.BAD_REQUEST, f"the request cannot be read: {error}") from None
+    except errors.RelayError as error:
+        problem = problems.problem_of(error)
+        raise HttpError(HTTPStatus.BAD_REQUEST if problem.status == 422 else problem.status, str(error)) from None
+    if said is None:
+        return Response(b"ok", headers=[TEXT, NO_STORE])
+    return Response(msgspec.json.encode(said), headers=[JSON, NO_STORE])
+
+
+def routes(
+    desk: AdminDispatcher, keys: ApiKeyAuthenticator, request_bytes_max: int, ready: Callable[[], bool]
+) -> list[Route]:
+    """For a ``Site``. ``ready``: whether the node takes work."""
+
+    async def health(request: Request) -> Response:
+        if not ready():
+            raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, "the node is not ready")
+        return Response(b"ok", headers=[TEXT, NO_STORE])
+
+    serve, limits = partial(_serve, desk, keys), RouteLimits(request_bytes_max, 60.0, None)
+    paths = {
+        "GET": ("/inspect", "/isOnline", "/kickUser", "/listChannels", "/listUsers"),
+        "POST": ("/kickNode", "/sendToAll", "/sendToUser", "/sendToChannel", "/joinChannel", "/leaveChannel"),
+    }
+    served = [Route(method, path, serve, limits) for method, some in paths.items() for path in some]
+    return [Route("GET", "/health", health), *served]

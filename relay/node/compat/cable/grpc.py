@@ -1,0 +1,63 @@
+"""Cable's service ``pb.CableService``; what its methods do is in ``relay.node.compat.cable.api``."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from relay import errors
+from relay.admin.auth import ApiKeyAuthenticator, traced
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.grpc.error_details import ended
+from relay.admin.rest import problems
+from relay.http.message import Request
+from relay.node.compat.cable.api import CableApi
+from relay.wire.protobuf_fields import FlatMessage, Malformed, flat, read_fields
+
+PREFIX: Final = "/pb.CableService/"
+PATHS: Final = tuple(
+    PREFIX + each
+    for each in (
+        "IsOnline", "KickUser", "KickNode", "SendToAll", "SendToUser", "SendToChannel", "JoinChannel", "LeaveChannel",
+        "ListChannels",
+    )
+)  # fmt: skip
+
+
+async def answer(desk: AdminDispatcher, keys: ApiKeyAuthenticator, request: Request, message: bytes) -> bytes:
+    """Of the method at one of ``PATHS``."""
+    found = keys.of_back_end(request)
+    methods = CableApi(desk, traced(found if isinstance(found, Caller) else await found, request))
+    try:
+        return await _answer(methods, request.path.removeprefix(PREFIX), message)
+    except (Malformed, UnicodeDecodeError) as error:
+        raise ended(problems.problem_of(errors.BadBody(f"the request cannot be read: {error}"))) from None
+    except errors.RelayError as error:
+        raise ended(problems.problem_of(error)) from None
+
+
+async def _answer(methods: CableApi, name: str, message: bytes) -> bytes:
+    said = FlatMessage(message)
+    if name == "KickNode":
+        await methods.kick_node(said.number(1))
+        return b""
+    if name == "SendToAll":
+        return flat(*enumerate(await methods.send_to_all(said.number(2), said.data(3)), 1))
+    whom = said.data(1).decode()
+    match name:
+        case "IsOnline":
+            return flat((1, await methods.is_online(whom)))
+        case "SendToUser" | "SendToChannel":
+            send = methods.send_to_user if name == "SendToUser" else methods.send_to_channel
+            return flat(*enumerate(await send(whom, said.number(3), said.data(4)), 1))
+        case "ListChannels":
+            roles = await methods.channels_of(whom)
+            return flat(*((1, flat((1, key.encode()), (2, role.encode()))) for key, role in roles.items()))
+        case "KickUser":
+            await methods.kick_user(whom)
+        case _:
+            entries = [
+                FlatMessage(each) for field, each in read_fields(message) if field == 2 and isinstance(each, bytes)
+            ]
+            roles = {each.data(1).decode(): each.data(2).decode() for each in entries}
+            await (methods.join if name == "JoinChannel" else methods.leave)(whom, roles)
+    return b""

@@ -1,0 +1,1 @@
+"""Centrifugo's server API and its HTTP transports."""

@@ -1,0 +1,379 @@
+"""The HTTP API of Centrifugo, on the same operations as ours: a back end with one of its libraries works as it is.
+
+    POST /api/METHOD  {…}                            ─▶  {"result": {…}}  or  {"error": {"code": 103, "message": …}}
+    POST /api         {"method": …, "params": {…}}   the same, as older libraries write it, a line each
+
+Channels are those of its clients (``relay.dialects.centrifuge.channels``): ``news:today`` is ``news.today``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from fnmatch import fnmatchcase
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from msgspec import UNSET, Raw, UnsetType
+
+from relay import errors
+from relay.admin.auth import ApiKeyAuthenticator, traced
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.schema import channels, messages, node, sessions
+from relay.admin.schema.base import PAGE_MAX, Codec, Failed
+from relay.dialects.centrifuge import codes
+from relay.dialects.centrifuge.channels import channel_of, name_of
+from relay.dialects.centrifuge.client_info import shown
+from relay.dialects.payloads import is_json, text_or_raw
+from relay.http.message import JSON, NO_STORE, HttpError, Request, Response, RouteLimits
+from relay.http.site import Route
+from relay.wire import kinds
+
+if TYPE_CHECKING:
+    from relay.admin.schema.channels import MessageShown
+
+PATH: Final = "/api"
+CHANNELS_MAX: Final = 10_000
+"""In the answer to ``channels``."""
+STATUSES: Final = {102: 404, 104: 404, codes.UNRECOVERABLE: 416, codes.INTERNAL: 500}
+"""For libraries that want errors as HTTP has them; all others are 400."""
+
+REASON_MAX: Final = 100
+"""Letters of why a client is sent away."""
+
+MISTAKES: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
+"""In a body."""
+
+Json = dict[str, Any]
+"""Any: as JSON has it."""
+
+
+class ApiParams(msgspec.Struct, frozen=True, kw_only=True):
+    """The parameters of all methods: each takes those that it knows. What relay has no words for is passed over, as the
+    libraries send more than their users ask for."""
+
+    channel: str = ""
+    channels: tuple[str, ...] = ()
+    client: str = ""
+    data: Raw | UnsetType = UNSET
+    b64data: bytes = b""
+    disconnect: Disconnect | None = None
+    expire_at: int = 0
+    expired: bool = False
+    idempotency_key: str = ""
+    limit: int = 0
+    method: str = ""
+    params: Raw | UnsetType = UNSET
+    pattern: str = ""
+    reverse: bool = False
+    since: StreamPosition | None = None
+    tags: dict[str, str] = {}
+    user: str = ""
+    whitelist: tuple[str, ...] = ()
+    commands: tuple[dict[str, Raw], ...] = ()
+
+
+class Disconnect(msgspec.Struct, frozen=True):
+    """How a connection ends."""
+
+    code: int = 0
+    reason: str = ""
+
+
+class StreamPosition(msgspec.Struct, frozen=True):
+    """In a history."""
+
+    offset: int = 0
+    epoch: str = ""
+
+
+_wanted: Final = msgspec.json.Decoder(ApiParams).decode
+Method = Callable[["CentrifugoMethods", ApiParams, Caller], Awaitable[Json]]
+
+
+class ApiError(Exception):
+    """An error of the API."""
+
+    def __init__(self, code: int, text: str = "") -> None:
+        super().__init__(text)
+        self.code = code
+
+
+class CentrifugoMethods:
+    """What each method comes to."""
+
+    def __init__(self, desk: AdminDispatcher, wall: Callable[[], float]) -> None:
+        self._desk = desk
+        self._wall = wall
+
+    async def carry_out(self, method: str, data: bytes, caller: Caller) -> Json:
+        """The result or the error of a method."""
+        if method not in METHODS:
+            return {"error": codes.error(104, f"there is no method {method!r}")}
+        try:
+            return {"result": await METHODS[method](self, _wanted(data or b"{}"), caller)}
+        except ApiError as fault:
+            return {"error": codes.error(fault.code, str(fault))}
+        except MISTAKES as error:
+            return {"error": codes.error(codes.BAD_REQUEST, f"{method}: {error}")}
+        except errors.RelayError as error:
+            return {"error": _error(errors.number_of(error), str(error))}
+
+    # --- messages ---------------------------------------------------------------------------------------------------
+
+    async def _publish(self, wanted: ApiParams, caller: Caller) -> Json:
+        reply = await self._desk.carry_out(messages.PUBLISH, _publication(wanted, wanted.channel), caller)
+        return _place(reply)
+
+    async def _broadcast(self, wanted: ApiParams, caller: Caller) -> Json:
+        """To each of them, and what became of it."""
+        steps = tuple(messages.Step(publish=_publication(wanted, each)) for each in wanted.channels)
+        found = await self._desk.carry_out(messages.BATCH, messages.Batch(steps=steps), caller)
+        return {"responses": [_stepped(each) for each in found.replies]}
+
+    async def _rpc(self, wanted: ApiParams, caller: Caller) -> Json:
+        data = b"" if wanted.params is UNSET else bytes(wanted.params)
+        call = messages.Call(name=name_of(wanted.method), data=data, codec="json" if data else "raw")
+        answer = await self._desk.carry_out(messages.CALL, call, caller)
+        return {"data": _value(answer)}
+
+    # --- channels ---------------------------------------------------------------------------------------------------
+
+    async def _presence(self, wanted: ApiParams, caller: Caller) -> Json:
+        found = await self._members(wanted, caller)
+        return {"presence": {each.session: shown(each.user, each.session, each.info) for each in found.members}}
+
+    async def _presence_stats(self, wanted: ApiParams, caller: Caller) -> Json:
+        found = await self._members(wanted, caller)
+        return {"num_clients": found.count, "num_users": len({each.user for each in found.members})}
+
+    async def _members(self, wanted: ApiParams, caller: Caller) -> channels.MembersShown:
+        asked = channels.AskPresence(channel=_channel(wanted.channel))
+        return await self._desk.carry_out(channels.PRESENCE, asked, caller)
+
+    async def _history(self, wanted: ApiParams, caller: Caller) -> Json:
+        since = wanted.since or StreamPosition()
+        limit = PAGE_MAX if wanted.limit < 0 else min(wanted.limit, PAGE_MAX)
+        asked = channels.AskHistory(
+            channel=_channel(wanted.channel), limit=limit, backwards=wanted.reverse,
+            after=0 if wanted.reverse else since.offset, before=since.offset if wanted.reverse else 0,
+        )  # fmt: skip
+        found = await self._desk.carry_out(channels.HISTORY, asked, caller)
+        if since.epoch and since.epoch != found.epoch:
+            raise ApiError(codes.UNRECOVERABLE)
+        return {"publications": list(map(_shown, found.messages)), "offset": found.last, "epoch": found.epoch}
+
+    async def _history_remove(self, wanted: ApiParams, caller: Caller) -> Json:
+        asked = channels.PurgeHistory(channel=_channel(wanted.channel))
+        await self._desk.carry_out(channels.PURGE, asked, caller)
+        return {}
+
+    async def _channels(self, wanted: ApiParams, caller: Caller) -> Json:
+        """Those that clients are in, by their pattern as shells have it."""
+        found: dict[str, Json] = {}
+        after = ""
+        while True:
+            asked = channels.ListChannels(limit=PAGE_MAX, after=after)
+            page = await self._desk.carry_out(channels.LIST_CHANNELS, asked, caller)
+            for each in page.channels:
+                name = channel_of(each.channel)
+                if not wanted.pattern or fnmatchcase(name, wanted.pattern):
+                    found[name] = {"num_clients": each.members}
+            after = page.next
+            if len(found) > CHANNELS_MAX:
+                raise ApiError(106, f"more than {CHANNELS_MAX} channels: give a pattern")
+            if not after:
+                return {"channels": found}
+
+    # --- users ------------------------------------------------------------------------------------------------------
+
+    async def _subscribe(self, wanted: ApiParams, caller: Caller) -> Json:
+        asked = channels.Subscribe(channel=_channel(wanted.channel), user=_user(wanted))
+        await self._desk.carry_out(channels.SUBSCRIBE, asked, caller)
+        return {}
+
+    async def _unsubscribe(self, wanted: ApiParams, caller: Caller) -> Json:
+        """Whoever has subscribed: the server, or the client itself."""
+        name, user = _channel(wanted.channel), _user(wanted)
+        if not wanted.client:
+            await self._desk.carry_out(channels.UNSUBSCRIBE, channels.Member(channel=name, user=user), caller)
+        asked = channels.Remove(channel=name, user=user, session=wanted.client)
+        await self._desk.carry_out(channels.REMOVE, asked, caller)
+        return {}
+
+    async def _disconnect(self, wanted: ApiParams, caller: Caller) -> Json:
+        """All of a user's, or one, or all but some."""
+        if not wanted.whitelist:
+            await self._end(wanted, wanted.client, caller)
+            return {}
+        after = ""
+        while True:
+            asked = sessions.ListSessions(user=_user(wanted), session=wanted.client, limit=PAGE_MAX, after=after)
+            page = await self._desk.carry_out(sessions.LIST_SESSIONS, asked, caller)
+            for each in page.sessions:
+                if each.session not in wanted.whitelist:
+                    await self._end(wanted, each.session, caller)
+            after = page.next
+            if not after:
+                return {}
+
+    async def _end(self, wanted: ApiParams, session: str, caller: Caller) -> None:
+        """One session of the user; '': all."""
+        said = wanted.disconnect or Disconnect()
+        end = sessions.EndSessions(user=_user(wanted), session=session, text=said.reason[:REASON_MAX], code=said.code)
+        await self._desk.carry_out(sessions.END_SESSIONS, end, caller)
+
+    async def _refresh(self, wanted: ApiParams, caller: Caller) -> Json:
+        """A new token is needed by ``expire_at``, or now."""
+        within_s = 0.0 if wanted.expired else max(0.0, wanted.expire_at - self._wall())
+        if wanted.expired or wanted.expire_at:
+            asked = sessions.RefreshSessions(user=_user(wanted), session=wanted.client, within_s=within_s)
+            await self._desk.carry_out(sessions.REFRESH_SESSIONS, asked, caller)
+        return {}
+
+    # --- the node ---------------------------------------------------------------------------------------------------
+
+    async def _info(self, wanted: ApiParams, caller: Caller) -> Json:
+        found = await self._desk.carry_out(node.SHOW_NODE, node.ShowNode(), caller)
+        return {"nodes": [{
+            "uid": found.node, "name": found.node, "version": found.version, "num_clients": found.connections,
+            "num_users": found.users, "num_channels": found.channels, "num_subs": 0,
+            "uptime": max(0, int(self._wall() - found.started_at_ms / 1000)),
+        }]}  # fmt: skip
+
+    async def _batch(self, wanted: ApiParams, caller: Caller) -> Json:
+        """One after the other, in their order."""
+        if len(wanted.commands) > messages.MANY_MAX:
+            raise ApiError(106, f"at most {messages.MANY_MAX} commands in a batch")
+        replies: list[Json] = []
+        for command in wanted.commands:
+            method, data = next(iter(command.items()), ("", Raw(b"")))
+            if method not in METHODS or method == "batch" or len(command) != 1:
+                replies.append({"error": codes.error(codes.BAD_REQUEST, f"a batch has no method {method!r}")})
+                continue
+            said = await self.carry_out(method, bytes(data), caller)
+            replies.append(said if "error" in said else {method: said["result"]})
+        return {"replies": replies}
+
+
+METHODS: Final[Mapping[str, Method]] = {
+    "publish": CentrifugoMethods._publish, "broadcast": CentrifugoMethods._broadcast,
+    "subscribe": CentrifugoMethods._subscribe,
+    "unsubscribe": CentrifugoMethods._unsubscribe, "disconnect": CentrifugoMethods._disconnect,
+    "refresh": CentrifugoMethods._refresh,
+    "presence": CentrifugoMethods._presence, "presence_stats": CentrifugoMethods._presence_stats,
+    "history": CentrifugoMethods._history,
+    "history_remove": CentrifugoMethods._history_remove, "channels": CentrifugoMethods._channels,
+    "info": CentrifugoMethods._info,
+    "rpc": CentrifugoMethods._rpc, "batch": CentrifugoMethods._batch,
+}  # fmt: skip
+
+
+class CentrifugoApi:
+    """The paths. ``wall``: Unix time in seconds."""
+
+    def __init__(
+        self, desk: AdminDispatcher, keys: ApiKeyAuthenticator, request_bytes_max: int, wall: Callable[[], float]
+    ) -> None:
+        self._methods = CentrifugoMethods(desk, wall)
+        self._keys = keys
+        self._limits = RouteLimits(request_bytes_max, 60.0, None)
+
+    def routes(self) -> list[Route]:
+        """For a ``Site``."""
+        return [
+            Route("POST", PATH, self._old, self._limits), Route("POST", f"{PATH}/*", self._answer, self._limits),
+        ]  # fmt: skip
+
+    async def _answer(self, request: Request) -> Response:
+        data = await request.read()
+        caller = await self._caller(request)
+        method = request.rest
+        if method not in METHODS:
+            raise HttpError(HTTPStatus.NOT_FOUND, f"there is no method {method!r}; there are {', '.join(METHODS)}")
+        try:
+            msgspec.json.decode(data or b"{}", type=dict[str, Raw])
+        except MISTAKES as error:
+            raise HttpError(HTTPStatus.BAD_REQUEST, f"the body is no JSON object: {error}") from None
+        said = await self._methods.carry_out(method, data, caller)
+        fault = said.get("error")
+        status = 200
+        if fault is not None and request.get(b"x-centrifugo-error-mode") == b"transport":
+            status, said = STATUSES.get(fault["code"], 400), fault
+        elif fault is None and method == "batch":
+            said = said["result"]
+        return Response(msgspec.json.encode(said), status, [JSON, NO_STORE])
+
+    async def _old(self, request: Request) -> Response:
+        """Method and parameters are in the body; there may be several, a line each, and so are the answers."""
+        data = await request.read()
+        caller = await self._caller(request)
+        lines = [data] if is_json(data) else data.split(b"\n", messages.MANY_MAX)
+        answers = []
+        try:
+            wanted = [_wanted(line) for line in lines if line.strip()]
+        except MISTAKES as error:
+            raise HttpError(HTTPStatus.BAD_REQUEST, f"the body has no commands: {error}") from None
+        for each in wanted:
+            params = b"{}" if isinstance(each.params, UnsetType) else bytes(each.params)
+            answers.append(msgspec.json.encode(await self._methods.carry_out(each.method, params, caller)))
+        return Response(b"\n".join(answers), headers=[JSON, NO_STORE])
+
+    async def _caller(self, request: Request) -> Caller:
+        found = self._keys.of_back_end(request)
+        return traced(found if isinstance(found, Caller) else await found, request)
+
+
+def _error(number: int, text: str) -> Json:
+    if number >= errors.APPLICATION_CODE_MIN:
+        return codes.error(number, text or "error")
+    return codes.error(codes.OF_ERRORS.get(number, codes.INTERNAL), text)
+
+
+def _channel(channel: str) -> str:
+    if not channel:
+        raise ApiError(codes.BAD_REQUEST, "channel is needed")
+    return name_of(channel)
+
+
+def _user(wanted: ApiParams) -> str:
+    if not wanted.user:
+        raise ApiError(codes.BAD_REQUEST, "user is needed")
+    return wanted.user
+
+
+def _publication(wanted: ApiParams, channel: str) -> messages.Publish:
+    codec: Codec = "json"
+    data = wanted.b64data if isinstance(wanted.data, UnsetType) else bytes(wanted.data)
+    if not data:
+        raise ApiError(codes.BAD_REQUEST, "data is needed")
+    if wanted.b64data and not is_json(data):
+        codec = "text" if text_or_raw(data) == kinds.TEXT else "raw"
+    return messages.Publish(
+        channel=_channel(channel), data=data, codec=codec, tags=wanted.tags, idempotency_key=wanted.idempotency_key,
+    )  # fmt: skip
+
+
+def _place(reply: messages.Published) -> Json:
+    return {"offset": reply.offset, "epoch": reply.epoch} if reply.offset else {}
+
+
+def _stepped(step: messages.Stepped) -> Json:
+    if isinstance(step.error, Failed):
+        return {"error": _error(step.error.code, step.error.detail)}
+    assert isinstance(step.publish, messages.Published)
+    return {"result": _place(step.publish)}
+
+
+def _value(said: MessageShown | messages.Called) -> Any:  # Any: as JSON has it
+    """A body as Centrifuge's clients get it in JSON."""
+    return next((each for each in (said.body, said.text, said.data) if each is not UNSET), None)
+
+
+def _shown(message: MessageShown) -> Json:
+    said: Json = {"data": _value(message), "offset": message.offset}
+    if message.session:
+        said["info"] = shown(message.user, message.session)
+    if message.tags:
+        said["tags"] = message.tags
+    return said

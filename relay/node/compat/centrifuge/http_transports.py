@@ -1,0 +1,124 @@
+"""The paths of Centrifuge's clients that have no WebSocket (``relay.dialects.centrifuge.http_streaming``).
+
+    POST /connection/http_stream      the first commands ─▶ replies and pushes, for as long as the client listens
+    GET  /connection/sse?cf_connect=  the same as server-sent events
+    POST /emulation                   further commands, at any node
+    …/uni_http_stream, …/uni_sse      one way
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import parse_qs
+
+import msgspec
+from twisted.internet.defer import Deferred
+
+from relay.core.internode.outbound import take_commands
+from relay.dialects.centrifuge import commands, http_streaming, protobuf
+from relay.errors import RemoteProtocolError
+from relay.http.message import Headers, HttpError, Request, Response
+from relay.http.site import Route
+from relay.protocols.http.streaming import arrival_of, carried_on, head, preflight, shared
+from relay.wire import kinds
+from relay.wire.internode import DeliveryTally, Target
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.dialects.http_streaming import HttpStreamProtocol
+
+PROTOBUF: Final = b"application/octet-stream"
+BEGINNING: Final = b"\r\n"
+"""Some clients wait for a first byte before they take the connection for open."""
+
+_emulation: Final = msgspec.json.Decoder(commands.Emulation).decode
+
+
+def routes(hub: Hub) -> list[Route]:
+    """For a ``Site``."""
+    found = [Route("POST", "/emulation", EmulationEndpoint(hub).take)]
+    for name, made in {
+        "http_stream": _lines, "sse": _events, "uni_http_stream": _one_way_lines, "uni_sse": _one_way_events,
+    }.items():  # fmt: skip
+        path = f"/connection/{name}"
+        found += [Route("POST", path, _stream(made)), Route("GET", path, _stream(made))]
+    return [*found, *(Route("OPTIONS", path, preflight) for path in {each.path for each in found})]
+
+
+Make = Callable[[Any, bytes, Callable[[bytes], bytes]], "HttpStreamProtocol"]  # Any: the Setting
+"""Makes a machine of its setting, what the client sends (its content type), and what makes a head of another one."""
+
+
+def _stream(make: Make) -> Callable[[Request], Any]:  # Any: as Handler
+    async def serve(request: Request) -> Response:
+        headers = shared(request)
+        if request.method == "HEAD":
+            return Response(headers=headers)
+        data = await request.read() if request.method == "POST" else _in_query(request)
+        setting = arrival_of(request).entrance
+        machine = make(setting, request.media_type, lambda content_type: head(content_type, headers))
+        return carried_on(request, machine, data)
+
+    return serve
+
+
+def _lines(setting: Any, sent: bytes, start: Callable[[bytes], bytes]) -> HttpStreamProtocol:  # Any: as Make
+    if sent == PROTOBUF:
+        return http_streaming.ProtobufStream(setting, start(PROTOBUF))
+    return http_streaming.JsonLines(setting, start(b"application/json"))
+
+
+def _events(setting: Any, sent: bytes, start: Callable[[bytes], bytes]) -> HttpStreamProtocol:  # Any: as Make
+    return http_streaming.ServerSent(setting, start(b"text/event-stream") + BEGINNING)
+
+
+def _one_way_lines(setting: Any, sent: bytes, start: Callable[[bytes], bytes]) -> HttpStreamProtocol:  # Any: as Make
+    return http_streaming.UnidirectionalLines(setting, start(b"application/json"))
+
+
+def _one_way_events(setting: Any, sent: bytes, start: Callable[[bytes], bytes]) -> HttpStreamProtocol:  # Any: as Make
+    return http_streaming.UnidirectionalEvents(setting, start(b"text/event-stream") + BEGINNING)
+
+
+def _in_query(request: Request) -> bytes:
+    """What the client says in the address."""
+    try:
+        found = parse_qs(request.query, errors="strict", max_num_fields=100)
+    except ValueError as error:
+        raise HttpError(HTTPStatus.BAD_REQUEST, f"the query cannot be read: {error}") from None
+    return found.get("cf_connect", [""])[-1].encode()
+
+
+class EmulationEndpoint:
+    """Takes further commands to their sessions, on this node or another one."""
+
+    def __init__(self, hub: Hub) -> None:
+        self._hub = hub
+
+    async def take(self, request: Request) -> Response:
+        """204: they are on their way; 404: nobody knows the session, and its client connects anew."""
+        headers: Headers = shared(request)
+        data = await request.read()
+        try:
+            wanted = _emulation(data) if data[:1] == b"{" else protobuf.emulation(data)
+            said = bytes(wanted.data)
+            if data[:1] == b"{":
+                said = msgspec.json.decode(said or b'""', type=str).encode()
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, RemoteProtocolError) as error:
+            sentence = f"expected session, node and data: {error}"
+            raise HttpError(HTTPStatus.BAD_REQUEST, sentence, headers) from None
+        realm, target = http_streaming.target_of(wanted.session)
+        if not (take_commands(self._hub, realm, target, said) or await self._elsewhere(realm, target, said)):
+            raise HttpError(HTTPStatus.NOT_FOUND, "there is no such session: connect again", headers)
+        return Response(status=HTTPStatus.NO_CONTENT, headers=headers)
+
+    async def _elsewhere(self, realm: str, target: Target, data: bytes) -> bool:
+        """Whether another node has the session."""
+        elsewhere = self._hub.elsewhere
+        told: Deferred[DeliveryTally] = Deferred()
+        if elsewhere is None or not elsewhere.tell(realm, target, Message(kinds.PUSH, "", data), None, told.callback):
+            return False
+        return (await told).reached > 0

@@ -1,0 +1,301 @@
+"""relay as the gate before nodes of due.
+
+    a client's frame ─▶ its machine ─▶ the core: rates, hooks, permissions ─▶ ``DueGate.pull`` ─▶ deliver, to a node
+    a node's request ─▶ ``GateRequestHandler`` ─▶ the sessions
+
+The routes of the nodes are procedures in this node, unless a handler has that name. A node does not answer a frame: it
+pushes one, so the call ends as soon as it is passed on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from ipaddress import IPv4Address
+from typing import Final
+
+import attrs
+from twisted.internet.defer import Deferred, succeed
+from zope.interface import implementer
+
+from relay import errors
+from relay.core.hub import Hub
+from relay.core.node_api import NodeApi
+from relay.core.sessions.session import Session
+from relay.dialects.due import link
+from relay.dialects.due.frames import ROUTE, SEQ, FrameLayout
+from relay.dialects.due.instances import Route, RouteTable, uid_of
+from relay.dialects.due.link import Request
+from relay.dialects.due.protocol import DueProtocol
+from relay.interfaces import ILocalProvider, IResponder
+from relay.node.compat.due.links import IncomingLink
+from relay.node.compat.due.locator import Locator
+from relay.node.compat.due.peers import Peers
+from relay.wire import kinds, names
+from relay.wire.message import Fields, Message
+
+NOBODY: Final = "no such client"
+
+
+@attrs.define(eq=False)
+class GateClient:
+    """``uid``: as the nodes know it."""
+
+    cid: int
+    session: Session
+    machine: DueProtocol
+    uid: int = 0
+
+
+@implementer(ILocalProvider)
+class DueGate:
+    """The clients as nodes see them, and the way of their frames; a plugin. ``forms``: of the listeners."""
+
+    name = "due_cluster"
+
+    def __init__(
+        self, hub: Hub, access: NodeApi, peers: Peers, forms: list[FrameLayout], locator: Locator | None
+    ) -> None:
+        self.clients: dict[int, GateClient] = {}
+        self.users: dict[int, GateClient] = {}
+        self._hub = hub
+        self._access = access
+        self._peers = peers
+        self._forms = forms
+        self._locator = locator
+        self._of_session: dict[Session, GateClient] = {}
+        self._nodes = RouteTable()
+        self._provided: dict[str, int] = {}
+        self._cid = 0
+
+    def peers_changed(self) -> None:
+        """Provide the routes that they have."""
+        self._nodes, local = RouteTable(self._peers.known.values()), self._hub.local
+        for name in self._provided:
+            del local[name]
+        named = {form.meaning(number)[1]: number for form in self._forms for number in self._nodes.routes}
+        self._provided = {name: number for name, number in named.items() if name not in local}
+        self._hub.provide(dict.fromkeys(self._provided, self))
+
+    def bind(self, client: GateClient, uid: int) -> Deferred[bool]:
+        """Have it speak for that user, 0 for nobody. Fires with False, and it is unbound, when the locator fails.
+        Raises ``RelayError``."""
+        self._access.bind(client.session, str(uid) if uid else "")
+
+        def undo_unless(known: bool) -> bool:
+            if not known and client.uid == uid and not client.session.ended:
+                self.bind(client, 0)
+            return known
+
+        return self._follow(client).addCallback(undo_unless)
+
+    def _follow(self, client: GateClient) -> Deferred[bool]:
+        """Tell the nodes whose its session is. due knows one connection of a user, so an older one is closed."""
+        uid = uid_of(client.session.user)
+        if uid != client.uid:
+            self._unbind(client)
+        if not uid:
+            return succeed(True)
+        older = self.users.get(uid, client)
+        client.uid, self.users[uid] = uid, client
+        if older is not client:
+            older.uid = 0
+            older.session.close(kinds.REPLACED, "the user has connected again")
+
+        def located(known: bool) -> bool:
+            if known and client.uid == uid:
+                self._trigger(link.BOUND, client)
+            return known
+
+        return (succeed(True) if self._locator is None else self._locator.bind(uid)).addCallback(located)
+
+    def _unbind(self, client: GateClient) -> None:
+        if client.uid:
+            del self.users[client.uid]
+            if self._locator is not None:
+                self._locator.unbind(client.uid)
+            client.uid = 0
+
+    def _trigger(self, event: int, client: GateClient) -> None:
+        for each in self._peers.known.values():
+            if event in each.events:
+                self._peers.tell(each.id, Request(link.TRIGGER, 0, event, client.cid, client.uid))
+
+    def _deliver(self, session: Session, message: Message, seq: int) -> GateClient:
+        client, number = self._of_session.get(session), self._provided.get(message.name)
+        if client is None or number is None or client.machine.form.route_of(message.name) != number:
+            raise errors.Unsupported(f"{message.name} is a route of a node of due, which serves clients of due only")
+        if uid_of(session.user) != client.uid:
+            self._follow(client)  # a handler has bound it
+        bound = None if self._locator is None else self._locator.nodes.get(client.uid, {})
+        node = self._nodes.choose(number, client.uid, bound)
+        frame = client.machine.form.head_of(number, client.machine.asked.get(seq, (0, 0))[1], len(message.body))
+        self._peers.send(node.id, Request(link.DELIVER, 0, 0, client.cid, client.uid, frame + message.body))
+        return client
+
+    # --- ILocalProvider ---------------------------------------------------------------------------------------------
+
+    def pull(self, session: Session, message: Message, answer: IResponder) -> None:
+        """Pass it on."""
+        try:
+            client = self._deliver(session, message, message.seq)
+        except errors.RelayError as error:
+            answer.fail(error)
+            return
+        client.machine.asked.pop(message.seq, None)  # so that the client hears nothing of this reply
+        answer.reply(b"", kinds.RAW)
+
+    def push(self, session: Session, message: Message) -> None:
+        """Pass it on, with seq 0."""
+        self._deliver(session, message, 0)
+
+    # --- hooks ------------------------------------------------------------------------------------------------------
+
+    def session_started(self, session: Session) -> None:
+        """One of due gets a cid."""
+        if session.peer is not None and isinstance(session.peer.machine, DueProtocol):
+            self._cid += 1
+            client = GateClient(self._cid, session, session.peer.machine)
+            self.clients[client.cid] = self._of_session[session] = client
+            self._trigger(link.CONNECTED, client)
+
+    def session_ended(self, session: Session, text: str) -> None:
+        """Tell the nodes."""
+        client = self._of_session.pop(session, None)
+        if client is not None:
+            del self.clients[client.cid]
+            self._trigger(link.DISCONNECTED, client)
+            self._unbind(client)
+
+
+class GateRequestHandler:
+    """What nodes ask of a gate. A method gives the result of its request, and raises ``NoReceiver`` for a client that
+    is not here."""
+
+    events: tuple[int, ...] = ()
+
+    def __init__(
+        self, hub: Hub, access: NodeApi, peers: Peers, forms: list[FrameLayout], locator: Locator | None
+    ) -> None:
+        self._hub = hub
+        self._access = access
+        self._links = peers.links
+        self._form = forms[0]
+        self._gate = DueGate(hub, access, peers, forms, locator)
+        self._table: dict[int, Callable[[Request], bytes | Deferred[bool]]] = {
+            link.BIND: self._bind, link.UNBIND: self._unbind, link.GET_IP: self._address, link.STAT: self._count,
+            link.IS_ONLINE: self._is_online, link.DISCONNECT: self._disconnect, link.PUSH: self._push,
+            link.MULTICAST: self._push_many, link.BROADCAST: self._push_many, link.PUBLISH: self._publish,
+            link.SUBSCRIBE: self._subscribe, link.UNSUBSCRIBE: self._subscribe,
+        }  # fmt: skip
+        hub.hooks.add(self._gate)
+
+    def routes(self) -> list[Route]:
+        """A gate has none."""
+        return []
+
+    def peers_changed(self) -> None:
+        """There are other nodes."""
+        self._gate.peers_changed()
+
+    def serve(self, source: IncomingLink, request: Request) -> None:
+        """As ``Served``."""
+        try:
+            if request.route not in self._table:
+                raise errors.Unsupported("a gate has no such route")
+            result = self._table[request.route](request)
+        except errors.NoReceiver:
+            source.answer(request, link.NOT_FOUND)
+        except errors.RelayError as error:
+            self._links.warn(f"route {request.route}", f"route {request.route} fails for {source.id!r}: {error}")
+            source.answer(request, link.FAILED)
+        else:
+            if isinstance(result, bytes):
+                source.answer(request, link.OK, result)
+            else:
+                result.addCallback(lambda done: source.answer(request, link.OK if done else link.FAILED))
+
+    def unlinked(self, source: IncomingLink) -> None:
+        """Clients do not depend on a node."""
+
+    def _bind(self, request: Request) -> Deferred[bool]:
+        if request.uid <= 0:
+            raise errors.BadBody("a uid is positive")
+        return self._gate.bind(self._one(link.CONNECTION, request.target), request.uid)
+
+    def _unbind(self, request: Request) -> Deferred[bool]:
+        return self._gate.bind(self._one(link.USER, request.uid), 0)
+
+    def _address(self, request: Request) -> bytes:
+        peer = self._one(request.kind, request.target).session.peer
+        try:
+            return IPv4Address(peer.address if peer is not None else "").packed
+        except ValueError:
+            return b""  # the protocol has room for IPv4 only
+
+    def _count(self, request: Request) -> bytes:
+        return link.total(len(self._all(request.kind)))
+
+    def _is_online(self, request: Request) -> bytes:
+        return bytes((request.target in self._all(request.kind),))
+
+    def _disconnect(self, request: Request) -> bytes:
+        _close((self._one(request.kind, request.target).session,))
+        return b""
+
+    def _push(self, request: Request) -> bytes:
+        self._send(request, kinds.PUSH, "", [self._one(request.kind, request.target).session])
+        return b""
+
+    def _push_many(self, request: Request) -> bytes:
+        return self._send(request, kinds.PUSH, "", list(self._sessions(request)))
+
+    def _publish(self, request: Request) -> bytes:
+        """To the members at this node alone: the node of due asks each gate."""
+        name = names.to_name(request.text)
+        found = [realm.channels[name] for realm in self._hub.realms.values() if name in realm.channels]
+        members = [each for channel in found for each in channel.members if _speaks_due(each)]
+        return self._send(request, kinds.EVENT, name, members)
+
+    def _subscribe(self, request: Request) -> bytes:
+        change = self._access.subscribe if request.route == link.SUBSCRIBE else self._access.unsubscribe
+        for session in list(self._sessions(request)):
+            change(session, names.to_name(request.text))
+        return b""
+
+    def _send(self, request: Request, kind: int, name: str, sessions: list[Session]) -> bytes:
+        form = self._form
+        if not form.is_data(request.frame):
+            raise errors.BadBody("the frame does not fit due.byte_order, due.route_bytes and due.seq_bytes")
+        route, seq = (*form.head.unpack_from(request.frame)[2:], 0)[:2]
+        fields: Fields = {kinds.METADATA: {ROUTE: str(route), SEQ: str(seq)}}
+        body = request.frame[form.head.size :]
+        message = Message(kind, name or form.meaning(route)[1], body, form.codec, 0, 0, fields)
+        reached = self._hub.deliver(message, sessions)
+        if request.last:
+            _close(sessions)
+        return link.total(reached)
+
+    def _all(self, kind: int) -> dict[int, GateClient]:
+        if kind not in (link.CONNECTION, link.USER):
+            raise errors.BadBody(f"there are no sessions of kind {kind}")
+        return self._gate.clients if kind == link.CONNECTION else self._gate.users
+
+    def _one(self, kind: int, target: int) -> GateClient:
+        client = self._all(kind).get(target)
+        if client is None:
+            raise errors.NoReceiver(NOBODY)
+        return client
+
+    def _sessions(self, request: Request) -> Iterator[Session]:
+        known = self._all(request.kind)
+        targets = known if request.route == link.BROADCAST else request.targets
+        return (known[each].session for each in targets if each in known)
+
+
+def _speaks_due(session: Session) -> bool:
+    return session.peer is not None and isinstance(session.peer.machine, DueProtocol)
+
+
+def _close(sessions: Iterable[Session]) -> None:
+    for each in sessions:
+        each.close(kinds.KICKED, "a node of due has disconnected it")

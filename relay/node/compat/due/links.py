@@ -1,0 +1,319 @@
+"""The connections between gates and nodes of due (``relay.dialects.due.link``). Each side opens its own.
+
+    Incoming   handshake ─▶ requests ─▶ ``LinkHandler`` ─▶ replies   closed for silence, and for frames that are none
+    Outgoing   connects with the first request; asks for no replies but that to its handshake
+
+Nothing is sent again: what waits for a link that fails is lost, and the log says so.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, Protocol
+
+from twisted.internet import protocol
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IAddress, IDelayedCall, IReactorTime, IStreamClientEndpoint
+from twisted.internet.task import LoopingCall
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from relay.config.due import DueCluster
+from relay.dialects.due import link
+from relay.dialects.due.link import LinkFrameDecoder, Request
+from relay.dialects.due.protocol import SILENT_INTERVALS_MAX
+from relay.errors import FrameTooLarge, Full, RemoteProtocolError, Unavailable
+from relay.protocols.listener_context import host_of
+from relay.util.limits import NetworkFilter
+from relay.util.log_throttle import LogThrottle, and_others
+
+log = Logger(namespace="relay.node.due.links")
+
+HANDSHAKE_SEQ: Final = 1
+REPLY_BYTES_MAX: Final = 64
+ID_CHARACTERS_MAX: Final = 255
+RETRY_S: Final = 1.0
+"""A peer that could not be reached is left alone for so long: else each frame of each client would connect."""
+WARN_S: Final = 10.0
+
+
+class LinkHandler(Protocol):
+    """Who is behind the incoming links."""
+
+    def serve(self, source: IncomingLink, request: Request) -> None:
+        """Carry it out, and ``answer`` it."""
+
+    def unlinked(self, source: IncomingLink) -> None:
+        """The last link of that instance has ended."""
+
+
+class DueLinkFactory(protocol.Factory):
+    """What all links of this node share; makes the incoming ones. ``own``: its handshake."""
+
+    noisy = False
+
+    def __init__(
+        self,
+        section: DueCluster,
+        own: Request,
+        frame_bytes_max: int,
+        clock: IReactorTime,
+        served: Callable[[], LinkHandler],
+    ) -> None:
+        self.section = section
+        self.own = own
+        self.frame_bytes_max = frame_bytes_max
+        self.clock = clock
+        self.served = served
+        self.incoming: set[IncomingLink] = set()
+        self._networks = NetworkFilter(section.allow)
+        self._seldom = LogThrottle(clock, WARN_S)
+
+    def warn(self, cause: str, sentence: str) -> None:
+        """Say something in the log, now and then for each ``cause``."""
+        others = self._seldom.due(cause)
+        if others is not None:
+            log.warn("due_cluster: {sentence}{others}", sentence=sentence, others=and_others(others))
+
+    # --- IProtocolFactory -------------------------------------------------------------------------------------------
+
+    def buildProtocol(self, addr: IAddress | None) -> IncomingLink | None:
+        """None for who may not connect."""
+        host = host_of(addr)
+        if not self._networks.admits(host):
+            self.warn("allow", f"{host} may not connect (due_cluster.allow)")
+        elif len(self.incoming) >= self.section.links_max:
+            self.warn("links", f"{host} is refused: {len(self.incoming)} links are open (due_cluster.links_max)")
+        else:
+            return IncomingLink(self, host)
+        return None
+
+
+class _Link(protocol.Protocol):
+    """Frames in; out, a count of what the transport has been given since it was full."""
+
+    transport: Any  # Any: whatever transport carries it
+
+    def __init__(self, links: DueLinkFactory, name: str, frame_bytes_max: int) -> None:
+        self._links = links
+        self._name = name
+        self._frames = LinkFrameDecoder(frame_bytes_max, self.too_large)
+        self._waiting_bytes: int | None = None
+        self._closed = False
+
+    def write(self, frame: bytes) -> None:
+        """Raises ``Full``."""
+        if self._waiting_bytes is not None:
+            _check_room(self._links, self._name, self._waiting_bytes + len(frame))
+            self._waiting_bytes += len(frame)
+        self.transport.write(frame)
+
+    def abort(self, why: str) -> None:
+        """Close now."""
+        self._closed = True
+        self._links.warn(f"closed {self._name}", f"the link with {self._name} is closed: {why}")
+        self.transport.abortConnection()
+
+    def take(self, frame: bytes) -> None:
+        """Raises ``RemoteProtocolError``."""
+        raise NotImplementedError
+
+    def too_large(self, error: FrameTooLarge) -> None:
+        """Raises it, unless the frame is to be passed over."""
+        raise error
+
+    # --- IProtocol, IPushProducer -----------------------------------------------------------------------------------
+
+    def connectionMade(self) -> None:
+        self.transport.setTcpNoDelay(True)
+        self.transport.registerProducer(self, True)
+
+    def dataReceived(self, data: bytes) -> None:
+        try:
+            for frame in () if self._closed else self._frames.receive(data):
+                self.take(frame)
+        except RemoteProtocolError as error:
+            self.abort(str(error))
+
+    def pauseProducing(self) -> None:
+        self._waiting_bytes = self._waiting_bytes or 0
+
+    def resumeProducing(self) -> None:
+        self._waiting_bytes = None
+
+    def stopProducing(self) -> None:
+        """``connectionLost`` follows."""
+
+
+class IncomingLink(_Link):
+    """``kind`` and ``id``: of the instance, as its handshake says."""
+
+    def __init__(self, links: DueLinkFactory, host: str) -> None:
+        super().__init__(links, host, links.frame_bytes_max)
+        self.kind = 0
+        self.id = ""
+        self._heard_s = 0.0
+        self._deadline: IDelayedCall | None = None
+
+    def answer(self, request: Request, code: int, result: bytes = b"") -> None:
+        """If that is wanted."""
+        if request.seq and not self._closed:
+            try:
+                self.write(link.reply(request, code, result))
+            except Full as error:
+                self.abort(str(error))
+
+    def take(self, frame: bytes) -> None:
+        """As ``_Link``."""
+        request = link.read(frame)
+        if self.id and request.route != link.HANDSHAKE:
+            self._links.served().serve(self, request)
+        elif not self.id and request.route == link.HANDSHAKE and 0 < len(request.text) <= ID_CHARACTERS_MAX:
+            self.kind, self.id = request.kind, request.text
+            self.answer(request, link.OK)
+        else:
+            raise RemoteProtocolError(f"a link begins with one handshake; an id has 1-{ID_CHARACTERS_MAX} characters")
+
+    def too_large(self, error: FrameTooLarge) -> None:
+        """due's gates pass on a client's frame of any size: it must not cost the link of all."""
+        if not self.id:
+            raise error
+        self._links.warn("large", f"a frame from {self.id!r} is dropped: {error}")
+
+    def _look(self) -> None:
+        links = self._links
+        left_s = self._heard_s + links.section.heartbeat_s * SILENT_INTERVALS_MAX - links.clock.seconds()
+        if not self.id:
+            self.abort("no handshake in time (due_cluster.connect_s)")
+        elif left_s <= 0:
+            self.abort("it is silent (due_cluster.heartbeat_s)")
+        else:
+            self._deadline = links.clock.callLater(left_s, self._look)
+
+    # --- IProtocol --------------------------------------------------------------------------------------------------
+
+    def connectionMade(self) -> None:
+        """Wait for the handshake."""
+        super().connectionMade()
+        self._links.incoming.add(self)
+        self._deadline = self._links.clock.callLater(self._links.section.connect_s, self._look)
+
+    def dataReceived(self, data: bytes) -> None:
+        """Anything is a sign of life."""
+        self._heard_s = self._links.clock.seconds()
+        super().dataReceived(data)
+
+    def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
+        """Forget it."""
+        links = self._links
+        self._closed = True
+        links.incoming.discard(self)
+        if self._deadline is not None and self._deadline.active():
+            self._deadline.cancel()
+        if self.id and not any((each.kind, each.id) == (self.kind, self.id) for each in links.incoming):
+            links.served().unlinked(self)
+
+
+class OutgoingLink(protocol.Factory):
+    """To one instance: one connection, so that all requests keep their order."""
+
+    noisy = False
+
+    def __init__(self, links: DueLinkFactory, name: str, endpoint: IStreamClientEndpoint) -> None:
+        self._links = links
+        self._name = name
+        self._endpoint = endpoint
+        self._connecting: Deferred[Any] | None = None  # Any: nobody looks at the result
+        self._open: _Asking | None = None
+        self._waiting = bytearray()
+        self._retry_s = 0.0
+
+    def send(self, request: Request) -> None:
+        """Raises ``Full``, ``Unavailable``."""
+        frame, links = link.write(request), self._links
+        if self._open is not None:
+            self._open.write(frame)
+            return
+        if links.clock.seconds() < self._retry_s:
+            raise Unavailable(f"{self._name} cannot be reached")
+        _check_room(links, self._name, len(self._waiting) + len(frame))
+        self._waiting += frame
+        if self._connecting is None:
+            connecting: Deferred[Any] = self._endpoint.connect(self)  # Any: first the protocol, which is an _Asking
+            self._connecting = connecting
+            connecting.addCallback(lambda asking: asking.greeted)
+            connecting.addTimeout(links.section.connect_s, links.clock).addCallbacks(self._greeted, self._failed)
+
+    def close(self) -> None:
+        """Behind what was written, if the instance takes that within ``connect_s``."""
+        if self._connecting is not None:
+            self._connecting.cancel()
+        if self._open is not None:
+            self._open.close()
+
+    def _greeted(self, asking: _Asking) -> None:
+        self._connecting, self._open = None, asking
+        waiting, self._waiting = self._waiting, bytearray()
+        asking.transport.write(bytes(waiting))
+
+    def _failed(self, failure: Failure) -> None:
+        why = failure.getErrorMessage() or "no handshake in time (due_cluster.connect_s)"
+        self._links.warn(f"lost {self._name}", f"{len(self._waiting)} bytes for {self._name} are lost: {why}")
+        self._connecting, self._waiting = None, bytearray()
+        self._retry_s = self._links.clock.seconds() + RETRY_S
+
+    def _lost(self, asking: _Asking) -> None:
+        if self._open is asking:
+            self._open = None
+
+    # --- IProtocolFactory -------------------------------------------------------------------------------------------
+
+    def buildProtocol(self, addr: IAddress | None) -> _Asking:
+        """The connection."""
+        return _Asking(self._links, self._name, self._lost)
+
+
+class _Asking(_Link):
+    """``greeted`` fires with it when the handshake is answered."""
+
+    def __init__(self, links: DueLinkFactory, name: str, lost: Callable[[_Asking], None]) -> None:
+        super().__init__(links, name, REPLY_BYTES_MAX)
+        self.greeted: Deferred[_Asking] = Deferred(lambda _: self.transport.abortConnection())
+        self._lost = lost
+        self._beats = LoopingCall(self._beat)
+        self._beats.clock = links.clock
+        self._deadline: IDelayedCall | None = None
+
+    def close(self) -> None:
+        links = self._links
+        self._deadline = links.clock.callLater(links.section.connect_s, self.transport.abortConnection)
+        self.transport.unregisterProducer()
+        self.transport.loseConnection()
+
+    def take(self, frame: bytes) -> None:
+        if self.greeted.called or frame != link.reply(self._links.own, link.OK):
+            raise RemoteProtocolError("the answer is not that of a gate or node of due")
+        self.greeted.callback(self)
+
+    def _beat(self) -> None:
+        if self._waiting_bytes is None:
+            self.transport.write(link.HEARTBEAT)
+
+    def connectionMade(self) -> None:
+        super().connectionMade()
+        self.transport.write(link.write(self._links.own))
+        self._beats.start(self._links.section.heartbeat_s, now=False)
+
+    def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
+        self._beats.stop()
+        if self._deadline is not None and self._deadline.active():
+            self._deadline.cancel()
+        self._lost(self)
+        if not self.greeted.called:
+            self.greeted.errback(reason)
+
+
+def _check_room(links: DueLinkFactory, name: str, waiting_bytes: int) -> None:
+    most = links.section.waiting_bytes_max
+    if waiting_bytes > most:
+        raise Full(f"more than {most} bytes wait for {name} (due_cluster.waiting_bytes_max)")

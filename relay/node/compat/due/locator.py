@@ -1,0 +1,122 @@
+"""Where due's nodes look for a user's gate, and say on which of them the user is: keys and events in a Redis.
+
+    PREFIX:user:UID:gate    the gate's id              PREFIX:cluster:gate:event    relay publishes its changes
+    PREFIX:user:UID:node    a hash, alias → node id    PREFIX:cluster:node:event    relay follows those of the nodes
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.interfaces import IReactorTime, IStreamClientEndpoint
+
+from relay.bridges.redis.connection import OutageLog, RedisConnection, RedisCredentials
+from relay.config.due import DueLocator
+
+BIND_GATE, BIND_NODE, UNBIND_GATE, UNBIND_NODE = range(1, 5)
+BIND: Final = "redis.call('SET', KEYS[1], ARGV[1]) redis.call('PUBLISH', ARGV[2], ARGV[3])"
+UNBIND: Final = (
+    "if redis.call('GET', KEYS[1]) == ARGV[1] then "
+    "redis.call('DEL', KEYS[1]) redis.call('PUBLISH', ARGV[2], ARGV[3]) end"
+)
+"""Only if the user has not come to another gate since."""
+
+
+class Event(msgspec.Struct):
+    """``id``, ``kind`` and ``alias`` are the instance's."""
+
+    uid: int
+    type: int
+    id: str = msgspec.field(name="insID")
+    kind: str = msgspec.field(name="insKind", default="")
+    alias: str = msgspec.field(name="insName", default="")
+
+
+class Locator:
+    """For the gate ``id_``. ``nodes``: of each of its users, the id of the node by alias."""
+
+    def __init__(
+        self, section: DueLocator, id_: str, endpoint: IStreamClientEndpoint, clock: IReactorTime,
+        warn: Callable[[str, str], None],
+    ) -> None:  # fmt: skip
+        self.nodes: dict[int, dict[str, str]] = {}
+        self._prefix = section.prefix
+        self._id = id_
+        self._warn = warn
+        login = RedisCredentials(
+            username=section.username, password=str(section.password), database=section.database,
+            timeout_s=section.timeout_s,
+        )  # fmt: skip
+        outages = OutageLog(section.address)
+        self._commands = RedisConnection(endpoint, login, outages, clock, self._read_all, _nothing, answers=True)
+        self._events = RedisConnection(endpoint, login, outages, clock, self._subscribe, _nothing, self._heard)
+
+    def start(self) -> None:
+        """Connect, and go on while Redis is away."""
+        self._commands.start()
+        self._events.start()
+
+    def stop(self) -> Deferred[Any]:  # Any: nobody looks at the result
+        """Close behind what was written."""
+        return gatherResults([self._commands.stop(), self._events.stop()])
+
+    def bind(self, uid: int) -> Deferred[bool]:
+        """The user is at this gate; fires with whether the nodes can know, when ``nodes`` has the user's."""
+        self.nodes.setdefault(uid, {})
+        changed = self._change(BIND, uid, BIND_GATE)
+        return gatherResults([changed, self._read(uid)]).addCallback(all)
+
+    def unbind(self, uid: int) -> None:
+        """The user is not at this gate any more."""
+        self.nodes.pop(uid, None)
+        self._change(UNBIND, uid, UNBIND_GATE)
+
+    def _change(self, script: str, uid: int, kind: int) -> Deferred[bool]:
+        key, channel = f"{self._prefix}:user:{uid}:gate", f"{self._prefix}:cluster:gate:event"
+        event = msgspec.json.encode(Event(uid, kind, self._id, "gate"))
+        return self._done(self._commands.ask("EVAL", script, 1, key, self._id, channel, event))
+
+    def _read(self, uid: int) -> Deferred[bool]:
+        before = dict(self.nodes[uid])
+
+        def read(found: list[bytes]) -> None:
+            if uid in self.nodes:
+                texts = [each.decode(errors="replace") for each in found]
+                newer = {alias: id_ for alias, id_ in self.nodes[uid].items() if before.get(alias) != id_}
+                self.nodes[uid] = dict(zip(texts[::2], texts[1::2], strict=True)) | newer
+
+        return self._done(self._commands.ask("HGETALL", f"{self._prefix}:user:{uid}:node").addCallback(read))
+
+    def _done(self, asked: Deferred[Any]) -> Deferred[bool]:  # Any: what Redis answers
+        def failed(failure: Any) -> bool:  # Any: a Failure
+            self._warn("locator", f"the locator fails: {failure.getErrorMessage()}")
+            return False
+
+        return asked.addCallbacks(lambda _: True, failed)
+
+    def _read_all(self, _: object) -> None:
+        """Events may have been missed."""
+        for uid in self.nodes if self._commands.protocol is not None else ():
+            self._read(uid)
+
+    def _subscribe(self, protocol: Any) -> None:  # Any: txredisapi's
+        self._done(protocol.subscribe(f"{self._prefix}:cluster:node:event").addCallback(self._read_all))
+
+    def _heard(self, channel: bytes, content: bytes) -> None:
+        try:
+            event = msgspec.json.decode(content, type=Event)
+        except (ValueError, msgspec.MsgspecError, RecursionError) as error:
+            self._warn("locator event", f"an event of the locator cannot be read: {error}")
+            return
+        nodes = self.nodes.get(event.uid)
+        if nodes is not None and event.type == BIND_NODE:
+            nodes[event.alias] = event.id
+        elif nodes is not None and event.type == UNBIND_NODE and nodes.get(event.alias) == event.id:
+            del nodes[event.alias]
+
+
+def _nothing() -> None:
+    """``OutageLog`` has said it in the log."""

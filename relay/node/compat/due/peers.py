@@ -1,0 +1,48 @@
+"""The instances of due that this node works with, and its link to each."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from twisted.internet.interfaces import IStreamClientEndpoint
+
+from relay.dialects.due.instances import Instance
+from relay.dialects.due.link import Request
+from relay.errors import NoReceiver, RelayError
+from relay.node.compat.due.links import DueLinkFactory, OutgoingLink
+
+
+class Peers:
+    """``known``: by id. ``endpoint`` leads to a host and port."""
+
+    def __init__(self, links: DueLinkFactory, endpoint: Callable[[str, int], IStreamClientEndpoint]) -> None:
+        self.links = links
+        self.known: dict[str, Instance] = {}
+        self._endpoint = endpoint
+        self._outgoing: dict[str, OutgoingLink] = {}
+
+    def use(self, instances: Iterable[Instance]) -> bool:
+        """These are all there are; False: they were before."""
+        before, self.known = self.known, {each.id: each for each in instances}
+        for id_ in list(self._outgoing):
+            if id_ not in self.known or self.known[id_].endpoint != before[id_].endpoint:
+                self._outgoing.pop(id_).close()
+        return before != self.known
+
+    def send(self, id_: str, request: Request) -> None:
+        """Raises ``RelayError``."""
+        outgoing = self._outgoing.get(id_)
+        if outgoing is None:
+            if id_ not in self.known:
+                raise NoReceiver(f"{id_!r} is neither in due_cluster.peers nor in the registry")
+            outgoing = self._outgoing[id_] = OutgoingLink(self.links, id_, self._endpoint(*self.known[id_].address))
+        outgoing.send(request)
+
+    def tell(self, id_: str, request: Request) -> bool:
+        """As ``send``, where nobody but the log can be told that it fails."""
+        try:
+            self.send(id_, request)
+        except RelayError as error:
+            self.links.warn(f"unsent {id_}", f"a frame is lost: {error}")
+            return False
+        return True

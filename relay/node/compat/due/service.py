@@ -1,0 +1,159 @@
+"""A node that is a gate or a node of due, too: its port, its entry in due's registry, and its state."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+from twisted.internet.defer import Deferred
+from twisted.internet.endpoints import HostnameEndpoint
+from twisted.internet.error import CannotListenError
+from twisted.internet.interfaces import IStreamClientEndpoint
+from twisted.logger import Logger
+
+from relay.bridges.registries.base import Poller
+from relay.bridges.registries.etcd import Etcd
+from relay.config import Config, Listener
+from relay.config.addresses import host_and_port
+from relay.dialects.due import link
+from relay.dialects.due.frames import form_of
+from relay.dialects.due.instances import Instance, endpoint_of, instance_in, instance_of
+from relay.dialects.due.link import Request
+from relay.errors import ConfigError, Unavailable
+from relay.node.admission import AdmissionService
+from relay.node.bridges.registry import catalog_for
+from relay.node.compat.due.gate import GateRequestHandler
+from relay.node.compat.due.links import HANDSHAKE_SEQ, DueLinkFactory, IncomingLink
+from relay.node.compat.due.locator import Locator
+from relay.node.compat.due.node import RemoteClients
+from relay.node.compat.due.peers import Peers
+from relay.node.core import CoreService
+from relay.node.service import NodeService, NodeServices
+from relay.protocols.listener_context import ListenerContext
+
+log = Logger(namespace="relay.due")
+
+LISTENER: Final = "due_cluster"
+ALIAS: Final = "relay"
+BACKLOG: Final = 1024
+
+
+class DueService(NodeService):
+    """Where the configuration has the section ``due_cluster``. ``port``: where it listens, while it runs."""
+
+    def __init__(self, node: NodeServices) -> None:
+        config, core, section = node.config, node[CoreService], node.config.due_cluster
+        assert section is not None
+        self.port: Any = None  # Any: the reactor's
+        self._section = section
+        self._reactor = reactor = node.reactor
+        self._id = section.id or core.node_id
+        self._state = "work"
+        own = Request(link.HANDSHAKE, HANDSHAKE_SEQ, link.GATE if section.role == "gate" else link.NODE, text=self._id)
+        self._links = DueLinkFactory(section, own, config.limits.frame_bytes_max, reactor, lambda: self)
+        self._peers = Peers(self._links, self._endpoint)
+        self._locator: Locator | None = None
+        if section.locator is not None:
+            endpoint = self._endpoint(*host_and_port(section.locator.address))
+            self._locator = Locator(section.locator, self._id, endpoint, reactor, self._links.warn)
+        self._entrance: ListenerContext | None = None
+        self._role: GateRequestHandler | RemoteClients
+        if section.role == "gate":
+            forms = [form_of(each.due) for each in config.listeners if "due" in each.protocols]
+            self._role = GateRequestHandler(core.hub, core.access, self._peers, forms, self._locator)
+        else:
+            gate = node[AdmissionService].gate
+            listener = Listener(name=LISTENER, address=section.address, protocols=("due",), due=section.clients)
+            self._entrance = ListenerContext(
+                listener, gate, core.flusher, core.hub.wheel, reactor, config.limits, config.timing, config.slow,
+                gate.addresses,
+            )  # fmt: skip
+            self._role = RemoteClients(core.hub, core.access, self._peers, self._entrance)
+        self._registry: Etcd | None = None
+        self._looking: Poller | None = None
+        if config.registry is not None and config.registry.kind == "etcd":
+            catalog = catalog_for(config.registry, reactor)
+            assert isinstance(catalog, Etcd)
+            self._registry = catalog
+            self._looking = Poller("looking for instances of due", self._look, config.registry.look_s, reactor)
+
+    def startService(self) -> None:
+        """Listen, and look for the others."""
+        super().startService()
+        host, port = host_and_port(self._section.address)
+        try:
+            self.port = self._reactor.listenTCP(port, self._links, BACKLOG, host)
+        except CannotListenError as error:
+            raise ConfigError(f"due_cluster.address: cannot listen there: {error.socketError}") from None
+        self._use([])
+        for each in (self._locator, self._looking):
+            if each is not None:
+                each.start()
+
+    def reconfigure(self, config: Config) -> None:
+        """Other limits."""
+        self._links.frame_bytes_max = config.limits.frame_bytes_max
+        if self._entrance is not None:
+            self._entrance.limits, self._entrance.timing = config.limits, config.timing
+
+    def drain(self) -> None:
+        """Gates choose other nodes."""
+        self._state = "hang"
+
+    def stopService(self) -> Deferred[None]:
+        """Leave the registry, and close all links."""
+        super().stopService()
+        return Deferred.fromCoroutine(self._leave())
+
+    def serve(self, source: IncomingLink, request: Request) -> None:
+        """As ``Served``."""
+        if request.route == link.GET_STATE:
+            source.answer(request, link.OK, bytes((link.STATES.index(self._state),)))
+        elif request.route != link.SET_STATE:
+            self._role.serve(source, request)
+        elif request.kind < len(link.STATES):
+            self._state = link.STATES[request.kind]
+            source.answer(request, link.OK)
+        else:
+            source.answer(request, link.FAILED)
+
+    def unlinked(self, source: IncomingLink) -> None:
+        """As ``Served``."""
+        self._role.unlinked(source)
+
+    def _endpoint(self, host: str, port: int) -> IStreamClientEndpoint:
+        return HostnameEndpoint(self._reactor, host, port, self._section.connect_s)
+
+    def _use(self, registered: list[Instance]) -> None:
+        if self._peers.use([*registered, *map(instance_of, self._section.peers)]):
+            self._role.peers_changed()
+
+    async def _look(self) -> None:
+        """While the registry fails, the others stay as they were."""
+        assert self._registry is not None
+        role, at = self._section.role, self.port.getHost()
+        values = await self._registry.values("node" if role == "gate" else "gate")
+        self._use([each for value in values if (each := instance_in(value))])
+        own = Instance(
+            self._id, endpoint_of(at.host, at.port), role, role, ALIAS, self._state, list(self._role.events),
+            self._role.routes(), 1,
+        )  # fmt: skip
+        await self._registry.keep(role, self._id, msgspec.json.encode(own))
+
+    async def _leave(self) -> None:
+        if self._registry is not None and self._looking is not None:
+            self._looking.stop()
+            try:
+                await self._registry.withdraw()
+            except Unavailable as error:
+                log.warn("this node stays in due's registry for registry.ttl_s: {error}", error=str(error))
+            await self._registry.close()
+        if self.port is not None:
+            for each in list(self._links.incoming):
+                each.transport.abortConnection()
+            self._peers.use(())
+            if self._locator is not None:
+                await self._locator.stop()
+            stopped = self.port.stopListening()
+            if stopped is not None:
+                await stopped

@@ -1,0 +1,118 @@
+"""Majula's Raft groups and elections on those of relay's cluster (docs/cluster-kv.md).
+
+The key ``k`` of the group ``g`` is the key ``majula/g/k``, with JSON as its value; a write is answered when a majority
+has it. The election ``g`` is ``majula.g``, and its candidate is the node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Final
+from urllib.parse import quote
+
+import attrs
+import msgspec
+
+from relay import errors
+from relay.admin.dispatcher import Caller
+from relay.config.auth import Permit
+from relay.core.permissions import Permissions
+from relay.core.sessions.internal_session import SEQ
+from relay.dialects.majula.frames import UNREADABLE
+from relay.dialects.majula.packages import Args, shallow, texts
+from relay.wire import kinds
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.cluster.coordination.candidacy import Candidacy
+    from relay.cluster.coordination.raft_elections import RaftElections
+
+RAFT: Final = Permissions(Permit(call=("$raft.put", "$raft.get", "$raft.delete")))
+STATES: Final = {"standby": 1, "on-duty": 2}
+"""All else is 0, busy."""
+OVERTIME_MS: Final = 3000
+NO_GROUP: Final = "选举组不存在"
+"""Majula's words: there is no such election."""
+
+Pull = Callable[[Caller, Message], Awaitable[Message]]
+
+
+@attrs.define
+class _Joined:
+    candidacy: Candidacy
+    changes: int = 0
+
+
+class RaftGroupApi:
+    """One per node. ``elections()`` raises ``RelayError`` where there are none; ``here()``: the node's id. All methods
+    raise ``RelayError``."""
+
+    def __init__(self, pull: Pull, elections: Callable[[], RaftElections], here: Callable[[], str]) -> None:
+        self._pull = pull
+        self._elections = elections
+        self._here = here
+        self._joined: dict[str, _Joined] = {}
+        """As many as ``elections`` allows."""
+
+    async def keys(self, action: str, caller: Caller, args: Args) -> Args:
+        """``put``, ``delete`` or ``get``."""
+        group, key = texts(args, "group", "key")
+        asked = {"key": f"majula/{quote(group, safe='')}/{key}"}
+        if action == "put":
+            asked["value"] = msgspec.json.encode(args.get("value")).decode()
+        message = Message(kinds.PULL, f"$raft.{action}", msgspec.json.encode(asked), kinds.JSON, 0, SEQ)
+        try:
+            reply = await self._pull(attrs.evolve(caller, may=RAFT), message)
+        except errors.NotFound:
+            raise errors.Refused("leveldb: not found") from None
+        result = {"value": _value(reply.body)} if action == "get" else {"message": f"{action} committed"}
+        return {"status": "ok", "result": {"success": True, **result}, "group": group, "key": key}
+
+    async def elect(self, action: str, caller: Caller, args: Args) -> Args:
+        """``join``, ``giveup``, ``leave`` or ``status``."""
+        elections = self._elections()
+        if action == "status" and not args.get("group"):
+            return {"status": "ok", "stats": {group: self._stats(group) for group in self._joined}}
+        (group,) = texts(args, "group")
+        if action == "join":
+            if group in self._joined:
+                raise errors.Conflict(f"candidate for group {group} already exists")
+            self._joined[group] = _Joined(self._campaign(elections, group))
+            wanted = args.get("base_overtime_t")
+            config = {"BaseOvertimeT": wanted if isinstance(wanted, int) else OVERTIME_MS, "GroupName": group}
+            return {"status": "ok", "group": group, "config": config}
+        if group not in self._joined:
+            raise errors.NotFound(NO_GROUP)
+        if action == "status":
+            return {"status": "ok", "stats": self._stats(group), "group": group}
+        # The node is out at once; the others learn it with the next commit, however long a majority takes.
+        self._joined[group].candidacy.give_up()
+        joined = self._joined.pop(group)
+        if action == "giveup":
+            self._joined[group] = _Joined(self._campaign(elections, group), joined.changes)
+        return {"status": "ok", "group": group, "action": action}
+
+    def _campaign(self, elections: RaftElections, group: str) -> Candidacy:
+        def changed(candidacy: object) -> None:
+            if group in self._joined:
+                self._joined[group].changes += 1
+
+        return elections.campaign(f"majula.{quote(group, safe='')}", changed)
+
+    def _stats(self, group: str) -> Args:
+        joined = self._joined[group]
+        state = joined.candidacy.state
+        return {
+            "id": self._here(), "state": STATES.get(state, 0), "group": group, "heartbeat_count": 0,
+            "state_changes": joined.changes, "is_duty": state == "on-duty",
+        }  # fmt: skip
+
+
+def _value(pair: bytes) -> object:
+    """What others have put there may be no JSON."""
+    found = msgspec.json.decode(pair)
+    text = found.get("value", found.get("data", ""))
+    try:
+        return shallow(msgspec.json.decode(text))
+    except UNREADABLE:
+        return text

@@ -1,0 +1,224 @@
+"""What Majula's API does beside sessions, for requests over HTTP and packages of a WebSocket alike."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, Final
+
+import attrs
+import msgspec
+from msgspec import UNSET, DecodeError
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+
+from relay import errors
+from relay.admin.auth import PERMISSIONS
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.handlers.router_requests import RouterRequester
+from relay.admin.schema import messages, procedures
+from relay.admin.schema.base import PAGE_MAX
+from relay.config.majula import Majula
+from relay.core.sessions.internal_session import SEQ
+from relay.dialects.majula import names, packages
+from relay.dialects.majula.builtin_functions import ALL_FUNCTIONS, OWN, listed
+from relay.dialects.majula.client import Done
+from relay.dialects.majula.packages import Args, texts
+from relay.dialects.payloads import is_json
+from relay.node.compat.majula.http.groups import RaftGroupApi
+from relay.wire import kinds
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.cluster.coordination.raft_elections import RaftElections
+    from relay.core.hub import Hub
+    from relay.core.router import Router
+    from relay.node.compat.majula.outbound_streams import OutboundStreams
+
+log = Logger(namespace="relay.node.majula_web.operations")
+
+LEARNERS: Final = "a learner of relay is a node with `voter: false` in cluster.peers: docs/cluster-kv.md"
+PROXY: Final = "paths are mapped to backends by relay's reverse proxy: docs/proxy.md"
+MISSING: Final = {
+    **dict.fromkeys(("join_raft_learner", "join_raft_learner_with_fast_sync", "leave_raft_learner"), LEARNERS),
+    **dict.fromkeys(("map", "map/start", "map/stop", "map/list"), PROXY),
+}  # fmt: skip
+"""Paths for which relay has other means."""
+METHODS: Final = {
+    "PUT_IN_GROUP": "raft/put", "DELETE_FROM_GROUP": "raft/delete", "GET_FROM_GROUP": "raft/get",
+    "JOIN_ELECTION": "elect/join", "GIVEUP_ELECTION": "elect/giveup", "LEAVE_ELECTION": "elect/leave",
+    "GET_ELECTION_STATUS": "elect/status", "CONNECT_TO_NODE": "connect_to_node",
+    "JOIN_RAFT_LEARNER": "join_raft_learner", "JOIN_RAFT_LEARNER_WITH_FAST_SYNC": "join_raft_learner",
+    "LEAVE_RAFT_LEARNER": "leave_raft_learner",
+    "REGISTER_NGINX_FRP_AND_RUN": "map/start", "UNREGISTER_NGINX_FRP": "map/stop",
+    "UPLOAD_FILE": "upload", "DOWNLOAD_FILE": "download", "START_FRP_LISTENER_WITHOUT_REGISTRATION": "frp",
+    "REGISTER_FRP": "frp/register", "REGISTER_FRP_WITH_ADDR": "frp/register",
+    "START_FRP_LISTENER_WITH_REGISTRATION": "frp/start", "START_FRP_LISTENER_WITH_LOCAL_ADDR": "frp/start",
+}  # fmt: skip
+"""The path that does what a package asks for."""
+BY_PATH: Final = frozenset((*METHODS.values(), *MISSING)) - {"frp/register", "frp/start"}
+STREAMS: Final = ("frp", "upload", "download")
+
+
+class MajulaOperations:
+    """One per node. ``elections``: as for ``RaftGroupApi``; ``starts()``: with a token. All methods raise
+    ``RelayError``."""
+
+    def __init__(
+        self,
+        hub: Hub,
+        router: Router,
+        desk: AdminDispatcher,
+        elections: Callable[[], RaftElections],
+        starts: Callable[[], OutboundStreams],
+    ) -> None:
+        self.hub = hub
+        self._starts = starts
+        self._router = router
+        self._desk = desk
+        self._asking = RouterRequester(hub)
+        self._groups = RaftGroupApi(self._pull, elections, lambda: self.config.node)
+
+    @property
+    def config(self) -> Majula:
+        """As it is now."""
+        return self.hub.config.majula
+
+    async def publish(self, caller: Caller, topic: str, text: str) -> None:
+        """``text`` is JSON if it parses."""
+        data = text.encode()
+        wanted = messages.Publish(channel=names.channel_of(topic), data=data, codec="json" if is_json(data) else "text")
+        await self._desk.carry_out(messages.PUBLISH, wanted, caller)
+
+    async def send(self, caller: Caller, node: str, client: str, text: str) -> None:
+        """A private message. That nobody is there is no error."""
+        push = packages.sent(self.config.node, node, client, text, SEQ)
+        wanted = messages.Push(name=push.name, user=push.get(kinds.USER), body=text)
+        try:
+            await self._desk.carry_out(messages.PUSH, wanted, caller)
+        except errors.NoReceiver:
+            return
+
+    async def call(self, caller: Caller, node: str, provider: str, function: str, args: Args) -> object:
+        """The result, as soon as it is there."""
+        config = self.config
+        own = (node, provider) == (config.node, names.INIT)
+        if own and function == ALL_FUNCTIONS:
+            return await self.built_in(caller, function, args)
+        pull = packages.called(config.node, node, provider, function, args, config.call_timeout_s, SEQ)
+        wanted = messages.Call(
+            name=pull.name, user=pull.get(kinds.USER, ""), deadline_ms=pull.get(kinds.DEADLINE_MS), body=args
+        )
+        try:
+            called = await self._desk.carry_out(messages.CALL, wanted, caller)
+        except errors.NoProvider:
+            if own and function in OWN:
+                return await self.built_in(caller, function, args)
+            raise
+        result = next((each for each in (called.body, called.text, called.data) if each is not UNSET), None)
+        try:
+            why = packages.error_in(packages.shallow(result))
+        except DecodeError as error:
+            why = f"the result: {error}"
+        if why is not None:
+            raise errors.Refused(why)
+        return result
+
+    async def built_in(self, caller: Caller, function: str, args: Args) -> object:
+        """One of ``relay.dialects.majula.builtin_functions``."""
+        params = msgspec.json.encode(args)
+        if function == ALL_FUNCTIONS:
+            provider = str(args.get("rpc_provider", names.INIT))
+            return msgspec.json.decode(listed(params, await self._services(caller, provider)))
+        return msgspec.json.decode(OWN[function](params, self.config.node, self))
+
+    def wall(self) -> float:
+        """As ``relay.dialects.majula.builtin_functions.BuiltinContext``."""
+        return self.hub.wall()
+
+    def random_bytes(self, size: int) -> bytes:
+        """Likewise."""
+        return os.urandom(size)
+
+    async def carry_out(self, path: str, caller: Caller, args: Args) -> Args:
+        """One of ``BY_PATH``: they concern the node as a whole."""
+        if path in MISSING:
+            raise errors.Unsupported(f"/majula/{path} is not supported; {MISSING[path]}")
+        if path == "connect_to_node":
+            texts(args, "target_node_id")
+            raise errors.Unavailable("signaling client not available")
+        part, _, action = path.partition("/")
+        role = "admin" if part in STREAMS else "operate"  # as for relay's own tunnel.open
+        if role not in caller.permissions or not caller.may.rule("push").all:
+            raise errors.Denied(f"/majula/{part} needs the role {role} for all names: api.keys or api.this_machine")
+        caller.check_of_node()
+        if part in STREAMS:
+            said = await self._starts().carry_out(path, args)
+            log.info("{who} from {host}: {path} {said}", who=caller.who, host=caller.address, path=path, said=said)
+            return said
+        if "$raft" not in self.hub.doors:
+            raise errors.Unsupported(f"/majula/{path} needs a section cluster, if only of one node: docs/cluster-kv.md")
+        return await (self._groups.keys if part == "raft" else self._groups.elect)(action, caller, args)
+
+    async def _services(self, caller: Caller, provider: str) -> list[tuple[str, str]]:
+        """Who may call a procedure may know of it."""
+        reader = attrs.evolve(caller, permissions=PERMISSIONS["read"])
+        pattern = "*" if provider == names.INIT else names.procedure_of(provider, "") + "**"
+        wanted = procedures.ListProcedures(pattern=pattern, limit=min(PAGE_MAX, self.config.topics_max))
+        page = await self._desk.carry_out(procedures.LIST_PROCEDURES, wanted, reader)
+        known = [each.procedure for each in page.procedures]
+        known += [each for each in self.hub.local if each[0] != "$" and caller.may.allows("call", each)]
+        return [each for each in map(names.service_of, known) if each is not None]
+
+    async def _pull(self, caller: Caller, message: Message) -> Message:
+        found = self._asking.ask(caller, self._router.procedures.pull, message)
+        return found if isinstance(found, Message) else await found
+
+
+class WebSocketBackend:
+    """``relay.dialects.majula.client.ClientBackend`` for one WebSocket."""
+
+    def __init__(self, operations: MajulaOperations, caller: Caller) -> None:
+        self._operations = operations
+        self._caller = caller
+        self._open = 0
+
+    @property
+    def config(self) -> Majula:
+        """As ``Node``."""
+        return self._operations.config
+
+    def perform(self, method: str, args: Args, done: Done) -> None:
+        """As ``Node``."""
+
+        async def result() -> object:
+            said = await self._operations.carry_out(METHODS[method], self._caller, args)
+            return said.get("result", said.get("stats"))
+
+        if method in METHODS:
+            self._begin(result, done)
+
+    def built_in(self, function: str, args: Args, done: Done, provided: bool) -> bool:
+        """As ``Node``."""
+        taken = function == ALL_FUNCTIONS if provided else function in OWN
+        if taken:
+            self._begin(lambda: self._operations.built_in(self._caller, function, args), done)
+        return taken
+
+    def _begin(self, work: Callable[[], Coroutine[Any, Any, object]], done: Done) -> None:  # Any: what it waits for
+        most = self._operations.hub.config.limits.pending_pulls_max
+        if self._open >= most:
+            done(errors.LimitExceeded(f"at most {most} unanswered packages per client (limits.pending_pulls_max)"))
+            return
+
+        async def tell() -> None:
+            self._open += 1
+            try:
+                result = await work()
+            except errors.RelayError as error:
+                result = error
+            finally:
+                self._open -= 1
+            done(result)
+
+        Deferred.fromCoroutine(tell()).addErrback(lambda failure: log.failure("a package of Majula failed", failure))

@@ -1,0 +1,55 @@
+"""The routes of listeners that name Majula beside ``http``."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from relay import errors
+from relay.config import Listener
+from relay.dialects.registry import MAJULA, SIGNALING
+from relay.http.site import Route
+from relay.node.admin import AdminService
+from relay.node.compat.majula.http.api import MajulaApi
+from relay.node.compat.majula.http.auth import ApiAccess
+from relay.node.compat.majula.http.operations import MajulaOperations
+from relay.node.compat.majula.http.signaling import SignalingApi
+from relay.node.core import CoreService
+from relay.node.service import NodeServices
+
+if TYPE_CHECKING:
+    from relay.cluster.coordination.raft_elections import RaftElections
+    from relay.node.compat.majula.outbound_streams import OutboundStreams
+
+
+class MajulaWeb:
+    """One per node, from the first such listener on."""
+
+    def __init__(self, node: NodeServices) -> None:
+        self._node = node
+        core = self._core = node[CoreService]
+        self._admission = ApiAccess(node[AdminService].api.keys, lambda: node.config)
+        self._operations = MajulaOperations(core.hub, core.router, core.desk, self._elections, self._starts)
+
+    def routes(self, listener: Listener, request_bytes_max: int) -> list[Route]:
+        """For a ``Site``."""
+        found = []
+        if MAJULA in listener.protocols and listener.http.api:
+            found += MajulaApi(self._operations, self._admission).routes(request_bytes_max)
+        if SIGNALING in listener.protocols:
+            found += SignalingApi(self._core.desk, self._admission, self._core.hub.wall).routes()
+        return found
+
+    def _elections(self) -> RaftElections:
+        from relay.node.cluster.service import ClusterNodeService
+
+        if self._node.place is not None:
+            raise errors.Unsupported("Majula's elections need workers: 1; `$raft.campaign` works with any number")
+        return self._node[ClusterNodeService].elections()
+
+    def _starts(self) -> OutboundStreams:
+        from relay.node.compat.majula.service import MajulaService
+
+        try:
+            return self._node[MajulaService].starts
+        except KeyError:
+            raise errors.Unsupported("tunnels and files lead to linked nodes, which need majula.token") from None

@@ -1,0 +1,83 @@
+"""The paths of Majula's signaling server. Who is online the sessions of all nodes say; who was, this listener knows."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.schema import sessions
+from relay.admin.schema.base import PAGE_MAX
+from relay.config.majula_web import MajulaSignaling
+from relay.dialects.majula.signaling import NAME, Signaling, moment
+from relay.http.message import Headers, Request, Response
+from relay.http.site import Route
+from relay.node.compat.majula.http.auth import ApiAccess, admit, answer, guarded, reader, refusal
+from relay.protocols.http.streaming import arrival_of, upgraded
+
+HEALTH_S: Final = 1.0
+"""Anybody may ask for the health: so long its counts are kept."""
+
+
+class SignalingApi:
+    """Of one listener."""
+
+    def __init__(self, desk: AdminDispatcher, admission: ApiAccess, wall: Callable[[], float]) -> None:
+        self._desk = desk
+        self._admission = admission
+        self._wall = wall
+        self._seen: dict[tuple[str, str], tuple[str, float]] = {}
+        """By realm and id: the name, and the time of the last sign of life; the oldest first."""
+        self._counted = (0.0, 0, 0)
+
+    def routes(self) -> list[Route]:
+        """For a ``Site``."""
+        paths = {"/ws": self._connect, "/api/nodes": self._list, "/api/health": self._health}
+        return [Route("GET", path, guarded(serve), refusal=refusal) for path, serve in paths.items()]
+
+    async def _connect(self, request: Request, headers: Headers) -> Response:
+        caller, entrance = await self._admission.caller(request), arrival_of(request).entrance
+
+        def seen(realm: str, node: str, name: str) -> None:
+            self._seen.pop((realm, node), None)
+            self._seen[realm, node] = name, self._wall()
+            while len(self._seen) > entrance.listener.majula_signaling.nodes_max:
+                del self._seen[next(iter(self._seen))]
+
+        return upgraded(request, Signaling(entrance, partial(admit, caller), seen))
+
+    async def _list(self, request: Request, headers: Headers) -> Response:
+        caller = reader(await self._admission.caller(request))
+        nodes = await self._nodes(caller, arrival_of(request).entrance.listener.majula_signaling)
+        return answer({"nodes": nodes or None, "count": len(nodes)}, headers=headers)
+
+    async def _health(self, request: Request, headers: Headers) -> Response:
+        listener, now = arrival_of(request).entrance.listener, self._wall()
+        if not 0 <= now - self._counted[0] < HEALTH_S:
+            self._counted = now, *self._counted[1:]
+            nodes = await self._nodes(Caller(who="the node", realm=listener.realm), listener.majula_signaling)
+            self._counted = now, len(nodes), sum(each["status"] == "online" for each in nodes)
+        _, total, online = self._counted
+        said = {"status": "healthy", "total_nodes": total, "online_nodes": online, "timestamp": int(now)}
+        return answer(said, headers=headers)
+
+    async def _nodes(self, caller: Caller, options: MajulaSignaling) -> list[dict[str, object]]:
+        online: dict[str, str] = {}
+        after = ""
+        while len(online) < options.nodes_max:
+            wanted = sessions.ListSessions(device=NAME, after=after, limit=min(PAGE_MAX, options.nodes_max))
+            page = await self._desk.carry_out(sessions.LIST_SESSIONS, wanted, caller)
+            online |= {each.user: each.client for each in page.sessions}
+            after = page.next
+            if not after:
+                break
+        now, realm = self._wall(), caller.realm or "default"
+        found = {node: self._seen.get((realm, node), (name, now)) for node, name in online.items()}
+        for (its_realm, node), (name, at) in reversed(self._seen.items()):
+            if its_realm == realm and now - at < options.offline_s:
+                found.setdefault(node, (name, at))
+        return [
+            {"id": node, "name": name, "status": "online" if node in online else "offline", "last_seen": moment(at)}
+            for node, (name, at) in sorted(list(found.items())[: options.nodes_max])
+        ]

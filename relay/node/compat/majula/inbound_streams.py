@@ -1,0 +1,97 @@
+"""The functions by which another node opens a stream here: those of ``init`` that begin with ``_``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import Annotated, Any, Final
+
+import msgspec
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+
+from relay import errors
+from relay.dialects.majula.builtin_functions import parameters
+from relay.dialects.majula.network import Network
+from relay.dialects.majula.remote_node import NOT_FOUND
+from relay.dialects.majula.streams import Stub, StubId
+from relay.node.compat.majula.files import SharedFolder
+from relay.node.compat.majula.tunnels import CONNECT, CONNECT_TO, TargetConnector
+
+log = Logger(namespace="relay.majula")
+
+OPEN_FILE: Final = "_open_file_dynamic"
+CLOSE_FILE: Final = "_close_file"
+
+_Text = Annotated[str, msgspec.Meta(max_length=4096)]
+"""As long as a path; the log repeats it."""
+
+
+class _Wanted(msgspec.Struct):
+    """The parameters of all of them."""
+
+    stub_id: StubId
+    code: _Text = ""
+    tcp_target: _Text = ""
+    filename: _Text = ""
+    mode: str = ""
+
+
+class InboundStreams:
+    """``folder``: None without ``majula.files``."""
+
+    def __init__(self, network: Network, targets: TargetConnector, folder: SharedFolder | None) -> None:
+        self._network = network
+        self._targets = targets
+        self._folder = folder
+        self.running: set[Deferred[None]] = set()
+
+    def ask(self, node: str, function: str, params: bytes, answer: Callable[[bytes], None]) -> None:
+        """``answer`` gets the result once; as in Majula, that of a failure has the key ``error``."""
+        self.keep(self._answer(node, function, params, answer), function)
+
+    def keep(self, work: Coroutine[Any, Any, None], function: str) -> None:  # Any: what it waits for
+        """Let ``work`` go on among those that are ``running``."""
+        running = Deferred.fromCoroutine(work)
+        self.running.add(running)
+        running.addErrback(lambda failure: log.failure("majula: {function} failed", failure, function=function))
+        running.addCallback(lambda _: self.running.discard(running))
+
+    async def _answer(self, node: str, function: str, params: bytes, answer: Callable[[bytes], None]) -> None:
+        opened: list[Stub] = []
+
+        def made(stub: Stub) -> None:
+            opened.append(stub)
+            answer(msgspec.json.encode({"ok": True, "peer_stub_id": stub.id}))
+
+        try:
+            await self._open(node, function, params, made)
+            if not opened:
+                raise errors.Unavailable("the stream was closed before it was open")
+        except errors.RelayError as error:
+            self._network.home.setting.warn(error.label, f"majula: {function[:40]!r} of {node!r} has failed: {error}")
+            if not opened:
+                answer(msgspec.json.encode({"error": str(error)}))
+
+    async def _open(self, node: str, function: str, params: bytes, made: Callable[[Stub], None]) -> None:
+        if function not in (CONNECT, CONNECT_TO, OPEN_FILE, CLOSE_FILE):
+            raise errors.NotFound(NOT_FOUND)
+        wanted, limit = parameters(params, _Wanted), self._network.options.streams_max
+        if not wanted.stub_id:
+            raise errors.BadBody("Params: stub_id is empty")
+        if function == CLOSE_FILE:
+            stub = self._network.streams.find(node, wanted.stub_id)
+            if stub is None:
+                raise errors.NotFound("there is no such stub")
+            stub.peer_closed()
+            made(stub)
+        elif len(self.running) >= limit:
+            # A stream that is closed while it dials, or waits for the disk, is no stub any more.
+            raise errors.Full(f"the limit of {limit} tunnel connections and files is reached (majula.streams_max)")
+        elif function == CONNECT:
+            await self._targets.open(node, wanted.stub_id, "", wanted.code, made)
+        elif function == CONNECT_TO:
+            await self._targets.open(node, wanted.stub_id, wanted.tcp_target, "", made)
+        elif self._folder is None:
+            raise errors.Denied("this node has no files (majula.files)")
+        else:
+            await self._folder.carry(node, wanted.stub_id, wanted.filename, wanted.mode, made)

@@ -1,0 +1,130 @@
+"""Tunnels and file transfers that begin at relay: ``majula.forwards``, and what the API is asked for."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+from twisted.internet.abstract import isIPAddress, isIPv6Address
+from twisted.internet.defer import Deferred
+from twisted.internet.error import CannotListenError
+from twisted.internet.interfaces import IListeningPort
+from twisted.logger import Logger
+
+from relay import errors
+from relay.config.majula import MajulaForward
+from relay.dialects.majula.packages import Args, texts
+from relay.dialects.majula.streams import Stub
+from relay.node.compat.majula.check import host_and_port
+from relay.node.compat.majula.core_adapter import CoreAdapter
+from relay.node.compat.majula.inbound_streams import OPEN_FILE
+from relay.node.compat.majula.tunnels import PortForwarder
+from relay.util.timer_wheel import TimerWheel
+
+log = Logger(namespace="relay.majula")
+
+ALL: Final = "0.0.0.0"
+"""What Go means by an address without a host."""
+
+
+class OutboundStreams:
+    """All methods raise ``RelayError``. A port stays open until the node stops."""
+
+    def __init__(self, home: CoreAdapter, reactor: Any, wheel: TimerWheel) -> None:  # Any: IReactorTCP
+        self._home = home
+        self._reactor = reactor
+        self._wheel = wheel
+        self._ports: dict[MajulaForward, IListeningPort] = {}
+        self._registered: dict[str, MajulaForward] = {}
+        """By their codes; by their addresses where they have none."""
+        self._stopped = False
+
+    def listen(self, forward: MajulaForward) -> None:
+        """Open its port, unless that is done."""
+        if forward in self._ports:
+            return
+        self._check_room(len(self._ports) - len(self._home.network.options.forwards))
+        place, factory = host_and_port(forward.listen), PortForwarder(self._home.network, self._wheel, forward)
+        assert place is not None
+        try:
+            self._ports[forward] = self._reactor.listenTCP(place[1], factory, interface=place[0])
+        except CannotListenError as error:
+            raise errors.Unavailable(f"{forward.listen}: {error.socketError}") from None
+
+    def stop(self) -> None:
+        """Close all ports, and begin nothing more."""
+        self._stopped = True
+        while self._ports:
+            self._ports.popitem()[1].stopListening()
+
+    async def carry_out(self, path: str, args: Args) -> Args:
+        """``frp``, ``upload`` or ``download``; and what only packages ask for: ``frp/register``, ``frp/start``."""
+        if self._stopped:
+            raise errors.Unavailable("the node is stopping")
+        if path in ("upload", "download"):
+            node, local, remote = texts(args, "remote_node", "local_path", "remote_path")
+            await self._transfer(node, local, remote, "w" if path == "upload" else "r")
+            return {"status": f"{path} dispatched", "remote_node": node, "local_path": local, "remote_path": remote}
+        if path == "frp/register":
+            forward = _forward(args)
+            key = str(args.get("code") or forward.listen)
+            self._check_room(len(self._registered) - (key in self._registered))
+            self._registered[key] = forward
+        elif path == "frp/start":
+            self.listen(self._known(args))
+        else:
+            self.listen(_forward(args))
+        said = {key: args.get(key) for key in ("local_addr", "remote_node", "remote_addr")}
+        return {"status": "ok", "message": "Dynamic FRP listener started", **said}
+
+    def _known(self, args: Args) -> MajulaForward:
+        for key, forward in self._registered.items():
+            if key == args.get("code") or args.get("local_addr") in (forward.listen, forward.listen.removeprefix(ALL)):
+                return forward
+        raise errors.NotFound("no tunnel is registered with this code or local_addr; send REGISTER_FRP first")
+
+    def _check_room(self, count: int) -> None:
+        limit = self._home.network.options.started_max
+        if count >= limit:
+            raise errors.LimitExceeded(f"at most {limit} tunnels by the API (majula.started_max)")
+
+    async def _transfer(self, node: str, local: str, remote: str, mode: str) -> None:
+        """Returns when the file here is open; how it ends is in the log."""
+        folder, network = self._home.folder, self._home.network
+        if folder is None:
+            raise errors.Denied("this node has no files (majula.files)")
+        if node not in network.members:
+            raise errors.Unavailable(f"there is no route to the node {node}")
+        begun: Deferred[None] = Deferred()
+
+        def made(stub: Stub) -> None:
+            if not begun.called:  # else who has asked is gone
+                begun.callback(None)
+
+        async def run() -> None:
+            try:
+                await folder.start(
+                    local, mode == "r",
+                    lambda end: network.streams.connect(node, OPEN_FILE, {"filename": remote, "mode": mode}, end), made,
+                )  # fmt: skip
+            except errors.RelayError as error:
+                if not begun.called:
+                    begun.errback(error)
+                    return
+                log.warn("majula: the transfer of {name!r} has failed: {error}", name=local, error=str(error))
+
+        self._home.openings.keep(run(), OPEN_FILE)
+        await begun
+
+
+def _forward(args: Args) -> MajulaForward:
+    listen, node, address = texts(args, "local_addr", "remote_node", "remote_addr")
+    listen = ALL + listen if listen.startswith(":") else listen
+    listen = listen.replace("localhost:", "127.0.0.1:")
+    host, _ = host_and_port(listen) or ("", 0)
+    if not isIPAddress(host) and not isIPv6Address(host):
+        raise errors.BadBody("local_addr: expected HOST:PORT, with an IP address or localhost")
+    try:
+        return msgspec.convert({"listen": listen, "node": node, "address": address}, MajulaForward)
+    except msgspec.ValidationError as error:
+        raise errors.BadBody(f"remote_node: {error}") from None

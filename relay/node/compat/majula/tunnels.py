@@ -1,0 +1,179 @@
+"""TCP connections over Majula's streams: to ``majula.targets``, and from ``majula.forwards``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
+
+from twisted.internet import protocol
+from twisted.internet.defer import CancelledError
+from twisted.internet.endpoints import HostnameEndpoint
+from twisted.internet.error import ConnectError, ConnectingCancelledError, DNSLookupError
+from twisted.internet.interfaces import IAddress, IPushProducer
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from relay import errors
+from relay.config.majula import MajulaForward
+from relay.dialects.majula.network import Network
+from relay.dialects.majula.streams import Stub
+from relay.http.message import HttpPeer
+from relay.node.compat.majula.check import TUNNEL, host_and_port
+
+if TYPE_CHECKING:
+    from relay.nat.tunnels.endpoints import TunnelEndpoint
+    from relay.util.timer_wheel import TimerCall, TimerWheel
+
+CONNECT: Final = "_frp_connect"
+CONNECT_TO: Final = "_frp_dynamic_connect"
+UNKNOWN_HOST: Final = "0.0.0.0"
+"""Majula does not say where a connection comes from."""
+
+
+@implementer(IPushProducer)
+class StreamSocket(protocol.Protocol):
+    """A connection as the ``End`` of ``stub``, which is paused until the connection is made."""
+
+    transport: Any  # Any: a TCP transport of either reactor, or a stream of relay's tunnels
+
+    def __init__(
+        self, network: Network, wheel: TimerWheel, make: Callable[[StreamSocket], Stub], made: Callable[[Stub], None]
+    ) -> None:
+        self._network = network
+        self._wheel = wheel
+        self._made = made
+        self._why: str | None = None
+        self._deadline: TimerCall | None = None
+        self.stub = make(self)
+        self.stub.pause()
+
+    # --- End --------------------------------------------------------------------------------------------------------
+
+    def data(self, data: bytes) -> None:
+        """From the other node."""
+        self.transport.write(data)
+
+    def writable(self, yes: bool) -> None:
+        """Read, or not."""
+        (self.transport.resumeProducing if yes else self.transport.pauseProducing)()
+
+    def closed(self, why: str) -> None:
+        """A stream that has failed resets its connection."""
+        if why and self._why is None:
+            self._network.home.setting.warn("majula stream", f"majula: a tunnel connection has ended: {why}")
+        self._why = why
+        if self.transport is None:
+            return
+        if why:
+            self.transport.abortConnection()
+        else:
+            self.transport.unregisterProducer()
+            self.transport.loseConnection()
+            self._network.streams.lingering += 1
+            self._deadline = self._wheel.after(self._network.options.stream_idle_s, self.transport.abortConnection)
+
+    # --- IProtocol, IPushProducer -----------------------------------------------------------------------------------
+
+    def connectionMade(self) -> None:
+        if self._why is not None:
+            self.closed(self._why)
+            return
+        self.transport.registerProducer(self, True)
+        self._made(self.stub)
+        self.stub.resume()
+
+    def dataReceived(self, data: bytes) -> None:
+        self.stub.write(data)
+
+    def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
+        if self._deadline is not None:
+            self._deadline.cancel()
+            self._network.streams.lingering -= 1
+        self.stub.close()
+
+    def pauseProducing(self) -> None:
+        self.stub.pause()
+
+    def resumeProducing(self) -> None:
+        self.stub.resume()
+
+    def stopProducing(self) -> None:
+        """``connectionLost`` follows."""
+
+
+class TargetConnector:
+    """Connects other nodes to what the configuration allows. ``tunnel``: finds one of relay's by its name."""
+
+    def __init__(
+        self, network: Network, reactor: Any, wheel: TimerWheel, tunnel: Callable[[str], TunnelEndpoint | None]
+    ) -> None:  # Any: IReactorTCP and IReactorTime
+        self._network = network
+        self._reactor = reactor
+        self._wheel = wheel
+        self._tunnel = tunnel
+
+    async def open(self, node: str, peer: str, address: str, code: str, made: Callable[[Stub], None]) -> None:
+        """Connect the stub ``peer`` of ``node`` to an address, or to that of a code; ``made`` is called before any
+        byte passes. Raises ``RelayError``."""
+        network = self._network
+        for target in network.options.targets:
+            if target.address == address or (code and target.code == code):
+                break
+        else:
+            raise errors.Denied(f"{address or code!r} is not in majula.targets")
+        socket = StreamSocket(network, self._wheel, lambda end: network.streams.accept(node, peer, end), made)
+        try:
+            if target.address.startswith(TUNNEL):
+                self._through(target.address.removeprefix(TUNNEL), socket)
+            else:
+                await self._dial(target.address, socket)
+        except errors.RelayError as error:
+            socket.stub.reset(str(error), tell=False)
+            raise
+
+    async def _dial(self, address: str, socket: StreamSocket) -> None:
+        place, timeout_s = host_and_port(address), self._network.options.call_timeout_s
+        assert place is not None
+        endpoint = HostnameEndpoint(self._reactor, *place, timeout=timeout_s)
+        factory = protocol.Factory.forProtocol(lambda: socket)
+        factory.noisy = False
+        try:
+            await endpoint.connect(factory)
+        except (ConnectError, ConnectingCancelledError, CancelledError, DNSLookupError) as error:
+            raise errors.Unavailable(f"{address}: {error}") from None
+
+    def _through(self, wanted: str, socket: StreamSocket) -> None:
+        from relay.nat.tunnels.http_ingress import StreamTransport
+
+        name = self._tunnel(wanted)
+        if name is None or name.owner[0] != self._network.options.realm or name.wanted.kind == "udp":
+            raise errors.NotFound(f"there is no tunnel {wanted!r} for TCP or HTTP")
+        client = HttpPeer(None, UNKNOWN_HOST)
+        transport = StreamTransport(name.choose(UNKNOWN_HOST), socket, client, self._soon)
+        socket.makeConnection(transport)  # type: ignore[no-untyped-call]  # twisted's is untyped
+
+    def _soon(self, function: Callable[[], object]) -> None:
+        self._reactor.callLater(0, function)
+
+
+class PortForwarder(protocol.ServerFactory):
+    """Connects each visitor of a port to a target of another node."""
+
+    noisy = False
+
+    def __init__(self, network: Network, wheel: TimerWheel, forward: MajulaForward) -> None:
+        self._network = network
+        self._wheel = wheel
+        self._forward = forward
+
+    def buildProtocol(self, addr: IAddress | None) -> StreamSocket | None:
+        try:
+            return StreamSocket(self._network, self._wheel, self._connect, lambda stub: None)
+        except errors.Full as error:
+            self._network.home.setting.warn("majula full", f"majula: a visitor is refused: {error}")
+            return None
+
+    def _connect(self, end: StreamSocket) -> Stub:
+        forward = self._forward
+        asked = (CONNECT, {"code": forward.code}) if forward.code else (CONNECT_TO, {"tcp_target": forward.address})
+        return self._network.streams.connect(forward.node, *asked, end)

@@ -1,0 +1,44 @@
+"""The configuration in force as operators are shown it: a row for each setting, without secrets."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Any, Final
+
+import msgspec
+
+from relay.admin.schema.node import SettingShown
+from relay.config import Config
+from relay.config.loader import schema as shapes
+from relay.config.loader.load import mask_secrets
+
+_NONE: Any = object()
+_LOGIN: Final = re.compile(r"//[^/\s\"]*@")
+"""User and password in a URL."""
+
+
+def settings(config: Config) -> Iterator[SettingShown]:
+    """All settings with a value of their own, in the order of the documentation."""
+    return _walk(mask_secrets(config), (), None)
+
+
+def _walk(value: msgspec.Struct, path: shapes.Path, before: msgspec.Struct | None) -> Iterator[SettingShown]:
+    """``before``: the section as it is by default, where that has a value."""
+    for field in shapes.struct(type(value)).fields:
+        found, place = getattr(value, field.name), (*path, field.encode_name)
+        default = getattr(before, field.name, _NONE) if before is not None else _default(field)
+        if isinstance(found, msgspec.Struct):
+            yield from _walk(found, place, default if type(default) is type(found) else None)
+        elif isinstance(found, tuple) and found and isinstance(found[0], msgspec.Struct):
+            same = found == default
+            for number, each in enumerate(found):
+                yield from _walk(each, (*place, number), each if same else None)
+        else:
+            text = _LOGIN.sub("//********@", msgspec.json.encode(found).decode())
+            about = shapes.description(field.type)
+            yield SettingShown(path=shapes.dotted(place), value=text, default=found == default, about=about)
+
+
+def _default(field: Any) -> Any:  # Any: msgspec's, and any value
+    return _NONE if field.required else shapes.default(field)

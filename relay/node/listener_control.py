@@ -1,0 +1,210 @@
+"""Listeners that an operator has started or stopped: over the configuration's, until the node stops.
+
+    file ──over()──▶ the configuration in force          whenever the file is read
+      └────keep()──▶ what of the operator's still counts  after a reload: a new listener that the file has, too, is the
+                                                         file's; a stopped one starts again with what the file says
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import TYPE_CHECKING, Final, Literal
+
+import msgspec
+from twisted.internet.defer import maybeDeferred
+
+from relay.admin.schema.listeners import ListenerState
+from relay.config import Config, Listener
+from relay.config.loader.error_messages import nearest
+from relay.config.loader.load import read_listener
+from relay.core.sessions.drain import GradualDisconnect
+from relay.errors import ConfigError, Conflict, LimitExceeded, NotFound
+from relay.node.admission import AdmissionService
+from relay.node.core import CoreService
+from relay.node.service import NodeServices
+
+if TYPE_CHECKING:
+    from relay.node.listeners import ListenersService
+    from relay.protocols.listener_context import ListenerContext
+
+STARTED_MAX: Final = 100
+"""Listeners that an operator has started beside those of the configuration."""
+ANSWER_S: Final = 0.2
+"""Clients of a stopped listener are asked to leave after this: one of them may wait for the answer."""
+
+WAYS: Final[dict[str, Callable[[Listener], bool]]] = {
+    "the HTTP API and the console": lambda each: "http" in each.protocols and each.http.api,
+    "relay's protocol": lambda each: each.transport != "stun" and not {"relay", "websocket"}.isdisjoint(each.protocols),
+}
+"""By which an operator comes in, and so could start a listener again."""
+
+
+class ListenerOverrides:
+    """``started``: new ones; ``stopped``: those of either, each with its settings. By label."""
+
+    def __init__(self) -> None:
+        self.started: dict[str, Listener] = {}
+        self.stopped: dict[str, Listener] = {}
+
+    def over(self, config: Config) -> Config:
+        """``config`` with the listeners that there are to be."""
+        known = {each.label for each in config.listeners}
+        listeners = (*config.listeners, *(each for label, each in self.started.items() if label not in known))
+        return msgspec.structs.replace(
+            config, listeners=tuple(each for each in listeners if each.label not in self.stopped)
+        )
+
+    def keep(self, config: Config) -> None:
+        """See the module; ``config`` is the file's."""
+        known = {each.label: each for each in config.listeners}
+        for label in known.keys() & self.started.keys():
+            del self.started[label]
+        for label in list(self.stopped):
+            if label in known:
+                self.stopped[label] = known[label]
+            elif label not in self.started:
+                del self.stopped[label]
+
+
+class ListenerControl:
+    """What operators do with the listeners (``relay.admin.handlers.listeners.ListenerBackend``)."""
+
+    def __init__(self, node: NodeServices, listeners: ListenersService) -> None:
+        self._node = node
+        self._listeners = listeners
+        self._leaving: dict[str, ListenerContext] = {}
+        """Of stopped listeners, as long as they have connections."""
+        self.switched = ListenerOverrides()
+        self._others: Callable[[tuple[str, float]], object] = _nobody
+        if node.place is not None:
+            from relay.node.workers.links import WorkerLinkService
+
+            work = node[WorkerLinkService].work
+            work.take("send away", tuple[str, float], lambda worker, what, answer: self._send_away(*what))
+            self._others = partial(work.tell_all, node.place.count, "send away")
+
+    def states(self) -> Iterator[ListenerState]:
+        """Those of the configuration first."""
+        switched = self.switched
+        known = {each.label: each for each in self._node.config.listeners}
+        found = {**switched.stopped, **known}
+        for label in sorted(found, key=lambda label: label in switched.started):
+            yield self._state(label, found[label])
+
+    def start(self, name: str, settings: object) -> ListenerState:
+        """As ``relay.admin.handlers.listeners.ListenerBackend``."""
+        config, switched = self._node.config, self.switched
+        known = {each.label: each for each in config.listeners}
+        there: Listener | None
+        if settings is None:
+            there = listener = switched.stopped.get(name) or known.get(name)
+            if listener is None:
+                names = {*switched.stopped, *known}
+                raise NotFound(f"there is no listener {name!r}{nearest(name, names)}; a new one needs `settings`")
+        else:
+            listener = self._declared(name, settings)
+            there = known.get(listener.label)
+            if there is None and listener.label not in switched.started:
+                there = switched.stopped.get(listener.label)
+            if there is not None and there != listener:
+                raise Conflict(f"there is a listener {listener.label} already; choose another name")
+            if len({*switched.started, listener.label}) > STARTED_MAX:
+                raise LimitExceeded(f"{STARTED_MAX} listeners were started while the node runs, the limit")
+        label = listener.label
+        if label in self._listeners.listening:
+            return self._state(label, listener)
+        others = tuple(each for each in config.listeners if each.label != label)
+        wanted = msgspec.structs.replace(config, listeners=(*others, listener))
+        _check(wanted, config)
+        gate = self._node[AdmissionService].gate
+        gate.listeners(wanted.listeners)
+        try:
+            self._listeners.add(wanted, listener)
+        except ConfigError as error:
+            gate.listeners(config.listeners)
+            raise Conflict(str(error)) from None
+        self._node.changed(wanted, self._listeners)
+        switched.stopped.pop(label, None)
+        self._listeners.failed.pop(label, None)
+        if settings is not None and there is None:
+            switched.started[label] = listener
+        return self._state(label, listener)
+
+    async def stop(self, name: str, over_s: float) -> ListenerState:
+        """As ``relay.admin.handlers.listeners.ListenerBackend``."""
+        config, switched = self._node.config, self.switched
+        listener = next((each for each in config.listeners if each.label == name), None)
+        if listener is None:
+            if name in switched.stopped:
+                return self._state(name, switched.stopped[name])
+            names = [each.label for each in config.listeners]
+            raise NotFound(f"there is no listener {name!r}{nearest(name, names)}")
+        others = tuple(each for each in config.listeners if each.label != name)
+        left = [each for each in others if each.label in self._listeners.listening]
+        for what, leads in WAYS.items():
+            if leads(listener) and not any(map(leads, left)):
+                raise Conflict(f"{name} is the only listener with {what}: start another one first")
+        switched.stopped[name] = listener
+        self._node.changed(msgspec.structs.replace(config, listeners=others), self._listeners)
+        service = self._listeners.listening.pop(name, None)
+        if service is not None:
+            entrance = self._leaving[name] = self._node[CoreService].entrances.pop(name)
+            await maybeDeferred(service.disownServiceParent)
+            if entrance.pages is not None:
+                entrance.pages.stop()
+            if entrance.calls is not None:
+                entrance.calls.stop()
+            self._others((name, over_s))
+            # A moment later: who has asked for this may be among them, and is to get the answer.
+            self._node.reactor.callLater(ANSWER_S, self._send_away, name, over_s)
+        return self._state(name, listener)
+
+    def _send_away(self, name: str, over_s: float) -> None:
+        gate = self._node[AdmissionService].gate
+        clients = [each for each in gate.connections if each.peer.listener == name]
+        text = f"the listener {name} was stopped; connect to another address of the node"
+        GradualDisconnect(self._node.reactor, clients, over_s, lambda each, _: gate.send_away(each, text))
+
+    def _declared(self, name: str, settings: object) -> Listener:
+        file = self._node.file
+        folder = os.path.dirname(file.path) if file is not None and file.path is not None else ""
+        try:
+            return read_listener(name, settings, os.environ, folder)
+        except ConfigError as error:
+            raise Conflict(str(error)) from None
+
+    def _state(self, label: str, listener: Listener) -> ListenerState:
+        service, leaving = self._listeners.listening.get(label), self._leaving.get(label)
+        count = 0 if service is None else service.entrance.open
+        state: Literal["listening", "stopping", "stopped", "failed"] = "listening"
+        if service is None:
+            state = "stopped" if label in self.switched.stopped else "failed"
+        if leaving is not None:
+            count += leaving.open
+            if not leaving.open:
+                del self._leaving[label]
+            elif service is None:
+                state = "stopping"
+        return ListenerState(
+            listener=label, address=listener.address, port=0 if service is None else service.port(),
+            transport=listener.transport, protocols=listener.protocols, state=state, connections=count,
+            started_by="operator" if label in self.switched.started else "configuration",
+            error=self._listeners.failed.get(label, ""),
+        )  # fmt: skip
+
+
+def _check(wanted: Config, config: Config) -> None:
+    """What one more listener makes wrong. Raises ``Conflict``."""
+    from relay.node.checks.config import problems  # it needs most of relay: only who checks waits for that
+
+    place = f"listeners[{len(wanted.listeners) - 1}]."
+    before = problems(config)
+    for problem in problems(wanted):
+        if problem not in before:
+            raise Conflict(problem.replace(place, "settings."))
+
+
+def _nobody(what: object) -> None:
+    """This process is the whole node."""

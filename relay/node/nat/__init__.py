@@ -1,0 +1,1 @@
+"""Services for direct paths, tunnels, stored files and the reverse proxy."""

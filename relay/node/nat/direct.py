@@ -1,0 +1,167 @@
+"""Direct paths between clients: the node carries their invitations, and relays where there is none (``relay.nat``)."""
+
+from __future__ import annotations
+
+import hmac
+import secrets
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from msgspec import structs
+from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+from twisted.internet.defer import Deferred
+
+from relay.config import Config, Listener
+from relay.config.direct import Turn
+from relay.errors import ConfigError, Unsupported
+from relay.nat.ice.strategies import StrategyStats
+from relay.nat.procedures import DirectProcedures, TurnProcedures
+from relay.nat.signaling import SignalingService
+from relay.node.core import CoreService
+from relay.node.endpoints import endpoint
+from relay.node.key_files import load_identity
+from relay.node.process.fd_limit import at_most_half
+from relay.node.service import NodeService, NodeServices
+from relay.protocols.datagram.demux import DatagramDemuxRegistry
+from relay.protocols.datagram.sockets import datagram_address
+from relay.wire.signaling import Credentials
+
+if TYPE_CHECKING:
+    from relay.nat.ice.turn.server import TurnServer
+    from relay.protocols.stun.turn_relays import RelayPortPool
+
+ID_BYTES = 9
+
+
+class DirectPathService(NodeService):
+    """The procedures ``$direct.…`` and ``$turn.credentials``; with a section ``direct.turn``, the TURN server.
+
+    ``doors``: the UDP addresses of all listeners."""
+
+    def __init__(self, node: NodeServices) -> None:
+        core = self._core = node[CoreService]
+        self.doors = DatagramDemuxRegistry()
+        self.turn: TurnServer | None = None
+        self._relays: RelayPortPool | None = None
+        self._node = node
+        experience = StrategyStats()
+        self._calls = SignalingService(
+            core.hub, core.access, node.config.direct, self._servers, lambda: secrets.token_urlsafe(ID_BYTES)
+        )
+        self.collectors = (DirectCollector(self._calls, experience, lambda: self.turn),)
+        core.hooks.add(self._calls)
+        core.provide(DirectProcedures(self._calls, experience))
+        core.provide(TurnProcedures(core.hub, self._credentials))
+
+    def startService(self) -> None:
+        """Raises ``ConfigError`` for addresses that the machine does not have."""
+        super().startService()
+        self.reconfigure(self._node.config)
+
+    def stopService(self) -> Deferred[Any] | None:  # Any: as in Capability
+        """All allocations end."""
+        self._stop_turn()
+        return super().stopService()
+
+    def reconfigure(self, config: Config) -> None:
+        """Other limits and servers, for calls and requests to come. Without its section, TURN ends."""
+        if config.direct.turn is None:
+            self._stop_turn()
+        else:
+            self._use_turn(config.direct.turn, Path(config.data))
+        self._calls.config = config.direct
+
+    def tick(self, now_s: float) -> None:
+        """Allocations expire."""
+        if self.turn is not None:
+            self.turn.tick()
+
+    def _use_turn(self, config: Turn, data: Path) -> None:
+        from relay.nat.ice.turn.server import TurnServer
+        from relay.protocols.stun.turn_relays import RelayPortPool, is_own
+
+        for host in config.addresses:
+            if not is_own(host):
+                raise ConfigError(
+                    f"direct.turn.addresses: this machine has no address {host}; behind a NAT, name the machine's own "
+                    "here and the outside one as public_address"
+                )
+        most = at_most_half(config.allocations_max, "direct.turn.allocations_max")
+        config = structs.replace(config, allocations_max=most)
+        # All workers have the node's key, so that any of them issues what the first one accepts.
+        secret = str(config.secret).encode() or hmac.digest(load_identity(data), b"turn credentials", "sha256")
+        if self.turn is not None:
+            self.turn.reconfigure(config, secret)
+            return
+        self._relays = RelayPortPool(self._node.reactor, self.doors.numbers)
+        self._relays.start()
+        self.turn = TurnServer(config, secret, self._relays, self._node.reactor.seconds, time.time)
+
+    def _stop_turn(self) -> None:
+        if self.turn is not None and self._relays is not None:
+            self.turn.stop()
+            self._relays.stop()
+        self.turn = self._relays = None
+
+    def _credentials(self, realm: str, user: str) -> Credentials:
+        config = self._calls.config.turn
+        if self.turn is None or config is None:
+            raise Unsupported("this node has no TURN server: its configuration needs a section direct.turn")
+        urls: dict[str, None] = {}
+        for listener in self._listeners():
+            found = endpoint(listener.address)
+            if listener.transport == "stun" and "port" in found.options:
+                scheme, over = "turn" if listener.tls is None else "turns", "udp" if found.kind == "udp" else "tcp"
+                urls[f"{scheme}::{found.options['port']}?transport={over}"] = None
+        return Credentials(tuple(urls), *self.turn.credentials(realm, user), config.credentials_s)
+
+    def _listeners(self) -> tuple[Listener, ...]:
+        """Of the whole node: the configuration of a further worker has only those that it serves."""
+        place = self._node.place
+        return place.sockets.listeners if place is not None and place.number else self._node.config.listeners
+
+    def _servers(self) -> tuple[tuple[str, ...], bool]:
+        """Where clients may ask for their outside address: ports of this node, under the name that they know it by."""
+        listeners = [each for each in self._listeners() if each.address.startswith("udp:")]
+        ports = [datagram_address(each.address)[1] for each in listeners if each.transport in ("udp", "stun")]
+        return tuple(dict.fromkeys(f"stun::{port}" for port in ports if port)), self.turn is not None
+
+
+class DirectCollector(Collector):
+    """Calls, what has opened their paths, and what TURN relays."""
+
+    def __init__(
+        self, calls: SignalingService, experience: StrategyStats, turn: Callable[[], TurnServer | None]
+    ) -> None:
+        self._calls = calls
+        self._turn = turn
+        self._experience = experience
+
+    def collect(self) -> Iterator[Metric]:
+        """All families."""
+        yield GaugeMetricFamily("relay_direct_calls", "Calls between clients that ring or stand.", len(self._calls))
+        attempts = CounterMetricFamily(
+            "relay_direct_attempts", "Attempts at a direct path that callers have reported, by their kinds of NAT.",
+            labels=["caller", "callee", "method", "result"],
+        )  # fmt: skip
+        for key, tried in self._experience.tried.items():
+            attempts.add_metric([*key, "opened"], self._experience.opened[key])
+            attempts.add_metric([*key, "missed"], tried - self._experience.opened[key])
+        yield attempts
+        turn = self._turn()
+        if turn is None:
+            return
+        traffic = turn.traffic
+        yield GaugeMetricFamily("relay_turn_allocations", "Relayed ports in use.", len(traffic.by_relayed))
+        yield CounterMetricFamily("relay_turn_packets", "Datagrams relayed, in both directions.", traffic.packets)
+        yield CounterMetricFamily("relay_turn_bytes", "Their bytes, without headers.", traffic.bytes)
+        dropped = CounterMetricFamily("relay_turn_dropped", "Datagrams not relayed.", labels=["reason"])
+        dropped.add_metric(["quota"], turn.accounts.over_quota)
+        dropped.add_metric(["no_way"], traffic.dropped)
+        refused = CounterMetricFamily("relay_turn_refused", "Requests answered by an error.", labels=["code"])
+        for code, count in turn.refused.items():
+            refused.add_metric([str(code)], count)
+        yield from (dropped, refused)

@@ -1,0 +1,126 @@
+"""The store of files for users who are away (``relay.nat.files``); loaded when the configuration has ``files``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from prometheus_client.metrics_core import GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+from twisted.internet.defer import Deferred
+from twisted.internet.threads import deferToThreadPool
+from twisted.logger import Logger
+from twisted.python.threadpool import ThreadPool
+
+from relay import errors
+from relay.config import Config
+from relay.http.site import Route
+from relay.node.auth import AuthService
+from relay.node.core import CoreService
+from relay.node.service import NodeService, NodeServices
+from relay.protocols.http.streaming import shared
+from relay.wire import kinds
+from relay.wire.files import STORE
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.core.sessions.session import Session
+    from relay.nat.files.store import FileMetadata, FileRepository
+
+log = Logger(namespace="relay.files")
+
+FOLDER: Final = "files"
+"""In the data directory."""
+THREADS_MAX: Final = 4
+OFF: Final = "this node stores no files; `files: {}` in its configuration, and a restart, switch that on"
+
+
+class FileService(NodeService):
+    """``shelf`` is None without the section ``files`` at the start."""
+
+    def __init__(self, node: NodeServices) -> None:
+        self._node = node
+        self._threads = ThreadPool(0, THREADS_MAX, "relay-files")
+        self._sweeping = False
+        self.shelf: FileRepository | None = None
+        core, config = node[CoreService], node.config
+        core.hub.doors[STORE] = self._door
+        if config.files is None:
+            return
+        from relay.nat.files.procedures import FileProcedures
+        from relay.nat.files.store import FileRepository
+
+        in_thread = partial(deferToThreadPool, node.reactor, self._threads)
+        self.shelf = FileRepository(
+            config.files, Path(config.data).absolute() / FOLDER, in_thread, core.hub.wall, self._arrived
+        )
+        self.collectors = (FileCollector(self.shelf),)
+        core.provide(FileProcedures(self.shelf))
+
+    def routes(self) -> list[Route]:
+        """For listeners that serve HTTP."""
+        if self.shelf is None:
+            return []
+        from relay.nat.files.http_api import FileHttpApi
+
+        return FileHttpApi(self.shelf, self._node[AuthService].of_token, shared).routes()
+
+    def startService(self) -> None:
+        """Read which files there are."""
+        super().startService()
+        if self.shelf is not None:
+            try:
+                self.shelf.load()
+            except OSError as error:
+                raise errors.ConfigError(f"files: {error.filename}: {error.strerror}") from None
+            self._threads.start()
+
+    def stopService(self) -> None:
+        """Wait for the disk."""
+        super().stopService()
+        self._threads.stop()
+
+    def reconfigure(self, config: Config) -> None:
+        """Other quotas, for files to come."""
+        if self.shelf is not None and config.files is not None:
+            self.shelf.config = config.files
+
+    def tick(self, now_s: float) -> None:
+        """Delete what has expired."""
+        if self.shelf is not None and not self._sweeping:
+            self._sweeping = True
+            sweep = Deferred.fromCoroutine(self._sweep(self.shelf))
+            sweep.addErrback(lambda failure: log.failure("deleting expired files failed", failure))
+
+    async def _sweep(self, shelf: FileRepository) -> None:
+        try:
+            await shelf.sweep()
+        except errors.RelayError as error:
+            log.error("deleting or closing a file failed: {error}", error=str(error))
+        finally:
+            self._sweeping = False
+
+    def _door(self, session: Session, name: str) -> None:
+        """Everybody may ask: the permission is for the user whom a file is for."""
+        if self.shelf is None or self._node.config.files is None:
+            raise errors.Unsupported(OFF)
+
+    def _arrived(self, record: FileMetadata) -> None:
+        message = Message(kinds.PUSH, f"{STORE}.stored", msgspec.json.encode(record.shown()), kinds.JSON)
+        self._node[CoreService].access.push_user(record.realm, record.to, "", message)
+
+
+class FileCollector(Collector):
+    """On ``/metrics``."""
+
+    def __init__(self, shelf: FileRepository) -> None:
+        self._shelf = shelf
+
+    def collect(self) -> Iterator[Metric]:
+        """All families."""
+        sizes = [each.record.size for each in self._shelf.files.values()]
+        yield GaugeMetricFamily("relay_files_stored", "Files in the store, unfinished ones too.", value=len(sizes))
+        yield GaugeMetricFamily("relay_files_stored_bytes", "Their size, as it counts for quotas.", value=sum(sizes))

@@ -1,0 +1,1 @@
+"""The reverse proxy's service and its admin operations."""

@@ -1,0 +1,131 @@
+"""Operations on the reverse proxy's table. Each makes a whole new table, which is checked like the configuration's."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec.structs import replace
+
+from relay import errors
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.handlers.bodies import whole
+from relay.admin.schema import proxy as table
+from relay.config.loader.error_messages import nearest
+from relay.config.loader.load import read_part
+from relay.config.proxy import Backend, Table
+
+if TYPE_CHECKING:
+    from relay.nat.proxy.versions import Version
+    from relay.node.nat.proxy.runtime import ProxyRuntime
+
+Backends = dict[str, Backend]
+
+
+class ProxyOperations:
+    """Takes the operations whose names begin with ``proxy.``."""
+
+    def __init__(self, desk: AdminDispatcher, running: Callable[[], ProxyRuntime]) -> None:
+        self._running = running
+        desk.take(table.SHOW_PROXY, self._show)
+        desk.take(table.GET_PROXY_TABLE, self._get)
+        desk.take(table.LIST_PROXY_VERSIONS, self._versions)
+        desk.take(table.SET_PROXY_TABLE, self._set)
+        desk.take(table.ADD_PROXY_BACKEND, self._add)
+        desk.take(table.DRAIN_PROXY_BACKEND, self._drain)
+        desk.take(table.REMOVE_PROXY_BACKEND, self._remove)
+        desk.take(table.ROLL_BACK_PROXY, self._roll_back)
+
+    def _for(self, caller: Caller) -> ProxyRuntime:
+        caller.check_of_node()
+        return self._running()
+
+    def _show(self, wanted: table.ShowProxy, caller: Caller) -> table.ProxyShown:
+        running = self._for(caller)
+        backends = tuple(
+            table.ProxyBackend(
+                pool=pool.name, backend=each.way.name, state=each.state, weight=each.way.weight, active=each.active,
+                requests=each.requests, failures=each.failures, error=each.error,
+            )
+            for pool, each in running.proxy.backends()
+        )  # fmt: skip
+        return table.ProxyShown(
+            version=running.versions.newest.number,
+            driver="builtin" if running.driver is None else running.driver.name,
+            error="" if running.driver is None else running.driver.error, backends=backends,
+        )  # fmt: skip
+
+    def _get(self, wanted: table.GetProxyTable, caller: Caller) -> table.ProxyTable:
+        versions = self._for(caller).versions
+        found = versions.get(wanted.version) if wanted.version else versions.newest
+        return table.ProxyTable(version=found.number, table=msgspec.json.decode(msgspec.json.encode(found.table)))
+
+    def _versions(self, wanted: table.ShowProxy, caller: Caller) -> table.ProxyVersions:
+        return table.ProxyVersions(versions=tuple(map(_shown, reversed(self._for(caller).versions.kept.versions))))
+
+    async def _set(self, wanted: table.SetProxyTable, caller: Caller) -> table.ProxyVersion:
+        running = self._for(caller)
+        try:
+            new = read_part(whole(wanted.table), "table", "{routes: [...], pools: [...]}", "proxy").proxy
+        except errors.BadBody as error:
+            raise errors.Conflict(str(error)) from None
+        found = Table(routes=new.routes, pools=new.pools)
+        if new != type(new)(routes=new.routes, pools=new.pools):
+            raise errors.Conflict("table: expected routes and pools only; other settings belong in the configuration")
+        newest = running.versions.newest
+        if wanted.if_version not in (0, newest.number):
+            raise errors.Conflict(f"version {newest.number} of the table is in force, not {wanted.if_version}")
+        if wanted.check:
+            running.check(found)
+            return _shown(newest)
+        return _shown(await running.change(found, caller.who, "set"))
+
+    async def _add(self, wanted: table.AddProxyBackend, caller: Caller) -> table.ProxyVersion:
+        def add(backends: Backends) -> None:
+            backends[wanted.backend] = Backend(address=wanted.backend, weight=wanted.weight)
+
+        return await self._edit(wanted, caller, "add", add)
+
+    async def _drain(self, wanted: table.NameProxyBackend, caller: Caller) -> table.ProxyVersion:
+        def drain(backends: Backends) -> None:
+            backends[wanted.backend] = replace(_named(backends, wanted), draining=True)
+
+        return await self._edit(wanted, caller, "drain", drain)
+
+    async def _remove(self, wanted: table.NameProxyBackend, caller: Caller) -> table.ProxyVersion:
+        def remove(backends: Backends) -> None:
+            del backends[_named(backends, wanted).address]
+
+        return await self._edit(wanted, caller, "remove", remove)
+
+    async def _roll_back(self, wanted: table.RollBackProxy, caller: Caller) -> table.ProxyVersion:
+        running = self._for(caller)
+        old = running.versions.get(wanted.version)
+        return _shown(await running.change(old.table, caller.who, f"back to version {old.number}"))
+
+    async def _edit(
+        self, wanted: table.AddProxyBackend | table.NameProxyBackend, caller: Caller, verb: str,
+        edit: Callable[[Backends], None],
+    ) -> table.ProxyVersion:  # fmt: skip
+        running = self._for(caller)
+        old = running.proxy.table
+        pools = {each.name: each for each in old.pools}
+        if wanted.pool not in pools:
+            raise errors.NotFound(f"there is no pool {wanted.pool!r}{nearest(wanted.pool, pools)}")
+        backends = {each.address: each for each in pools[wanted.pool].backends}
+        edit(backends)
+        pools[wanted.pool] = replace(pools[wanted.pool], backends=tuple(backends.values()))
+        new = replace(old, pools=tuple(pools.values()))
+        return _shown(await running.change(new, caller.who, f"{verb} {wanted.backend} of {wanted.pool}"))
+
+
+def _named(backends: Backends, wanted: table.NameProxyBackend) -> Backend:
+    if wanted.backend not in backends:
+        hint = nearest(wanted.backend, backends)
+        raise errors.NotFound(f"pool {wanted.pool} has no backend {wanted.backend!r}{hint}")
+    return backends[wanted.backend]
+
+
+def _shown(version: Version) -> table.ProxyVersion:
+    return table.ProxyVersion(version=version.number, time=int(version.time * 1000), by=version.by, what=version.what)

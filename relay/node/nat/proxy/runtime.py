@@ -1,0 +1,228 @@
+"""The reverse proxy of a node that uses it, joined to the node's listeners, procedures and data directory."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from relay import errors
+from relay.admin.dispatcher import Caller
+from relay.admin.handlers.router_requests import RouterRequester
+from relay.config import Config, Listener
+from relay.config.addresses import written
+from relay.config.proxy import Table
+from relay.core.sessions.internal_session import SEQ
+from relay.dialects.registry import PROXY
+from relay.http.connection import HttpConnection, HttpOptions
+from relay.http.message import HttpPeer
+from relay.nat.proxy import validation as tables
+from relay.nat.proxy.acme import AcmeRunner
+from relay.nat.proxy.connectors import PROCEDURE, UNIX, Connector, SocketConnector
+from relay.nat.proxy.drivers.base import ExternalProxyDriver
+from relay.nat.proxy.drivers.haproxy import HAProxy
+from relay.nat.proxy.drivers.nginx import Nginx
+from relay.nat.proxy.frontend import ProxyFrontend
+from relay.nat.proxy.procedure_backend import ProcedureConnector
+from relay.nat.proxy.proxy import Proxy
+from relay.nat.proxy.versions import BY_FILE, TableHistory, Version
+from relay.node.core import CoreService
+from relay.node.endpoints import endpoint
+from relay.node.service import NodeServices
+from relay.protocols.listener_context import ListenerContext, PendingConnection, pass_on
+from relay.protocols.tls import TlsContexts
+from relay.wire import kinds
+from relay.wire.message import Message
+
+log = Logger(namespace="relay.proxy")
+
+LOOK_S: Final = 0.05
+"""A node that drains looks this often whether requests have ended."""
+PROBLEMS_MAX: Final = 10
+"""Of a table, in one error."""
+CALLER: Final = Caller(who="the proxy")
+
+
+class ProxyListener:
+    """What serves the connections of a listener with ``proxy`` (``relay.protocols.listener_context.HttpAcceptor``)."""
+
+    def __init__(self, proxy: Proxy, entrance: ListenerContext, contexts: TlsContexts | None) -> None:
+        self.entrance = entrance
+        self.contexts = contexts
+        self._front = ProxyFrontend(proxy, lambda: entrance.locality, self._admits, self._refused)
+        self.configure()
+
+    def configure(self) -> None:
+        """As ``Served``."""
+        http = self.entrance.listener.http
+        self._front.options = HttpOptions(http.request_bytes_max, http.idle_timeout_s)
+
+    def stop(self) -> None:
+        """As ``Served``."""
+        self._front.closing = True
+
+    def serve(self, arrival: PendingConnection) -> HttpConnection:
+        """As ``Served``."""
+        entrance = self.entrance
+        client = HttpPeer(arrival.remote, arrival.host, arrival.secure, entrance.name, arrival.certificate)
+        return self._front.connection(client, lambda: entrance.leave(arrival.host))
+
+    def _admits(self, address: str) -> bool:
+        return not self.entrance.gate.admit(address, self.entrance.name)
+
+    def _refused(self) -> None:
+        self.entrance.refused += 1
+
+
+class ProxyRuntime:
+    """Of several workers only the first forwards; the others pass connections to it. Raises ``ConfigError``."""
+
+    def __init__(self, node: NodeServices, config: Config, folder: Path) -> None:
+        self._node = node
+        self._config = config
+        self._core = core = node[CoreService]
+        self._asking = RouterRequester(core.hub)
+        self._doors: dict[str, ProxyListener] = {}
+        self._orders = AcmeRunner(node.reactor, self._covered, self._look_for_certificates)
+        self.proxy = Proxy(config.proxy, node.reactor, core.hub.wheel, self._opener, pass_on, self._https_port)
+        self.versions = TableHistory(folder / "tables.json" if node.keeps_data else None)
+        self.driver: ExternalProxyDriver | None = None
+        if node.config.proxy.driver != "builtin" and node.keeps_data:
+            kind = Nginx if node.config.proxy.driver == "nginx" else HAProxy
+            self.driver = kind(node.reactor, self.proxy, folder, self._own_address)
+
+    def door(self, entrance: ListenerContext, contexts: TlsContexts | None) -> ProxyListener:
+        """For a listener with ``proxy``."""
+        door = self._doors[entrance.name] = ProxyListener(self.proxy, entrance, contexts)
+        return door
+
+    def start(self) -> None:
+        """Raises ``ConfigError``."""
+        if self._node.keeps_data:
+            self._take_file(self._config)
+            try:
+                self.check(self.versions.newest.table)  # under other limits, or for another driver, than it was set
+            except errors.Conflict as error:
+                raise errors.ConfigError(f"the proxy's table in the data directory (tables.json): {error}") from None
+            self.proxy.use(self.versions.newest.table)
+        if self.driver is not None:
+            self.driver.start()
+
+    def reconfigure(self, config: Config) -> None:
+        """Raises ``ConfigError``."""
+        self._config = config
+        if self._node.keeps_data:
+            self._take_file(config)
+        self.proxy.options = config.proxy
+        if self._node.keeps_data:
+            self.proxy.use(self.versions.newest.table)
+
+    def check(self, table: Table) -> None:
+        """Raises ``Conflict`` for a table that cannot be used."""
+        found = list(tables.problems(table, self.proxy.options))
+        if not found and self.driver is not None:
+            found = list(self.driver.problems(table))
+        if found:
+            raise errors.Conflict("; ".join(found[:PROBLEMS_MAX]))
+
+    async def change(self, table: Table, by: str, what: str) -> Version:
+        """Go by ``table``; returns when the driver does. Raises ``RelayError``."""
+        self.check(table)
+        self.versions.add(table, time.time(), by, what)
+        version = self.versions.newest
+        self.proxy.use(table)
+        if self.driver is not None:
+            await self.driver.settled()
+            if self.driver.error:
+                raise errors.Unavailable(f"version {version.number} is kept, but not in use yet: {self.driver.error}")
+        return version
+
+    def tick(self, now_s: float) -> None:
+        """A second has passed."""
+        self.proxy.tick(now_s)
+        acme = self.proxy.options.acme
+        if acme is not None and self._node.keeps_data and any(self._contexts()):
+            self._orders.look(acme, self.proxy.own.hosts(), self.proxy.routes.hosts())
+        if self.driver is not None:
+            self.driver.tick()
+
+    async def drain(self) -> None:
+        """Wait for the requests under way, but not longer than ``drain_s``."""
+        for door in self._doors.values():
+            door.stop()
+        reactor = self._node.reactor
+        end = reactor.seconds() + self.proxy.options.drain_s
+        while self.proxy.under_way() and reactor.seconds() < end:
+            await deferLater(reactor, LOOK_S)
+
+    async def stop(self) -> None:
+        """End for good."""
+        self.proxy.stop()
+        self._orders.stop()
+        if self.driver is not None:
+            await self.driver.stop()
+
+    # --- inside -----------------------------------------------------------------------------------------------------
+
+    def _take_file(self, config: Config) -> None:
+        """If the configuration has another table than before, that is the newest version."""
+        table = Table(routes=config.proxy.routes, pools=config.proxy.pools)
+        if table == self.versions.kept.configured:
+            if self.versions.newest.table != table and not self.proxy.pools:
+                number = self.versions.newest.number
+                log.info("the proxy goes by version {number} of its table, not by the configuration's", number=number)
+            return
+        try:
+            for problem in () if self.driver is None else self.driver.problems(table):
+                raise errors.ConfigError(f"proxy.{problem}")
+            self.versions.add(table, time.time(), BY_FILE, "read")
+        except errors.Unavailable as error:
+            raise errors.ConfigError(str(error)) from None
+
+    def _opener(self, address: str) -> Connector:
+        reactor = self._node.reactor
+        if not address.startswith(PROCEDURE):
+            return SocketConnector(reactor, address)
+        name = address.removeprefix(PROCEDURE)
+        return ProcedureConnector(
+            name, self._call, reactor, self.proxy.wheel, lambda: self.proxy.options.procedure_bytes_max
+        )
+
+    async def _call(self, name: str, body: bytes) -> bytes:
+        asked = Message(kinds.PULL, name, body, kinds.JSON, 0, SEQ)
+        found = self._asking.ask(CALLER, self._core.router.procedures.pull, asked)
+        return self._core.hub.for_handler(found if isinstance(found, Message) else await found).body
+
+    def _listeners(self) -> Iterator[Listener]:
+        return (each for each in self._config.listeners if PROXY in each.protocols)
+
+    def _https_port(self) -> str:
+        ports = [endpoint(each.address).options.get("port", "443") for each in self._listeners() if each.tls]
+        return "" if not ports or "443" in ports else f":{ports[0]}"
+
+    def _own_address(self) -> str:
+        """Where another program on this machine reaches the built-in proxy, and is trusted; '' for nowhere."""
+        for listener in self._listeners():
+            found = endpoint(listener.address)
+            if listener.tls is None and listener.proxies.trusted and not listener.proxy_protocol:
+                if found.kind == "unix":
+                    return UNIX + str(Path(found.options["address"]).absolute())
+                if found.options.get("port", "0") != "0":
+                    return written(found.interface or "127.0.0.1", int(found.options["port"]))
+        return ""
+
+    def _contexts(self) -> Iterator[TlsContexts]:
+        for name, door in self._doors.items():
+            if door.contexts is not None and self._core.entrances.get(name) is door.entrance:
+                yield door.contexts
+
+    def _covered(self, host: str) -> bool:
+        return any(each.named.covers(host, time.time()) for each in self._contexts())
+
+    def _look_for_certificates(self) -> None:
+        for contexts in self._contexts():
+            contexts.check()

@@ -1,0 +1,151 @@
+"""The tunnels of a node that has them: the registry, with real ports and the proxy as its doors."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from relay import errors
+from relay.admin.schema.tunnels import OpenTunnel, TunnelShown
+from relay.config import Config
+from relay.config.tunnels import Tunnels
+from relay.dialects.registry import PROXY
+from relay.nat.tunnels.endpoints import INWARDS, OUTWARDS, Ingress, Tunnel, TunnelEndpoint
+from relay.nat.tunnels.procedures import TunnelProcedures
+from relay.nat.tunnels.registry import TunnelRegistry
+from relay.node.admission import AdmissionService
+from relay.node.core import CoreService
+from relay.node.endpoints import endpoint
+from relay.node.nat.proxy.service import ProxyService
+from relay.node.nat.tunnels.tcp import IngressConnection, TcpIngress
+from relay.node.nat.tunnels.udp import UdpIngress
+from relay.node.service import NodeServices
+from relay.protocols.listener import why_not
+from relay.util.iteration_end import at_turn_end
+from relay.wire import kinds
+from relay.wire.message import Message
+from relay.wire.tunnels.messages import PREFIX, OpenTunnelCommand, TunnelRequest
+
+log = Logger(namespace="relay.tunnels")
+
+LOOK_S: Final = 0.05
+"""How often a stopping node looks whether streams are left."""
+
+
+class TunnelRuntime:
+    """``registry`` has what is open."""
+
+    def __init__(self, node: NodeServices, config: Tunnels) -> None:
+        core = self._core = node[CoreService]
+        self._node = node
+        self._visitors: set[IngressConnection] = set()
+        self.registry = TunnelRegistry(
+            config, core.access, core.hub.wheel, at_turn_end(node.reactor), self._door, os.urandom,
+            lambda: node.draining or node[AdmissionService].gate.draining.on,
+        )  # fmt: skip
+        core.hooks.add(self.registry)
+        core.provide(TunnelProcedures(self.registry))
+
+    def shown(self, realm: str) -> list[TunnelShown]:
+        """The tunnels of a realm, or with '' of all."""
+        names = [each for _, each in sorted(self.registry.names.items()) if realm in ("", each.owner[0])]
+        return [_shown(tunnel) for name in names for tunnel in name.tunnels]
+
+    async def ask(self, wanted: OpenTunnel, realm: str) -> str:
+        """Have the user's newest client open a tunnel; its URL. Raises ``RelayError``."""
+        sessions = [each.session for each in self.registry.carriers.values() if each.owner == (realm, wanted.user)]
+        found = [each for each in sessions if each is not None and wanted.device in ("", each.device)]
+        if not found:
+            raise errors.NotFound(f"no client of {wanted.user} waits for tunnels here (relay expose --allow TARGET)")
+        asked = OpenTunnelCommand(TunnelRequest(kind=wanted.kind, name=wanted.tunnel, port=wanted.port), wanted.target)
+        message = Message(kinds.PULL, f"{PREFIX}.asked", msgspec.json.encode(asked), kinds.JSON)
+        await self._core.access.pull_session(found[-1], message, None)
+        name = self.registry.names.get(wanted.tunnel)
+        if name is None:
+            raise errors.Refused("the client has agreed, but opened no such tunnel")
+        return name.door.url
+
+    async def drain(self) -> None:
+        """Give up all names, and wait for streams to end, at most ``drain_s``."""
+        reactor, carriers = self._node.reactor, self.registry.carriers
+        for session in [each.session for each in carriers.values() if each.session is not None]:
+            self.registry.session_ended(session, "")
+        until = reactor.seconds() + self._config().drain_s
+        while reactor.seconds() < until and (
+            any(each.mux.streams and each.attached for each in carriers.values()) or any(map(_ends, self._visitors))
+        ):
+            await deferLater(reactor, LOOK_S)
+        if carriers:
+            self.end("the node is stopping")
+            await deferLater(reactor, LOOK_S)
+
+    def end(self, why: str) -> None:
+        """Close all carriers."""
+        for carrier in list(self.registry.carriers.values()):
+            carrier.close(why)
+
+    def _config(self) -> Tunnels:
+        return self.registry.accounts.config
+
+    def _door(self, name: TunnelEndpoint, ports: Iterable[int]) -> Ingress:
+        door = self._web_door(name) if name.wanted.kind == "http" else self._port_door(name, ports)
+        user = name.owner[1].partition("\0")[0] or "a client without a user"
+        log.info("{user} has the tunnel {name} at {url}", user=user, name=name.wanted.name, url=door.url)
+        return door
+
+    def _port_door(self, name: TunnelEndpoint, ports: Iterable[int]) -> Ingress:
+        kind, reactor, wheel = name.wanted.kind, self._node.reactor, self._core.hub.wheel
+        taken = {each.door.port for each in self.registry.names.values() if each.wanted.kind == kind}
+        for port in (each for each in ports if each not in taken):
+            try:
+                if kind == "udp":
+                    return UdpIngress(name, port, reactor, wheel, self._config)
+                return TcpIngress(name, port, reactor, wheel, self._config, self._visitors)
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE:
+                    raise errors.Refused(f"the node cannot listen on port {port}: {why_not(error)}") from None
+        if name.wanted.port:
+            raise errors.Conflict(f"port {name.wanted.port} is in use; choose another, or leave it to the node")
+        raise errors.Conflict("all of this user's ports are in use (ports of its quota)")
+
+    def _web_door(self, name: TunnelEndpoint) -> Ingress:
+        from relay.nat.tunnels.http_ingress import HttpIngress  # loads the proxy
+
+        base = _base(self._node.config)
+        return HttpIngress(name, self._node[ProxyService].proxy, base, at_turn_end(self._node.reactor))
+
+
+def _base(config: Config) -> str:
+    """The URL of the proxy, with ``{}`` for the host; one with TLS if there is one. Raises ``Unsupported``."""
+    if config.proxy.driver != "builtin":
+        places = [("http", config.proxy.outside.listen.rpartition(":")[2])]
+    else:
+        serving = sorted((each for each in config.listeners if PROXY in each.protocols), key=lambda each: not each.tls)
+        places = [("https" if each.tls else "http", endpoint(each.address).options.get("port", "")) for each in serving]
+    if not places:
+        raise errors.Unsupported("HTTP tunnels need a listener with `protocols: [proxy]`, and this node has none")
+    scheme, port = places[0]
+    usual = not port or (scheme, port) in (("http", "80"), ("https", "443"))
+    return f"{scheme}://{{}}" if usual else f"{scheme}://{{}}:{port}"
+
+
+def _ends(visitor: IngressConnection) -> bool:
+    """Whether it is taking its last bytes."""
+    return visitor.bucket is not None
+
+
+def _shown(tunnel: Tunnel) -> TunnelShown:
+    name, carrier = tunnel.name, tunnel.carrier
+    return TunnelShown(
+        tunnel=name.wanted.name, url=name.door.url, user=carrier.identity.user, target=tunnel.wanted.target,
+        state="away" if not carrier.attached else "up" if tunnel.healthy else "down", streams=tunnel.streams,
+        opened=tunnel.opened, refused=tunnel.refused + (name.refused if tunnel is name.tunnels[0] else 0),
+        bytes_in=tunnel.bytes[INWARDS], bytes_out=tunnel.bytes[OUTWARDS],
+        round_trip_ms=round(carrier.mux.round_trip_s * 1000, 1), realm=name.owner[0],
+    )  # fmt: skip

@@ -1,0 +1,128 @@
+"""Tunnels as a part of the node, with their operations and metrics. The rest is loaded when they are configured."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Final
+
+from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+from twisted.internet.defer import Deferred
+
+from relay import errors
+from relay.admin.dispatcher import Caller
+from relay.admin.schema import tunnels as table
+from relay.config import Config
+from relay.node.core import CoreService
+from relay.node.service import NodeService, NodeServices
+from relay.protocols.listener_context import PendingConnection, SetupProtocol
+from relay.protocols.tunnel import MuxHandshake, MuxTarget
+from relay.wire.tunnels.messages import PREFIX
+
+if TYPE_CHECKING:
+    from relay.core.sessions.session import Session
+    from relay.node.nat.tunnels.runtime import TunnelRuntime
+
+OFF: Final = "this node has no tunnels; `tunnels: {}` in its configuration switches them on"
+
+
+class TunnelService(NodeService):
+    """``made`` is there from the first configuration on that has ``tunnels``."""
+
+    def __init__(self, node: NodeServices) -> None:
+        self._node = node
+        self._on = False
+        self.made: TunnelRuntime | None = None
+        self.collectors = (TunnelCollector(lambda: [] if self.made is None else self.made.shown("")),)
+        core = node[CoreService]
+        core.hub.doors[PREFIX] = self._door
+        core.desk.take(table.LIST_TUNNELS, self._list)
+        core.desk.take(table.OPEN_TUNNEL, self._open)
+        core.desk.take(table.CLOSE_TUNNEL, self._close)
+        self.reconfigure(node.config)
+
+    def greeting(self, arrival: PendingConnection) -> SetupProtocol:
+        """For listeners: the first step of a carrier's connection."""
+        return MuxHandshake(arrival, self._find)
+
+    def reconfigure(self, config: Config) -> None:
+        """Other limits for tunnels to come, other quotas for all; without the section all of them end."""
+        self._on = config.tunnels is not None
+        if config.tunnels is None:
+            if self.made is not None:
+                self.made.end("the node has no tunnels any more")
+        elif self.made is None:
+            from relay.node.nat.tunnels.runtime import TunnelRuntime
+
+            self.made = TunnelRuntime(self._node, config.tunnels)
+        else:
+            self.made.registry.accounts.reconfigure(config.tunnels, self._node.reactor.seconds())
+
+    def tick(self, now_s: float) -> None:
+        """Heartbeats, and the end of carriers that were away for too long."""
+        if self.made is not None:
+            self.made.registry.sweep(self._node[CoreService].hub.wall())
+
+    def drain(self) -> Deferred[None] | None:
+        """The clients have been sent away: let their open streams end."""
+        return None if self.made is None else Deferred.fromCoroutine(self.made.drain())
+
+    def stopService(self) -> None:
+        """End what is left."""
+        super().stopService()
+        if self.made is not None:
+            self.made.end("the node has stopped")
+
+    def _door(self, session: Session, name: str) -> None:
+        """Everybody may ask: the permission is for the tunnel's name."""
+        if not self._on:
+            raise errors.Unsupported(OFF)
+
+    def _find(self, ticket: bytes) -> MuxTarget | None:
+        return None if self.made is None else self.made.registry.greeted(ticket)
+
+    def _list(self, wanted: table.ListTunnels, caller: Caller) -> table.TunnelsShown:
+        return table.TunnelsShown(tunnels=() if self.made is None else tuple(self.made.shown(caller.realm)))
+
+    async def _open(self, wanted: table.OpenTunnel, caller: Caller) -> table.TunnelOpened:
+        if self.made is None:
+            raise errors.NotFound(OFF)
+        return table.TunnelOpened(url=await self.made.ask(wanted, caller.realm or "default"))
+
+    def _close(self, wanted: table.CloseTunnel, caller: Caller) -> table.TunnelClosed:
+        name = None if self.made is None else self.made.registry.names.get(wanted.tunnel)
+        if self.made is None or name is None or caller.realm not in ("", name.owner[0]):
+            raise errors.NotFound(f"there is no tunnel {wanted.tunnel!r}")
+        tunnels = list(name.tunnels)
+        for tunnel in tunnels:
+            self.made.registry.close(tunnel, "an operator has closed it")
+        return table.TunnelClosed(clients=len(tunnels))
+
+
+class TunnelCollector(Collector):
+    """On ``/metrics``, by name, while there is a tunnel."""
+
+    def __init__(self, shown: Callable[[], list[table.TunnelShown]]) -> None:
+        self._shown = shown
+
+    def collect(self) -> Iterator[Metric]:
+        """All families."""
+        by_name: dict[str, list[table.TunnelShown]] = {}
+        for each in self._shown():
+            by_name.setdefault(each.tunnel, []).append(each)
+        if not by_name:
+            return
+        clients = GaugeMetricFamily("relay_tunnel_clients", "Clients behind a name.", labels=["tunnel", "state"])
+        streams = GaugeMetricFamily("relay_tunnel_streams", "Open connections.", labels=["tunnel"])
+        opened = CounterMetricFamily("relay_tunnel_opened", "Connections and flows.", labels=["tunnel"])
+        refused = CounterMetricFamily("relay_tunnel_refused", "Connections and datagrams kept out.", labels=["tunnel"])
+        size = CounterMetricFamily("relay_tunnel_bytes", "Bytes from and to visitors.", labels=["tunnel", "direction"])
+        for name, rows in by_name.items():
+            for state in ("up", "down", "away"):
+                clients.add_metric([name, state], sum(each.state == state for each in rows))
+            streams.add_metric([name], sum(each.streams for each in rows))
+            opened.add_metric([name], sum(each.opened for each in rows))
+            refused.add_metric([name], sum(each.refused for each in rows))
+            size.add_metric([name, "in"], sum(each.bytes_in for each in rows))
+            size.add_metric([name, "out"], sum(each.bytes_out for each in rows))
+        yield from (clients, streams, opened, refused, size)

@@ -1,0 +1,205 @@
+"""The TCP port of a tunnel: each connection to it is joined to a stream, in both directions and with half-close."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+from typing import Any, Final
+
+from twisted.internet import protocol
+from twisted.internet.error import CannotListenError
+from twisted.internet.interfaces import IAddress, IHalfCloseableProtocol, IPushProducer
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from relay.config.tunnels import Tunnels
+from relay.errors import RelayError, RemoteProtocolError
+from relay.nat.tunnels.endpoints import Tunnel, TunnelEndpoint
+from relay.nat.tunnels.metered_stream import MeteredStream
+from relay.protocols import proxy_protocol
+from relay.protocols.listener_context import host_of
+from relay.util.limits import AddressCounter
+from relay.util.timer_wheel import TimerEntry, TimerWheel
+
+BACKLOG: Final = 4096
+HEADER_S: Final = 10.0
+"""For a PROXY header to come."""
+CLOSE_S: Final = 30.0
+"""For a visitor to take the last bytes."""
+
+
+class TcpIngress(protocol.ServerFactory):
+    """The door of a TCP name. ``visitors``: the connections of all doors. Raises ``OSError`` for the port."""
+
+    noisy = False
+
+    def __init__(
+        self,
+        name: TunnelEndpoint,
+        port: int,
+        reactor: Any,
+        wheel: TimerWheel,
+        config: Callable[[], Tunnels],
+        visitors: set[IngressConnection],
+    ) -> None:  # Any: IReactorTCP
+        self.visitors = visitors
+        self.name = name
+        self.port = port
+        self.url = f"tcp://{config().host}:{port}"
+        self.wheel = wheel
+        self.config = config
+        self.addresses = AddressCounter()
+        try:
+            self._listening = reactor.listenTCP(port, self, BACKLOG, config().interface)
+        except CannotListenError as error:
+            raise error.socketError from None
+        # Connections inherit it: a visitor that is gone without a word does not keep its stream for ever.
+        self._listening.socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+
+    def changed(self) -> None:
+        """It asks for a tunnel with each connection."""
+
+    def secret_for(self, tunnel: Tunnel) -> bytes:
+        """It has no datagrams."""
+        return b""
+
+    def answer(self, tunnel: Tunnel, flow: int, data: bytes) -> None:
+        """It has no datagrams."""
+
+    def close(self) -> None:
+        """As ``Door``."""
+        self._listening.stopListening()
+
+    def buildProtocol(self, addr: IAddress | None) -> IngressConnection:
+        return IngressConnection(self, host_of(addr), getattr(addr, "port", 0))
+
+
+@implementer(IHalfCloseableProtocol, IPushProducer)
+class IngressConnection(TimerEntry, protocol.Protocol):
+    """One connection, and the sink of its stream."""
+
+    transport: Any  # Any: a TCP transport of either reactor
+
+    def __init__(self, door: TcpIngress, host: str, port: int) -> None:
+        TimerEntry.__init__(self)
+        self._door = door
+        self._from = host, port
+        self._passage: MeteredStream | None = None
+        self._header: bytes | None = None
+        """What has come of a PROXY header, while one is expected."""
+        self._counted = self._ending = self._eof = self._shut = False
+
+    def expire(self) -> None:
+        """The header has not come, or the last bytes are not taken."""
+        self.transport.abortConnection()
+
+    # --- Sink -------------------------------------------------------------------------------------------------------
+
+    def data(self, data: bytes) -> None:
+        """From the service."""
+        self.transport.write(data)
+
+    def ended(self) -> None:
+        """The service writes no more."""
+        if not self._eof:
+            self._ending = True
+            # Twisted waits with the half-close for a producer that it has paused.
+            self.transport.unregisterProducer()
+            self.transport.loseWriteConnection()
+
+    def closed(self, why: str) -> None:
+        """The stream is over."""
+        self._passage = None
+        if why:
+            self.transport.abortConnection()
+            return
+        self._door.wheel.add(self, CLOSE_S)
+        if self._shut or not self._ending:
+            self.transport.unregisterProducer()
+            self.transport.loseConnection()
+
+    def writable(self, yes: bool) -> None:
+        """Read the visitor, or not."""
+        if not self._eof:
+            (self.transport.resumeProducing if yes else self.transport.pauseProducing)()
+
+    def _begin(self, host: str, port: int) -> None:
+        door, transport = self._door, self.transport
+        if door.addresses.of(host) >= door.config().streams_per_address_max:
+            door.name.refused += 1
+            transport.abortConnection()
+            return
+        try:
+            self._passage = door.name.choose(host).open(self, host, port, host_of(transport.getHost()), door.port)
+        except RelayError:  # counted where it was raised; TCP has no words for it
+            transport.abortConnection()
+            return
+        self._from, self._counted = (host, port), True
+        door.addresses.arrive(host)
+        transport.registerProducer(self, True)
+        if not getattr(transport, "nodelay", False):
+            transport.setTcpNoDelay(True)
+
+    def _read_header(self, data: bytes) -> None:
+        try:
+            info = proxy_protocol.parse(data)
+        except RemoteProtocolError:
+            self._header = None
+            self._door.name.refused += 1
+            self.transport.abortConnection()
+            return
+        self._header = data if info is None else None
+        if info is not None:
+            self.cancel()
+            self._begin(*((info.host, info.port) if info.host else self._from))
+            self.dataReceived(data[info.size :])
+
+    # --- IProtocol, IHalfCloseableProtocol --------------------------------------------------------------------------
+
+    def connectionMade(self) -> None:
+        self._door.visitors.add(self)
+        if self._door.config().proxy_protocol:
+            self._header = b""
+            self._door.wheel.add(self, HEADER_S)
+        else:
+            self._begin(*self._from)
+
+    def dataReceived(self, data: bytes) -> None:
+        if self._passage is not None:
+            self._passage.write(data)
+        elif self._header is not None:
+            self._read_header(self._header + data)
+
+    def readConnectionLost(self) -> None:
+        self._eof = True
+        if self._passage is not None:
+            self._passage.end()
+        elif self._header is not None:
+            self.transport.abortConnection()
+
+    def writeConnectionLost(self) -> None:
+        self._shut = True
+        if self._passage is None:
+            self.transport.loseConnection()
+
+    def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
+        self.cancel()
+        self._door.visitors.discard(self)
+        if self._counted:
+            self._door.addresses.leave(self._from[0])
+        passage, self._passage = self._passage, None
+        if passage is not None:
+            passage.reset("the visitor has gone")
+
+    # --- IPushProducer ----------------------------------------------------------------------------------------------
+
+    def pauseProducing(self) -> None:
+        if self._passage is not None:
+            self._passage.pause()
+
+    def resumeProducing(self) -> None:
+        if self._passage is not None:
+            self._passage.resume()
+
+    def stopProducing(self) -> None:
+        """``connectionLost`` follows."""

@@ -1,0 +1,141 @@
+"""The UDP port of a tunnel. Each address that sends to it is a flow, which stays with one client; that client's
+shortcut (``relay.wire.tunnels.datagram_path``) ends at the same port."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from math import inf
+from typing import Any, Final
+
+import attrs
+
+from relay.config.tunnels import Tunnels
+from relay.errors import RelayError
+from relay.nat.tunnels.endpoints import INWARDS, OUTWARDS, Tunnel, TunnelEndpoint
+from relay.protocols.datagram.sockets import Address, Batch, DatagramSocket, address_of, bound_socket
+from relay.protocols.listener_context import host_of
+from relay.util.timer_wheel import TimerEntry, TimerWheel
+from relay.wire.tunnels.datagram_path import MARK_BYTES, PROBE, SECRET_BYTES, SILENCE_S, DatagramPath
+
+SWEEP_S: Final = 1.0
+
+
+@attrs.define(eq=False)
+class Flow:
+    """One visitor."""
+
+    id: int
+    place: Address
+    tunnel: Tunnel
+    used_at: float
+
+
+@attrs.define(eq=False)
+class DatagramPathState:
+    """The shortcut to one client: where that is, and until when it may be used."""
+
+    tunnel: Tunnel
+    shortcut: DatagramPath
+    place: Address = ()
+    until: float = -inf
+
+
+class UdpIngress(TimerEntry):
+    """The door of a UDP name. Raises ``OSError`` when ``port`` cannot be had."""
+
+    def __init__(
+        self, name: TunnelEndpoint, port: int, reactor: Any, wheel: TimerWheel, config: Callable[[], Tunnels]
+    ) -> None:
+        super().__init__()
+        self.port = port
+        self.url = f"udp://{config().host}:{port}"
+        self._name = name
+        self._wheel = wheel
+        self._config = config
+        self._flows: dict[Address, Flow] = {}
+        self._by_id: dict[int, Flow] = {}
+        self._last_id = 0
+        self._marks: dict[bytes, DatagramPathState] = {}
+        self._beside: dict[Tunnel, DatagramPathState] = {}
+        self._socket = DatagramSocket(bound_socket(f"udp:{config().interface}:{port}"), reactor, self._receive)
+        self._socket.start()
+        wheel.add(self, SWEEP_S)
+
+    def changed(self) -> None:
+        """Flows of tunnels that are not usable any more begin anew."""
+        usable = self._name.usable()
+        self._keep(lambda flow: flow.tunnel in usable)
+        self._beside = {tunnel: each for tunnel, each in self._beside.items() if tunnel in self._name.tunnels}
+        self._marks = {each.shortcut.mark: each for each in self._beside.values()}
+
+    def secret_for(self, tunnel: Tunnel) -> bytes:
+        """As ``Door``."""
+        secret = os.urandom(SECRET_BYTES)
+        self._beside[tunnel] = DatagramPathState(tunnel, DatagramPath(secret, at_node=True))
+        self.changed()
+        return secret
+
+    def answer(self, tunnel: Tunnel, flow: int, data: bytes) -> None:
+        """Only to who has sent to this very client."""
+        found = self._by_id.get(flow)
+        if found is not None and found.tunnel is tunnel and tunnel.lets_pass(OUTWARDS, len(data)):
+            self._socket.send([data], found.place)
+
+    def close(self) -> None:
+        """As ``Door``."""
+        self.cancel()
+        self._socket.close()
+
+    def expire(self) -> None:
+        """Forget flows whose visitor is silent. Answers do not count: the address may be forged."""
+        oldest = self._wheel.clock.seconds() - self._config().flow_idle_s
+        self._keep(lambda flow: flow.used_at > oldest)
+        self._wheel.add(self, SWEEP_S)
+
+    def _keep(self, keeps: Callable[[Flow], bool]) -> None:
+        for flow in [each for each in self._flows.values() if not keeps(each)]:
+            del self._flows[flow.place], self._by_id[flow.id]
+
+    def _receive(self, batch: Batch) -> None:
+        now = self._wheel.clock.seconds()
+        for data, place in batch:
+            beside = self._marks.get(data[:MARK_BYTES])
+            if beside is not None:
+                self._from_client(beside, data, place, now)
+                continue
+            flow = self._flows.get(place) or self._begin(place, now)
+            if flow is None or not flow.tunnel.lets_pass(INWARDS, len(data)):
+                continue
+            flow.used_at, tunnel = now, flow.tunnel
+            beside = self._beside.get(tunnel)
+            if beside is not None and now < beside.until and tunnel.carrier.session is not None:
+                self._socket.send(beside.shortcut.pack(flow.id, data), beside.place)
+            elif not tunnel.carrier.mux.datagram(tunnel.number, flow.id, data):
+                tunnel.refused += 1
+
+    def _from_client(self, beside: DatagramPathState, packet: bytes, place: Address, now: float) -> None:
+        whole = beside.shortcut.unpack(packet)
+        if whole is None or beside.tunnel.carrier.session is None:
+            return
+        flow, data = whole
+        if flow != PROBE:
+            self.answer(beside.tunnel, flow, data)
+            return
+        beside.place, beside.until = place, now + SILENCE_S if data == b"\x01" else -inf
+        self._socket.send(beside.shortcut.pack(PROBE, data[:1]), place)
+
+    def _begin(self, place: Address, now: float) -> Flow | None:
+        if len(self._flows) >= self._config().flows_max:
+            self._name.refused += 1
+            return None
+        try:
+            tunnel = self._name.choose(host_of(address_of(place)))
+        except RelayError:  # counted where it was raised; UDP has no words for it
+            return None
+        tunnel.opened += 1
+        self._last_id = self._last_id % (2**32 - 1) + 1
+        while self._last_id in self._by_id:
+            self._last_id = self._last_id % (2**32 - 1) + 1
+        flow = self._flows[place] = self._by_id[self._last_id] = Flow(self._last_id, place, tunnel, now)
+        return flow

@@ -1,0 +1,1 @@
+"""Process-wide concerns: the main service, signals, log output and privileges."""

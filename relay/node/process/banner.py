@@ -1,0 +1,88 @@
+"""What a terminal shows when the node runs: where to go, and commands that work as they stand there."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from typing import Final
+
+from relay.config import Config, Listener
+from relay.core.auth.chain import asks_anonymous
+from relay.dialects.registry import CARRIERS, RELAY
+from relay.node.endpoints import endpoint
+
+PLACES_MAX: Final = 8
+USUAL: Final = "tcp://127.0.0.1:8000"
+"""Where the command ``relay`` looks by itself."""
+ANYWHERE: Final = ("", "localhost", "0.0.0.0")
+
+
+def banner(config: Config, ticket: str = "", path: str = "") -> str:
+    """A few lines. ``ticket`` is put behind the console's address; ``path``: the configuration file."""
+    lines = []
+    others: dict[str, str] = {}
+    for listener in config.listeners:
+        place, secure = place_of(listener), listener.tls is not None
+        kind = endpoint(listener.address).kind
+        if "http" in listener.protocols and listener.http.page:
+            lines.append(f"  the page     {'https' if secure else 'http'}://{place}/")
+            lines.append(f"  the console  {'https' if secure else 'http'}://{place}/console{ticket}")
+        if "websocket" in listener.protocols:
+            lines.append(f"  browsers     {'wss' if secure else 'ws'}://{place}{listener.websocket.path}")
+        if RELAY in listener.protocols:
+            lines.append(f"  programs     {_scheme(listener, kind)}{place}")
+        for name in listener.protocols:
+            if name not in (*CARRIERS, RELAY):
+                others.setdefault(name, f"{name} {_scheme(listener, kind)}{place}")
+    if others:
+        lines.append(f"  others       {', '.join(others.values())}")
+    return "\n".join(["relay runs", *lines[:PLACES_MAX], *_to_try(config, path)])
+
+
+def place_of(listener: Listener) -> str:
+    """Host and port, or the path, by which this machine reaches a listener."""
+    found = endpoint(listener.address)
+    port = found.options.get("port")
+    if port is None:
+        return found.options.get("address", "")
+    host = found.interface
+    if found.kind == "tcp6" or ":" in host:
+        return f"[{'::1' if host in ('', '::') else host}]:{port}"
+    return f"{'127.0.0.1' if host in ANYWHERE else host}:{port}"
+
+
+def _scheme(listener: Listener, kind: str) -> str:
+    if listener.transport != "stream":
+        return f"{listener.transport}://"
+    return "unix:" if kind == "unix" else "tls://" if listener.tls is not None else "tcp://"
+
+
+def _to_try(config: Config, path: str) -> list[str]:
+    """Commands for the terminal beside."""
+    command = _command()
+    urls = [
+        _scheme(each, endpoint(each.address).kind) + place_of(each)
+        for each in config.listeners
+        if RELAY in each.protocols and each.transport == "stream" and each.secure is None
+    ] + [
+        f"{'wss' if each.tls else 'ws'}://{place_of(each)}{each.websocket.path}"
+        for each in config.listeners
+        if "websocket" in each.protocols
+    ]
+    if not urls:
+        return []
+    lines = [] if USUAL in urls else [f"export RELAY_URL={urls[0]}"]
+    if not asks_anonymous(config.auth) and any(each.secret is not None for each in config.auth.jwt):
+        lines.append(f"export RELAY_TOKEN=$({command} token --user ann --config {path or 'relay.yaml'})")
+    lines += [f"{command} sub 'room.*' &", f"{command} pub room.1 hello"]
+    return [f"  {'' if number else 'try':<12} {line}" for number, line in enumerate(lines)]
+
+
+def _command() -> str:
+    """How the terminal calls ``relay``: the one that is installed beside twistd."""
+    beside = os.path.join(os.path.dirname(sys.argv[0]), "relay")
+    found = shutil.which("relay")
+    if found is not None and (not os.path.exists(beside) or os.path.samefile(found, beside)):
+        return "relay"
+    return beside

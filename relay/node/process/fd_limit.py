@@ -1,0 +1,54 @@
+"""File descriptors: each connection takes one, and the system gives a process only so many."""
+
+from __future__ import annotations
+
+import errno
+import os
+import resource
+from typing import Final
+
+from twisted.internet.interfaces import IReactorTime
+from twisted.logger import Logger
+
+from relay.util.log_throttle import LogThrottle, and_others
+
+log = Logger(namespace="relay.node.descriptors")
+
+CURE: Final = "raise it for the node: `ulimit -n`, or LimitNOFILE= of its systemd unit"
+
+
+def take_all(connections_max: int) -> None:
+    """Raise the soft limit to the hard one, and say so when that is too little for the configuration."""
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    if 0 <= hard < connections_max:
+        log.info("the system lets this process have {hard} files and connections, less than "
+                 "limits.connections_max; {cure}", hard=hard, cure=CURE)  # fmt: skip
+
+
+def at_most_half(wanted: int, setting: str) -> int:
+    """How many descriptors to give where ``setting`` asks for ``wanted``: connections and stores need the others."""
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if not 0 <= soft // 2 < wanted:
+        return wanted
+    log.warn("{setting} is {half} instead of {wanted}, half of the {soft} files and connections that the system "
+             "allows; {cure}", setting=setting, half=soft // 2, wanted=wanted, soft=soft, cure=CURE)  # fmt: skip
+    return soft // 2
+
+
+class FdExhaustionMonitor:
+    """Notices that there are none left: then the kernel, or libuv, turns connections away without a word."""
+
+    def __init__(self, clock: IReactorTime) -> None:
+        self._seldom = LogThrottle(clock, 10.0)
+
+    def look(self) -> None:
+        """Try to get one."""
+        try:
+            os.close(os.open(os.devnull, os.O_RDONLY))
+        except OSError as error:
+            others = self._seldom.due("descriptors") if error.errno in (errno.EMFILE, errno.ENFILE) else None
+            if others is not None:
+                soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+                log.warn("connections are refused: all of the {soft} files and connections that the system allows are "
+                         "open; {cure}{others}", soft=soft, cure=CURE, others=and_others(others))  # fmt: skip

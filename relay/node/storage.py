@@ -1,0 +1,49 @@
+"""What the node keeps in memory and on the disk."""
+
+from __future__ import annotations
+
+import time
+
+import msgspec
+from twisted.internet.defer import Deferred
+
+from relay.node.service import NodeService, NodeServices
+from relay.store.factory import StoreFactory
+from relay.util.monotonic_clock import awake_or_asleep
+
+
+class StorageService(NodeService):
+    """The stores. Those that the configuration needs open with the node, so that a mistake is found at the start."""
+
+    def __init__(self, node: NodeServices) -> None:
+        config = node.config
+        store = config.store
+        if not node.keeps_data:
+            store = msgspec.structs.replace(store, kind="memory")  # of which nothing is used
+        self.stores = StoreFactory(store, config.data, node.reactor, time.time, steady_s=awake_or_asleep)
+        if any(each.history is not None and each.history.kind == "durable" for each in config.channels):
+            _ = self.stores.history_durable
+        self.queues = self.stores.queue_store
+        self.presence = self.stores.presence
+        self.sessions = self.stores.sessions
+        self.last_values = self.stores.last_values if config.last_values.kind == "durable" else None
+        if not node.keeps_data:
+            self._from_afar(node, config.last_values.kind == "durable")
+
+    def _from_afar(self, node: NodeServices, last_values: bool) -> None:
+        """The data directory is worker 0's."""
+        from relay.node.workers.links import WorkerLinkService
+        from relay.node.workers.remote_stores import RemoteLastValues, RemotePresenceStore
+
+        self.presence = RemotePresenceStore(lambda: node[WorkerLinkService].work)
+        self.last_values = RemoteLastValues(lambda: node[WorkerLinkService].work) if last_values else None
+
+    def startService(self) -> None:
+        """Open them. Raises ``ConfigError``."""
+        super().startService()
+        self.stores.start()
+
+    def stopService(self) -> Deferred[None]:
+        """Write what waits, and close them."""
+        super().stopService()
+        return self.stores.stop()

@@ -1,0 +1,78 @@
+"""How many connections each address has, over all workers: limits hold for the node.
+
+    a connection more or less ─▶ ``STEP_S`` later ─▶ what is so now, to all other workers
+    a worker comes ─▶ all of it, to that one; it dies ─▶ it has none
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from relay.cluster.routing.internal_rpc import Answer
+from relay.node.admission import AdmissionService
+from relay.node.service import NodeService, NodeServices
+from relay.node.workers.links import WorkerLinkService
+
+STEP_S: Final = 0.02
+"""In which more may come than are allowed."""
+ROWS_MAX: Final = 10_000
+"""In one message."""
+
+
+class ConnectionCountService(NodeService):
+    """Of one worker. '' stands for those that are not counted by address."""
+
+    def __init__(self, node: NodeServices) -> None:
+        assert node.place is not None
+        links = node[WorkerLinkService]
+        self._reactor = node.reactor
+        self._workers = [each for each in range(node.place.count) if each != node.place.number]
+        self._addresses = node[AdmissionService].gate.addresses
+        self._work = links.work
+        self._changed: set[str] = set()
+        self._due = False
+        self._others: dict[int, dict[str, int]] = {}
+        self._totals: dict[int, int] = {}
+        self._work.take("connections", tuple[int, dict[str, int]], self._taken)
+        links.follow(self._lost, self._back)
+        self._addresses.follow(self._change)
+
+    def _change(self, address: str) -> None:
+        self._changed.add(address)
+        if not self._due:
+            self._due = True
+            self._reactor.callLater(STEP_S, self._tell)
+
+    def _tell(self) -> None:
+        self._due = False
+        changed, self._changed = self._changed, set()
+        counts = self._addresses.counts
+        self._say(self._workers, {address: counts.get(address, 0) for address in changed})
+
+    def _say(self, workers: list[int], counts: dict[str, int]) -> None:
+        rows = list(counts.items())
+        for at in range(0, max(len(rows), 1), ROWS_MAX):
+            for worker in workers:
+                self._work.tell(worker, "connections", (self._addresses.total, dict(rows[at : at + ROWS_MAX])))
+
+    def _taken(self, worker: int, content: tuple[int, dict[str, int]], answer: Answer) -> None:
+        self._totals[worker], counts = content
+        known = self._others.setdefault(worker, {})
+        for address, count in counts.items():
+            if count:
+                known[address] = count
+            else:
+                known.pop(address, None)
+        self._add_up()
+
+    def _lost(self, worker: int) -> None:
+        self._others.pop(worker, None)
+        self._totals.pop(worker, None)
+        self._add_up()
+
+    def _back(self, worker: int) -> None:
+        self._say([worker], self._addresses.counts)
+
+    def _add_up(self) -> None:
+        self._addresses.elsewhere = sum(self._totals.values())
+        self._addresses.others = tuple(self._others.values())

@@ -1,0 +1,168 @@
+"""A worker beside worker 0: ``python -m relay.node.workers.main DESCRIPTOR``, started by it.
+
+It has the same capabilities, ends when worker 0 does, and is told by it what a node is told by signals. SIGTERM makes
+it say goodbye to its clients; a service manager sends that to all processes at once.
+"""
+
+from __future__ import annotations
+
+import signal
+import socket
+import sys
+from typing import Any, Final
+
+import msgspec
+from twisted.internet.error import ReactorNotRunning
+from twisted.internet.task import LoopingCall
+from twisted.logger import Logger, globalLogBeginner
+
+from relay.config import Config
+from relay.errors import ConfigError
+from relay.node.assembly import capabilities
+from relay.node.plugins import look_beside
+from relay.node.process.fd_limit import take_all
+from relay.node.process.logs import LogLevelFilter, LogWriter, observer
+from relay.node.process.main import keep_what_is
+from relay.node.process.malloc_trim import share_heaps
+from relay.node.service import TICK_S, NodeServices
+from relay.node.workers.control_channel import ControlChannel, ControlMessage, read, receive, send
+from relay.node.workers.identity import WorkerIdentity
+from relay.node.workers.shared_state import SharedStateService
+from relay.node.workers.sockets import SharedSockets
+from relay.tap import choose_reactor
+from relay.util.monotonic_clock import make_steady
+
+log = Logger(namespace="relay.workers")
+
+SAID: Final = ("relay.protocols.listen", "relay.node.descriptors")
+
+
+class WorkerProcess:
+    """The node's capabilities in this process, with what worker 0 tells."""
+
+    def __init__(
+        self,
+        place: WorkerIdentity,
+        config: Config,
+        end: socket.socket,
+        reactor: Any,
+        levels: LogLevelFilter,
+        writer: LogWriter,
+    ) -> None:  # Any: with all its interfaces
+        self._place = place
+        self._reactor = reactor
+        self._writer = writer
+        self._draining = False
+        self._ready = False
+        self._config = config
+        self._line = ControlChannel(end, reactor, self._heard, self._alone)
+        # Who connects waits in the kernel until this worker knows what there is.
+        config = msgspec.structs.replace(config, listeners=())
+        self.parts = NodeServices(config, reactor, capabilities(config, place), place=place, levels=levels)
+
+    def start(self) -> None:
+        """Serve clients. Raises ``ConfigError``."""
+        parts, reactor = self.parts, self._reactor
+        parts.privilegedStartService()  # type: ignore[no-untyped-call]  # twisted's is untyped
+        parts.startService()  # type: ignore[no-untyped-call]  # as above
+        ticker = LoopingCall(lambda: parts.tick(reactor.seconds()))
+        ticker.clock = reactor
+        ticker.start(TICK_S, now=False).addErrback(lambda failure: log.failure("the worker's tick failed", failure))
+        reactor.addSystemEventTrigger("before", "shutdown", parts.stopService)
+        reactor.callWhenRunning(self._running)
+
+    def _running(self) -> None:
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, lambda *_: self._reactor.callFromThread(self._drain))
+        self.parts[SharedStateService].ready.addCallback(self._serve)
+        keep_what_is()
+
+    def _serve(self, _: None) -> None:
+        self._ready = True
+        self._configure()
+        self._line.send(ControlMessage("up"))
+
+    def _configure(self) -> None:
+        try:
+            self.parts.reconfigure(self._config)
+        except ConfigError as error:
+            log.error("worker {number} keeps the old configuration: {error}",
+                      number=self._place.number, error=str(error))  # fmt: skip
+
+    def _heard(self, note: ControlMessage, files: list[int]) -> None:
+        if note.what == "drain":
+            self._drain()
+        elif note.what == "reopen":
+            self._writer.close()
+        elif not self._draining:
+            self._config = taken(note, files, self._place.sockets)
+            if self._ready:
+                self._configure()
+
+    def _drain(self) -> None:
+        if self._draining:
+            return
+        self._draining = True
+        self.parts.drain().addBoth(lambda _: self._stop())
+
+    def _alone(self) -> None:
+        """Worker 0 is gone, and what this one needs with it."""
+        self._stop()
+
+    def _stop(self) -> None:
+        try:
+            self._reactor.stop()
+        except ReactorNotRunning:
+            self._reactor.callWhenRunning(self._reactor.stop)
+
+
+def taken(note: ControlMessage, files: list[int], sockets: SharedSockets) -> Config:
+    """The configuration in a note, and the sockets that come with it."""
+    sockets.give({key: socket.socket(fileno=file) for key, file in zip(note.listeners, files[1:], strict=True)})
+    config = read(files[0])
+    sockets.listeners = config.listeners
+    # What worker 0 has said already.
+    levels = dict.fromkeys(SAID, "warn") | config.log.levels
+    return msgspec.structs.replace(
+        config,
+        log=msgspec.structs.replace(config.log, levels=levels, file=note.logfile),
+        # The others are worker 0's.
+        listeners=tuple(each for each in config.listeners if (each.label, each.address) in note.listeners),
+    )
+
+
+def main() -> None:
+    """Be that worker until worker 0 ends it."""
+    end = socket.socket(fileno=int(sys.argv[1]))
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+    found = receive(end)
+    if found is None:
+        return
+    note, files = found
+    sockets = SharedSockets()
+    config = taken(note, files, sockets)
+    choose_reactor(config.reactor)
+    from twisted.internet import reactor
+
+    levels = LogLevelFilter(config.log)
+    writer = observer(config.log, levels)
+    globalLogBeginner.beginLoggingTo([writer])
+    make_steady(reactor)
+    take_all(0)
+    share_heaps()
+    look_beside(note.path)
+    place = WorkerIdentity(
+        note.number, note.count, sockets, note.path, note.logfile, note.folder, note.start, node=note.node
+    )
+    try:
+        WorkerProcess(place, config, end, reactor, levels, writer).start()
+    except ConfigError as error:
+        send(end, ControlMessage("failed", text=str(error)))
+        raise SystemExit(1) from None
+    run: Any = reactor.run  # Any: IReactorCore does not know that it takes arguments
+    run(installSignalHandlers=False)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,279 @@
+"""What the workers of a node have together: worker 0's stores and queues, and who hears what happens.
+
+================  ====================================================================================================
+histories         worker 0 stores and tells each worker that has members (``stores``)
+queues            worker 0 leads all of them, as a node of a cluster leads some
+last values       in every worker's memory; worker 0 writes them, and tells them to who comes later
+occurrences       go to worker 0, which has the webhooks
+================  ====================================================================================================
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from twisted.internet.defer import Deferred
+from zope.interface import implementer
+
+from relay.cluster.routing.exchange import MessageExchange
+from relay.cluster.routing.history_fanout import HistoryFanout
+from relay.cluster.routing.internal_rpc import Answer, InternalRpc
+from relay.cluster.routing.queue_transport import QueueTransport
+from relay.cluster.routing.remote_history import HistoryServer, RemoteHistory, Told
+from relay.core.channels.replicated_last_values import STEP, ReplicatedLastValues
+from relay.core.lifecycle_events import LifecycleEvent
+from relay.core.queues.cluster.leader import QueueLeader
+from relay.core.queues.cluster.proxy import QueueProxy
+from relay.errors import RelayError, Unavailable
+from relay.interfaces import IHistory, IQueueRouting, ISharedHistory
+from relay.interfaces.records import LastValue
+from relay.node.core import CoreService
+from relay.node.service import NodeService, NodeServices
+from relay.node.storage import StorageService
+from relay.node.workers.links import WorkerLinkService
+from relay.wire import kinds
+
+if TYPE_CHECKING:
+    from relay.node.workers.cluster import RemoteQueues
+
+HISTORIES: Final = ("memory", "durable")
+AGAIN_S: Final = 0.1
+SETTLE_S: Final = 2.0
+NUMBER_BITS: Final = 62
+
+
+@implementer(IQueueRouting)
+class PrimaryQueueRouting(QueueTransport):
+    """Worker 0, which is ``first`` on the links, leads all queues, as soon as ``is_open``."""
+
+    def __init__(self, first: int, exchange: MessageExchange, is_open: Callable[[], bool]) -> None:
+        super().__init__(exchange.delivery.node, exchange)
+        self._first = first
+        self._is_open = is_open
+
+    def leader(self, realm: str, queue: str) -> int:
+        """As ``IQueueRouting``."""
+        return self._first
+
+    def leads(self, realm: str, queue: str) -> bool:
+        """As ``IQueueRouting``."""
+        return self._node == self._first and self._is_open()
+
+
+class SharedStateService(NodeService):
+    """``history`` gives those of the core. ``ready`` fires when another worker than 0 is linked and knows what there
+    is: whoever subscribed before would miss it."""
+
+    def __init__(self, node: NodeServices) -> None:
+        self.ready: Deferred[None] = Deferred()
+        assert node.place is not None
+        links = node[WorkerLinkService]
+        self._node = node
+        self._number = node.place.number
+        self._core = core = node[CoreService]
+        self._exchange = links.exchange
+        self._links = links
+        self._histories: dict[str, ISharedHistory] = {}
+        work = self._work = links.work
+        self._learnt = ReplicatedLastValues(core.hub, core.router.last_values)
+        self._telling = HistoryFanout(links.exchange, work, core.hub.wheel, core.router.histories.told)
+        section = node.config.cluster
+        self._shares = section is not None and not section.alone
+        """Whether histories and queues are a cluster's."""
+        self._look: Callable[[], object] = _nothing
+        self._begun: Callable[[], object] = _nothing
+        self._settled: Callable[[], Deferred[None]] | None = None
+        self._settle: Callable[[Callable[[], object]], object] = _at_once
+        (self._follow if self._number else self._serve)(work)
+        links.follow(self._telling.lost, _nothing if self._number else self._telling.back)
+        if section is not None:
+            (self._follow_cluster if self._number else self._serve_cluster)(work)
+        if not self._shares:
+            desk = core.router.queues.desk
+            self._share_queues(PrimaryQueueRouting(work.node_of(0), links.exchange, lambda: desk.is_open))
+        assert core.hub.moves is not None
+        if self._number or not self._shares:
+            core.hub.moves.share(lambda then: self._settle(partial(self._catch_up, then)))
+
+    def tick(self, now_s: float) -> None:
+        """Tell the workers what has changed in the cluster."""
+        self._look()
+
+    def history(self, kind: str) -> IHistory:
+        """One for all workers."""
+        return self._histories[kind]
+
+    def _catch_up(self, then: Callable[[bool], object]) -> None:
+        """``then(True)`` when the clients here were told of all that was stored before: the answer comes behind it."""
+        if self._number:
+            self._work.ask(0, "told", None, None, lambda found, error: then(error is None))
+        else:
+            then(True)
+
+    # --- queues -------------------------------------------------------------------------------------------------------
+
+    def _share_queues(self, nodes: PrimaryQueueRouting | RemoteQueues) -> QueueProxy:
+        hub, router = self._core.hub, self._core.router
+        queues = router.queues
+        clients = QueueProxy(hub, nodes, queues.hosted, router.behind, self._core.prefix)
+        nodes.use(QueueLeader(hub, nodes, queues), clients, hub.wheel)
+        queues.join(clients)
+        return clients
+
+    # --- in a cluster -------------------------------------------------------------------------------------------------
+
+    def _serve_cluster(self, work: InternalRpc) -> None:
+        from relay.node.cluster.service import ClusterNodeService
+        from relay.node.workers.cluster import ClusterServer
+        from relay.node.workers.procedures import ProcedureServer
+
+        assert self._node.place is not None
+        member, hub = self._node[ClusterNodeService], self._core.hub
+        workers = ClusterServer(member, work, self._node.place.count, self._telling, partial(hub.clock.callLater, 0))
+        self._look = workers.look
+        self._links.follow(ProcedureServer(hub, work).lost, workers.greet)
+        stores = member.stores
+        if stores is not None:
+            # Every node's worker 0 tells its own, when it has applied it.
+            own = HistoryServer(stores.history, lambda _, done: self._telling.tell((), done), self._telling.when_known)
+            own.serve("durable", work)
+
+            def told(worker: int, _: None, answer: Answer) -> None:
+                stores.catch_up(lambda done: answer(None, None if done else Unavailable("no majority answers")))
+
+            work.take("told", None, told)
+
+    def _follow_cluster(self, work: InternalRpc) -> None:
+        from relay.cluster.slots.memory_node import MemoryNode
+        from relay.core.sessions.replication import ReplicatedSessions
+        from relay.node.workers.cluster import ClusterView, RemoteClusterBackend, RemoteQueues, RemoteSessions
+        from relay.node.workers.procedures import ProcedureProxy
+
+        core, hub, section = self._core, self._core.hub, self._node.config.cluster
+        assert section is not None
+        known = ClusterView(work, lambda: None if clients is None else clients.look())
+        clients: QueueProxy | None = None
+        self.member = RemoteClusterBackend(known)
+        ProcedureProxy(hub, work, section.api == "local")
+        if not self._shares:
+            return
+        clients = self._share_queues(RemoteQueues(self._exchange, known))
+        memory = MemoryNode(known, self._exchange, core.router.histories, hub.wheel, hub.clock)
+        self._histories["memory"], self._settle = memory.history, memory.settle
+        work.take("learn", list[LastValue], lambda worker, values, answer: self._learnt.learn(values))
+        sessions = RemoteSessions(work, known, core.prefix, secrets.randbits(NUMBER_BITS))
+        replicated = ReplicatedSessions(hub, core.sessions, sessions)
+        sessions.serve(replicated)
+        self._begun, self._settled = replicated.start, replicated.settled
+
+    def drain(self) -> Deferred[None] | None:
+        """What its sessions have left is known to the cluster before the worker ends."""
+        return None if self._settled is None else self._settled().addTimeout(SETTLE_S, self._node.reactor)
+
+    # --- worker 0 -----------------------------------------------------------------------------------------------------
+
+    def _serve(self, work: InternalRpc) -> None:
+        storage, hub = self._node[StorageService], self._core.hub
+        stores = storage.stores
+        own_stores = () if self._shares else (stores.history_memory, stores.history_durable)
+        for kind, store in zip(HISTORIES, own_stores, strict=False):
+            own = self._histories[kind] = HistoryServer(store, self._telling.tell, self._telling.when_known)
+            own.serve(kind, work)
+
+        def seen(worker: int, batch: list[tuple[str, str, int]], answer: Answer) -> None:
+            storage.presence.seen(batch)
+
+        def last_seen(worker: int, whom: tuple[str, str], answer: Answer) -> None:
+            def found(at: int | RelayError) -> None:
+                answer(*((None, at) if isinstance(at, RelayError) else (at, None)))
+
+            storage.presence.last_seen(*whom, found)
+
+        def keep(worker: int, batch: list[LastValue], answer: Answer) -> None:
+            store = self._core.router.last_values.store
+            if store is None:
+                answer(None, None)
+            else:
+                store.keep(batch, lambda error: answer(None, error))
+
+        def occurred(worker: int, occurrence: LifecycleEvent, answer: Answer) -> None:
+            if hub.on_occurrence is not None:
+                hub.on_occurrence(occurrence)
+
+        work.take("told", None, lambda worker, _, answer: answer(None, None))
+        work.take("seen", list[tuple[str, str, int]], seen)
+        work.take("last seen", tuple[str, str], last_seen)
+        work.take("keep values", list[LastValue], keep)
+        work.take("occurred", LifecycleEvent, occurred)
+        work.take("values", None, self._begins)
+
+    def _begins(self, worker: int, _: None, answer: Answer) -> None:
+        """It serves clients no sooner than worker 0, which may wait for its cluster, and for revoked tokens."""
+        meeting = self._exchange.delivery.meeting
+        if meeting.over:
+            self._tell_values(worker, None, answer)
+        else:
+            meeting.after(partial(self._tell_values, worker, None, answer))
+
+    def _tell_values(self, worker: int, left: list[LastValue] | None, answer: Answer) -> None:
+        """All last values, in steps."""
+        if left is None:
+            left = list(self._core.router.last_values.records())
+        self._work.tell(worker, "values", left[:STEP])
+        if len(left) > STEP:
+            self._core.hub.clock.callLater(0, self._tell_values, worker, left[STEP:], answer)
+        else:
+            answer(None, None)
+
+    # --- the others ---------------------------------------------------------------------------------------------------
+
+    def _follow(self, work: InternalRpc) -> None:
+        for kind in HISTORIES:
+            self._histories[kind] = RemoteHistory(kind, work, lambda: self._exchange.interest.version)
+        told = self._core.router.histories.told
+
+        def stored(worker: int, rows: list[Told], answer: Answer) -> None:
+            for row in rows:
+                told(*row)
+
+        def values(worker: int, found: list[LastValue], answer: Answer) -> None:
+            self._learnt.found(found, _nothing)
+
+        def missed(worker: int, content: None, answer: Answer) -> None:
+            """Worker 0 had given this one up: who follows a history comes back and recovers."""
+            histories, hub = self._core.router.histories, self._core.hub
+            for realm in list(hub.realms.values()):
+                kept = [each for each in realm.channels.values() if not each.pattern and histories.plan(each.name)]
+                for session in dict.fromkeys(session for each in kept for session in each.members):
+                    session.close(kinds.UNAVAILABLE, "this worker did not answer for a while; come back")
+
+        work.take("stored", list[Told], stored)
+        work.take("missed", None, missed)
+        work.take("values", list[LastValue], values)
+
+    def startService(self) -> None:
+        """Ask what there is already."""
+        super().startService()
+        self._begun()
+        if self._number:
+            self._begin()
+
+    def _begin(self) -> None:
+        def told(found: object, error: RelayError | None) -> None:
+            if error is None:
+                self.ready.callback(None)
+            else:
+                self._core.hub.wheel.after(AGAIN_S, self._begin)  # the link was lost: not all of it has come
+
+        self._work.ask(0, "values", None, None, told)
+
+
+def _at_once(then: Callable[[], object]) -> None:
+    then()
+
+
+def _nothing(*told: Any) -> None:  # Any: whatever it is
+    """Nobody waits for it."""

@@ -1,0 +1,219 @@
+"""The other workers, as worker 0 has them: started, told what changes, started again when they die, stopped.
+
+::
+
+    start ─▶ starting ─up─▶ up ──ended──▶ waiting ─▶ starting …       drain ─▶ ended, and nobody is started again
+                │ failed, ended                │ at once when it was up for ``LIVED_S``, else after 1, 2, 4 … 10 s
+                └──────────────────────────────┘
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from typing import Final
+
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IDelayedCall
+from twisted.logger import Logger
+
+from relay.config import Config
+from relay.errors import ConfigError
+from relay.node.service import NodeService, NodeServices
+from relay.node.workers.control_channel import ControlChannel, ControlMessage, pair, written
+from relay.node.workers.identity import WorkerIdentity
+
+log = Logger(namespace="relay.workers")
+
+LIVED_S: Final = 5.0
+AGAIN_S: Final = 1.0
+AGAIN_S_MAX: Final = 10.0
+STOP_S: Final = 15.0
+"""A worker that has not ended so long after worker 0 is done is killed: more than its goodbyes take …"""
+HANDED_OVER_S: Final = 5.0
+"""… unless it may still hand sessions over to other nodes, or did so no longer ago than this."""
+LOOK_S: Final = 0.02
+
+
+class Worker:
+    """One of them."""
+
+    def __init__(self, number: int, crew: WorkerSupervisor) -> None:
+        self.number = number
+        self.up = False
+        self.process: subprocess.Popen[bytes] | None = None
+        self._crew = crew
+        self._line: ControlChannel | None = None
+        self._began = 0.0
+        self._again_s = AGAIN_S
+        self._call: IDelayedCall | None = None
+
+    def start(self) -> None:
+        """Have it run; when there is no room for one more process, a while later."""
+        self._call = None
+        try:
+            self._run()
+        except OSError as error:
+            wait_s = self._wait_s()
+            log.error(
+                "worker {number} cannot be started; tried again in {wait_s:g} s: {error}",
+                number=self.number, wait_s=wait_s, error=str(error),
+            )  # fmt: skip
+            self._call = self._crew.reactor.callLater(wait_s, self.start)
+
+    def _run(self) -> None:
+        crew = self._crew
+        self._began = crew.reactor.seconds()
+        own, theirs = pair()
+        environment = os.environ | {"PYTHONPATH": os.pathsep.join(each or os.getcwd() for each in sys.path)}
+        try:
+            self.process = subprocess.Popen(
+                [sys.executable, "-m", "relay.node.workers.main", str(theirs.fileno())],
+                stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()], env=environment,
+            )  # fmt: skip
+        except OSError:
+            own.close()
+            raise
+        finally:
+            theirs.close()
+        self._line = ControlChannel(own, crew.reactor, self._heard, self._lost)
+        self.configure(crew.config)
+
+    def configure(self, config: Config) -> None:
+        """Tell it the configuration, and give it its sockets."""
+        if self._line is None:
+            return
+        crew = self._crew
+        try:
+            sockets = crew.place.sockets.of(self.number, config.listeners)
+            file = written(config)
+        except (ConfigError, OSError) as error:
+            log.error("worker {number} cannot listen: {error}", number=self.number, error=str(error))
+            self._line.close()  # it is started again later
+            return
+        place = crew.place
+        note = ControlMessage(
+            "configure", self.number, place.count, place.folder, place.start, place.path, place.logfile, tuple(sockets),
+            node=place.node,
+        )  # fmt: skip
+        try:
+            self._line.send(note, [file, *(each.fileno() for each in sockets.values())])
+        finally:
+            os.close(file)
+
+    def tell(self, what: str) -> None:
+        """A note without more."""
+        if self._line is not None:
+            self._line.send(ControlMessage(what))
+
+    def give_up(self) -> None:
+        """It is not started again."""
+        if self._call is not None:
+            self._call.cancel()
+            self._call = None
+
+    def _wait_s(self) -> float:
+        """Until it is started again."""
+        wait_s, self._again_s = self._again_s, min(2 * self._again_s, AGAIN_S_MAX)
+        return wait_s
+
+    def _heard(self, note: ControlMessage, files: list[int]) -> None:
+        if note.what == "up":
+            self.up = True
+            self._crew.came()
+        else:
+            log.error("worker {number} cannot start: {error}", number=self.number, error=note.text)
+
+    def _lost(self) -> None:
+        """It has ended, or is about to."""
+        self._line = None
+        self.up = False
+        process, crew = self.process, self._crew
+        if process is None or crew.stopping:
+            return
+        process.kill()
+        status = process.wait()
+        self.process = None
+        if crew.reactor.seconds() - self._began >= LIVED_S:
+            self._again_s = AGAIN_S
+            wait_s = 0.0
+        else:
+            wait_s = self._wait_s()
+            crew.place.sockets.give_up(self.number)
+        log.error(
+            "worker {number} ended ({how}); its clients reconnect, and it starts again{later}",
+            number=self.number, how=f"signal {-status}" if status < 0 else f"status {status}",
+            later=f" in {wait_s:g} s" if wait_s else "",
+        )  # fmt: skip
+        self._call = crew.reactor.callLater(wait_s, self.start)
+
+
+class WorkerSupervisor(NodeService):
+    """Of worker 0, where the configuration wants more than one."""
+
+    def __init__(self, node: NodeServices) -> None:
+        assert node.place is not None
+        self.place: WorkerIdentity = node.place
+        self.reactor = node.reactor
+        self.config = node.config
+        self.stopping = False
+        self._handing_over_until_s = 0.0
+        self.workers = [Worker(number, self) for number in range(1, self.place.count)]
+
+    def startService(self) -> None:
+        """Start them."""
+        super().startService()
+        for each in self.workers:
+            each.start()
+
+    def came(self) -> None:
+        """One more is up."""
+        if not self.place.complete and all(each.up for each in self.workers):
+            self.place.complete = True
+            log.info("{count} workers serve the clients", count=self.place.count)
+
+    def reconfigure(self, config: Config) -> None:
+        """Tell them, when this process has taken it."""
+        self.config = config
+        self.place.sockets.keep(config.listeners)
+        for each in self.workers:
+            each.configure(config)
+
+    def reopen(self) -> None:
+        """The log's file was moved away."""
+        for each in self.workers:
+            each.tell("reopen")
+
+    def drain(self) -> None:
+        """They say goodbye to their clients while this process does."""
+        self.stopping = True
+        self._handing_over_until_s = self.reactor.seconds() + self.config.timing.handover_max_s
+        # As long as a copy of a socket is open, connections come that nobody accepts any more.
+        self.reactor.callLater(self.config.timing.unready_s, self.place.sockets.keep, ())
+        for each in self.workers:
+            each.give_up()
+            each.tell("drain")
+
+    def stopService(self) -> Deferred[None]:
+        """Wait for their end: until then they need what this process has."""
+        super().stopService()
+        if not self.stopping:
+            self.drain()
+        self.place.sockets.keep(())
+        ended: Deferred[None] = Deferred()
+        until = max(self.reactor.seconds() + STOP_S, self._handing_over_until_s + HANDED_OVER_S)
+        running = [each.process for each in self.workers if each.process is not None]
+
+        def look() -> None:
+            left = [each for each in running if each.poll() is None]
+            if left and self.reactor.seconds() < until:
+                self.reactor.callLater(LOOK_S, look)
+                return
+            for each in left:
+                each.kill()
+                each.wait()
+            ended.callback(None)
+
+        look()
+        return ended

@@ -1,0 +1,1 @@
+"""The UDP socket, port base class, demultiplexer and timers that the datagram transports share."""

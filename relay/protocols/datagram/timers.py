@@ -1,0 +1,102 @@
+"""Deadlines of many connections on one timer of the event loop, set for the earliest and for nothing else.
+
+``relay.util.timer_wheel`` ticks for ever at 50 ms; transports that send again after 30 ms need finer deadlines, and
+some that cost nothing while all connections are idle. Entries that are due together stand together, so a port with
+thousands of them rounds its times (``grain``) and wakes up less. An entry that is added earlier than before leaves its
+older place behind, which is passed over then.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable
+from typing import Final, Generic, Protocol, TypeVar
+
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.logger import Logger
+
+log = Logger(namespace="relay.protocols.deadlines")
+log_of_rounded = Logger(namespace="relay.protocols.fine_wheel")
+
+GRAIN_S: Final = 0.005
+"""For ports whose connections send again after some 30 ms."""
+
+
+class HasDeadline(Protocol):
+    """What can have a deadline. ``due`` belongs to ``DeadlineHeap``: when, 0 for none."""
+
+    due: float
+
+
+D = TypeVar("D", bound=HasDeadline)
+
+
+class DeadlineHeap(Generic[D]):
+    """``expire(entry)`` is called once a deadline has passed, at most ``grain`` later. ``now()`` is in seconds."""
+
+    __slots__ = ("_call", "_call_at", "_clock", "_expire", "_grain", "_now", "_standing", "_times")
+
+    def __init__(
+        self, clock: IReactorTime, now: Callable[[], float], expire: Callable[[D], None], grain: float = 0.0
+    ) -> None:
+        self._clock = clock
+        self._now = now
+        self._expire = expire
+        self._grain = grain
+        self._times: list[float] = []
+        self._standing: dict[float, list[D]] = {}
+        self._call: IDelayedCall | None = None
+        self._call_at = 0.0
+
+    def __len__(self) -> int:
+        return sum(map(len, self._standing.values()))
+
+    def add(self, entry: D, at: float) -> None:
+        """``entry`` is due at ``at``, unless it is due before that anyway."""
+        grain = self._grain
+        if grain:
+            at = (at // grain + 1) * grain
+        if entry.due and entry.due <= at:
+            return
+        entry.due = at
+        standing = self._standing.get(at)
+        if standing is not None:
+            standing.append(entry)
+            return
+        self._standing[at] = [entry]
+        heapq.heappush(self._times, at)
+        if self._call is None or at < self._call_at:
+            self._set()
+
+    def stop(self) -> None:
+        """No more calls."""
+        self._times.clear()
+        self._standing.clear()
+        if self._call is not None and self._call.active():
+            self._call.cancel()
+        self._call = None
+
+    def _set(self) -> None:
+        if self._call is not None:
+            self._call.cancel()
+        at = self._call_at = self._times[0]
+        self._call = self._clock.callLater(max(0.0, at - self._now()), self._due)
+
+    def _due(self) -> None:
+        self._call = None
+        now, times = max(self._now(), self._call_at), self._times  # the loop's clock may be a hair behind
+        # Taken first: who is added by what is called is due in a later turn.
+        passed = []
+        while times and times[0] <= now:
+            at = heapq.heappop(times)
+            for entry in self._standing.pop(at):
+                if entry.due == at:
+                    entry.due = 0.0
+                    passed.append(entry)
+        for entry in passed:
+            try:
+                self._expire(entry)
+            except Exception:  # noqa: BLE001 - logged; one connection's mistake must not stop the others
+                (log_of_rounded if self._grain else log).failure("a deadline of a connection failed")
+        if times and self._call is None:
+            self._set()

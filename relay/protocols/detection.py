@@ -1,0 +1,218 @@
+"""The first bytes of a connection: enough of them are collected to know the protocol, then it takes over.
+
+``ProtocolDetectorFactory`` is what a listener's port asks for protocols. It counts, refuses (the gate's answer, the
+accept rate, the limit of connections) and builds the first object of a connection; ``relay.protocols.listener_context``
+shows all.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from twisted.internet.address import UNIXAddress
+from twisted.internet.interfaces import IAddress, IHandshakeListener, IProtocol, IProtocolFactory
+from twisted.logger import Logger
+from twisted.protocols.tls import TLSMemoryBIOProtocol
+from zope.interface import implementer
+
+from relay.dialects.registry import GRPC, GRPC_FIRST, PROXY, ROWS
+from relay.protocols import sniff
+from relay.protocols.grpc_disabled import GrpcDisabledProtocol
+from relay.protocols.http.server import RequestHead
+from relay.protocols.listener_context import ListenerContext, PendingConnection, SetupProtocol, host_of, pass_on
+from relay.protocols.peer import Peer
+from relay.protocols.proxy_protocol import ProxyHeader
+from relay.protocols.rejection import TOLD_MAX, RejectionProtocol, directions, help_for
+from relay.protocols.secure import SecureHandshakeProtocol
+from relay.protocols.stream import DialectStreamProtocol, StreamProtocol
+from relay.protocols.stun.stream import StunStream
+from relay.protocols.tls import common_name
+from relay.util.limits import TokenBucket
+from relay.wire import kinds
+from relay.wire.contracts import BINARY_STREAM, BoundedDialect
+
+log = Logger(namespace="relay.protocols.greeting")
+
+FULL: Final = "the node has as many connections as it may (limits.connections_max)"
+CROWDED: Final = "this address has as many connections as one may have (limits.connections_per_address_max)"
+POLITELY: Final = (FULL, CROWDED)
+"""What a client is told; others are closed at once, which costs least."""
+REFUSED: Final = {
+    kinds.UNAUTHORIZED: "this address may not connect (allow and deny of the listener)",
+    kinds.LIMIT: "the node, or this address, has as many connections as it may (limits.connections_max, "
+    "limits.connections_per_address_max)",
+}
+"""What the gate's answers mean."""
+
+
+@implementer(IHandshakeListener)
+class ProtocolDetector(SetupProtocol):
+    """Decides by the first bytes, outside of TLS and once more inside of it."""
+
+    __slots__ = ()
+
+    def connectionMade(self) -> None:
+        """Where there is nothing to decide, no bytes are waited for; but for those of TLS."""
+        super().connectionMade()
+        if self.arrival.entrance.quiet and not self.arrival.secure:
+            self.dataReceived(b"")
+
+    def handshakeCompleted(self) -> None:
+        """That of TLS."""
+        if self.arrival.entrance.quiet:
+            self.dataReceived(b"")
+
+    def step(self) -> None:
+        """Hand over as soon as the protocol is known."""
+        arrival = self.arrival
+        secure = arrival.secure
+        found = sniff.sniff(self.data, arrival.entrance.sniffed(secure))
+        if found is None:
+            return
+        passage = arrival.entrance.passage
+        if passage is not None:
+            wanted = passage.wants(found, self.data)
+            if wanted is None:
+                return
+            if wanted:
+                data, self.data = self.data, b""
+                arrival.arrived()
+                pass_on(self.transport, passage.serve(arrival), data)
+                return
+        data, self.data = self.data, b""
+        if secure and not arrival.certificate and not arrival.channel:
+            arrival.certificate = common_name(self.transport)
+        row = ROWS.get(found)
+        if row is not None:
+            assert row.stream is not None
+            self._stream(row.stream(arrival.entrance), data)
+        elif found == sniff.HTTP:
+            pass_on(self.transport, RequestHead(arrival), data)
+        elif found == PROXY:
+            assert arrival.entrance.pages is not None
+            arrival.arrived()
+            pass_on(self.transport, arrival.entrance.pages.serve(arrival), data)
+        elif found == GRPC:
+            assert arrival.entrance.calls is not None
+            arrival.entrance.calls.take(arrival, self.transport, data)
+        elif found == sniff.STUN:
+            pass_on(self.transport, StunStream(arrival), data)
+        elif found == sniff.TLS:
+            self._encrypted(data)
+        elif found == sniff.RELAY_TUNNEL:
+            assert arrival.entrance.carriers is not None
+            pass_on(self.transport, arrival.entrance.carriers(arrival), data)
+        elif found == sniff.RELAY_SECURE:
+            pass_on(self.transport, SecureHandshakeProtocol(arrival, arrival.entrance.identity, ProtocolDetector), data)
+        else:
+            self._unknown(data)
+
+    def _unknown(self, data: bytes) -> None:
+        """Close, with directions for who asked for HTTP; who types words may try again after a line of help."""
+        if data.startswith(GRPC_FIRST):
+            pass_on(self.transport, GrpcDisabledProtocol(self.arrival), data)
+            return
+        answer = directions(self.arrival, data)
+        if answer:
+            self.transport.write(answer)
+        elif not self.arrival.helped and self.arrival.entrance.spoken and (answer := help_for(self.arrival, data)):
+            self.arrival.helped = True
+            self.transport.write(answer)
+            return
+        self.drop()
+
+    def _stream(self, dialect: BoundedDialect, data: bytes) -> None:
+        arrival = self.arrival
+        arrival.arrived()
+        peer = Peer(arrival, self.transport, arrival.label, dialect)
+        if dialect.encoding == BINARY_STREAM:
+            # What travels apart from the stream is in the binary form.
+            peer.loose, peer.apart = getattr(self.transport, "carries_apart", (None, 0))
+        kind = StreamProtocol if peer.machine is None else DialectStreamProtocol
+        if peer.machine is not None and hasattr(self.transport, "setTcpKeepAlive"):
+            # Clients of other protocols may be silent for ever; a dead one is noticed all the same, if late.
+            self.transport.setTcpKeepAlive(True)
+        pass_on(self.transport, kind(arrival.entrance, peer, dialect), data)
+
+    def _encrypted(self, data: bytes) -> None:
+        tls = self.arrival.entrance.tls
+        assert tls is not None
+        self.arrival.secure = True
+        pass_on(self.transport, TLSMemoryBIOProtocol(tls, ProtocolDetector(self.arrival)), data)
+
+
+@implementer(IProtocolFactory)
+class ProtocolDetectorFactory:
+    """The protocols of one listener. ``accepting`` False: new connections are closed at once (the node drains)."""
+
+    noisy = False
+
+    def __init__(self, entrance: ListenerContext) -> None:
+        self.entrance = entrance
+        self.accepting = True
+        self._pace: TokenBucket | None = None
+
+    def repace(self) -> None:
+        """Take the accept rate of the configuration; one second of it may come at once."""
+        rate = self.entrance.limits.accepts_per_s_max / self.entrance.sharers
+        self._pace = TokenBucket(rate, rate, self.entrance.clock.seconds())
+
+    def admits(self, host: str) -> bool:
+        """Whether one more connection may come from ``host``; why not is in the log."""
+        refusal = self.refusal(host)
+        if refusal is not None and refusal[1]:
+            self.entrance.report(refusal[1], host, refusal[1])
+        return refusal is None
+
+    def refusal(self, host: str) -> tuple[int, str] | None:
+        """Why no further connection may come from ``host``: a close reason and a sentence. None: it may, and counts as
+        one of this second."""
+        entrance = self.entrance
+        limits = entrance.limits
+        if not self.accepting:
+            return kinds.UNAVAILABLE, ""
+        if entrance.open + entrance.addresses.elsewhere >= limits.connections_max:
+            return kinds.LIMIT, FULL
+        if not entrance.has_proxy(host) and entrance.crowded(host):
+            return kinds.LIMIT, CROWDED
+        if self._pace is None:
+            self.repace()
+        assert self._pace is not None
+        now = entrance.clock.seconds()
+        if self._pace.take(0, now) > 0:
+            return kinds.RATE, "too many new connections in a second (limits.accepts_per_s_max)"
+        self._pace.take(1, now)
+        try:
+            reason = entrance.gate.admit(host, entrance.name)
+        except Exception:  # noqa: BLE001 - logged; our mistake, or a plugin's, must not reach the reactor
+            log.failure("the gate met an error")
+            return kinds.INTERNAL, ""
+        return (reason, REFUSED.get(reason, "")) if reason else None
+
+    # --- IProtocolFactory -------------------------------------------------------------------------------------------
+
+    def buildProtocol(self, addr: IAddress | None) -> IProtocol | None:
+        """The first object of a connection from ``addr``; None closes it at once."""
+        entrance = self.entrance
+        host = host_of(addr)
+        refusal = self.refusal(host)
+        if refusal is not None:
+            reason, sentence = refusal
+            entrance.refused += 1
+            if sentence:
+                entrance.report(sentence, host, sentence)
+            if sentence not in POLITELY or entrance.told >= TOLD_MAX or entrance.listener.transport != "stream":
+                return None
+            return RejectionProtocol(
+                PendingConnection(entrance, addr, host, unix=isinstance(addr, UNIXAddress)), reason, sentence
+            )
+        # Behind a proxy the address is the proxy's until its header has come.
+        entrance.arrive("" if entrance.has_proxy(host) else host)
+        arrival = PendingConnection(entrance, addr, host, unix=isinstance(addr, UNIXAddress))
+        return ProxyHeader(arrival, ProtocolDetector) if entrance.listener.proxy_protocol else ProtocolDetector(arrival)
+
+    def doStart(self) -> None:
+        """A port listens."""
+
+    def doStop(self) -> None:
+        """A port does not listen any more."""

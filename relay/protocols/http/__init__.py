@@ -1,0 +1,1 @@
+"""HTTP on a listener, including streaming responses and ``/events``."""

@@ -1,0 +1,174 @@
+"""``GET /events``: channels for clients without a library.
+
+    curl -N 'localhost:8080/events?channel=room.*&channel=news'
+
+=============  =======================================================================================================
+``format``     what comes
+=============  =======================================================================================================
+``events``     server-sent events: unnamed ones are publications, named ones are about the stream
+``lines``      the same, each as a line of JSON; also for ``Accept: application/x-ndjson``
+``poll``       one JSON object with what there is, or what comes first within ``wait_s``
+=============  =======================================================================================================
+
+Browsers send the id of the last event back after a break, others may: as ``Last-Event-ID``, or as ``since``. What was
+published meanwhile comes first; the event ``gap`` says that not all of it is kept.
+"""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Awaitable, Callable
+from http import HTTPStatus
+from typing import Final
+from urllib.parse import parse_qsl
+
+import msgspec
+
+from relay.core.identity import Identity
+from relay.errors import RelayError
+from relay.http.message import JSON, NO_STORE, Headers, HttpError, Request, Response, RouteLimits
+from relay.http.site import Route
+from relay.protocols.http.event_stream import (
+    EVENTS,
+    FORMS,
+    LINES,
+    NDJSON,
+    POLL,
+    EventStreamProtocol,
+    EventStreamRequest,
+    Refusal,
+)
+from relay.protocols.http.streaming import arrival_of, carried_on, gathered, head, preflight, shared
+from relay.wire.handshake import EPOCH_MAX, WHOLE_MAX, Position
+
+PATH: Final = "/events"
+FIELDS: Final = ("channel", "format", "last", "retained", "since", "ticket", "wait_s")
+FIELDS_MAX: Final = 1000
+LAST_ID: Final = b"last-event-id"
+TRUE: Final = ("", "1", "true", "yes")
+FALSE: Final = ("0", "false", "no")
+
+Identify = Callable[[Request], Identity | str | Awaitable[Identity | str]]
+"""Who listens: an identity, or the token of a client ('' for none), of which the core makes one."""
+
+
+class EventsEndpoint:
+    """The path of one listener. ``refusal`` makes the response for an error, ``refused`` that for a request."""
+
+    def __init__(self, identify: Identify, refusal: Refusal, refused: Callable[[HttpError], Response]) -> None:
+        self._identify = identify
+        self._refusal = refusal
+        self._refused = refused
+
+    def routes(self) -> list[Route]:
+        """For a ``Site``."""
+        limits = RouteLimits(answer_s=None)
+        return [
+            Route("GET", PATH, self._answer, limits, self._refused),
+            Route("OPTIONS", PATH, preflight, limits, self._refused),
+        ]
+
+    async def _answer(self, request: Request) -> Response:
+        headers = shared(request)
+        try:
+            return await self._served(request, headers)
+        except HttpError as refused:
+            # Without them a page of another site would not learn why.
+            raise HttpError(refused.status, refused.sentence, [*refused.headers, *headers]) from None
+
+    async def _served(self, request: Request, headers: Headers) -> Response:
+        entrance = arrival_of(request).entrance
+        wish = wish_of(request, entrance.listener.http.event_channels_max, entrance.listener.http.poll_s_max)
+        found = self._identify(request)
+        who = found if isinstance(found, Identity | str) else await found
+        token, identity = (who, None) if isinstance(who, str) else ("", who)
+        content_type = FORMS[wish.format != EVENTS].content_type
+        if request.method == "HEAD":
+            return Response(headers=[(b"Content-Type", content_type), NO_STORE, *headers])
+
+        def refusal(error: RelayError) -> Response:
+            response = self._refusal(error)
+            response.headers = [*response.headers, *headers]
+            return response
+
+        start = b"" if wish.format == POLL else head(content_type, headers)
+        machine = EventStreamProtocol(entrance, wish, token, identity, start, refusal)
+        return carried_on(request, machine) if start else await self._poll(request, machine, wish, headers)
+
+    async def _poll(
+        self, request: Request, machine: EventStreamProtocol, wish: EventStreamRequest, headers: Headers
+    ) -> Response:
+        """What there is, with the place to go on from."""
+        lines = await gathered(request, machine, wish.wait_s)
+        error = machine.refused or machine.error
+        if error is not None and not lines:
+            return machine.refusal(error)
+        body = b'{"events":[%b],"next":%b}\n' % (b",".join(lines.splitlines()), msgspec.json.encode(machine.place))
+        return Response(body, headers=[JSON, NO_STORE, *headers])
+
+
+def wish_of(request: Request, channels_max: int, wait_s_max: float) -> EventStreamRequest:
+    """What a request asks for. Raises ``HttpError``, with the place of the mistake."""
+    try:
+        pairs = parse_qsl(request.query, keep_blank_values=True, errors="strict", max_num_fields=FIELDS_MAX)
+    except ValueError as error:
+        raise HttpError(HTTPStatus.BAD_REQUEST, f"the query cannot be read: {error}") from None
+    channels = tuple(dict.fromkeys(value for name, value in pairs if name == "channel"))
+    others = [(name, value) for name, value in pairs if name != "channel"]
+    said = dict(others)
+    for name in said:
+        if name not in FIELDS:
+            close = difflib.get_close_matches(name, FIELDS, 1)
+            raise _mistake(f"{name} is not known here; " + (f"did you mean {close[0]}?" if close else _fields()))
+    if len(said) < len(others):
+        raise _mistake("only channel may be given more than once")
+    if not channels:
+        raise _mistake("which channel? /events?channel=news, or a pattern: /events?channel=room.*")
+    if len(channels) > channels_max:
+        raise _mistake(f"at most {channels_max} channels in one request (http.event_channels_max)")
+    form = said.get("format") or (LINES if NDJSON in request.all(b"accept") else EVENTS)
+    if form not in (EVENTS, LINES, POLL):
+        raise _mistake(f"format is events, lines or poll, not {form!r}")
+    last_id = request.all(LAST_ID).decode("latin-1") or said.get("since", "")
+    retained = said.get("retained", "0").lower()
+    if retained not in (*TRUE, *FALSE):
+        raise _mistake(f"retained is true or false, not {retained!r}")
+    return EventStreamRequest(
+        channels=channels, since=places(last_id, len(channels)), last=int(_number("last", said.get("last", "0"))),
+        retained=retained in TRUE, format=form,
+        wait_s=min(_number("wait_s", said.get("wait_s", str(wait_s_max))), wait_s_max),
+    )  # fmt: skip
+
+
+def places(last_id: str, count: int) -> tuple[Position | None, ...]:
+    """The place in each channel that an event's id tells. Raises ``HttpError``."""
+    found: list[Position | None] = []
+    for word in last_id.split(",")[: count + 1] if last_id else ():
+        offset, dash, epoch = word.strip().partition("-")
+        if not word.strip():
+            found.append(None)
+        elif offset.isdecimal() and dash and len(offset) < 17 and int(offset) <= WHOLE_MAX and len(epoch) <= EPOCH_MAX:
+            found.append(Position(int(offset), epoch))
+        else:
+            raise _mistake(f"{word!r} is no id of an event here: they look like 17-9f3a; leave it out to begin anew")
+    if len(found) > count:
+        raise _mistake("the id of the last event has more channels than the request: ask for the same ones again")
+    return (*found, *[None] * (count - len(found)))
+
+
+def _number(name: str, text: str) -> float:
+    try:
+        number = float(text)
+    except ValueError:
+        number = -1.0
+    if not 0 <= number <= WHOLE_MAX:
+        raise _mistake(f"{name} is a number from 0 on, not {text!r}")
+    return number
+
+
+def _fields() -> str:
+    return f"there are {', '.join(FIELDS)}"
+
+
+def _mistake(sentence: str) -> HttpError:
+    return HttpError(HTTPStatus.UNPROCESSABLE_ENTITY, sentence)

@@ -1,0 +1,102 @@
+"""Who may not stay on a listener and can be told why: in relay's own protocol, or by an HTTP response.
+
+    too many connections ─────▶ its first bytes, then the reason     TurnedAway, TOLD_MAX at a time
+    HTTP where there is none ─▶ where it is                          directions
+    words typed by hand ──────▶ what to type                         help_for
+"""
+
+from __future__ import annotations
+
+import re
+from http import HTTPStatus
+from typing import Final
+
+from relay.dialects.registry import RELAY, ROWS
+from relay.protocols import sniff
+from relay.protocols.http.server import error_response
+from relay.protocols.listener_context import PendingConnection, SetupProtocol
+from relay.wire import kinds
+from relay.wire.handshake import Goodbye, write
+
+TOLD_MAX: Final = 64
+"""Connections above the limit that a listener has open for this; further ones are closed at once."""
+TOLD_S: Final = 2.0
+"""So long their first bytes may take."""
+
+HELP: Final = (
+    b'this is relay: type {"kind":"hello"}, then {"kind":"subscribe","seq":1,"name":"lobby"} or '
+    b'{"kind":"publish","seq":2,"name":"lobby","text":"hi"}, a line each; docs/protocol.md has the rest\n'
+)
+
+_TYPED: Final = re.compile(rb"[a-zA-Z ?]{0,60}\r?\n")
+_REQUEST: Final = re.compile(
+    rb"[A-Z]+ (/[!-~]*) HTTP/1\.[01]\r\n(?:.*\r\n)*?host:[ \t]*([\w.-]+|\[[\da-f:.]+\])", re.IGNORECASE
+)
+
+
+class RejectionProtocol(SetupProtocol):
+    """A connection that is not counted, and gets nothing but ``reason`` with ``text``."""
+
+    __slots__ = ("reason", "text")
+
+    def __init__(self, arrival: PendingConnection, reason: int, text: str) -> None:
+        super().__init__(arrival)
+        self.reason = reason
+        self.text = text
+
+    def connectionMade(self) -> None:
+        """Wait for the first bytes, not for long."""
+        entrance = self.arrival.entrance
+        entrance.told += 1
+        self.arrival.deadline = entrance.wheel.after(TOLD_S, self.transport.abortConnection)
+
+    def step(self) -> None:
+        """Answer as soon as the protocol is known."""
+        entrance = self.arrival.entrance
+        found = sniff.sniff(self.data, entrance.sniffed(False))
+        if found is None:
+            return
+        row = ROWS.get(found)
+        answer = b""
+        if found == sniff.HTTP:
+            answer = error_response(HTTPStatus.SERVICE_UNAVAILABLE, self.text)
+        elif row is not None and row.protocol == RELAY and row.stream is not None:
+            name, reconnect = kinds.CLOSE_REASONS[self.reason]
+            goodbye = Goodbye(self.reason, name, reconnect, text=self.text)
+            answer = bytes(row.stream(entrance).encode(write(kinds.GOODBYE, goodbye)))
+        if answer:
+            self.transport.write(answer)
+        self._close()
+
+    def connectionLost(self, reason: object) -> None:
+        """It never was one."""
+        self.arrival.entrance.told -= 1
+        self.arrival.arrived()
+        self.transport = None
+
+
+def directions(arrival: PendingConnection, data: bytes) -> bytes:
+    """The response to a request on a listener that takes none, or takes it inside of TLS only; b'' for other bytes."""
+    entrance, web = arrival.entrance, arrival.entrance.web
+    if not data.startswith(sniff.PREFIXES[sniff.HTTP]):
+        return b""
+    wants_tls = entrance.tls is not None and not arrival.secure
+    sentence = "this port needs TLS" if wants_tls else "this port speaks relay's own protocol, not HTTP"
+    found = _REQUEST.match(data)
+    if web is None or found is None or (web.local and not arrival.local):
+        return error_response(HTTPStatus.BAD_REQUEST, sentence)
+    place = f"{web.scheme}://{found[2].decode()}:{web.port}{found[1].decode()}"
+    return error_response(HTTPStatus.TEMPORARY_REDIRECT, f"{sentence}; the page is {place}", [("Location", place)])
+
+
+def help_for(arrival: PendingConnection, data: bytes) -> bytes:
+    """A line for who typed words on a port for the JSON form; b'' for other bytes."""
+    entrance = arrival.entrance
+    if RELAY not in entrance.listener.protocols or arrival.entrance.sniffed(arrival.secure) != entrance.spoken:
+        return b""
+    return HELP if is_typed(data) else b""
+
+
+def is_typed(data: bytes) -> bool:
+    """Whether ``data`` is a line of words, or an empty one, as somebody types it."""
+    return _TYPED.fullmatch(data) is not None

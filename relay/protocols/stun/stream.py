@@ -1,0 +1,98 @@
+"""STUN and TURN on a connection, TCP or TLS: the same messages, one behind the other (RFC 8656 section 12.5).
+
+The connection is the client's address: its allocation ends with it. Without one it has the handshake time-out. What a
+client does not read in time is dropped, as datagrams are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+from twisted.internet.interfaces import IPushProducer
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from relay.nat.ice import stun
+from relay.nat.ice.binding import answer
+from relay.protocols.listener_context import PendingConnection, SetupProtocol
+
+if TYPE_CHECKING:
+    from relay.nat.ice.turn.allocation import Allocation
+
+
+@implementer(IPushProducer)
+class StunStream(SetupProtocol):
+    """``relay.nat.ice.turn.allocation.ClientTransport``."""
+
+    __slots__ = ("_client", "_full", "allocations", "padded")
+
+    def __init__(self, arrival: PendingConnection) -> None:
+        super().__init__(arrival)
+        self.allocations: dict[Any, Allocation] = {}  # Any: the one place
+        self.padded = True
+        self._client = arrival.host or "127.0.0.1", int(getattr(arrival.remote, "port", 0))
+        self._full = False
+
+    def step(self) -> None:
+        """Take all whole messages."""
+        data, at = self.data, 0
+        while len(data) - at >= 4 and not self.closing:
+            channel, size = data[at] >= 0x40, int.from_bytes(data[at + 2 : at + 4])
+            end = at + (4 + size + -size % 4 if channel else stun.HEADER.size + size)
+            if end > len(data):
+                break
+            self._take(data[at:end], channel)
+            at = end
+        self.data = b"" if self.closing else data[at:]
+
+    def send(self, datagrams: Sequence[bytes], place: object) -> None:
+        """Send, or drop."""
+        if not self._full and self.transport is not None:
+            self.transport.write(b"".join(datagrams))
+
+    def released(self) -> None:
+        """The allocation has ended: the client has the handshake time-out for another."""
+        if self.transport is not None:
+            self.arrival.arrived()
+            self.arrival.expect(self.transport)
+
+    def _take(self, message: bytes, channel: bool) -> None:
+        allocation, turn = self.allocations.get(self._client), self.arrival.entrance.turn()
+        if channel and allocation is not None:
+            allocation.channel_data([message])
+        elif not stun.is_stun(message):
+            self.transport.unregisterProducer()
+            self.drop()
+        elif (told := answer(message, self._client)) is not None:
+            self.send([told], self._client)
+        elif turn is not None:
+            turn.receive(self, message, self._client)
+            if self.allocations:
+                self.arrival.arrived()
+
+    # --- IProtocol, IPushProducer -----------------------------------------------------------------------------------
+
+    def connectionMade(self) -> None:
+        """Hear when the client does not read."""
+        super().connectionMade()
+        self.transport.registerProducer(self, True)
+
+    def connectionLost(self, reason: Failure) -> None:
+        """Its allocation ends."""
+        super().connectionLost(reason)
+        turn = self.arrival.entrance.turn()
+        for allocation in list(self.allocations.values()):
+            assert turn is not None
+            turn.release(allocation)
+
+    def pauseProducing(self) -> None:
+        """The buffer is full."""
+        self._full = True
+
+    def resumeProducing(self) -> None:
+        """The buffer is low."""
+        self._full = False
+
+    def stopProducing(self) -> None:
+        """``connectionLost`` follows."""

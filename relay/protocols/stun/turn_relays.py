@@ -1,0 +1,148 @@
+"""The relayed ports of a TURN server: thousands of UDP sockets behind one descriptor of the reactor.
+
+A reader of the reactor for each, with its buffer, would be most of what an allocation costs.
+"""
+# ruff: noqa: N802 - the names of methods are Twisted's
+
+from __future__ import annotations
+
+import errno
+import os
+import secrets
+import selectors
+import socket
+from collections.abc import Callable, Collection
+from typing import Any, Final, cast
+
+from twisted.internet.interfaces import IReactorFDSet, IReadDescriptor
+from twisted.logger import Logger
+from zope.interface import implementer
+
+from relay.nat.ice.turn.allocation import Allocation, RelayedPort
+from relay.protocols.datagram.sockets import DATAGRAM_BYTES_MAX, Batch, DatagramSender
+
+log = Logger(namespace="relay.protocols.turn_relays")
+
+TRIES_MAX: Final = 256
+"""Ports that are tried for one allocation, from a random one on."""
+READS_MAX: Final = 64
+"""From one port in one wake-up."""
+
+
+class _Port(DatagramSender):
+    """``relay.nat.ice.turn.allocation.RelayedPort``."""
+
+    __slots__ = ("socket",)
+
+    def __init__(self, made: socket.socket) -> None:
+        super().__init__(made)
+        self.socket = made
+
+
+@implementer(IReadDescriptor)
+class RelayPortPool:
+    """``relay.nat.ice.turn.server.RelayAllocator``. ``own_ports()``: those of the node's listeners."""
+
+    def __init__(self, reactor: IReactorFDSet, own_ports: Callable[[], Collection[int]]) -> None:
+        self._reactor = reactor
+        self._own_ports = own_ports
+        self._selector = selectors.DefaultSelector()
+
+    def start(self) -> None:
+        """Read."""
+        self._reactor.addReader(self)
+
+    def stop(self) -> None:
+        """No more; all ports are closed already."""
+        self._reactor.removeReader(self)
+        self._selector.close()
+
+    def open(self, host: str, ports: range, count: int) -> list[tuple[RelayedPort, int]]:
+        """``count`` free ports in a row, the first of them in ``ports``; none if there are none."""
+        first = secrets.randbelow(len(ports) or 1)
+        for index in range(min(len(ports), TRIES_MAX)):
+            port = ports[(first + index) % len(ports)]
+            made: list[socket.socket] = []
+            try:
+                for each in range(port, port + count):
+                    made.append(_socket(host))
+                    made[-1].bind((host, each))
+            except OSError as error:
+                for opened in made:
+                    opened.close()
+                if error.errno != errno.EADDRINUSE:
+                    break
+            else:
+                return [(_Port(opened), port + at) for at, opened in enumerate(made)]
+        return []
+
+    def serve(self, relay: RelayedPort, allocation: Allocation) -> None:
+        """Give it what comes to that port."""
+        self._selector.register(cast(_Port, relay).socket, selectors.EVENT_READ, allocation)
+
+    def close(self, relay: RelayedPort) -> None:
+        """Give the port back."""
+        made = cast(_Port, relay).socket
+        if made in self._selector.get_map():
+            self._selector.unregister(made)
+        made.close()
+
+    def is_own(self, host: str) -> bool:
+        """Whether the machine has that address."""
+        return is_own(host)
+
+    def own_ports(self) -> Collection[int]:
+        """Those on which the node listens."""
+        return self._own_ports()
+
+    def random_bytes(self, size: int) -> bytes:
+        """From the operating system."""
+        return os.urandom(size)
+
+    # --- IReadDescriptor --------------------------------------------------------------------------------------------
+
+    def fileno(self) -> int:
+        """The selector's."""
+        return int(self._selector.fileno())
+
+    def doRead(self) -> None:
+        """Read the ports that have something. Most have one datagram: asking the selector once more costs less than
+        hearing from each of them that it has no second."""
+        batches: dict[Allocation, Batch] = {}
+        for reads in (range(1), range(READS_MAX)):
+            for key, _ in self._selector.select(0):
+                receive, batch = key.data.relay.socket.recvfrom, batches.setdefault(key.data, [])
+                try:
+                    for _ in reads:
+                        batch.append(receive(DATAGRAM_BYTES_MAX))
+                except OSError:
+                    pass  # nothing more
+        try:
+            for allocation, batch in batches.items():
+                six = batch and len(batch[0][1]) > 2
+                allocation.from_peers([(data, place[:2]) for data, place in batch] if six else batch)
+        except Exception:  # noqa: BLE001 - logged; the reactor would close the ports of all for one mistake
+            log.failure("relayed datagrams met an error")
+
+    def connectionLost(self, reason: Any) -> None:  # Any: as in Twisted
+        """The reactor stops."""
+
+    def logPrefix(self) -> str:
+        """In the log."""
+        return "turn"
+
+
+def is_own(host: str) -> bool:
+    """Whether the machine has that address: only then a socket can be bound to it. In doubt it has."""
+    try:
+        with _socket(host) as probe:
+            probe.bind((host, 0))
+    except OSError as error:
+        return error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+    return True
+
+
+def _socket(host: str) -> socket.socket:
+    made = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM)
+    made.setblocking(False)
+    return made

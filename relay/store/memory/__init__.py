@@ -1,0 +1,1 @@
+"""Stores that keep histories and queues in memory."""

@@ -1,0 +1,138 @@
+"""A history in memory that can go on in another process: with its epochs, offsets and idempotency keys.
+
+    pieces() ─▶ MessagePack, about ``PIECE_BYTES`` each ─▶ take(piece), in their order, of one that is empty
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+from relay.interfaces.records import Publication, Retention
+from relay.store.memory.history import ChannelLog, MemoryHistory
+from relay.store.purge_counters import SLOTS
+from relay.store.quota import OVERHEAD_BYTES
+
+PIECE_BYTES: Final = 262_144
+ERA_BYTES: Final = 4
+
+
+class ChannelRecord(msgspec.Struct, array_like=True, tag=0):
+    """A channel; the publications that follow are its."""
+
+    realm: str
+    name: str
+    number: int
+    epoch: str
+    last: int
+    retention: Retention
+    used_ms: int
+
+
+class PublicationRecord(msgspec.Struct, array_like=True, tag=1, gc=False):
+    """A publication, or with ``retained`` the last value."""
+
+    offset: int
+    at_ms: int
+    expires_ms: int
+    frame: bytes
+    retained: bool = False
+
+
+class KeyRecord(msgspec.Struct, array_like=True, tag=2, gc=False):
+    """As ``KeyMemory.add`` takes it."""
+
+    owner: int
+    key: str
+    place: int
+    until_ms: int
+    digest: int
+
+
+class CountersRecord(msgspec.Struct, array_like=True, tag=3):
+    """What is not of one channel."""
+
+    next_number: int
+    forgotten: list[int]
+
+
+_encode: Final = msgspec.msgpack.encode
+_decode: Final = msgspec.msgpack.Decoder(list[ChannelRecord | PublicationRecord | KeyRecord | CountersRecord]).decode
+
+
+class TransferableHistory(MemoryHistory):
+    """Who knew a channel empty in another one knows nothing of this one, unless it has taken that over."""
+
+    tells_era = True
+    _taking: ChannelLog | None = None
+
+    def begin(self) -> TransferableHistory:
+        """Before it is used."""
+        self._forgotten = [1 + int.from_bytes(self._random_bytes(ERA_BYTES))] * SLOTS
+        return self
+
+    def __len__(self) -> int:
+        return self._channels
+
+    def pieces(self) -> Iterator[bytes]:
+        """All of it; nothing may be stored or swept meanwhile."""
+        piece: list[object] = []
+        size = 0
+        for each in self._all():
+            more = OVERHEAD_BYTES + (len(each.frame) if type(each) is PublicationRecord else 0)
+            if piece and size + more > PIECE_BYTES:
+                yield _encode(piece)
+                piece, size = [], 0
+            piece.append(each)
+            size += more
+        yield _encode(piece)
+
+    def _all(self) -> Iterator[ChannelRecord | PublicationRecord | KeyRecord | CountersRecord]:
+        yield CountersRecord(self._next_number, self._forgotten)
+        for channel in [each for channels in self._realms.values() for each in channels.values()]:
+            name = channel.name
+            yield ChannelRecord(
+                channel.realm, name, channel.number, channel.epoch, channel.last, channel.retention, channel.used_ms
+            )  # fmt: skip
+            for each in channel.publications[channel.start :]:
+                whole = each if type(each) is Publication else each.whole(name.encode())
+                yield PublicationRecord(whole.offset, whole.at_ms, whole.expires_ms, whole.frame)
+            value = channel.retained
+            if value is not None:
+                yield PublicationRecord(value.offset, value.at_ms, value.expires_ms, value.frame, True)
+        for key in self._keys:
+            yield KeyRecord(*key)
+
+    def take(self, piece: bytes) -> None:
+        """The next of another's ``pieces``, whatever the limits say. Raises ``msgspec.DecodeError``."""
+        for each in _decode(piece):
+            if type(each) is PublicationRecord and self._taking is not None:
+                self._put(self._taking, each)
+            elif type(each) is ChannelRecord:
+                channel = self._taking = ChannelLog(each.realm, each.name, each.number, each.epoch)
+                channel.last, channel.used_ms = each.last, each.used_ms
+                channel.limit(each.retention)
+                self._realms.setdefault(each.realm, {})[each.name] = channel
+                self._channels += 1
+            elif type(each) is KeyRecord:
+                self._keys.add(each.owner, each.key, each.place, each.until_ms, each.digest)
+            elif type(each) is CountersRecord:
+                self._next_number, self._forgotten = each.next_number, each.forgotten
+
+    def _put(self, channel: ChannelLog, kept: PublicationRecord) -> None:
+        publication = Publication(kept.offset, kept.at_ms, kept.expires_ms, kept.frame)
+        if kept.retained:
+            self._retain(channel, publication)
+            return
+        channel.publications.append(publication)
+        channel.bytes += len(kept.frame)
+        self._budget.add(channel.realm, len(kept.frame) + OVERHEAD_BYTES)
+        if kept.expires_ms:
+            channel.expires_next_ms = min(channel.expires_next_ms or kept.expires_ms, kept.expires_ms)
+
+    def clear(self) -> None:
+        """It is not used any more: others have its room."""
+        for channel in [each for channels in self._realms.values() for each in channels.values()]:
+            self._forget(channel)

@@ -1,0 +1,105 @@
+"""Last values of channels without history in the SQLite store: written behind, and read once, when it is opened.
+
+The core has all of them in memory. Those of channels with history are a part of it (table ``retained``): they are only
+read here. In a cluster they come by its log (``write``), and are read when the node has all of it
+(``ReplicaLastValues``).
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Final
+
+from zope.interface import implementer
+
+from relay.errors import Full, RelayError
+from relay.interfaces import ILastValues
+from relay.interfaces.records import LastValue
+from relay.store.quota import OVERHEAD_BYTES
+from relay.store.sqlite.bulk_statements import BulkStatement
+from relay.store.sqlite.ops import CallOp
+from relay.store.sqlite.reader import ReadOp
+
+if TYPE_CHECKING:
+    from relay.store.sqlite.store import SqliteStore
+    from relay.store.sqlite.writer import SqliteWriter
+
+_KEEP: Final = BulkStatement("REPLACE INTO last_values VALUES {rows}", 5)
+_REMOVE: Final = BulkStatement("DELETE FROM last_values WHERE (realm, channel) IN (VALUES {rows})", 2)
+_EXPIRED: Final = BulkStatement("DELETE FROM last_values WHERE (realm, channel, expires_ms) IN (VALUES {rows})", 3)
+"""A newer one may have come by the log."""
+_ALL: Final = (
+    "SELECT r.name, l.channel, l.frame, l.at_ms, l.expires_ms, 0, '' FROM last_values l JOIN realms r ON r.id = l.realm"
+    " UNION ALL SELECT r.name, n.name, t.frame, t.at_ms, t.expires_ms, t.offset, c.epoch FROM retained t"
+    " JOIN realms r ON r.id = t.realm JOIN channels c ON c.realm = t.realm AND c.channel = t.channel"
+    " JOIN channel_names n ON n.realm = t.realm AND n.channel = t.channel"
+)
+
+
+@implementer(ILastValues)
+class SqliteLastValues:
+    """``ILastValues`` of a SQLite store."""
+
+    def __init__(self, store: SqliteStore) -> None:
+        self._store = store
+        self._found: Sequence[LastValue] = ()
+
+    def open(self, connection: sqlite3.Connection) -> None:
+        """Read what there is. Raises ``sqlite3.Error``."""
+        self._found = [LastValue(*row) for row in connection.execute(_ALL)]
+
+    def take(self) -> Sequence[LastValue]:
+        """As ``ILastValues``."""
+        found, self._found = self._found, ()
+        return found
+
+    def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
+        """As ``ILastValues``."""
+        op = CallOp(lambda writer: write(writer, batch), done)
+        op.size = sum(len(each.frame) + OVERHEAD_BYTES for each in batch)
+        op.messages = len(batch)
+        self._store.submit(op)
+
+
+class ReplicaLastValues(SqliteLastValues):
+    """Of a store that shows what a log says; ``keep`` is for what has expired: every node finds that out itself."""
+
+    def open(self, connection: sqlite3.Connection) -> None:
+        """Nothing: the file may be behind."""
+
+    def read(self, done: Callable[[Sequence[LastValue]], None]) -> None:
+        """All that there are, when what was applied until now is in the file; none when the store is closed."""
+
+        def settled(_: object) -> None:
+            self._store.ask(ReadOp(lambda reader: reader.last_values(_ALL), done, lambda error: ()))
+
+        self._store.submit(CallOp(lambda writer: None, settled))
+
+
+def write(writer: SqliteWriter, batch: Sequence[LastValue]) -> RelayError | None:
+    """Do it in a transaction: what is removed first, and if there is room what is new."""
+    connection, names = writer.connection, writer.names
+    rows = []
+    gone = []
+    expired = []
+    size = 0
+    for each in batch:
+        realm = names.realm(each.realm, create=bool(each.frame))
+        if realm is None:
+            continue
+        if each.frame:
+            rows.append((realm.number, each.channel, each.at_ms, each.expires_ms, each.frame))
+            size += len(each.frame) + OVERHEAD_BYTES
+        elif each.expires_ms:
+            expired.append((realm.number, each.channel, each.expires_ms))
+        else:
+            gone.append((realm.number, each.channel))
+    _REMOVE.run(connection, gone)
+    _EXPIRED.run(connection, expired)
+    refused = writer.room.refuses(size) if rows else ""
+    if refused:
+        return Full(refused)
+    writer.room.bytes -= size
+    _KEEP.run(connection, rows)
+    return None

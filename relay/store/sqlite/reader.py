@@ -1,0 +1,234 @@
+"""What is read from the SQLite store: queries for a thread of their own, beside the writer.
+
+Frames come out joined, with their lengths in a text beside them: one step of a statement instead of one for each row,
+for the reason in ``relay.store.sqlite.bulk_statements``. ``group_concat`` takes blobs as they are, and in the order in
+which its subquery gives the rows; the lengths are compared with what came.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from relay.errors import NotFound, RelayError, Unavailable
+from relay.interfaces.records import HistoryQuery, HistoryResult, LastValue, Publication, QueueItem, QueueState
+from relay.store.purge_counters import slot
+from relay.store.quota import READ_BYTES_MAX
+from relay.store.sqlite.errors import is_busy
+from relay.store.sqlite.schema import FORGOTTEN
+
+_CHANNEL: Final = (
+    "SELECT c.realm, c.channel, c.epoch, c.last, c.retained_bytes FROM realms r JOIN channel_names n ON n.realm = r.id"
+    " JOIN channels c ON c.realm = n.realm AND c.channel = n.channel WHERE r.name = ? AND n.name = ?"
+)
+_LIVE: Final = "realm = ?1 AND channel = ?2 AND (expires_ms = 0 OR expires_ms > ?3)"
+_FIRST: Final = f"SELECT offset FROM publications WHERE {_LIVE} ORDER BY offset LIMIT 1"
+_RETAINED: Final = f"SELECT offset, at_ms, expires_ms, frame FROM retained WHERE {_LIVE}"
+_NEAREST: Final = (
+    "SELECT offset, at_ms FROM publications WHERE realm = ? AND channel = ? AND offset >= ? ORDER BY offset LIMIT 1"
+)
+_PAGE: Final = (
+    "SELECT group_concat(offset || ',' || at_ms || ',' || expires_ms || ',' || length(frame)),"
+    " CAST(group_concat(frame, '') AS BLOB) FROM (SELECT p.offset, at_ms, expires_ms, frame FROM (SELECT *,"
+    " sum(size) OVER (ORDER BY offset {order} ROWS UNBOUNDED PRECEDING) - size AS before"
+    f" FROM (SELECT id, offset, length(frame) AS size FROM publications WHERE {_LIVE}"
+    " AND offset > ?4 AND offset < ?5 ORDER BY offset {order} LIMIT ?6)) w CROSS JOIN publications p USING (id)"
+    " WHERE before < ?7 ORDER BY w.offset {order})"
+)
+_PAGE_FORWARDS: Final = _PAGE.format(order="ASC")
+_PAGE_BACKWARDS: Final = _PAGE.format(order="DESC")
+_QUEUE: Final = (
+    "SELECT q.realm, q.queue, q.generation, q.dead_generation FROM realms r JOIN queue_names n ON n.realm = r.id"
+    " JOIN queues q ON q.realm = n.realm AND q.queue = n.queue WHERE r.name = ? AND n.name = ?"
+)
+_ITEMS: Final = (
+    "SELECT json_group_array(json_array(number, at_ms, due_ms, expires_ms, priority, deliveries, ordering_key,"
+    " length(frame), reason)), CAST(group_concat(frame, '') AS BLOB) FROM (SELECT m.*{reason} FROM (SELECT *,"
+    " sum(size) OVER (ORDER BY number ROWS UNBOUNDED PRECEDING) - size AS before"
+    " FROM (SELECT id, number, length(frame) AS size FROM {table} WHERE realm = ? AND queue = ? AND generation = ?"
+    " AND number > ? AND (expires_ms = 0 OR expires_ms > ?) ORDER BY number LIMIT ?)) w CROSS JOIN {table} m USING (id)"
+    " WHERE before < ? ORDER BY w.number)"
+)
+_WAITING: Final = _ITEMS.format(table="messages", reason=", '' AS reason")
+_DEAD: Final = _ITEMS.format(table="dead", reason="")
+_STATES: Final = (
+    "SELECT r.name, n.name, q.waiting, q.dead, q.waiting_bytes + q.dead_bytes, ifnull((SELECT number FROM messages m"
+    " WHERE m.realm = q.realm AND m.queue = q.queue AND m.generation = q.generation ORDER BY number LIMIT 1), 0),"
+    " q.last, q.paused FROM queue_names n JOIN queues q ON q.realm = n.realm AND q.queue = n.queue"
+    " JOIN realms r ON r.id = n.realm WHERE q.waiting > 0 OR q.dead > 0 OR q.paused"
+)
+_IDLE: Final = (
+    "SELECT r.name, n.name, c.last FROM channels c JOIN channel_names n USING (realm, channel)"
+    " JOIN realms r ON r.id = c.realm WHERE c.kept = 0 AND c.retained_bytes = 0 AND c.used_ms < ? LIMIT ?"
+)
+_SEEN: Final = "SELECT u.seen_ms FROM realms r JOIN users u ON u.realm = r.id WHERE r.name = ? AND u.user = ?"
+_FORGOTTEN: Final = "SELECT ifnull(sum(value), 0) FROM counters WHERE name IN (?, ?)"
+_OFFSET_MAX: Final = (1 << 63) - 1
+
+
+class SqliteReader:
+    """The reading connection; one thread at a time. Everything raises ``sqlite3.Error``."""
+
+    def __init__(self, connection: sqlite3.Connection, now_ms: Callable[[], int]) -> None:
+        self._connection = connection
+        self._now_ms = now_ms
+
+    def read(self, wanted: HistoryQuery) -> HistoryResult:
+        """As ``IHistory.read``."""
+        execute = self._connection.execute
+        execute("BEGIN")  # all of it as of one moment
+        try:
+            row = execute(_CHANNEL, (wanted.realm, wanted.channel)).fetchone()
+            if row is None:
+                return HistoryResult("", 1, 0, forgotten=self._forgotten(wanted))
+            realm, channel, epoch, last, retained_bytes = row
+            live = realm, channel, self._now_ms()
+            found = execute(_FIRST, live).fetchone()
+            first = found[0] if found is not None else last + 1
+            retained = None
+            if retained_bytes:
+                value = execute(_RETAINED, live).fetchone()
+                retained = Publication(*value) if value is not None else None
+            publications: tuple[Publication, ...] = ()
+            if wanted.limit > 0:
+                after = min(wanted.after, _OFFSET_MAX)
+                if wanted.since_ms:
+                    after = max(after, self._first_since(realm, channel, first, last, wanted.since_ms) - 1)
+                sql = _PAGE_BACKWARDS if wanted.backwards else _PAGE_FORWARDS
+                before = min(wanted.before or _OFFSET_MAX, _OFFSET_MAX)
+                bytes_max = wanted.bytes_max or READ_BYTES_MAX
+                text, frames = execute(sql, (*live, after, before, wanted.limit, bytes_max)).fetchone()
+                publications = _publications(text, frames)
+            forgotten = 0 if wanted.after else self._forgotten(wanted)
+            return HistoryResult(epoch, first, last, publications, retained, None, forgotten)
+        finally:
+            execute("COMMIT")
+
+    def _forgotten(self, wanted: HistoryQuery) -> int:
+        place = str(slot(wanted.realm, wanted.channel))
+        number: int = self._connection.execute(_FORGOTTEN, (FORGOTTEN, f"{FORGOTTEN}.{place}")).fetchone()[0]
+        return number
+
+    def load(self, realm: str, queue: str, after: int, limit: int, *, dead: bool) -> Sequence[QueueItem]:
+        """As ``IQueueStore.load``."""
+        execute = self._connection.execute
+        execute("BEGIN")
+        try:
+            row = execute(_QUEUE, (realm, queue)).fetchone()
+            if row is None or limit <= 0:
+                return []
+            number, queue_number, generation, dead_generation = row
+            after = min(after, _OFFSET_MAX)
+            if dead:
+                sql, place = _DEAD, (number, queue_number, dead_generation, after, -1)  # the dead do not expire
+            else:
+                sql, place = _WAITING, (number, queue_number, generation, after, self._now_ms())
+            return _items(*execute(sql, (*place, limit, READ_BYTES_MAX)).fetchone())
+        finally:
+            execute("COMMIT")
+
+    def states(self) -> Sequence[QueueState]:
+        """As ``IQueueStore.states``."""
+        rows: list[Any] = self._connection.execute(_STATES).fetchall()  # Any: SQL values
+        return [
+            QueueState(realm, queue, waiting, dead, size, first, last, bool(paused))
+            for realm, queue, waiting, dead, size, first, last, paused in rows
+        ]
+
+    def idle(self, before_ms: int, limit: int) -> list[tuple[str, str, int]]:
+        """Channels that keep nothing, and to which nothing came since then: realm, name and last offset."""
+        return self._connection.execute(_IDLE, (before_ms, limit)).fetchall()
+
+    def last_values(self, query: str) -> Sequence[LastValue]:
+        """Those that ``query`` gives."""
+        return [LastValue(*row) for row in self._connection.execute(query)]
+
+    def at_one_moment(self, ask: Callable[[sqlite3.Connection], object]) -> object:
+        """What ``ask`` finds with several queries."""
+        self._connection.execute("BEGIN")
+        try:
+            return ask(self._connection)
+        finally:
+            self._connection.execute("COMMIT")
+
+    def last_seen(self, realm: str, user: str) -> int:
+        """As ``IPresence.last_seen``."""
+        row = self._connection.execute(_SEEN, (realm, user)).fetchone()
+        return int(row[0]) if row is not None else 0
+
+    def _first_since(self, realm: int, channel: int, low: int, last: int, since_ms: int) -> int:
+        """The lowest offset that was accepted at or after ``since_ms``, found by halving: times grow with offsets."""
+        high = last + 1
+        while low < high:
+            middle = (low + high) // 2
+            row = self._connection.execute(_NEAREST, (realm, channel, middle)).fetchone()
+            if row is None or row[1] >= since_ms:
+                high = middle
+            else:
+                low = row[0] + 1
+        return low
+
+
+class ReadOp:
+    """One question: made in the loop, answered by the reader, completed in the loop."""
+
+    __slots__ = ("_ask", "_done", "_failed", "_result")
+
+    def __init__(
+        self,
+        ask: Callable[[SqliteReader], object],
+        done: Callable[[Any], None],  # Any: what ``ask`` gives, or what ``failed`` does
+        failed: Callable[[RelayError], object],
+    ) -> None:
+        self._ask = ask
+        self._done = done
+        self._failed = failed
+        self._result: object = None
+
+    def run(self, reader: SqliteReader) -> None:
+        """Find the answer. Raises ``sqlite3.Error`` when the file cannot be trusted any more."""
+        try:
+            self._result = self._ask(reader)
+        except sqlite3.Error as error:
+            if not is_busy(error):
+                raise
+            self.fail(Unavailable("another program locks the store's file"))
+        except (OverflowError, UnicodeEncodeError) as error:  # what nobody can have stored
+            self.fail(NotFound(f"it cannot be looked for: {error}"))
+
+    def fail(self, error: RelayError) -> None:
+        """There is no answer."""
+        self._result = self._failed(error)
+
+    def complete(self) -> None:
+        """Tell whoever asked."""
+        self._done(self._result)
+
+
+def _publications(text: str | None, frames: bytes | None) -> tuple[Publication, ...]:
+    if not text or frames is None:
+        return ()
+    numbers = [int(each) for each in text.split(",")]
+    found = []
+    place = 0
+    for index in range(0, len(numbers), 4):
+        offset, at_ms, expires_ms, size = numbers[index : index + 4]
+        found.append(Publication(offset, at_ms, expires_ms, frames[place : place + size]))
+        place += size
+    assert place == len(frames)
+    return tuple(found)
+
+
+def _items(text: str, frames: bytes | None) -> list[QueueItem]:
+    found = []
+    place = 0
+    rows: list[Any] = msgspec.json.decode(text)  # Any: SQL values
+    for number, at_ms, due_ms, expires_ms, priority, deliveries, ordering_key, size, reason in rows:
+        frame = (frames or b"")[place : place + size]
+        found.append(QueueItem(number, at_ms, due_ms, expires_ms, priority, deliveries, ordering_key, frame, reason))
+        place += size
+    assert place == len(frames or b"")
+    return found

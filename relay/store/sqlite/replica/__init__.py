@@ -1,0 +1,1 @@
+"""A SQLite store that applies the entries of a Raft log."""

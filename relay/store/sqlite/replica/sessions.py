@@ -1,0 +1,130 @@
+"""Stored sessions in a store that shows a group's log: the tables of any store, and who holds each session.
+
+A session has one holder, the life of a node, and only that one's changes count. A device has one session.
+
+===================================  ===================================================================================
+the first change of a session        takes the place of what its device had
+a further one                        is done if the speaker holds the session; else it is told that it has lost it
+``AdoptSessions``                            gives it another holder, if it still has the one that is named
+===================================  ===================================================================================
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from relay.errors import RelayError
+from relay.interfaces.records import OwnedSession, SessionChange, StoredSession
+from relay.interfaces.slot_commands import AdoptSessions, UpdateSessions
+from relay.store.sqlite.ops import CallOp
+from relay.store.sqlite.reader import ReadOp
+from relay.store.sqlite.sessions import write
+
+if TYPE_CHECKING:
+    from relay.store.sqlite.store import SqliteStore
+    from relay.store.sqlite.writer import SqliteWriter
+
+TABLES: Final = (
+    "CREATE TABLE IF NOT EXISTS session_holders (session INTEGER PRIMARY KEY, holder TEXT NOT NULL)",
+    "CREATE INDEX IF NOT EXISTS session_holders_holder ON session_holders (holder)",
+    "CREATE INDEX IF NOT EXISTS sessions_device ON sessions (device, user, realm)",
+)
+_HELD: Final = "SELECT 1 FROM session_holders WHERE session = ? AND holder = ?"
+_LET_GO: Final = "DELETE FROM session_holders WHERE session = ?"
+_OF_DEVICE: Final = (
+    "SELECT id, holder, dialect FROM sessions JOIN session_holders ON session = id"
+    " WHERE realm = ? AND user = ? AND device = ?"
+)
+_HOLDERS: Final = (
+    "WITH RECURSIVE found(holder) AS (SELECT min(holder) FROM session_holders UNION ALL"
+    " SELECT (SELECT min(holder) FROM session_holders WHERE holder > found.holder) FROM found WHERE holder NOTNULL)"
+    " SELECT holder FROM found WHERE holder NOTNULL"
+)
+"""A step for each holder, not for each session."""
+_SESSION: Final = (
+    "SELECT dialect, realm, user, device, ends_ms FROM sessions JOIN session_holders ON session = id"
+    " WHERE id = ? AND holder = ?"
+)
+_MESSAGES: Final = (
+    "SELECT place, f.frame FROM session_messages m JOIN session_frames f ON f.id = m.frame WHERE session = ?"
+    " ORDER BY place"
+)
+
+
+def change(writer: SqliteWriter, command: UpdateSessions) -> list[int]:
+    """Do it in a transaction; the sessions that the speaker holds no more. A command has one row for a session."""
+    execute = writer.connection.execute
+    last = execute("SELECT ifnull(max(id), 0) FROM session_frames").fetchone()[0]
+    frames = {id(frame): (last + at, frame) for at, frame in enumerate(command.frames, 1)}
+    changes: dict[int, SessionChange] = {}
+    lost = []
+    for row in command.rows:
+        if row.first and row.owner is not None:
+            for number, *_ in execute(_OF_DEVICE, row.owner[1:]).fetchall() if row.owner[3] else ():
+                changes[number] = SessionChange(number, ended=True)
+                execute(_LET_GO, (number,))
+            execute("REPLACE INTO session_holders VALUES (?, ?)", (row.number, command.holder))
+            # At once: a later row may be about the same device.
+            execute("REPLACE INTO sessions VALUES (?, ?, ?, ?, ?, ?)", (row.number, *row.owner, row.ends_ms))
+        elif execute(_HELD, (row.number, command.holder)).fetchone() is None:
+            lost.append(row.number)
+            continue
+        elif row.ended:
+            execute(_LET_GO, (row.number,))
+        messages = [(place, command.frames[at]) for place, at in row.messages if at < len(command.frames)]
+        changes[row.number] = SessionChange(
+            row.number, row.owner, row.parts, messages, row.done, row.ends_ms, row.ended
+        )
+    write(writer, list(changes.values()), frames)
+    return lost
+
+
+def adopt(writer: SqliteWriter, command: AdoptSessions) -> list[int]:
+    """Do it in a transaction; the sessions that have changed their holder."""
+    execute = writer.connection.execute
+    query = "UPDATE session_holders SET holder = ? WHERE session = ? AND holder = ?"
+    return [each for each in command.numbers if execute(query, (command.holder, each, command.before)).rowcount]
+
+
+class ReplicaSessions:
+    """To read from. Each answer shows what was applied before it was asked for; an error when the store is closed."""
+
+    def __init__(self, store: SqliteStore) -> None:
+        self._store = store
+
+    def holders(self, done: Callable[[list[str] | RelayError], None]) -> None:
+        """All who hold a session, as far as that is in the file: it is asked every second, and wakes no writer."""
+        self._read(lambda file: [holder for (holder,) in file.execute(_HOLDERS)], done)
+
+    def held_by(self, holder: str, limit: int, done: Callable[[list[int] | RelayError], None]) -> None:
+        """The numbers of some of its sessions."""
+        query = "SELECT session FROM session_holders WHERE holder = ? LIMIT ?"
+        self._ask(lambda file: [number for (number,) in file.execute(query, (holder, limit))], done)
+
+    def of_device(self, device: tuple[str, str, str], done: Callable[[list[OwnedSession] | RelayError], None]) -> None:
+        """The session of a realm, user and device, if there is one."""
+        self._ask(lambda file: [OwnedSession(*row) for row in file.execute(_OF_DEVICE, device)], done)
+
+    def read(
+        self, numbers: Sequence[int], holder: str, done: Callable[[list[StoredSession] | RelayError], None]
+    ) -> None:
+        """Those of these sessions that ``holder`` has."""
+        self._ask(lambda file: [found for each in numbers for found in _session(file, each, holder)], done)
+
+    def _ask(self, ask: Callable[[sqlite3.Connection], object], done: Callable[[Any], None]) -> None:  # Any: of ask
+        self._store.submit(CallOp(lambda writer: None, lambda _: self._read(ask, done)))
+
+    def _read(self, ask: Callable[[sqlite3.Connection], object], done: Callable[[Any], None]) -> None:  # Any: of ask
+        self._store.ask(ReadOp(lambda reader: reader.at_one_moment(ask), done, lambda error: error))
+
+
+def _session(file: sqlite3.Connection, number: int, holder: str) -> list[StoredSession]:
+    row = file.execute(_SESSION, (number, holder)).fetchone()
+    if row is None:
+        return []
+    dialect, realm, user, device, ends_ms = row
+    parts = dict(file.execute("SELECT part, value FROM session_parts WHERE session = ?", (number,)))
+    messages = file.execute(_MESSAGES, (number,)).fetchall()
+    return [StoredSession(number, dialect, realm, user, device, ends_ms, parts, messages)]

@@ -1,0 +1,128 @@
+"""Sessions that are stored for days, in the SQLite store: their state in parts, and what waits for them.
+
+A message that waits for many sessions is there once: ``session_frames`` counts who still has it to come.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Final
+
+from zope.interface import implementer
+
+from relay.errors import Full, RelayError
+from relay.interfaces import ISessionStore
+from relay.interfaces.records import SessionChange, StoredSession
+from relay.store.quota import OVERHEAD_BYTES
+from relay.store.sqlite.bulk_statements import BulkStatement
+from relay.store.sqlite.ops import CallOp
+
+if TYPE_CHECKING:
+    from relay.store.sqlite.store import SqliteStore
+    from relay.store.sqlite.writer import SqliteWriter
+
+_PARTS: Final = BulkStatement("REPLACE INTO session_parts VALUES {rows}", 3)
+_FRAMES: Final = BulkStatement("INSERT INTO session_frames VALUES {rows}", 3)
+_MESSAGES: Final = BulkStatement("REPLACE INTO session_messages VALUES {rows}", 3)
+_LET_GO: Final = (
+    "UPDATE session_frames SET refs = refs - 1 WHERE id IN"
+    " (SELECT frame FROM session_messages WHERE session = ?1 AND place <= ?2)"
+)
+_DONE: Final = "DELETE FROM session_messages WHERE session = ?1 AND place <= ?2"
+_UNWANTED: Final = "DELETE FROM session_frames WHERE refs <= 0"
+_LAST: Final = (1 << 63) - 1
+
+
+@implementer(ISessionStore)
+class SqliteSessions:
+    """``ISessionStore`` of a SQLite store."""
+
+    def __init__(self, store: SqliteStore) -> None:
+        self._store = store
+        self._found: Sequence[StoredSession] = ()
+        self._frames = 0
+
+    def open(self, connection: sqlite3.Connection) -> None:
+        """Read what there is. Raises ``sqlite3.Error``."""
+        parts: defaultdict[int, dict[str, bytes]] = defaultdict(dict)
+        for number, part, value in connection.execute("SELECT session, part, value FROM session_parts"):
+            parts[number][part] = value
+        frames = dict(connection.execute("SELECT id, frame FROM session_frames"))
+        messages: defaultdict[int, list[tuple[int, bytes]]] = defaultdict(list)
+        rows = connection.execute("SELECT session, place, frame FROM session_messages ORDER BY session, place")
+        for number, place, frame in rows:
+            messages[number].append((place, frames[frame]))
+        found = connection.execute("SELECT id, dialect, realm, user, device, ends_ms FROM sessions ORDER BY id")
+        self._found = [
+            StoredSession(number, dialect, realm, user, device, ends_ms, parts[number], messages[number])
+            for number, dialect, realm, user, device, ends_ms in found
+        ]
+        self._frames = max(frames, default=0)
+
+    def take(self) -> Sequence[StoredSession]:
+        """As ``ISessionStore``."""
+        found, self._found = self._found, ()
+        return found
+
+    def change(self, batch: Sequence[SessionChange], done: Callable[[RelayError | None], None]) -> None:
+        """As ``ISessionStore``."""
+        frames: dict[int, tuple[int, bytes]] = {}
+        for each in batch:
+            for _, frame in each.messages:
+                if id(frame) not in frames:
+                    self._frames += 1
+                    frames[id(frame)] = self._frames, frame
+        op = CallOp(lambda writer: write(writer, batch, frames), done)
+        op.size = sum(len(frame) + OVERHEAD_BYTES for _, frame in frames.values()) + OVERHEAD_BYTES * len(batch)
+        op.messages = max(1, len(batch))
+        self._store.submit(op)
+
+
+def write(
+    writer: SqliteWriter, batch: Sequence[SessionChange], frames: dict[int, tuple[int, bytes]]
+) -> RelayError | None:
+    """Do it in a transaction; all of it, or where there is no room only what makes some. ``frames``: by identity."""
+    connection = writer.connection
+    execute = connection.execute
+    size = sum(len(frame) + OVERHEAD_BYTES for _, frame in frames.values())
+    size += sum(len(value) for each in batch for value in each.parts.values())
+    refused = writer.room.refuses(size) if size else ""
+    if not refused:
+        writer.room.bytes -= size
+    refs: defaultdict[int, int] = defaultdict(int)
+    parts: list[tuple[int, str, bytes]] = []
+    messages: list[tuple[int, int, int]] = []
+    for each in batch:
+        number = each.number
+        if each.ended or (each.owner is not None and not refused):
+            execute(_LET_GO, (number, _LAST))
+            execute(_DONE, (number, _LAST))
+            execute("DELETE FROM session_parts WHERE session = ?", (number,))
+            execute("DELETE FROM sessions WHERE id = ?", (number,))
+        if each.ended:
+            continue
+        if each.done:
+            execute(_LET_GO, (number, each.done))
+            execute(_DONE, (number, each.done))
+        if refused:
+            continue
+        if each.owner is not None:
+            execute("REPLACE INTO sessions VALUES (?, ?, ?, ?, ?, ?)", (number, *each.owner, each.ends_ms))
+        else:
+            execute("UPDATE sessions SET ends_ms = ?2 WHERE id = ?1 AND ends_ms <> ?2", (number, each.ends_ms))
+        for part, value in each.parts.items():
+            if value:
+                parts.append((number, part, value))
+            else:
+                execute("DELETE FROM session_parts WHERE session = ? AND part = ?", (number, part))
+        for place, frame in each.messages:
+            found = frames[id(frame)][0]
+            refs[found] += 1
+            messages.append((number, place, found))
+    _PARTS.run(connection, parts)
+    _FRAMES.run(connection, [(number, refs[number], frame) for number, frame in frames.values() if refs[number]])
+    _MESSAGES.run(connection, messages)
+    execute(_UNWANTED)
+    return Full(refused) if refused else None

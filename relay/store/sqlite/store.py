@@ -1,0 +1,421 @@
+"""The store in a SQLite file: what it acknowledged is on the disk.
+
+::
+
+    loop      history, queues, presence,
+              last_values               ─▶ submit ─▶ waiting ─▶ take      complete ─▶ done(batch), in order
+                                        ─▶ ask ────▶ questions            answered ─▶ done(page …), in order
+    threads                                       run ─▶ SqliteWriter ──────╯
+    (sqlite_threads)                              run ─▶ SqliteReader
+
+``open`` is called in the thread that starts the node, before anything listens. A test drives the same code without
+threads by ``run_once``. ``docs/store.md`` has the promise, the limits and the figures.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+from zope.interface import implementer
+
+from relay.config.store import Store
+from relay.errors import Full, RelayError, Unavailable
+from relay.interfaces import IHistory, IPresence, IQueueStore
+from relay.interfaces.records import (
+    HistoryAppend,
+    HistoryQuery,
+    HistoryResult,
+    QueueItem,
+    QueuePut,
+    QueueSettlement,
+    QueueState,
+)
+from relay.store.age_clock import AgeClock
+from relay.store.sqlite.checkpoint import log_bytes, loses_pages
+from relay.store.sqlite.file import StoreFile, end_process
+from relay.store.sqlite.last_values import SqliteLastValues
+from relay.store.sqlite.ops import AppendOp, CallOp, Op, PutOp, SettleOp
+from relay.store.sqlite.reader import ReadOp, SqliteReader
+from relay.store.sqlite.rollback_markers import NUMBERS_SKIPPED
+from relay.store.sqlite.sessions import SqliteSessions
+from relay.store.sqlite.threads import SqliteThreads
+from relay.store.sqlite.writer import SqliteWriter
+
+LOG_TOLD: Final = 16
+"""A log of so many times ``store.wal_bytes`` is worth a warning."""
+
+log = Logger(namespace="relay.store.sqlite")
+
+
+class SqliteStore:
+    """``history``, ``queues``, ``presence`` and ``last_values`` are the stores; ``now_ms`` gives Unix time in ms, from
+    any thread. Without ``past`` nobody sets that time.
+
+    ``on_fatal`` is called, in whatever thread, with what makes the file unusable; the default ends the process.
+    """
+
+    file_class: type[StoreFile] = StoreFile
+    writer_class: type[SqliteWriter] = SqliteWriter
+
+    def __init__(
+        self,
+        path: str,
+        options: Store,
+        now_ms: Callable[[], int],
+        random_bytes: Callable[[int], bytes],
+        *,
+        past: AgeClock | None = None,
+        on_fatal: Callable[[BaseException], object] = end_process,
+    ) -> None:
+        self.path = path
+        self.options = options
+        self.history = SqliteHistory(self)
+        self.queues = SqliteQueues(self)
+        self.presence = SqlitePresence(self)
+        self.last_values = SqliteLastValues(self)
+        self.sessions = SqliteSessions(self)
+        self.waiting: deque[Op] = deque()
+        self.questions: deque[ReadOp] = deque()
+        self.failed: BaseException | None = None
+        self._now_ms = now_ms
+        self._past = past or AgeClock(now_ms, now_ms)
+        self._random_bytes = random_bytes
+        self._on_fatal = on_fatal
+        self._file = self.file_class(path, options.cache_bytes)
+        self._connections: list[sqlite3.Connection] = []
+        self._writer: SqliteWriter | None = None
+        self._reader: SqliteReader | None = None
+        self._threads: SqliteThreads | None = None
+        self.waiting_bytes = 0
+        self._refused_bytes = 0
+        self._stopped: Deferred[None] | None = None
+        self._full_told = False
+        self._log_told = False
+        self._full_seen = 0
+
+    # --- life -----------------------------------------------------------------------------------------------------
+
+    def open(self) -> None:
+        """Open the file, or make it. Raises ``ConfigError`` with one sentence."""
+        connection = self._file.open()
+        try:
+            self._connections.append(connection)
+            self._writer = self.writer_class(
+                connection, self.path, self.options, self._now_ms, self._random_bytes, self._file.marks, self._past
+            )
+            self.last_values.open(connection)
+            self.sessions.open(connection)
+            reader = self._file.reader()
+            self._connections.append(reader)
+            self._reader = SqliteReader(reader, self._now_ms)
+        except sqlite3.Error as error:
+            self._close()
+            raise self._file.refusal(error) from None
+        if self._file.doubt:
+            log.warn(
+                "{path} went back in time ({why}): what was stored since is lost; every channel begins another epoch,"
+                " and queues go on {skipped} numbers higher",
+                path=self.path, why=self._file.doubt, skipped=NUMBERS_SKIPPED,
+            )  # fmt: skip
+        if self.file_class is StoreFile and loses_pages(sqlite3.sqlite_version_info):
+            log.warn(
+                "SQLite {version} can damage {path} when another program writes to it or copies its log (the WAL-reset"
+                " bug); relay alone does not: keep others away, or update SQLite to 3.51.3, 3.50.7 or 3.44.6",
+                version=sqlite3.sqlite_version, path=self.path,
+            )  # fmt: skip
+
+    def start(self, call_in_loop: Callable[..., object]) -> None:
+        """Begin to work; ``call_in_loop`` is ``reactor.callFromThread``."""
+        keeper = self._file.keeper()
+        self._connections.append(keeper)
+        self._threads = SqliteThreads(self, keeper, self.options.wal_bytes, call_in_loop)
+        self._threads.start()
+
+    def stop(self) -> Deferred[None]:
+        """Store what waits, then close; nothing can be submitted any more. Fires when the file is closed."""
+        again: Deferred[None] = Deferred()
+        if self._stopped is not None:
+            self._stopped.chainDeferred(again)
+            return again
+        self.presence.flush()
+        self._stopped = Deferred()
+        self._stopped.chainDeferred(again)
+        if self._threads is not None:
+            self._threads.stop()
+        else:
+            self._close()
+            self._stopped.callback(None)
+        return again
+
+    @property
+    def writer(self) -> SqliteWriter:
+        """For the writer's thread."""
+        assert self._writer is not None, "the store is not open"
+        return self._writer
+
+    @property
+    def reader(self) -> SqliteReader:
+        """For the reader's thread."""
+        assert self._reader is not None, "the store is not open"
+        return self._reader
+
+    def figures(self) -> dict[str, int]:
+        """See ``Stores.figures``; empty before it is open. ``room_bytes``: what the file may still take."""
+        writer = self._writer
+        if writer is None:
+            return {}
+        counters = writer.counters
+        return {
+            "commits": counters.commits, "messages": counters.messages, "refusals": counters.full,
+            "full": int(bool(writer.full)), "waiting_bytes": self.waiting_bytes,
+            "room_bytes": max(0, writer.room.bytes), "log_bytes": log_bytes(self.path),
+        }  # fmt: skip
+
+    def tick(self) -> None:
+        """Once in ``store.trim_interval_s``: look for what is to be trimmed, and write who was seen."""
+        self.presence.flush()
+        self._tell_room()
+        self._tell_log()
+        self.submit(CallOp(lambda writer: writer.tick(), None))
+
+    def run_once(self) -> None:
+        """What the threads do, in this one, until nothing is left to do: for tests and tools."""
+        while self.has_work():
+            ops = self.take()
+            self.writer.run(ops)
+            self.complete(ops)
+        while self.questions:
+            question = self.questions.popleft()
+            question.run(self.reader)
+            self.answered([question])
+
+    # --- the loop's side ------------------------------------------------------------------------------------------
+
+    def submit(self, op: Op) -> None:
+        """Have ``op`` done. What is over ``store.waiting_bytes_max`` is refused, in its turn; when as much again waits
+        to be refused, at once."""
+        if self._stopped is not None or self.failed is not None:
+            op.fail(Unavailable("the store is closed"))
+            op.complete()
+            return
+        limit = self.options.waiting_bytes_max
+        if self.waiting_bytes + op.size > limit and self.waiting_bytes:
+            op.refused = True
+            op.fail(Full(f"the store is slow: {self.waiting_bytes} bytes wait for the disk"))
+            if self._refused_bytes + op.size > limit:
+                op.complete()
+                return
+            self._refused_bytes += op.size
+        else:
+            self.waiting_bytes += op.size
+        self.waiting.append(op)
+        if self._threads is not None:
+            self._threads.wake_writer()
+
+    def ask(self, question: ReadOp) -> None:
+        """Have ``question`` answered."""
+        if self._stopped is not None or self.failed is not None:
+            question.fail(Unavailable("the store is closed"))
+            question.complete()
+            return
+        self.questions.append(question)
+        if self._threads is not None:
+            self._threads.wake_reader()
+
+    def complete(self, ops: Sequence[Op]) -> None:
+        """``ops`` are stored, or have an error: tell their owners."""
+        for op in ops:
+            if op.refused:
+                self._refused_bytes -= op.size
+            else:
+                self.waiting_bytes -= op.size
+        for op in ops:
+            try:
+                op.complete()
+            except Exception:  # noqa: BLE001 - a mistake of one owner must not keep the others from knowing
+                log.failure("completing what was stored")
+        full = self.writer.full
+        if full and not self._full_told:
+            self._full_told = True
+            log.error("{full}; what is to be stored is refused until there is room", full=full)
+
+    def answered(self, questions: Sequence[ReadOp]) -> None:
+        """``questions`` have their answers: tell who asked."""
+        for each in questions:
+            try:
+                each.complete()
+            except Exception:  # noqa: BLE001 - as above
+                log.failure("completing what was read")
+
+    def closed(self) -> None:
+        """The threads have ended: close the file. What still waits, after a failure, is told that it is lost."""
+        lost = [*self.waiting]
+        self.waiting.clear()
+        for op in lost:
+            if not op.refused:
+                op.fail(Unavailable("the store has failed"))
+        self.complete(lost)
+        questions = [*self.questions]
+        self.questions.clear()
+        for question in questions:
+            question.fail(Unavailable("the store has failed"))
+        self.answered(questions)
+        self._close()
+        if self._stopped is not None:
+            self._stopped.callback(None)
+
+    # --- the threads' side ----------------------------------------------------------------------------------------
+
+    def has_work(self) -> bool:
+        """Whether a transaction is worth while."""
+        return bool(self.waiting) or (self._writer is not None and self._writer.trimmer.busy and self._stopped is None)
+
+    def take(self) -> list[Op]:
+        """What goes into the next transaction; none: only trimming."""
+        ops: list[Op] = []
+        left = self.options.commit_messages_max
+        waiting = self.waiting
+        while waiting:
+            messages = waiting[0].messages
+            if ops and messages > left:
+                break
+            left -= messages
+            ops.append(waiting.popleft())
+        return ops
+
+    def fail(self, error: BaseException) -> None:
+        """The file cannot be used any more."""
+        if self.failed is None:
+            self.failed = error
+        self._on_fatal(error)
+
+    def _close(self) -> None:
+        if self._connections and self._writer is not None and self.failed is None:
+            self._file.end(self._connections[0])
+        for each in self._connections:
+            each.close()
+        self._connections.clear()
+        self._file.close()
+
+    def _tell_room(self) -> None:
+        """Say that there is room again, when nothing has met a full disk for some time: small things fit while large
+        ones do not."""
+        if self._writer is None:
+            return
+        met = self._writer.counters.full
+        if self._full_told and met == self._full_seen and not self._writer.full:
+            self._full_told = False
+            log.info("the disk of {path} has room again", path=self.path)
+        self._full_seen = met
+
+    def _tell_log(self) -> None:
+        """Say once that the log does not begin anew, until it has."""
+        size = log_bytes(self.path)
+        much = size > self.options.wal_bytes * LOG_TOLD
+        if much and not self._log_told:
+            log.warn(
+                "{path}-wal has grown to {size} bytes: another program has been reading the store for long, and the log"
+                " cannot begin anew before it ends",
+                path=self.path, size=size,
+            )  # fmt: skip
+        self._log_told = much
+
+
+@implementer(IHistory)
+class SqliteHistory:
+    """``IHistory`` of a SQLite store."""
+
+    def __init__(self, store: SqliteStore) -> None:
+        self._store = store
+
+    def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
+        self._store.submit(AppendOp(batch, done))
+
+    def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
+        self._store.ask(
+            ReadOp(lambda reader: reader.read(wanted), done, lambda error: HistoryResult("", 1, 0, error=error))
+        )
+
+    def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
+        self._store.submit(CallOp(lambda writer: writer.channels.purge(realm, channel), done))
+
+
+@implementer(IQueueStore)
+class SqliteQueues:
+    """``IQueueStore`` of a SQLite store."""
+
+    def __init__(self, store: SqliteStore) -> None:
+        self._store = store
+
+    def put(self, batch: Sequence[QueuePut], done: Callable[[Sequence[QueuePut]], None]) -> None:
+        self._store.submit(PutOp(batch, done))
+
+    def settle(
+        self, batch: Sequence[QueueSettlement], done: Callable[[Sequence[QueueSettlement]], None] | None
+    ) -> None:
+        self._store.submit(SettleOp(batch, done))
+
+    def load(
+        self, realm: str, queue: str, after: int, limit: int, dead: bool,
+        done: Callable[[Sequence[QueueItem] | RelayError], None],
+    ) -> None:  # fmt: skip
+        self._store.ask(ReadOp(lambda reader: reader.load(realm, queue, after, limit, dead=dead), done, _itself))
+
+    def states(self, done: Callable[[Sequence[QueueState] | RelayError], None]) -> None:
+        self._store.ask(ReadOp(lambda reader: reader.states(), done, _itself))
+
+    def purge(self, realm: str, queue: str, dead: bool, done: Callable[[int | RelayError], None]) -> None:
+        self._store.submit(CallOp(lambda writer: writer.queues.purge(realm, queue, dead=dead), done))
+
+    def pause(self, realm: str, queue: str, paused: bool, done: Callable[[RelayError | None], None]) -> None:
+        self._store.submit(CallOp(lambda writer: writer.queues.pause(realm, queue, paused=paused), done))
+
+
+@implementer(IPresence)
+class SqlitePresence:
+    """``IPresence`` of a SQLite store: who was seen is written at the next tick, and known before."""
+
+    def __init__(self, store: SqliteStore) -> None:
+        self._store = store
+        self._unwritten: dict[tuple[str, str], int] = {}
+        self._writing: list[dict[tuple[str, str], int]] = []
+
+    def seen(self, batch: Sequence[tuple[str, str, int]]) -> None:
+        """As ``IPresence``."""
+        unwritten = self._unwritten
+        for realm, user, at_ms in batch:
+            unwritten[realm, user] = max(at_ms, unwritten.get((realm, user), 0))
+        if len(unwritten) >= self._store.options.commit_messages_max:
+            self.flush()
+
+    def last_seen(self, realm: str, user: str, done: Callable[[int | RelayError], None]) -> None:
+        """As ``IPresence``."""
+        for unwritten in (self._unwritten, *reversed(self._writing)):
+            at_ms = unwritten.get((realm, user))
+            if at_ms is not None:
+                done(at_ms)
+                return
+        self._store.ask(ReadOp(lambda reader: reader.last_seen(realm, user), done, _itself))
+
+    def flush(self) -> None:
+        """Have everything written."""
+        if not self._unwritten:
+            return
+        writing = self._unwritten
+        self._unwritten = {}
+        self._writing.append(writing)
+        rows = [(realm, user, at_ms) for (realm, user), at_ms in writing.items()]
+
+        def done(_: object) -> None:
+            self._writing.remove(writing)
+
+        self._store.submit(CallOp(lambda writer: writer.seen(rows), done))
+
+
+def _itself(error: Any) -> Any:  # Any: a RelayError
+    return error

@@ -1,0 +1,1 @@
+"""Backup, check, dump, repair and export of a SQLite store."""

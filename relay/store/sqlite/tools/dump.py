@@ -1,0 +1,89 @@
+"""All publications and messages of a store, in pages, for whoever looks into the file of a running node.
+
+Nothing is being read between two pages, however slowly they are taken: SQLite's log cannot begin anew while somebody
+reads, and would grow by all that the node writes. So what comes is not as of one moment.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from typing import Any, Final
+
+from relay.store.quota import READ_BYTES_MAX
+
+ROWS_MAX: Final = 1000
+"""Names or messages of a page; of frames about ``READ_BYTES_MAX``."""
+
+Row = dict[str, Any]  # Any: SQL values
+
+_CHANNELS: Final = (
+    "SELECT n.name, c.channel, c.epoch FROM channel_names n JOIN channels c USING (realm, channel)"
+    " WHERE n.realm = ?1 AND n.name > ?2 AND (?3 IS NULL OR n.name = ?3) ORDER BY n.name LIMIT ?4"
+)
+_QUEUES: Final = (
+    "SELECT n.name, q.queue, q.{generation} FROM queue_names n JOIN queues q USING (realm, queue)"
+    " WHERE n.realm = ?1 AND n.name > ?2 AND (?3 IS NULL OR n.name = ?3) ORDER BY n.name LIMIT ?4"
+)
+_PUBLICATIONS: Final = (
+    "SELECT offset, at_ms, expires_ms, frame FROM publications WHERE realm = ? AND channel = ? AND offset > ?"
+    " ORDER BY offset LIMIT ?"
+)
+_MESSAGES: Final = (
+    "SELECT number, at_ms, due_ms, expires_ms, priority, deliveries, ordering_key, frame, {reason} FROM {table}"
+    " WHERE realm = ? AND queue = ? AND generation = ? AND number > ? ORDER BY number LIMIT ?"
+)
+_PUBLICATION: Final = ("realm", "channel", "offset", "epoch", "at_ms", "expires_ms", "frame")
+_MESSAGE: Final = (
+    "realm", "queue", "number", "at_ms", "due_ms", "expires_ms", "priority", "deliveries", "ordering_key", "frame",
+    "reason",
+)  # fmt: skip
+
+
+def publications(connection: sqlite3.Connection, realm: str | None, channel: str | None) -> Iterator[Row]:
+    """Those of one realm or channel, or of all: by realm, channel and offset."""
+    for realm_name, realm_number, name, number, epoch in _names(connection, _CHANNELS, realm, channel):
+        for offset, *rest in _pages(connection, _PUBLICATIONS, (realm_number, number)):
+            yield dict(zip(_PUBLICATION, (realm_name, name, offset, epoch, *rest), strict=True))
+
+
+def messages(connection: sqlite3.Connection, realm: str | None, queue: str | None, *, dead: bool) -> Iterator[Row]:
+    """Those that wait, or the dead: by realm, queue and number."""
+    names = _QUEUES.format(generation="dead_generation" if dead else "generation")
+    sql = _MESSAGES.format(table="dead", reason="reason") if dead else _MESSAGES.format(table="messages", reason="''")
+    for realm_name, realm_number, name, number, generation in _names(connection, names, realm, queue):
+        for row in _pages(connection, sql, (realm_number, number, generation)):
+            yield {**dict(zip(_MESSAGE, (realm_name, name, *row), strict=True)), "dead": dead}
+
+
+def _names(
+    connection: sqlite3.Connection, sql: str, realm: str | None, name: str | None
+) -> Iterator[tuple[str, int, str, int, Any]]:  # Any: an epoch or a generation
+    """Each channel or queue: the realm's name and number, its own, and what else ``sql`` has of it."""
+    realms = connection.execute("SELECT name, id FROM realms WHERE ?1 IS NULL OR name = ?1 ORDER BY name", (realm,))
+    for realm_name, realm_number in realms.fetchall():
+        after = ""
+        while rows := connection.execute(sql, (realm_number, after, name, ROWS_MAX)).fetchall():
+            for row in rows:
+                yield realm_name, realm_number, *row
+            after = rows[-1][0]
+
+
+def _pages(connection: sqlite3.Connection, sql: str, owner: tuple[int, ...]) -> Iterator[tuple[Any, ...]]:  # Any: SQL
+    """Rows of ``owner``, whose first column is their place."""
+    after = -1
+    while page := _page(connection.execute(sql, (*owner, after, ROWS_MAX))):
+        yield from page
+        after = page[-1][0]
+
+
+def _page(cursor: sqlite3.Cursor) -> list[tuple[Any, ...]]:  # Any: SQL values
+    rows = []
+    size = 0
+    for row in cursor:
+        rows.append(row)
+        size += sum(len(each) for each in row if isinstance(each, bytes))
+        if size >= READ_BYTES_MAX:
+            break
+    cursor.close()  # it must not go on reading while the page is used
+    return rows

@@ -1,0 +1,198 @@
+"""Histories and queues of a node that joins a cluster: taken out of its own store, to be taken over by all nodes.
+
+::
+
+    relay.db ─▶ a copy, ``IMPORT`` in the cluster's directory ─▶ all of it is removed from relay.db
+    the node starts ─▶ ``parts`` and ``messages_of`` of the copy go into the cluster ─▶ the copy is removed
+
+A crash in between leaves both; then nothing was taken over yet, and the copy may be made again.
+"""
+
+from __future__ import annotations
+
+import os.path
+import sqlite3
+from collections.abc import Iterator
+from typing import Final
+
+from relay.errors import ConfigError
+from relay.interfaces.records import DEAD, HistoryQuery, QueuePut, QueueSettlement
+from relay.interfaces.slot_commands import Import, ImportedPublication
+from relay.store.filesystem import OsFileSystem
+from relay.store.sqlite.connection import connect
+from relay.store.sqlite.file import prepare
+from relay.store.sqlite.reader import SqliteReader
+from relay.store.sqlite.tools.backup import copy
+from relay.store.sqlite.tools.check import opened
+from relay.store.sqlite.tools.dump import messages
+from relay.store.sqlite.tools.replace import StoreLock, remove
+
+IMPORT: Final = "import.db"
+CACHE_BYTES: Final = 4_194_304
+DEAD_DUE_MS: Final = 1 << 52
+"""A dead message is put as one for much later, and then buried: nobody gets it in between."""
+PART_BYTES: Final = 262_144
+PART_ROWS: Final = 1000
+
+_CHANNELS: Final = (
+    "SELECT r.name, n.name, c.messages_max, c.bytes_max, c.age_ms_max FROM channels c"
+    " JOIN channel_names n USING (realm, channel) JOIN realms r ON r.id = c.realm WHERE c.last > 0 ORDER BY 1, 2"
+)
+_OWN_QUEUES: Final = "SELECT queue FROM queue_names WHERE name LIKE '$webhook.%'"
+"""They stay: webhooks keep their outbox on each node."""
+_KEY: Final = (
+    "SELECT k.key, k.digest FROM keys k JOIN queue_names n ON n.realm = k.realm AND n.queue = k.owner"
+    " JOIN realms r ON r.id = n.realm WHERE r.name = ? AND n.name = ? AND k.place = ?"
+)
+_REMOVE: Final = (
+    f"DELETE FROM keys WHERE owner NOT IN ({_OWN_QUEUES})",
+    f"DELETE FROM messages WHERE queue NOT IN ({_OWN_QUEUES})",
+    f"DELETE FROM dead WHERE queue NOT IN ({_OWN_QUEUES})",
+    f"DELETE FROM queues WHERE queue NOT IN ({_OWN_QUEUES})",
+    "DELETE FROM queue_names WHERE name NOT LIKE '$webhook.%'",
+    "DELETE FROM garbage WHERE kind = 'publications'",
+    "DELETE FROM publications",
+    "DELETE FROM retained",
+    "DELETE FROM channel_names",
+    "DELETE FROM channels",
+)
+
+
+_PAUSED: Final = (
+    "SELECT r.name, n.name FROM queues q JOIN queue_names n USING (realm, queue) JOIN realms r ON r.id = q.realm"
+    " WHERE q.paused"
+)
+_HELD: Final = (
+    "SELECT (SELECT count(*) FROM channels), (SELECT count(*) FROM queues WHERE (waiting > 0 OR dead > 0 OR paused)"
+    f" AND queue NOT IN ({_OWN_QUEUES}))"
+)
+
+
+def held_by(path: str) -> tuple[int, int]:
+    """How many channels with a history, and queues with messages, the store at ``path`` has; none without a store, or
+    where that cannot be told."""
+    if not os.path.exists(path):
+        return 0, 0
+    try:
+        connection = connect(path, 0, readonly=True)
+        try:
+            channels, queues = connection.execute(_HELD).fetchone()
+            return channels, queues
+        finally:
+            connection.close()
+    except sqlite3.Error:
+        return 0, 0  # whoever opens it says what is wrong
+
+
+def leave(path: str, directory: str) -> tuple[int, int]:
+    """Take histories and queues out of the store at ``path``, for the cluster whose files are in ``directory``; how
+    many of each. Raises ``ConfigError``."""
+    target = os.path.join(directory, IMPORT)
+    held = StoreLock(path)
+    try:
+        count = held_by(path)
+        if count == (0, 0):
+            return count
+        if os.path.exists(target):
+            raise ConfigError(
+                f"{target} waits to be taken over: start the node first, or remove it if {path} has all that is in it"
+            )
+        OsFileSystem().make_directory(directory)
+        source = opened(path, readonly=True)
+        try:
+            copy(source, target + ".part", lambda: None)
+        finally:
+            source.close()
+        copied = connect(target + ".part", CACHE_BYTES)
+        try:
+            prepare(copied, target)  # it may be of an earlier relay
+            copied.execute("PRAGMA journal_mode = DELETE")
+        finally:
+            copied.close()
+        OsFileSystem().rename(target + ".part", target)
+        OsFileSystem().sync_directory(directory)
+        connection = connect(path, CACHE_BYTES)
+        try:
+            connection.execute("BEGIN IMMEDIATE")
+            for sql in _REMOVE:
+                connection.execute(sql)
+            connection.execute("COMMIT")
+        finally:
+            connection.close()
+        return count
+    finally:
+        held.release()
+
+
+def parts(directory: str) -> Iterator[Import]:
+    """What waits to be taken over, a channel after the other; nothing when there is nothing."""
+    path = os.path.join(directory, IMPORT)
+    if not os.path.exists(path):
+        return
+    connection = connect(path, CACHE_BYTES, without_log=True)
+    try:
+        reader = SqliteReader(connection, lambda: 0)
+        for realm, channel, *retention in connection.execute(_CHANNELS).fetchall():
+            after = 0
+            while True:
+                page = reader.read(HistoryQuery(realm, channel, after, limit=PART_ROWS, bytes_max=PART_BYTES))
+                rows = [
+                    ImportedPublication(each.offset, each.at_ms, each.expires_ms, each.frame)
+                    for each in page.publications
+                ]
+                after = rows[-1].offset if rows else page.last
+                end = after >= page.last
+                last = page.retained if end else None
+                retained = (
+                    None if last is None else ImportedPublication(last.offset, last.at_ms, last.expires_ms, last.frame)
+                )
+                # A channel goes on behind all that it ever had, also when the newest are gone.
+                yield Import(realm, channel, page.epoch, tuple(retention), page.last if end else after, rows, retained)
+                if end:
+                    break
+    finally:
+        connection.close()
+
+
+def messages_of(directory: str) -> Iterator[tuple[QueuePut, QueueSettlement | None]]:
+    """The messages of queues that wait to be taken over, each as it is to be put, and what follows for a dead one.
+    Every one has an idempotency key, so that it may be put again."""
+    path = os.path.join(directory, IMPORT)
+    if not os.path.exists(path):
+        return
+    connection = connect(path, CACHE_BYTES, without_log=True)
+    try:
+        lineage = connection.execute("SELECT value FROM counters WHERE name = 'moment'").fetchone()[0]
+        for dead in (False, True):
+            for row in messages(connection, None, None, dead=dead):
+                realm, queue, number = row["realm"], row["queue"], row["number"]
+                if queue.startswith("$webhook."):
+                    continue
+                key, digest = connection.execute(_KEY, (realm, queue, number)).fetchone() or (
+                    f"\x01import.{lineage}.{row['at_ms']}.{number}", 0
+                )  # fmt: skip
+                put = QueuePut(
+                    realm, queue, row["frame"], row["at_ms"], DEAD_DUE_MS if dead else row["due_ms"], row["expires_ms"],
+                    row["priority"], row["ordering_key"], key, digest=digest,
+                )  # fmt: skip
+                buried = QueueSettlement(realm, queue, 0, DEAD, row["deliveries"], 0, row["reason"]) if dead else None
+                yield put, buried
+    finally:
+        connection.close()
+
+
+def paused_in(directory: str) -> list[tuple[str, str]]:
+    """Realm and name of the queues of which nothing is to be delivered."""
+    path = os.path.join(directory, IMPORT)
+    if not os.path.exists(path):
+        return []
+    connection = connect(path, CACHE_BYTES, without_log=True)
+    try:
+        return connection.execute(_PAUSED).fetchall()
+    finally:
+        connection.close()
+
+
+def taken(directory: str) -> None:
+    """All of it was taken over."""
+    remove(os.path.join(directory, IMPORT))

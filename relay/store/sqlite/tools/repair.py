@@ -1,0 +1,274 @@
+"""Makes a store that a node can start from out of one that it refuses.
+
+::
+
+    structure sound ─▶ count again, in place
+    damaged ─────────▶ copy what can be read into a new file, count, put it in the old one's place; the old one is kept
+                       as ``….damaged``, ``….damaged-2`` …
+
+What was on a damaged page is lost. Nobody can tell which publications those were, so after a copy every channel begins
+another epoch: whoever resumes is told that the history is not the one it knew, and nobody is told that nothing is
+missing. Numbers of queues go on well above the highest that was found. Names that were lost are ``recovered.N``.
+"""
+
+from __future__ import annotations
+
+import os
+import os.path
+import sqlite3
+from collections.abc import Iterator
+from typing import Any, Final
+
+import attrs
+
+from relay.errors import ConfigError
+from relay.store.quota import OVERHEAD_BYTES
+from relay.store.sqlite.connection import connect
+from relay.store.sqlite.errors import is_full
+from relay.store.sqlite.file import prepare
+from relay.store.sqlite.rollback_markers import NUMBERS_SKIPPED, begin_anew
+from relay.store.sqlite.schema import FORGOTTEN
+from relay.store.sqlite.tools.check import CACHE_BYTES, look, opened
+from relay.store.sqlite.tools.replace import StoreLock, put_in_place, remove
+
+NEW_SUFFIX: Final = ".repaired"
+DAMAGED_SUFFIX: Final = ".damaged"
+ROWS_AT_ONCE: Final = 1000
+
+_KEYS: Final = {
+    "realms": "id",
+    "channel_names": "realm, name",
+    "channels": "realm, channel",
+    "retained": "realm, channel",
+    "last_values": "realm, channel",
+    "sessions": "id",
+    "session_parts": "session, part",
+    "session_messages": "session, place",
+    "session_frames": "id",
+    "queue_names": "realm, name",
+    "queues": "realm, queue",
+    "keys": "realm, owner, key",
+    "users": "realm, user",
+    "garbage": "realm, kind, owner",
+    "counters": "name",
+    "publications": "id",
+    "messages": "id",
+    "dead": "id",
+}
+_NEW: Final = dict.fromkeys(("last_values", "sessions", "session_parts", "session_messages", "session_frames"), 4)
+"""Tables that files of earlier versions than this do not have."""
+_OWNED: Final = {
+    "publications": ("channel", "channel_names", "offset"),
+    "messages": ("queue", "queue_names", "generation, number"),
+    "dead": ("queue", "queue_names", "generation, number"),
+}
+"""Large tables, read a second time for each owner by itself: what the one index cannot reach the other may."""
+
+RECOUNT: Final = f"""
+INSERT OR IGNORE INTO realms SELECT realm, 'recovered.' || realm FROM (
+    SELECT realm FROM publications UNION SELECT realm FROM messages UNION SELECT realm FROM dead
+    UNION SELECT realm FROM channel_names UNION SELECT realm FROM queue_names UNION SELECT realm FROM last_values);
+DELETE FROM channel_names WHERE NOT EXISTS (SELECT 1 FROM channels c WHERE c.realm = channel_names.realm
+    AND c.channel = channel_names.channel) AND NOT EXISTS (SELECT 1 FROM publications p
+    WHERE p.realm = channel_names.realm AND p.channel = channel_names.channel);
+INSERT OR IGNORE INTO channels SELECT realm, channel, '', 0, 0, 0, 0, 0, 0, 0, 0 FROM (
+    SELECT DISTINCT realm, channel FROM publications p WHERE NOT EXISTS (SELECT 1 FROM garbage g
+    WHERE g.realm = p.realm AND g.kind = 'publications' AND g.owner = p.channel));
+INSERT OR IGNORE INTO channel_names SELECT realm, 'recovered.' || channel, channel FROM channels c
+    WHERE NOT EXISTS (SELECT 1 FROM channel_names n WHERE n.realm = c.realm AND n.channel = c.channel);
+UPDATE channels SET
+    kept = (SELECT count(*) FROM publications p WHERE p.realm = channels.realm AND p.channel = channels.channel),
+    bytes = ifnull((SELECT sum(length(frame)) FROM publications p WHERE p.realm = channels.realm
+        AND p.channel = channels.channel), 0),
+    retained_bytes = ifnull((SELECT length(frame) + {OVERHEAD_BYTES} FROM retained r WHERE r.realm = channels.realm
+        AND r.channel = channels.channel), 0),
+    last = max(last, ifnull((SELECT max(offset) FROM publications p WHERE p.realm = channels.realm
+        AND p.channel = channels.channel), 0));
+DELETE FROM retained WHERE NOT EXISTS (SELECT 1 FROM channels c WHERE c.realm = retained.realm
+    AND c.channel = retained.channel);
+INSERT OR IGNORE INTO queues SELECT realm, queue, {NUMBERS_SKIPPED} + max(number), 0, 0, 0, 0, max(w), max(d), 0 FROM (
+    SELECT realm, queue, number, generation AS w, 1 AS d FROM messages
+    UNION ALL SELECT realm, queue, number, 1, generation FROM dead) GROUP BY realm, queue;
+INSERT OR IGNORE INTO queues SELECT realm, queue, {NUMBERS_SKIPPED}, 0, 0, 0, 0, 1, 1, 0 FROM queue_names;
+INSERT OR IGNORE INTO queue_names SELECT realm, 'recovered.' || queue, queue FROM queues q
+    WHERE NOT EXISTS (SELECT 1 FROM queue_names n WHERE n.realm = q.realm AND n.queue = q.queue);
+UPDATE queues SET
+    (waiting, waiting_bytes, last) = (SELECT count(*), ifnull(sum(length(frame) + {OVERHEAD_BYTES}), 0),
+        max(queues.last, ifnull(max(number), 0)) FROM messages m
+        WHERE m.realm = queues.realm AND m.queue = queues.queue AND m.generation = queues.generation);
+UPDATE queues SET
+    (dead, dead_bytes, last) = (SELECT count(*), ifnull(sum(length(frame) + {OVERHEAD_BYTES}), 0),
+        max(queues.last, ifnull(max(number), 0)) FROM dead d
+        WHERE d.realm = queues.realm AND d.queue = queues.queue AND d.generation = queues.dead_generation);
+DELETE FROM session_messages WHERE frame NOT IN (SELECT id FROM session_frames)
+    OR session NOT IN (SELECT id FROM sessions);
+UPDATE session_frames SET refs = (SELECT count(*) FROM session_messages m WHERE m.frame = session_frames.id);
+DELETE FROM session_frames WHERE refs = 0;
+INSERT INTO counters VALUES ('{FORGOTTEN}', 1) ON CONFLICT (name) DO UPDATE SET value = value + 1;
+REPLACE INTO counters SELECT 'number', max(1 + ifnull((SELECT max(channel) FROM channels), 0),
+    1 + ifnull((SELECT max(queue) FROM queues), 0), 1 + ifnull((SELECT max(id) FROM realms), 0),
+    1 + ifnull((SELECT max(owner) FROM garbage), 0),
+    ifnull((SELECT value FROM counters WHERE name = 'number'), 0));
+"""
+
+
+@attrs.frozen
+class RepairReport:
+    """What was done. ``kept_as`` is the damaged file's new name, '' when it was repaired in place; ``rows`` per table
+    that the new file has; ``unread`` tables of which something could not be read."""
+
+    kept_as: str
+    problems: list[str]
+    rows: dict[str, int]
+    unread: list[str]
+
+
+def repair(path: str) -> RepairReport:
+    """Repair the store at ``path``. Raises ``ConfigError`` when it is no store, in use, or there is no room."""
+    if not os.path.isfile(path):
+        raise ConfigError(f"{path}: no store is here")
+    held = StoreLock(path)
+    try:
+        try:
+            problems = _in_place(path)
+            return RepairReport("", problems, {}, [])
+        except sqlite3.DatabaseError as error:
+            if is_full(error, path):
+                raise ConfigError(f"{path}: the disk is full") from None
+            return _copy(path, str(error))
+    finally:
+        held.release()
+
+
+def compact(path: str) -> tuple[int, int]:
+    """Write the store anew without its free pages; bytes of the file before and after. Raises ``ConfigError``."""
+    opened(path, readonly=True).close()  # it is a store
+    held = StoreLock(path)
+    connection = connect(path, CACHE_BYTES)
+    try:
+        before = os.path.getsize(path)
+        connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+        connection.execute("VACUUM")
+        connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+    except sqlite3.Error as error:
+        if is_full(error, path):
+            raise ConfigError(f"{path}: the disk is full; compacting needs as much room again as is in use") from None
+        raise
+    finally:
+        connection.close()
+        held.release()
+    return before, os.path.getsize(path)
+
+
+def _in_place(path: str) -> list[str]:
+    """Count again in a file with a sound structure; what was wrong. Raises ``sqlite3.DatabaseError`` when it is not."""
+    connection = opened(path, readonly=False)
+    try:
+        prepare(connection, path)
+        report = look(connection)
+        if not report.problems:
+            return []
+        found = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
+        if found != "ok":
+            raise sqlite3.DatabaseError(found)
+        _recount(connection)
+        left = look(connection).problems
+        if left:
+            raise sqlite3.DatabaseError(left[0])
+        return report.problems
+    finally:
+        connection.close()
+
+
+def _recount(connection: sqlite3.Connection) -> None:
+    connection.execute("BEGIN IMMEDIATE")
+    try:
+        for each in RECOUNT.split(";"):
+            if each.strip():
+                connection.execute(each)
+        connection.execute("COMMIT")
+    except BaseException:
+        if connection.in_transaction:
+            connection.execute("ROLLBACK")
+        raise
+
+
+def _copy(path: str, problem: str) -> RepairReport:
+    new_path = path + NEW_SUFFIX
+    remove(new_path)
+    try:
+        old = connect(path, CACHE_BYTES)
+        old.execute("SELECT count(*) FROM sqlite_master WHERE type = 'table'").fetchone()
+    except sqlite3.Error as error:
+        raise ConfigError(f"{path}: nothing can be read from it ({error}): restore a copy, or begin anew") from None
+    new = connect(new_path, CACHE_BYTES, create=True)
+    try:
+        prepare(new, new_path)
+        version = old.execute("PRAGMA user_version").fetchone()[0]
+        there = [table for table in _KEYS if version >= _NEW.get(table, 0)]
+        unread = [table for table in there if not _copy_table(old, new, table)]
+        _recount(new)
+        new.execute("BEGIN IMMEDIATE")
+        begin_anew(new)
+        new.execute("COMMIT")
+        rows = {table: new.execute(f"SELECT count(*) FROM {table}").fetchone()[0] for table in _KEYS}
+        new.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+    except sqlite3.Error as error:
+        if is_full(error, new_path):
+            raise ConfigError(f"{new_path}: the disk is full") from None
+        raise
+    finally:
+        old.close()
+        new.close()
+    return RepairReport(put_in_place(path, new_path, DAMAGED_SUFFIX), [problem], rows, unread)
+
+
+def _copy_table(old: sqlite3.Connection, new: sqlite3.Connection, table: str) -> bool:
+    """Copy what can be read; False when something could not be."""
+    reading = _Reading(old, table)
+    new.execute("BEGIN IMMEDIATE")
+    columns = new.execute(f"PRAGMA table_info({table})").fetchall()
+    # A file of an earlier version lacks what has a default, at the end.
+    least = sum(default is None for _, _, _, _, default, _ in columns)
+    for row in reading.rows(new):
+        if least <= len(row) <= len(columns) and not any(each is None for each in row):
+            names = ",".join(name for _, name, *_ in columns[: len(row)])
+            new.execute(f"INSERT OR IGNORE INTO {table} ({names}) VALUES ({','.join('?' * len(row))})", row)
+    new.execute("COMMIT")
+    return reading.complete
+
+
+class _Reading:
+    """Reads a table from both its ends, and a large one from both ends of each owner."""
+
+    def __init__(self, connection: sqlite3.Connection, table: str) -> None:
+        self._connection = connection
+        self._table = table
+        self.complete = True
+
+    def rows(self, new: sqlite3.Connection) -> Iterator[tuple[Any, ...]]:  # Any: SQL values
+        """Rows, some of them twice. ``new`` has the names already."""
+        yield from self._both_ways("", (), _KEYS[self._table])
+        if self._table in _OWNED and not self.complete:
+            owner, names, key = _OWNED[self._table]
+            for realm, number in new.execute(f"SELECT realm, {owner} FROM {names}").fetchall():
+                yield from self._both_ways(f"WHERE realm = ? AND {owner} = ?", (realm, number), key)
+
+    def _both_ways(self, where: str, values: tuple[int, ...], key: str) -> Iterator[tuple[Any, ...]]:  # Any: as above
+        before = self.complete
+        self.complete = True
+        yield from self._one_way(where, values, key, "ASC")
+        if not self.complete:
+            yield from self._one_way(where, values, key, "DESC")
+        self.complete = self.complete and before
+
+    def _one_way(
+        self, where: str, values: tuple[int, ...], key: str, way: str
+    ) -> Iterator[tuple[Any, ...]]:  # Any: as above
+        order = ", ".join(f"{each} {way}" for each in key.split(", "))
+        try:
+            cursor = self._connection.execute(f"SELECT * FROM {self._table} {where} ORDER BY {order}", values)
+            while rows := cursor.fetchmany(1):
+                yield from rows
+        except sqlite3.Error:  # what comes after it cannot be read this way; that is what this is for
+            self.complete = False

@@ -1,0 +1,1 @@
+"""The write-ahead log that all Raft groups of a node share."""

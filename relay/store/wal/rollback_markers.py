@@ -1,0 +1,89 @@
+"""Whether the log of a cluster's member went back in time: by marks beside its directory
+(``relay.store.rollback_markers``).
+
+Who forgot a vote or an entry that it acknowledged must not take part again: two leaders could be elected, and what was
+committed could be lost. So a log that is behind its mark is refused. The moment is the place up to which the log was
+synced, as its hint says, noted once a second.
+
+A directory that was copied as a whole may be the only one, when it was moved, or an older one: that is warned of.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from twisted.internet.task import LoopingCall
+from twisted.logger import Logger
+
+from relay.errors import ConfigError
+from relay.store.filesystem import OsFileSystem
+from relay.store.rollback_markers import NO_ROOM, FileGeneration, RollbackMarkers
+from relay.store.wal.format import SEQUENCE_SHIFT
+from relay.store.wal.recovery import read_hint
+
+NOTED_S: Final = 1.0
+"""How often the mark is brought up to date."""
+LINEAGE_BYTES: Final = 7
+
+log = Logger(namespace="relay.store.wal_marks")
+
+
+class LogRollbackMarkers:
+    """The marks of ``directory``, which holds the log of the member with this ``incarnation`` in ``log_directory``."""
+
+    def __init__(
+        self,
+        directory: str,
+        log_directory: str,
+        incarnation: bytes,
+        clock: Any,  # Any: IReactorTime
+    ) -> None:
+        self._log = log_directory
+        self._noting = LoopingCall(self._note)
+        self._noting.clock = clock
+        self._lineage = int.from_bytes(incarnation[:LINEAGE_BYTES], "big") + 1
+        self._marks = RollbackMarkers(directory)
+
+    def begin(self) -> None:
+        """Compare the opened log with the marks, and make that of this start.
+
+        Raises ``ConfigError`` when the log is older than it was; ``OSError``.
+        """
+        moment = self._synced()
+        marks = [mark for _, mark in self._marks.read() if mark.place.lineage == self._lineage]
+        if any(mark.place.moment > moment for mark in marks):
+            raise ConfigError(
+                f"{self._log} is older than it was: a copy was put back. This member may have forgotten votes and"
+                " entries that it acknowledged, and cannot take part again: docs/cluster.md, backup, says what to do"
+            )
+        if not all(mark.own for mark in marks):
+            log.warn(
+                "{directory} was copied here: if this member ran on after the copy was made, stop it at once;"
+                " docs/cluster.md, backup, says what to do",
+                directory=self._marks.path,
+            )
+        try:
+            self._marks.begin(FileGeneration(self._lineage, moment))
+        except OSError as error:
+            if error.errno not in NO_ROOM:  # a member may start on a full disk
+                raise
+
+    def start(self) -> None:
+        """Note how far the log is, from now on."""
+        self._noting.start(NOTED_S).addErrback(
+            lambda failure: log.failure("noting how far the cluster's log is has failed", failure)
+        )
+
+    def close(self) -> None:
+        """Note it for the last time; the log is closed."""
+        if self._noting.running:
+            self._noting.stop()
+        self._note()
+        self._marks.close()
+
+    def _note(self) -> None:
+        self._marks.write(max(self._synced(), self._marks.moment), 0)
+
+    def _synced(self) -> int:
+        hint = read_hint(OsFileSystem(), self._log)
+        return hint.sequence << SEQUENCE_SHIFT | hint.offset if hint is not None else 0

@@ -1,0 +1,320 @@
+"""Servers that nodes share, stopped, killed and restarted under load: what was acknowledged is there, once.
+
+    python -m relay.test.campaigns.bridge_faults [--rounds 20] [--engine NAME] [--how killed,stopped,restarted] [--seed
+    1] [--json]
+
+The engine ``redis``: two nodes without a cluster share it. On both, clients publish all the time to a channel whose
+history is there, again with the same key when nobody knows what became of a publication; others are subscribed on both.
+In each round one thing goes wrong, for up to a second, and is mended. Then the history is read and compared:
+
+==============  ======================================================================================================
+lost            acknowledged, and not in the history
+doubled         twice in the history
+out of order    a subscriber missed something within one epoch, or got it twice or out of order, and was not told
+sessions lost   clients that were disconnected
+back ms         from the repair to the first acknowledgement of a publication begun after it: median, longest
+==============  ======================================================================================================
+
+The Redis syncs each write (``appendfsync always``); with its defaults it may lose the last second when it is killed.
+
+``kafka``, ``nats``, ``rabbitmq``, ``mqtt`` and ``redis-bus`` have a row for each way of
+``relay.test.campaigns.broker_faults``: the same is counted of what arrives at its other end, the order by each
+message's first arrival. ``allowed`` is what docs/bridges.md says may happen there. The engines run at the same time.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import random
+import signal
+import statistics
+import sys
+import time
+import traceback
+from collections import Counter
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any, Final
+
+from relay.client.aio import Client, connect
+from relay.client.events import Event
+from relay.errors import RelayError
+from relay.test.campaigns.broker_faults import one_round, scene, ways
+from relay.test.support.servers.broker_process import BrokerProcess
+from relay.test.support.servers.node_process import NodeProcess
+from relay.test.support.servers.redis_process import RedisProcess, sharing
+
+HOLD_S: Final = 1.0
+LOADED: Final = 100
+"""Publications that a round has before something goes wrong, and after it."""
+AGAIN_S: Final = 0.01
+WAIT_S: Final = 60.0
+PUBLISHERS: Final = 3
+"""On each node."""
+KEEP: Final = {"messages_max": 0, "bytes_max": 0, "age_s_max": 0}
+COUNTED: Final = ("rounds", "acknowledged", "delivered", "lost", "doubled", "out of order")
+WRONG: Final = ("lost", "doubled", "out of order", "sessions lost")
+SYNCED: Final = ("--appendonly", "yes", "--appendfsync", "always")
+
+Server = RedisProcess | BrokerProcess
+
+
+class Watcher:
+    """One subscriber: whether each event follows the one before, unless the history began anew."""
+
+    def __init__(self) -> None:
+        self.events = 0
+        self.wrong = 0
+        self._last: tuple[str | None, int] = (None, 0)
+
+    def __call__(self, event: Event) -> None:
+        epoch, offset = self._last
+        self.events += 1
+        self.wrong += event.epoch == epoch and event.offset != offset + 1
+        self._last = event.epoch, event.offset or 0
+
+    @property
+    def offset(self) -> int:
+        """Of the newest event."""
+        return self._last[1]
+
+
+class Round:
+    """One channel of its own, its publishers and its watchers."""
+
+    def __init__(self, number: int, clients: Sequence[Client]) -> None:
+        self.channel = f"kept.{number}"
+        self.clients = clients
+        self.acknowledged: list[tuple[float, str]] = []
+        """When it was begun, and what."""
+        self.watchers = [Watcher() for _ in clients]
+        self._over = False
+
+    async def run(self, fault: Callable[[], Any]) -> float:  # Any: a coroutine
+        """Seconds until the first acknowledgement after ``fault`` was over."""
+        for client, watcher in zip(self.clients, self.watchers, strict=True):
+            await client.subscribe(self.channel, watcher)
+        publishing = [
+            asyncio.ensure_future(self._publish(client, f"{at}.{more}"))
+            for at, client in enumerate(self.clients) for more in range(PUBLISHERS)
+        ]  # fmt: skip
+        try:
+            await self._load(0.0)
+            await fault()
+            mended = time.monotonic()
+            back = await self._load(mended) - mended
+            self._over = True
+            await asyncio.wait_for(asyncio.gather(*publishing), WAIT_S)
+        finally:
+            for each in publishing:
+                each.cancel()
+        return back
+
+    async def _load(self, since: float) -> float:
+        """Until enough that was begun after ``since`` is acknowledged; when the first was."""
+        end = time.monotonic() + WAIT_S
+        first = 0.0
+        while sum(begun > since for begun, _ in self.acknowledged[-LOADED:]) < LOADED:
+            assert time.monotonic() < end, "publications are not taken any more"
+            if not first and self.acknowledged and self.acknowledged[-1][0] > since:
+                first = time.monotonic()
+            await asyncio.sleep(0.002)
+        return first
+
+    async def _publish(self, client: Client, name: str) -> None:
+        number = 0
+        while not self._over:
+            number += 1
+            text = f"{name}.{number}"
+            while True:
+                begun = time.monotonic()
+                try:
+                    await client.publish(self.channel, text, idempotency_key=text)
+                    break
+                except RelayError:
+                    await asyncio.sleep(AGAIN_S)
+            self.acknowledged.append((begun, text))
+
+    async def stored(self) -> Counter[str]:
+        """What is in the history, and how often; all subscribers have been told of it."""
+        found: Counter[str] = Counter()
+        after = 0
+        while True:
+            page = await self.clients[0].history(self.channel, after=after, limit=1000)
+            found.update(event.value for event in page.events)
+            after = page.events[-1].offset or after if page.events else after
+            if not page.next:
+                await self._heard(after)
+                return found
+
+    async def _heard(self, newest: int) -> None:
+        """Until every subscriber has the newest event: it may come by the history, when Redis was away."""
+        end = time.monotonic() + WAIT_S
+        while any(each.offset < newest for each in self.watchers):
+            assert time.monotonic() < end, f"subscribers are at {[each.offset for each in self.watchers]} of {newest}"
+            await asyncio.sleep(0.01)
+
+
+async def stopped(server: Server, hold_s: float) -> None:
+    """SIGSTOP: it takes connections and commands, and answers nothing."""
+    server.send(signal.SIGSTOP)
+    await asyncio.sleep(hold_s)
+    server.send(signal.SIGCONT)
+
+
+async def ended(number: int, server: Server, hold_s: float) -> None:
+    """A signal that ends it, and a new one on the same data."""
+    await asyncio.to_thread(server.end, number)
+    await asyncio.sleep(hold_s)
+    await asyncio.to_thread(server.start)
+
+
+FAULTS: Final[dict[str, Callable[[Server, float], Any]]] = {  # Any: coroutines
+    "stopped": stopped,
+    "killed": partial(ended, signal.SIGKILL),
+    "restarted": partial(ended, signal.SIGTERM),
+}
+
+
+async def campaign(
+    redis: RedisProcess, nodes: Sequence[NodeProcess], rounds: int, how: Sequence[str], seed: int, pace: float = 1.0
+) -> list[dict[str, Any]]:  # Any: texts and numbers, a row for each fault
+    """``pace`` makes the faults shorter."""
+    chance = random.Random(seed)
+    rows = {name: Counter[str](dict.fromkeys(COUNTED, 0)) for name in how}
+    back: dict[str, list[float]] = {name: [] for name in how}
+    clients = [await connect(node.tcp) for node in nodes]
+    sessions = [client.welcome.session for client in clients]
+    lost = Counter[str]()
+    for number in range(rounds):
+        name = how[number % len(how)]
+        one = Round(number, clients)
+        seconds = await one.run(partial(FAULTS[name], redis, chance.random() * HOLD_S * pace))
+        back[name].append(seconds * 1000)
+        found = await one.stored()
+        row = rows[name]
+        row["rounds"] += 1
+        row["acknowledged"] += len(one.acknowledged)
+        row["delivered"] += sum(watcher.events for watcher in one.watchers)
+        row["lost"] += sum(not found[text] for _, text in one.acknowledged)
+        row["doubled"] += sum(count > 1 for count in found.values())
+        row["out of order"] += sum(watcher.wrong for watcher in one.watchers)
+        now = [client.welcome.session for client in clients]
+        lost[name] += sum(before != after for before, after in zip(sessions, now, strict=True))
+        sessions = now
+    for client in clients:
+        await client.close()
+    return [
+        {"engine": "redis", "way": "history", "fault": name, **rows[name], "sessions lost": lost[name],
+         "back ms": _spread(back[name]), "allowed": ""}
+        for name in how if back[name]
+    ]  # fmt: skip
+
+
+def _spread(times_ms: Sequence[float]) -> str:
+    return f"{statistics.median(times_ms):.0f}, {max(times_ms):.0f}"
+
+
+def allowed(kind: str, way: str, fault: str) -> str:
+    """What may happen, as the documentation says."""
+    if way == "bus":
+        return ""
+    if (kind, fault) == ("mqtt", "killed"):
+        return "lost, doubled, out of order"
+    if way == "in":
+        return "out of order" if kind == "nats" else ""
+    return "" if kind == "nats" else "doubled"
+
+
+def broker_campaign(
+    kind: str, rounds: int, how: Sequence[str], seed: int, pace: float = 1.0
+) -> list[dict[str, Any]]:  # Any: as above
+    """With a broker and nodes of its own."""
+    chance = random.Random(seed)
+    rows: dict[tuple[str, str], Counter[str]] = {}
+    back: dict[tuple[str, str], list[float]] = {}
+
+    async def run() -> list[str]:
+        clients = [await connect(node.tcp) for node in nodes]
+        found = await ways(clients, outside)
+        for number in range(rounds):
+            name = how[number % len(how)]
+            sessions = {client.welcome.session for client in clients}
+            fault = partial(FAULTS[name], server, chance.random() * HOLD_S * pace)
+            outcomes = await one_round(found, fault, "lost" in allowed(kind, "out", name))
+            lost = len(sessions - {client.welcome.session for client in clients})
+            for way, (figures, seconds) in zip(found, outcomes, strict=True):
+                rows.setdefault((way.name, name), Counter()).update({**figures, "sessions lost": lost})
+                back.setdefault((way.name, name), []).append(seconds * 1000)
+        for client in clients:
+            await client.close()
+        return [each.name for each in found]
+
+    with scene(kind) as (server, outside, nodes):
+        try:
+            names = asyncio.run(run())
+        except AssertionError as error:
+            raise AssertionError(f"{kind}: {error}\n{nodes[0].log[-3000:]}") from error
+    return [
+        {"engine": kind, "way": way, "fault": name, **{each: rows[way, name][each] for each in (*COUNTED, *WRONG)},
+         "back ms": _spread(back[way, name]), "allowed": allowed(kind, way, name)}
+        for way in names for name in how if (way, name) in rows
+    ]  # fmt: skip
+
+
+def is_ok(rows: Sequence[dict[str, Any]]) -> bool:  # Any: as above
+    """Nothing that must not be."""
+    return not any(row[name] for row in rows for name in WRONG if name not in row["allowed"].split(", "))
+
+
+def redis_campaign(rounds: int, how: Sequence[str], seed: int, pace: float = 1.0) -> list[dict[str, Any]]:
+    """With a Redis and two nodes of its own."""
+    config = {"redis": {"silent_s": 1.0}, "channels": [{"pattern": "kept.*", "history": {"kind": "redis"} | KEEP}]}
+    with sharing(2, config, *SYNCED) as (redis, nodes):
+        return asyncio.run(campaign(redis, nodes, rounds, how, seed, pace))
+
+
+ENGINES: Final[dict[str, Callable[[int, Sequence[str], int], list[dict[str, Any]]]]] = {  # Any: as above
+    "redis": redis_campaign,
+    "redis-bus": partial(broker_campaign, "redis"),
+    **{kind: partial(broker_campaign, kind) for kind in ("kafka", "nats", "rabbitmq", "mqtt")},
+}
+
+
+def main(arguments: Sequence[str]) -> int:
+    """The command."""
+    parser = argparse.ArgumentParser(
+        prog="python -m relay.test.campaigns.bridge_faults", description=(__doc__ or "").split("\n")[0]
+    )
+    parser.add_argument("--rounds", type=int, default=20, help="for each engine")
+    parser.add_argument("--engine", choices=[*ENGINES], action="append", help="default: all")
+    parser.add_argument("--how", default=",".join(FAULTS), help="faults, with commas")
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--json", action="store_true")
+    given = parser.parse_args(arguments)
+    how = given.how.split(",")
+    if unknown := set(how) - set(FAULTS):
+        parser.error(f"--how: {', '.join(sorted(unknown))} is none of {', '.join(FAULTS)}")
+    with ThreadPoolExecutor(len(ENGINES)) as pool:
+        running = {name: pool.submit(ENGINES[name], given.rounds, how, given.seed) for name in given.engine or ENGINES}
+    failed = {name: error for name, each in running.items() if (error := each.exception()) is not None}
+    for name, error in failed.items():
+        print(f"{name} did not get through its rounds:", *traceback.format_exception(error), file=sys.stderr)
+    rows = [row for name, each in running.items() if name not in failed for row in each.result()]
+    ok = is_ok(rows) and not failed
+    if given.json:
+        print(json.dumps(rows))
+    elif rows:
+        lines = [[*rows[0]], *([str(value) for value in row.values()] for row in rows)]
+        widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+        for line in lines:
+            print("  ".join(text.ljust(width) for text, width in zip(line, widths, strict=True)).rstrip())
+        print("ok" if ok else "NOT ok")
+    return 0 if ok else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

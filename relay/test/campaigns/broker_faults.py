@@ -1,0 +1,185 @@
+"""The rounds of ``relay.test.campaigns.bridge_faults`` for brokers as bridges and as the bus: numbered messages on each
+way at once.
+
+=========  ===========================================================================================================
+in         another program writes to the broker; a client takes them from relay's queue
+queue out  a client puts them into a queue; another program reads the broker
+out        a client publishes them; another program reads the broker
+bus        a client publishes them; another is subscribed on the other node
+=========  ===========================================================================================================
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
+from itertools import count, pairwise
+from typing import Any, Final
+
+from relay.client.aio import Client
+from relay.test.interop.peers.broker_clients import OUTSIDES, Away, Outside, Sent
+from relay.test.support.servers.broker_process import BROKERS, BrokerProcess
+from relay.test.support.servers.node_process import NodeProcess
+from relay.test.support.servers.redis_process import RedisProcess, linked
+
+WAIT_S: Final = 90.0
+LOSSY_S: Final = 3.0
+"""How long what may be lost is waited for, once something later has come."""
+PAUSE_S: Final = 0.03
+BATCH: Final = 5
+SILENT_S: Final = 300.0
+"""Longer than any broker takes to come back."""
+SAVING: Final = "autosave_on_changes true\nautosave_interval 1"
+"""The most that Mosquitto can do: it still acknowledges before it saves."""
+BRIDGED: Final = ("in", "queue out", "out")
+
+
+def routes_up(node: NodeProcess) -> set[str]:
+    """The sources and sinks that are connected."""
+    found = node.metrics().items()
+    return {name.split('"')[3] for name, value in found if name.startswith("relay_bridge_up{") and value}
+
+
+class Way:
+    """``send(texts)`` returns when they are acknowledged, or raises ``Away``; ``came()`` gives all that has arrived."""
+
+    def __init__(
+        self, name: str, send: Callable[[list[str]], Awaitable[object]], came: Callable[[], Awaitable[list[str]]]
+    ) -> None:
+        self.name = name
+        self.acknowledged: list[str] = []
+        self._send = send
+        self._came = came
+        self._numbers = count()
+        self._judged = 0
+
+    async def load(self, over: asyncio.Event) -> None:
+        """Send until it is ``over``; ever more slowly, as a broker may take a minute to come back."""
+        while not over.is_set():
+            await self._batch()
+            await asyncio.sleep(PAUSE_S * (1 + (len(self.acknowledged) - self._judged) / 50))
+
+    async def _batch(self) -> None:
+        texts = [str(next(self._numbers)) for _ in range(BATCH)]
+        try:
+            await self._send(texts)
+        except Away:
+            return
+        self.acknowledged += texts
+
+    async def passes(self) -> float:
+        """Until something arrives that is acknowledged from now on; when that was."""
+        end, since = time.monotonic() + WAIT_S, len(self.acknowledged) + BATCH
+        while True:
+            with contextlib.suppress(Away):
+                if not set(self.acknowledged[since:]).isdisjoint(await self._came()):
+                    return time.monotonic()
+            assert time.monotonic() < end, f"nothing passes on the way {self.name}"
+            await asyncio.sleep(0.1)
+
+    async def judge(self, wait_s: float) -> Counter[str]:
+        """Of what was acknowledged since the last time."""
+        wanted, self._judged = set(self.acknowledged[self._judged :]), len(self.acknowledged)
+        end = time.monotonic() + wait_s
+        while not wanted <= set(came := await self._came()) and time.monotonic() < end:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)  # nothing tells of what a broker has
+        found = Counter(each for each in came if each in wanted)
+        return Counter(
+            {
+                "rounds": 1, "acknowledged": len(wanted), "delivered": found.total(),
+                "lost": len(wanted) - len(found),
+                "doubled": sum(each > 1 for each in found.values()),
+                "out of order": sum(int(first) > int(second) for first, second in pairwise(found)),
+            }
+        )  # fmt: skip
+
+
+async def ways(clients: Sequence[Client], outside: Outside | None) -> list[Way]:
+    """Without ``outside`` the bus alone; with one client the bridges alone."""
+    here = clients[0]
+
+    async def each_of(send: Callable[[str], Awaitable[object]], texts: list[str]) -> None:
+        await asyncio.gather(*map(send, texts))
+
+    async def have(texts: list[str]) -> list[str]:
+        return texts
+
+    found = []
+    if outside is not None:
+
+        async def read(topic: str) -> list[str]:
+            return [each.value.decode() for each in await asyncio.to_thread(outside.taken, topic)]
+
+        def write(texts: list[str]) -> Awaitable[None]:
+            return asyncio.to_thread(outside.put, "in", [Sent(each.encode(), "k", id=each) for each in texts])
+
+        taken: list[str] = []
+        await here.consume("in", lambda delivery: taken.append(delivery.value), credits=100)
+        found = [
+            Way("in", write, partial(have, taken)),
+            Way("queue out", partial(each_of, partial(here.enqueue, "jobs")), partial(read, "jobs")),
+            Way("out", partial(each_of, partial(here.publish, "out")), partial(read, "out")),
+        ]
+    if len(clients) > 1:
+        heard: list[str] = []
+        await clients[1].subscribe("bus", lambda event: heard.append(event.value))
+        found.append(Way("bus", partial(each_of, partial(here.publish, "bus")), partial(have, heard)))
+    return found
+
+
+async def one_round(
+    all_ways: Sequence[Way], fault: Callable[[], Awaitable[None]], lossy: bool
+) -> list[tuple[Counter[str], float]]:
+    """For each way its figures, and the seconds from the repair until something passed."""
+    over = asyncio.Event()
+    loads = [asyncio.ensure_future(each.load(over)) for each in all_ways]
+    try:
+        await asyncio.gather(*(each.passes() for each in all_ways))
+        await fault()
+        mended = time.monotonic()
+        back = await asyncio.gather(*(each.passes() for each in all_ways))
+    finally:
+        over.set()
+        await asyncio.gather(*loads)
+    figures = await asyncio.gather(*(each.judge(LOSSY_S if lossy else WAIT_S) for each in all_ways))
+    return [(each, at - mended) for each, at in zip(figures, back, strict=True)]
+
+
+def bridge(section: dict[str, Any]) -> dict[str, Any]:  # Any: a configuration as JSON
+    """The routes of ``ways``."""
+    soon = {"retry_s_max": 0.5}
+    return section | {
+        "sources": [{"name": "in", "topic": "in", "queue": "in", "codec": "text"} | soon],
+        "sinks": [{"name": "jobs", "queue": "jobs", "key": "k"} | soon, {"name": "out", "channel": "out"} | soon],
+    }
+
+
+@contextlib.contextmanager
+def scene(kind: str) -> Iterator[tuple[BrokerProcess | RedisProcess, Outside | None, list[NodeProcess]]]:
+    """A broker; a node with bridges to it, and a second one on its bus, as far as it can be either."""
+    with contextlib.ExitStack() as stack:
+        server: BrokerProcess | RedisProcess
+        config: dict[str, Any] = {}  # Any: as above
+        outside = None
+        server = RedisProcess() if kind == "redis" else BROKERS[kind](SAVING if kind == "mqtt" else "")
+        stack.callback(server.close)
+        server.start()
+        section = {"kind": kind, "servers": [f"127.0.0.1:{server.port}"], "timeout_s": 5}
+        if isinstance(server, BrokerProcess):
+            outside = stack.enter_context(contextlib.closing(OUTSIDES[kind](server)))
+            outside.make("in", read=False)
+            outside.make("jobs", "out")
+            config["bridges"] = [bridge(section)]
+        shared = {} if kind == "mqtt" else {"bus": section | {"silent_s": SILENT_S}}
+        nodes = [NodeProcess(config | shared), *([NodeProcess(shared)] if shared else ())]
+        for each in nodes:
+            stack.callback(each.close)
+            each.start()
+        for each in nodes:
+            each.wait_until(lambda each=each: linked(each) == len(nodes) - 1)
+        nodes[0].wait_until(lambda: outside is None or len(routes_up(nodes[0])) == len(BRIDGED))
+        yield server, outside, nodes

@@ -1,0 +1,277 @@
+"""Broken packets of other protocols, each behind a valid login, against a node that this program starts.
+
+    python -m relay.test.campaigns.dialect_garbage [--packets 1000000] [--dialects wamp,mqtt,centrifuge] [--seed 1]
+    [--json]
+
+Packets that were good once are injured. One that the parser refuses ends its connection, so it is the last there; most
+are those that it takes, whose meaning is wrong. Beside them two good clients publish, hear and call: they must lose
+nothing. ``packets`` are those of each dialect; only what the node has read is counted. A million of each take about 25
+minutes on two cores: 5 of WAMP, 4 of MQTT, 15 of Centrifuge.
+
+The node may keep much for clients that are away. Its limits are small here, so that they are reached in the first
+tenth; what grows after that is a leak.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import random
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any, Final
+
+from relay.client.aio import connect
+from relay.dialects.centrifuge import commands, protobuf
+from relay.dialects.mqtt import packets
+from relay.dialects.mqtt.codec import Reader
+from relay.dialects.mqtt.codes import PROTOCOL, MqttProtocolError
+from relay.dialects.mqtt.framing import PacketFramer
+from relay.dialects.wamp import messages
+from relay.errors import RelayError
+from relay.test.campaigns import mqtt_garbage, wamp_garbage
+from relay.test.campaigns.garbage_inputs import mutated
+from relay.test.support.fixtures.listener import MASK, request_head
+from relay.test.support.servers.node_process import NodeProcess, run_campaign
+from relay.test.unit.dialects.centrifuge.test_centrifuge import SEEDS as COMMANDS
+from relay.test.unit.dialects.centrifuge.test_centrifuge import lines
+from relay.test.unit.dialects.centrifuge.test_centrifuge_protobuf import encoded
+from relay.wire.websocket import BINARY, TEXT, client_frame
+
+WORKERS: Final = 12
+BATCH: Final = 200
+"""Packets on a connection, at most."""
+REFUSED: Final = 0.02
+"""How many of the packets that the parser refuses are sent: each costs a connection."""
+TRIES: Final = 8
+"""Smaller injuries that are tried then, for one that it takes."""
+CLIENTS: Final = 20
+"""Of MQTT, whose sessions wait for them."""
+GROWTH_MAX: Final = 64_000_000
+"""Bytes that the node may take more at the end than after the first tenth."""
+CONFIG: Final[dict[str, Any]] = {  # Any: a configuration as JSON
+    "log": {"level": "warn"}, "timing": {"drain_s": 0.2, "resume_window_s": 1},
+    "channels": [{"pattern": "g.kept.**", "history": {}}],
+    "stored_sessions": {"session_bytes_max": 20_000}, "limits": {"subscriptions_max": 20},
+    "last_values": {"values_max": 20},
+}  # fmt: skip
+
+Conversation = tuple[bytes, int, Iterator[bytes]]
+"""A login, how many answers to wait for, and what follows: endlessly."""
+
+
+def _taken(parse: Callable[[bytes], object], data: bytes) -> bool:
+    """Whether the parser takes it; any other error than its own is for the node to show."""
+    try:
+        parse(data)
+    except RelayError:
+        return False
+    except Exception:  # noqa: BLE001 - see above
+        return True
+    return True
+
+
+def _injured(
+    seed: Callable[[], bytes], parse: Callable[[bytes], object], rng: random.Random
+) -> Iterator[tuple[bytes, bool]]:
+    """Packets, and whether the connection goes on after them."""
+    while True:
+        data = mutated(seed(), rng)
+        if _taken(parse, data):
+            yield data, True
+            continue
+        if rng.random() < REFUSED:
+            yield data, False
+        for _ in range(TRIES):
+            changed = bytearray(seed())
+            for _ in range(rng.randint(1, 2)):
+                changed[rng.randrange(len(changed))] = rng.choice(b"0159aZ.*#$/ {\x00\x01\x7f\x80\xff")
+            data = bytes(changed)
+            if _taken(parse, data):
+                yield data, True
+                break
+
+
+class Wamp:
+    """RawSocket, in each of the three forms."""
+
+    def __init__(self, rng: random.Random) -> None:
+        form = rng.randint(1, 3)
+        self.login = wamp_garbage.login(form)
+        self.frame = wamp_garbage.frame
+        its = wamp_garbage.FORMS[form]
+
+        def parse(data: bytes) -> None:
+            message = its.read(data)
+            if isinstance(message, messages.Hello | messages.Goodbye | messages.Abort | messages.Authenticate):
+                raise MqttProtocolError(PROTOCOL, "it ends the session")
+            if hasattr(message, "args"):
+                its.body(message.args, message.kwargs)
+
+        self.units = _injured(lambda: its.write(rng.choice(wamp_garbage.SEEDS)), parse, rng)
+
+
+class Mqtt:
+    """Both versions."""
+
+    def __init__(self, rng: random.Random) -> None:
+        level = rng.choice(mqtt_garbage.LEVELS)
+        self.login = mqtt_garbage.login(level, f"garbage{rng.randrange(CLIENTS)}")
+        seeds = mqtt_garbage.seeds(level)[:-3]
+
+        def parse(data: bytes) -> None:
+            frames = PacketFramer()
+            frames.feed(data)
+            found = frames.next(10_000)
+            if found is None or found[2] != len(data):
+                raise MqttProtocolError(PROTOCOL, "more, or less, than a packet")
+            packets.read(found[0], Reader(frames.data, found[1], found[2]), level)
+
+        self.units = _injured(lambda: rng.choice(seeds), parse, rng)
+
+    @staticmethod
+    def frame(data: bytes) -> bytes:
+        """As it is."""
+        return data
+
+
+class Centrifuge:
+    """A WebSocket, in JSON or protobuf."""
+
+    def __init__(self, rng: random.Random) -> None:
+        binary = rng.random() < 0.5
+        subprotocol = "centrifuge-protobuf" if binary else "centrifuge-json"
+        self.login = request_head("/connection/websocket", subprotocol, {"Host": "127.0.0.1"})
+        self._opcode = BINARY if binary else TEXT
+        write, read = (encoded, protobuf.read) if binary else (lines, commands.read)
+        self.first = self.frame(write({"id": 1, "connect": {}}))
+        self.units = _injured(lambda: write(rng.choice(COMMANDS)), lambda data: list(read(data, 10)), rng)
+
+    def frame(self, data: bytes) -> bytes:
+        """Of a WebSocket."""
+        return client_frame(self._opcode, data, MASK)
+
+
+DIALECTS: Final[dict[str, Any]] = {"wamp": Wamp, "mqtt": Mqtt, "centrifuge": Centrifuge}  # Any: the classes above
+
+
+class Campaign:
+    """One dialect's. ``sent``: packets that the node has read; ``refused``: connections that it closed for the last."""
+
+    def __init__(self, node: NodeProcess, name: str, seed: int) -> None:
+        self._make = DIALECTS[name]
+        self._port = node.web if name == "centrifuge" else node.stream
+        self._wanted = 0
+        self._rng = random.Random(seed)
+        self.sent = self.connections = self.refused = 0
+
+    async def run(self, wanted: int) -> None:
+        """Until there are so many."""
+        self._wanted = wanted
+        await asyncio.gather(*(self._worker() for _ in range(WORKERS)))
+
+    async def _worker(self) -> None:
+        while self.sent < self._wanted:
+            with suppress(OSError):
+                await self._connection(self._make(self._rng))
+
+    async def _connection(self, speaker: Any) -> None:  # Any: one of DIALECTS
+        reader, writer = await asyncio.open_connection("127.0.0.1", self._port)
+        try:
+            writer.write(speaker.login)
+            await reader.read(4096)
+            if hasattr(speaker, "first"):
+                writer.write(speaker.first)
+                await reader.read(4096)
+            count, goes_on = 0, True
+            out = bytearray()
+            while goes_on and count < BATCH:
+                unit, goes_on = next(speaker.units)
+                out += speaker.frame(unit)
+                count += 1
+            writer.write(out)
+            writer.write_eof()
+            # The node closes when it has read all, or when it has enough.
+            while await reader.read(65_536):
+                pass
+            self.sent += count
+            self.connections += 1
+            self.refused += not goes_on
+        finally:
+            writer.transport.abort()
+
+
+class Good:
+    """A publisher, a subscriber and a provider, all the while."""
+
+    def __init__(self, node: NodeProcess) -> None:
+        self._node = node
+        self.sent = self.heard = self.answered = 0
+        self.slowest_s = 0.0
+        self.over = False
+
+    async def run(self) -> None:
+        """Until ``over``."""
+        async with await connect(self._node.tcp, user="good") as one, await connect(self._node.websocket) as two:
+            await two.subscribe("good", self._hear)
+            await two.register("good.echo", lambda call: call.value)
+            while not self.over:
+                begun = time.monotonic()
+                self.sent += 1
+                await one.publish("good", self.sent)
+                self.answered += (await one.pull("good.echo", self.sent)).value == self.sent
+                self.slowest_s = max(self.slowest_s, time.monotonic() - begun)
+                await asyncio.sleep(0.05)
+            await asyncio.sleep(0.2)
+
+    def _hear(self, event: Any) -> None:  # Any: the SDK's event
+        self.heard += event.value == self.heard + 1
+
+
+async def campaign(node: NodeProcess, names: list[str], wanted: int, seed: int) -> dict[str, Any]:  # Any: figures
+    """All dialects, one after the other; the figures."""
+    good = Good(node)
+    beside = asyncio.ensure_future(good.run())
+    figures: dict[str, Any] = {}  # Any: as above
+    most = 0
+    for name in names:
+        begun = time.monotonic()
+        one = Campaign(node, name, seed)
+        await one.run(wanted // 10)
+        before = node.rss()
+        await one.run(wanted)
+        grown = node.rss() - before
+        most = max(most, grown)
+        figures[name] = (
+            f"{one.sent} packets on {one.connections} connections, {one.refused} of them refused; "
+            f"{one.sent / (time.monotonic() - begun):.0f}/s, memory {grown / 1e6:+.1f} MB"
+        )
+    good.over = True
+    await beside
+    unhandled = node.log.count("Traceback")
+    figures["good clients"] = f"{good.sent} published, {good.heard} heard, {good.answered} answered"
+    figures["their slowest round (s)"] = round(good.slowest_s, 3)
+    figures["unhandled errors"] = unhandled
+    figures["ok"] = not unhandled and most < GROWTH_MAX and good.sent == good.heard == good.answered
+    return figures
+
+
+def main() -> int:
+    """The command."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--packets", type=int, default=1_000_000)
+    parser.add_argument("--dialects", default=",".join(DIALECTS))
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--json", action="store_true")
+    options = parser.parse_args()
+    node = NodeProcess(CONFIG)
+    dialects = options.dialects.split(",")
+    return run_campaign(
+        node, lambda: asyncio.run(campaign(node, dialects, options.packets, options.seed)), options.json
+    )
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,255 @@
+"""Clients that send ``Twins`` random frames, good and mutated, while all around them changes.
+
+python -m relay.test.campaigns.fastpath_fuzz [--walks 200] [--seed 0]
+    both nodes must agree after every read
+python -m relay.test.campaigns.fastpath_fuzz --mutated 10000000
+    one node; for AddressSanitizer: ``bin/sanitized``
+"""
+
+from __future__ import annotations
+
+import argparse
+import bisect
+import itertools
+import random
+import time
+
+import msgspec
+from twisted.logger import LogEvent, LogLevel, formatEvent, globalLogBeginner
+
+from relay.config import Config, Limits, Slow, Timing
+from relay.config.auth import Permit
+from relay.core.fastpath import extension
+from relay.test.support.models.fastpath_twins import ANYTHING, FORMS, Client, Side, Twins
+from relay.wire import kinds
+from relay.wire.binary import encode_frame
+from relay.wire.message import Message
+
+USERS = ("ann", "bob", "doomed", "")
+CHANNELS = (*("room", "hall.a", "quiet") * 5, "stamped", "last", "lossy", "kept", "safe", "safe", "$sys", "a..b")
+PROCEDURES = (*("add", "many") * 6, "far.x", "nobody", "$own")
+HANDLERS = ("echo", "echo", "large", "upper", "tagged", "refuses", "who", "later", "parts", "tells", "closes")
+NARROW = Permit(publish=("room",), subscribe=("**",), push=("ann", "{user}"), call=("add", "own.echo"), bind=("**",))
+SIZES = (0, 1, 20, 20, 20, 100, 113, 114, 300, 2100)
+CLIENTS = 7
+MUTATED = 0.01
+"""The part of a walk's frames that has bytes changed: many of them end their connection."""
+
+
+def configuration(rng: random.Random) -> Config:
+    """Limits so low that they are reached."""
+    return Config(
+        limits=Limits(
+            pending_pulls_max=rng.choice((5, 1000, 1000, 1000)), pending_bytes_max=rng.choice((2500, 1 << 20, 1 << 20)),
+            frame_bytes_max=100_000,
+        ),
+        timing=Timing(resume_bytes_max=rng.choice((9000, *[1 << 20] * 3)), resume_ack_bytes=rng.choice((1500, 9000))),
+        slow=Slow(queue_bytes_max=rng.choice((100_000, 1 << 20))),
+    )  # fmt: skip
+
+
+class Walk:
+    """``sent``: frames so far."""
+
+    def __init__(self, seed: int, alone: bool = False) -> None:
+        rng = self.rng = random.Random(seed)
+        self.twins = Twins(configuration(rng), alone)
+        self.sent = 0
+        self.seq = 0
+        self.clients = [self.arrive() for _ in range(CLIENTS)]
+
+    def arrive(self, was: Client | None = None) -> Client:
+        """A client that is a member here and there, and may provide something."""
+        rng = self.rng
+        permit = NARROW if rng.random() < 0.15 else ANYTHING
+        self.twins.both(lambda side: setattr(side.core, "permit", permit))
+        client = self.twins.client(rng.choice(("tcp", "ws", *FORMS)), rng.choice(USERS), rng.random() < 0.7, was)
+        offer = Message(kinds.REGISTER, "many", b'{"policy":"round_robin"}', kinds.JSON)
+        offer = offer if rng.random() < 0.5 else Message(kinds.REGISTER, "add")
+        client.send(offer, *(self.interest() for _ in range(4)))
+        return client
+
+    def step(self) -> None:
+        """One read, or one change."""
+        rng = self.rng
+        place = rng.randrange(CLIENTS)
+        client = self.clients[place]
+        transport = self.twins.sides[0].transports[client.number]
+        if transport.ended or transport.gone:
+            self.twins.both(lambda side: side.transports[client.number].lose())
+            self.clients[place] = self.arrive(client)
+        elif rng.random() < 0.15:
+            self.change(client)
+        else:
+            messages = [each for _ in range(rng.randint(1, 3)) for each in self.streak(client)]
+            self.sent += len(messages)
+            client.feed(b"".join(self.written(client, each) for each in messages), rng.choice((0, 0, 0, 0, 97, 700)))
+        self.twins.agree()
+
+    def written(self, client: Client, message: Message) -> bytes:
+        """Mostly the frame of ``message``."""
+        rng = self.rng
+        if client.form == "json":
+            told = message.kind in (kinds.PUBLISH, kinds.PUSH, kinds.PULL, kinds.REPLY)
+            return client.written(msgspec.structs.replace(message, codec=kinds.RAW) if told else message)
+        if rng.random() >= MUTATED:
+            return client.written(message)
+        outside = rng.random() < 0.05
+        data = bytearray(client.written(message) if outside else encode_frame(message))
+        at = rng.randrange(min(len(data), 8 if outside else 12 + len(message.name) + 8 * bool(message.fields)))
+        data[at] = rng.choice((0, 1, 255, data[at] ^ 1 << rng.randrange(8), rng.randrange(256)))
+        if rng.random() < 0.02:
+            del data[rng.randrange(len(data)) :]
+        return bytes(data) if outside else client.framed(bytes(data))
+
+    def streak(self, client: Client) -> list[Message]:
+        """Some frames of one kind and name."""
+        rng = self.rng
+        what = rng.random()
+        if what < 0.25:
+            asked = [each for each in client.take() if each.kind == kinds.PULL and rng.random() < 0.9]
+            return [self.varied(Message(kinds.REPLY, seq=each.seq)) for each in asked or [Message(0, seq=1)]]
+        if what < 0.32:
+            return [Message(rng.choice((kinds.PING, kinds.PONG)), fields={kinds.RECEIVED: client.received})]
+        if what < 0.37:
+            return [self.interest()]
+        if what < 0.65:
+            name = rng.choice(PROCEDURES) if what < 0.55 else "own." + rng.choice(HANDLERS)
+            deadline_ms = rng.choice((None, None, 0, 120, 30_000, 2**60))
+            first = Message(kinds.PULL, name, fields=None if deadline_ms is None else {kinds.DEADLINE_MS: deadline_ms})
+        elif what < 0.8:
+            first = Message(kinds.PUSH, rng.choice(("m", "n", "")), fields={kinds.USER: rng.choice((*USERS, "eve"))})
+        else:
+            first = Message(kinds.PUBLISH, rng.choice(CHANNELS))
+        return [self.varied(first) for _ in range(rng.choice((1, 1, 2, 3, 8, 8, 70 if rng.random() < 0.3 else 4)))]
+
+    def varied(self, first: Message) -> Message:
+        """One like ``first``, with a body, and seldom with something that the lane does not take."""
+        rng = self.rng
+        message = msgspec.structs.replace(first, body=b"1" * rng.choice(SIZES), codec=rng.randrange(3))
+        if first.kind == kinds.PULL or (first.kind != kinds.REPLY and rng.random() < 0.1):
+            self.seq += rng.random() < 0.98
+            message.seq = self.seq
+        odd = rng.random()
+        if odd < 0.02:
+            message.flags = rng.choice((kinds.MORE, kinds.NO_ECHO, kinds.LATEST, kinds.RETAINED))
+        elif odd < 0.04:
+            message.fields = {**(first.fields or {}), kinds.METADATA: {"a": "b"}}
+        elif odd < 0.06:
+            message.body = b"\xff"  # no text and no JSON: some receivers have no form for it
+        elif odd < 0.062:
+            message.body = b"1" * 66_000
+        return message
+
+    def interest(self) -> Message:
+        """What changes who gets something."""
+        rng = self.rng
+        kind, name, body = rng.choice((
+            (kinds.SUBSCRIBE, rng.choice(CHANNELS), {}), (kinds.SUBSCRIBE, rng.choice(CHANNELS), {}),
+            (kinds.SUBSCRIBE, "room", {}), (kinds.SUBSCRIBE, rng.choice(("hall.*", "**")), {}),
+            (kinds.SUBSCRIBE, "hall.a", {"skip_own": True}), (kinds.UNSUBSCRIBE, rng.choice(CHANNELS), {}),
+            (kinds.REGISTER, "add", {"concurrency": rng.choice((0, 0, 3))}), (kinds.REGISTER, "far.*", {}),
+            (kinds.REGISTER, "many", {"policy": "round_robin"}), (kinds.UNREGISTER, rng.choice(PROCEDURES), {}),
+            (kinds.BIND, "", {"user": rng.choice(USERS)}), (kinds.CANCEL, "", {}),
+        ))  # fmt: skip
+        return Message(kind, name, msgspec.json.encode(body), kinds.JSON, 0, self.seq)
+
+    def change(self, client: Client) -> None:
+        """What happens to a node beside frames."""
+        rng = self.rng
+        config = msgspec.structs.replace(configuration(rng), channels=self.twins.config.channels[rng.randrange(2) :])
+
+        def handlers_go_on(side: Side) -> None:
+            waiting, side.waiting = side.waiting, []
+            for each in waiting:
+                if not each.called:
+                    each.callback(None)
+
+        def producer(side: Side, paused: bool) -> None:
+            outbox = side.transports[client.number].producer
+            if outbox is not None:
+                outbox.pauseProducing() if paused else outbox.resumeProducing()
+
+        self.twins.both(rng.choice((
+            handlers_go_on, lambda side: side.core.store(), lambda side: side.core.store(),
+            lambda side: side.core.store(), lambda side: side.core.pass_time(0.15),
+            lambda side: side.core.hub.reconfigure(config), lambda side: side.transports[client.number].lose(),
+            lambda side: producer(side, True), lambda side: producer(side, False), lambda side: producer(side, False),
+        )))  # fmt: skip
+
+
+def mutate(seed: int, reads: int = 10_000) -> int:
+    """Give the lane of a node that is at work reads of frames that each have a byte changed, some cut short, too; how
+    many it has looked at. What it leaves to the decoder is passed over, which would end the connection."""
+    walk = Walk(seed, alone=True)
+    for _ in range(20):
+        walk.step()
+    rng, side, seen = walk.rng, walk.twins.sides[0], 0
+    clients = [each for each in walk.clients if each.form != "json"]
+    good = [each for client in clients for _ in range(20) for each in walk.streak(client)[:3] if len(each.body) < 400]
+    for number in range(reads if clients else 0):
+        client = clients[number % len(clients)]
+        connection = side.transports[client.number].protocol.connection
+        if connection is None or connection.session is None:
+            for transport in side.transports:
+                transport.clear()
+            side.transports[client.number].lose()
+            anew = clients[number % len(clients)] = walk.twins.client(client.form, rng.choice(USERS))
+            anew.feed(anew.written(*(walk.interest() for _ in range(6))))
+            continue
+        answers = [Message(kinds.REPLY, seq=seq) for seq in itertools.islice(connection.session.pending, 4)]
+        frames = [_changed(client, each, rng) for each in (*answers, *rng.choices(good, k=rng.choice((1, 2, 12))))]
+        while frames and not connection.peer.ended:
+            at = extension.run(side.core.gate.lane, connection, b"".join(frames), 100_000, client.form == "ws")
+            taken = 1 + bisect.bisect_right(list(itertools.accumulate(map(len, frames))), at)
+            seen += min(taken, len(frames))
+            del frames[:taken]
+        if number % 50 == 0:
+            side.core.store()
+            side.core.pass_time(0.05)
+            for each in side.core.hub.sessions.values():
+                each.acknowledge(each.sent)
+    return seen
+
+
+def _changed(client: Client, message: Message, rng: random.Random) -> bytes:
+    """Its frame, with another byte in or near its header, or in what the transport has put before it."""
+    frame = bytearray(client.written(message))
+    chance = rng.getrandbits(32)
+    frame[(chance >> 8) % min(len(frame), 40)] ^= chance & 0xFF or 1
+    return bytes(frame[: (chance >> 16) % len(frame) + 1] if chance >> 26 == 0 else frame)
+
+
+def agree(seed: int) -> int:
+    """One walk; how many frames were sent."""
+    walk = Walk(seed)
+    for _ in range(200):
+        walk.step()
+    return walk.sent
+
+
+def main() -> None:
+    """Run a campaign."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--walks", type=int, default=200)
+    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--mutated", type=int, default=0, help="so many frames with changed bytes, to one node")
+    asked = parser.parse_args()
+    if extension.prepare is None:
+        raise SystemExit("there is no compiled code: relay was installed without a C compiler, or RELAY_PURE is set")
+    failures: list[LogEvent] = []
+    observer = lambda event: failures.append(event) if event["log_level"] == LogLevel.critical else None  # noqa: E731
+    globalLogBeginner.beginLoggingTo([observer], redirectStandardIO=False)  # type: ignore[list-item]  # any callable
+    frames, seed = 0, asked.seed
+    while frames < asked.mutated if asked.mutated else seed < asked.seed + asked.walks:
+        try:
+            frames += mutate(seed) if asked.mutated else agree(seed)
+            assert not failures, formatEvent(failures[0]) + failures[0]["log_failure"].getTraceback()
+        except AssertionError as error:
+            raise SystemExit(f"FAILED with --seed {seed}: {error}") from error
+        seed += 1
+    print(f"passed: {frames} frames with {seed - asked.seed} seeds, {time.process_time():.0f} s of processor time")
+
+
+if __name__ == "__main__":
+    main()

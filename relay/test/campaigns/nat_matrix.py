@@ -1,0 +1,263 @@
+"""Direct paths between clients in Python through every pair of NATs: ``python -m relay.test.campaigns.nat_matrix
+[--rounds N]``.
+
+Seven homes call seven others (``nat_lab``), seven pairs side by side. Each pair talks from its first moment; those of
+``RELAYED`` have to stay with the node, all others have to find a direct path. Then a path is cut under 100 000
+messages. Prints the matrix with method and time, and a verdict; the status is 1 if a bound is missed. Needs root.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import math
+import resource
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from typing import Final
+
+import attrs
+
+from relay.client.aio import Client, connect
+from relay.client.direct.conversation import Direct
+from relay.client.direct.nat_report import NatReport
+from relay.client.events import Event
+from relay.test.support.faults.nat_lab import CUT, KINDS, Host, Lab
+
+WAIT_S: Final = 90.0
+ONE_PACKET_S_MAX: Final = 1.0
+BIRTHDAY_S_MAX: Final = 3.0
+BACK_S_MAX: Final = 6.0
+MATRIX_S_MAX: Final = 90.0
+MESSAGES: Final = 100_000
+
+RELAYED: Final = {
+    *(frozenset(("blocked", kind)) for kind in KINDS), frozenset(("sym",)), frozenset(("sym", "symseq")),
+}  # fmt: skip
+BIRTHDAYS: Final = {frozenset(("sym", "port")), frozenset(("sym", "portnodrop"))}
+"""One misses once in 470 attempts (``relay.nat.ice.hole_punch``). ``portnodrop`` also misses when, before the hit, it
+probes the one port from which it was dialled: once in 385. So a pair misses twice once in 45 000 times at worst, and a
+round of the matrix, with one of each, once in 37 000."""
+PREDICTIONS: Final = {frozenset(("symseq", kind)) for kind in ("port", "portnodrop", "symseq")}
+
+
+@attrs.frozen
+class Outcome:
+    """Of one pair. ``method``: what opened the path, or ``node``. ``misses``: birthdays that did not hit."""
+
+    caller: str
+    callee: str
+    method: str
+    seconds: float
+    misses: int
+    in_order: bool
+
+    @property
+    def fault(self) -> str:
+        """What is not as it should be, apart from the time; '' if all is."""
+        pair = frozenset((self.caller, self.callee))
+        wanted = {"node"} if pair in RELAYED else {"birthday"} if pair in BIRTHDAYS else {"dial"}
+        if pair in PREDICTIONS:
+            wanted = {"predict", "birthday"}  # the second when a stalled machine has spoilt the first
+        elif wanted == {"dial"} and not pair.isdisjoint(("sym", "symseq")):
+            wanted |= {"predict", "birthday"}  # planned, as the survey does not tell that the other NAT lets it in
+        if self.method not in wanted:
+            return f"{self.caller} to {self.callee}: {self.method}, not {' or '.join(sorted(wanted))}"
+        if self.misses > 1:
+            return f"{self.caller} to {self.callee}: {self.misses} birthdays missed"
+        return "" if self.in_order else f"{self.caller} to {self.callee}: messages were lost, doubled or reordered"
+
+
+async def until(condition: Callable[[], object], what: str) -> None:
+    """Wait for it. Raises ``TimeoutError``."""
+    deadline = time.monotonic() + WAIT_S
+    while not condition():
+        if time.monotonic() > deadline:
+            raise TimeoutError(what)
+        await asyncio.sleep(0.02)
+
+
+def take(direct: Direct) -> None:
+    """A callee counts what comes, as long as it comes in order."""
+    got = [0]
+
+    def count(event: Event) -> None:
+        got[0] = got[0] + 1 if event.value == got[0] else -1
+
+    direct.on_push("n", count)
+    direct.register("got", lambda pull: [got[0], direct.path])
+
+
+async def talk(client: Client, caller: str, callee: str) -> Outcome:
+    """Call, and send all the time, until the path stands or an attempt that cannot succeed is over."""
+    began, sent = time.monotonic(), 0
+    relayed = frozenset((caller, callee)) in RELAYED
+    async with await client.direct(f"callee-{callee}") as direct:
+        moved: list[float] = []
+        direct.on_path(lambda path: moved.append(time.monotonic()))
+        while not (moved or (relayed and direct.attempts) or time.monotonic() > began + WAIT_S):
+            await direct.push("n", sent)
+            sent += 1
+            await asyncio.sleep(0.1)
+        for number in range(sent, sent + 20):
+            direct.tell("n", number)
+        got, _ = (await direct.pull("got", timeout_s=WAIT_S)).value
+        opened = [each.method for each in direct.attempts if each.opened]
+        misses = sum(not each.opened and {each.own, each.other} == {"easy", "random"} for each in direct.attempts)
+        seconds = (moved[0] if moved else time.monotonic()) - began
+        return Outcome(caller, callee, opened[0] if opened else "node", seconds, misses, got == sent + 20)
+
+
+class Matrix:
+    """The lab with its node, and a client in each of fourteen homes. ``stack`` ends it all."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, 4096)), hard))  # birthdays side by side
+        self.lab = lab = Lab()
+        stack.callback(lab.close)
+        self._numbers = {(role, kind): 2 + 7 * side + at for side, role in enumerate(("caller", "callee"))
+                         for at, kind in enumerate(KINDS)}  # fmt: skip
+        with ThreadPoolExecutor(4) as pool:
+            made = [pool.submit(lab.home, number, kind) for (_, kind), number in self._numbers.items()]
+            self.node = lab.start_node(stack)
+            for each in made:
+                each.result()
+        self._homes: dict[tuple[str, str], tuple[Host, Client]] = {}
+        for (role, kind), number in self._numbers.items():
+            host = stack.enter_context(lab.host(number))
+            client = host.run(self._connect(f"{role}-{kind}"))
+            stack.callback(lambda host=host, client=client: host.run(client.close()))  # type: ignore[misc]  # bound now
+            self._homes[role, kind] = host, client
+
+    async def _connect(self, user: str) -> Client:
+        client = await connect(self.lab.url, user=user)
+        client.on_direct(take)
+        return client
+
+    def run(self, shifts: Iterable[int]) -> list[Outcome]:
+        """For each shift, each kind calls the one that is so much further on: 0 to 3 are all 28 pairs, and 4 to 6 the
+        other order of those that have one."""
+        outcomes: list[Outcome] = []
+        for shift in shifts:
+            calls = []
+            for at, caller in enumerate(KINDS):
+                host, client = self._homes["caller", caller]
+                calls.append(host.begin(talk(client, caller, KINDS[(at + shift) % len(KINDS)])))
+            outcomes += [each.result() for each in calls]
+        return outcomes
+
+    def neighbours(self, kind: str) -> str:
+        """What opens a path between two clients in one home."""
+        host, client = self._homes["caller", kind]
+
+        async def call() -> str:
+            async with await self._connect("neighbour"), await client.direct("neighbour") as direct:
+                await until(lambda: any(each.opened for each in direct.attempts), "a path in one home")
+                return next(each.method for each in direct.attempts if each.opened)
+
+        return host.run(call())
+
+    def at(self, kind: str, argv: Sequence[str]) -> list[str]:
+        """The command line that runs ``argv`` in a caller's home."""
+        return self.lab.at_home(self._numbers["caller", kind], argv)
+
+    def networks(self, wanted: dict[str, Callable[[NatReport], bool]]) -> dict[str, NatReport]:
+        """What the callers of these kinds find out about their networks, as soon as it is as ``wanted``: a machine that
+        stalls looks like a network that drops."""
+
+        async def examine(client: Client, good: Callable[[NatReport], bool]) -> NatReport:
+            deadline = time.monotonic() + WAIT_S
+            while not good(found := await client.network()) and time.monotonic() < deadline:
+                pass
+            return found
+
+        homes = {kind: self._homes["caller", kind] for kind in wanted}
+        begun = {kind: host.begin(examine(client, wanted[kind])) for kind, (host, client) in homes.items()}
+        return {kind: each.result() for kind, each in begun.items()}
+
+    def cut(self) -> tuple[float, int]:
+        """A direct path dies under messages and comes back. Seconds until it was given up; messages in order."""
+        host, client = self._homes["caller", "port"]
+        return host.run(self._cut(client, self._numbers["caller", "port"]))
+
+    async def _cut(self, client: Client, home: int) -> tuple[float, int]:
+        numbers = iter(range(MESSAGES))
+        async with await client.direct("callee-port") as direct:
+            left: list[float] = []
+            direct.on_path(lambda path: left.append(time.monotonic()) if path == "node" else None)
+
+            async def send(count: int) -> None:
+                for _, number in zip(range(count), numbers, strict=False):
+                    await direct.push("n", number, ack=False)
+
+            await until(lambda: direct.path == "direct", "a direct path")
+            await send(MESSAGES // 4)
+            self.lab.nft(home, CUT)
+            cut_at = time.monotonic()
+            await send(MESSAGES // 4)
+            await until(lambda: direct.path == "node", "back through the node")
+            back_s = left[-1] - cut_at
+            self.lab.nft(home, "delete table ip cut")
+            deadline = time.monotonic() + WAIT_S
+            while direct.path == "node" and time.monotonic() < deadline:
+                await send(50)
+                await asyncio.sleep(0.02)
+            await until(lambda: direct.path == "direct", "a direct path again")
+            await send(MESSAGES)
+            return back_s, int((await direct.pull("got", timeout_s=WAIT_S)).value[0])
+
+
+def p95(values: Sequence[float]) -> float:
+    """By the nearest rank."""
+    return sorted(values)[math.ceil(0.95 * len(values)) - 1] if values else 0.0
+
+
+def table(outcomes: Sequence[Outcome]) -> str:
+    """Callers down, callees across: the commonest method, and the median of the seconds."""
+    rows = [["caller \\ callee", *KINDS]]
+    for caller in KINDS:
+        rows.append([caller])
+        for callee in KINDS:
+            own = [each for each in outcomes if (each.caller, each.callee) == (caller, callee)]
+            method = Counter(each.method for each in own).most_common(1)[0][0]
+            median = sorted(each.seconds for each in own)[len(own) // 2]
+            rows[-1].append(method if method == "node" else f"{method} {median:.2f}")
+    return "\n".join("".join(f"{cell:<16}" for cell in row).rstrip() for row in rows)
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run, print, and say whether all bounds hold."""
+    parser = argparse.ArgumentParser(prog="python -m relay.test.campaigns.nat_matrix", description=__doc__)
+    parser.add_argument("--rounds", type=int, default=3, help="of all 49 ordered pairs; one takes about 30 s")
+    rounds = max(1, parser.parse_args(arguments).rounds)
+    with ExitStack() as stack:
+        began = time.monotonic()
+        matrix = Matrix(stack)
+        outcomes = matrix.run(range(4))
+        matrix_s = time.monotonic() - began
+        outcomes += matrix.run([*range(4, 7), *list(range(7)) * (rounds - 1)])
+        cuts = [matrix.cut() for _ in range(rounds)]
+    quick = [each.seconds for each in outcomes if each.method in ("dial", "predict")]
+    birthdays = [each.seconds for each in outcomes if each.method == "birthday"]
+    figures = [
+        ("28 pairs with their set-up, s", matrix_s, MATRIX_S_MAX),
+        (f"dial and predict, p95 of {len(quick)}, s", p95(quick), ONE_PACKET_S_MAX),
+        (f"birthday, p95 of {len(birthdays)}, s", p95(birthdays), BIRTHDAY_S_MAX),
+        (f"back through the node, longest of {rounds}, s", max(seconds for seconds, _ in cuts), BACK_S_MAX),
+        (f"runs of {MESSAGES} messages not whole", sum(got != MESSAGES for _, got in cuts), 0),
+    ]
+    faults = [each.fault for each in outcomes if each.fault]
+    faults += [f"{name}: {value:.2f} is above {bound:g}" for name, value, bound in figures if value > bound]
+    lines = [f"{name:<44}{value:>7.2f}   at most {bound:g}" for name, value, bound in figures]
+    lines.append(f"{'birthdays that missed':<44}{sum(each.misses for each in outcomes):>7}")
+    sys.stdout.write("\n".join([table(outcomes), "", *lines, "", *faults, "FAILED" if faults else "all holds", ""]))
+    return int(bool(faults))
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,133 @@
+"""More than a node can do, over every transport: it goes on, and is itself again as soon as there is less.
+
+    python -m relay.test.campaigns.overload [--seconds 60] [--sessions 280] [--transports all] [--json]
+
+The node has a procedure that costs a millisecond. Clients in processes of their own, one for each transport, ask it and
+publish to one another: first a few as fast as the node answers, which is what it can do; then at half of that,
+``--seconds`` long at one and a half, and at half again. Each session has at most ``--outstanding`` questions under way;
+those that find no session free are counted (``held``).
+
+It is ok when within ``NORMAL_AFTER_S`` the answers over every transport take as long as before, every answer was right,
+what was answered was done once, what was refused was not done, and every publication arrived once and in order.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import time
+from collections.abc import Sequence
+from typing import Any, Final
+
+from relay.test.campaigns.helper_process import Helper
+from relay.test.campaigns.transports import Way, chosen
+from relay.test.support.servers.node_process import NodeProcess, run_campaign
+
+NORMAL_AFTER_S: Final = 10
+NORMAL_S: Final = 0.5
+"""An answer that takes no longer is normal, whatever it was before."""
+LAG_S_MAX: Final = 1.0
+"""Of the clients: with more the machine was too slow for them, and the figures say nothing of the node."""
+MEASURE_S: Final = 4.0
+UNLIMITED: Final = 100_000.0
+UNDER_WAY: Final = 4
+"""Questions over each transport that keep the node busy, while none of them waits for long."""
+BEFORE_S: Final = 5.0
+AFTER_S: Final = 20.0
+CONFIG: Final[dict[str, Any]] = {  # Any: a configuration as JSON
+    "timing": {"drain_s": 0.2},
+    "handlers": {"plugins": ["relay.test.campaigns.overload_work:Plugin"]},
+    "log": {"level": "warn"},
+}
+
+
+def _clients(node: NodeProcess, way: Way, number: int, sessions: int, outstanding: int) -> Helper:
+    certificate = str(node.folder / "certificate.pem")
+    return Helper(
+        "relay.test.campaigns.overload_clients",
+        {
+            "url": way.url(), "sessions": sessions, "outstanding": outstanding, "first": (number + 1) * 1_000_000_000,
+            "certificate": certificate,
+        },
+    )  # fmt: skip
+
+
+def campaign(
+    node: NodeProcess, ways: Sequence[Way], sessions: int, outstanding: int, seconds: float, pace: float = 1.0
+) -> dict[str, Any]:  # Any: numbers and lists for printing
+    """Load a node that has started; ``pace`` makes everything but the overload shorter."""
+    processes = [_clients(node, way, at, max(2, sessions // len(ways)), outstanding) for at, way in enumerate(ways)]
+    try:
+        for process in processes:
+            process.hear()
+
+        def ask(rate: float, lasting_s: float, under_way: int = sessions * outstanding) -> float:
+            """That many questions a second over all transports, for a time; how many were answered a second."""
+            order = rate / len(processes), under_way
+            done, began = answered(order), time.monotonic()
+            time.sleep(lasting_s)
+            return (answered(order) - done) / (time.monotonic() - began)
+
+        def answered(order: tuple[float, int]) -> int:
+            """Order it of all; how many questions they had answers for by then."""
+            for process in processes:
+                process.order(order)
+            return sum(process.hear() for process in processes)
+
+        ask(UNLIMITED, pace, UNDER_WAY)
+        most = ask(UNLIMITED, MEASURE_S * pace, UNDER_WAY)
+        ask(0.5 * most, BEFORE_S * pace)
+        before = time.monotonic()
+        over = ask(1.5 * most, seconds)
+        after = time.monotonic()
+        # Some of what it can do may have gone to other programs meanwhile.
+        ask(0.5 * min(most, over), AFTER_S * pace)
+        for process in processes:
+            process.finish()
+        found = {way.name: process.hear() for way, process in zip(ways, processes, strict=True)}
+    finally:
+        for process in processes:
+            process.kill()
+    lag_s = max(each["lag_s"] for each in found.values())
+    normal = {name: _normal_after(each.pop("seconds"), before, after) for name, each in found.items()}
+    errors = node.log.count("Traceback")
+    right = not errors and not any(each["wrong"] for each in found.values())
+    return {
+        "answers_a_second_at_most": round(most),
+        "answers_a_second_under_150_percent": round(over),
+        "normal_after_s": normal,
+        **found,
+        "lag_s": lag_s,
+        "node_errors": errors,
+        "overloaded_clients": lag_s > LAG_S_MAX,
+        "ok": right and all(each is not None and each <= NORMAL_AFTER_S for each in normal.values()),
+    }
+
+
+def _normal_after(rows: Sequence[dict[str, Any]], before: float, after: float) -> float | None:  # Any: ``Second``
+    """How long after the load was less the last unusually slow answer came; None: there were no answers."""
+    usual = max((row["longest_s"] for row in rows if before - BEFORE_S + 2 <= row["at"] < before - 1), default=0.0)
+    late = [row["at"] + 1 - after for row in rows if row["at"] > after and row["longest_s"] > max(2 * usual, NORMAL_S)]
+    if not any(row["at"] > after for row in rows):
+        return None
+    return round(float(max(0.0, *late, 0.0)), 1)
+
+
+def main() -> int:
+    """The command."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--seconds", type=float, default=60, help="of the overload")
+    parser.add_argument("--sessions", type=int, default=280)
+    parser.add_argument("--outstanding", type=int, default=8, help="questions of one session under way at once")
+    parser.add_argument("--transports", default="all", help="some of them, with commas, or all")
+    parser.add_argument("--json", action="store_true")
+    options = parser.parse_args()
+    node = NodeProcess(CONFIG)
+    ways = chosen(options.transports, node, parser)
+    return run_campaign(
+        node, lambda: campaign(node, ways, options.sessions, options.outstanding, options.seconds), options.json
+    )
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,237 @@
+"""Many sessions over a bad network: nothing lost, nothing twice, order kept, memory flat.
+
+    python -m relay.test.campaigns.soak --seconds 60 [--sessions 2000] [--seed 1] [--json] [--transports all]
+    [--processes 4] python -m relay.test.campaigns.soak --nodes 3 --seconds 600 [--restart-seconds 60]
+
+A real node, and sessions of the Python SDK over TCP and WebSocket, with ``--transports`` over others of
+``relay.test.campaigns.transports`` too, through proxies: those for streams swallow up to 200 KB in each direction and
+then reset, those for datagrams lose, double, reorder, change addresses and go silent, for a while or for good. The
+sessions are in groups of five: each publishes to its group with a running number, and asks its neighbour by a procedure
+with a number of its own. At the end each receiver must have every number of every other member, in order, once; each
+answered pull must have been carried out once, no other one more than once. The resident memory of the node over the
+last third must be within 2 % of the middle third.
+
+With ``--nodes`` they are a cluster. Each connection goes to a node that is drawn, so most that break go on at another
+one; half of the groups have durable histories; each minute a node is stopped by SIGTERM and started again. No session
+may be lost, either.
+
+Sessions and proxies have processes of their own. ``lag_s`` is how late they were at most, ``dropped`` what the kernel
+lost in the proxies: with too much of either the machine is too slow for the campaign (``overloaded``), and what went
+wrong says little of the node.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import statistics
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Final
+
+import attrs
+
+from relay.test.campaigns.helper_process import Helper
+from relay.test.campaigns.soak_clients import GROUP
+from relay.test.campaigns.transports import Way, chosen, plain_ways
+from relay.test.support.servers.cluster_processes import ClusterProcesses, cluster, keep_logs
+from relay.test.support.servers.node_process import NodeProcess, report, run_campaign
+
+PUBLISH_PER_S: Final = 500
+PULLS_PER_S: Final = 150
+BREAKS_PER_S: Final = 20
+RSS_EVERY_S: Final = 0.25
+RSS_TOLERANCE: Final = 0.02
+RSS_ROWS: Final = 12
+LAG_S_MAX: Final = 2.0
+"""Half of what datagrams wait for an acknowledgement at most."""
+CONFIG: Final[dict[str, Any]] = {  # Any: a configuration as JSON
+    "timing": {"resume_window_s": 60, "drain_s": 0.2, "heartbeat_s": 10},
+    "limits": {"provider_grace_s": 60},
+    "log": {"level": "warn"},
+}
+CLUSTER_CONFIG: Final[dict[str, Any]] = {  # Any: as above
+    **CONFIG,
+    # Histories that are full early: what grows until then is no leak.
+    "channels": [{"pattern": "kept.*", "history": {"kind": "durable", "messages_max": 200}}],
+}
+FIRST_CHANNELS: Final = 20
+"""Enough for each group to have one."""
+MOVED: Final = 'relay_cluster_sessions_moved_total{way="in"}'
+WRONG: Final = (
+    "lost", "twice", "out_of_order", "wrong_in_all", "pulls_done_twice", "answered_but_not_done_once",
+    "under_way_at_the_end",
+)  # fmt: skip
+"""The figures that have to be 0."""
+
+Figures = dict[str, Any]  # Any: numbers and lists for printing
+Meanwhile = Callable[[NodeProcess, float], list[int]]
+
+
+def _watch(node: NodeProcess, seconds: float) -> list[int]:
+    """The node's resident memory until the time is over."""
+    rss = []
+    end = time.monotonic() + seconds
+    while time.monotonic() < end:
+        rss.append(node.rss())
+        time.sleep(RSS_EVERY_S)
+    return rss
+
+
+@attrs.frozen
+class Load:
+    """What the sessions do. ``channels``: as in ``relay.test.campaigns.soak_clients``."""
+
+    sessions: int
+    seconds: float
+    seed: int
+    processes: int = 4
+    channels: tuple[str, ...] = ("group",)
+
+
+def soak(node: NodeProcess, ways: Sequence[Sequence[Way]], load: Load, meanwhile: Meanwhile = _watch) -> Figures:
+    """Load nodes that have started, through a bad network; what came of it. ``ways``: the same to each node;
+    ``node``: the one whose memory is watched."""
+    ports = [([way.port for way in each], each[0].datagrams) for each in zip(*ways, strict=True)]
+    network = Helper(
+        "relay.test.campaigns.soak_network", {"ports": ports, "breaks_per_s": BREAKS_PER_S, "seed": load.seed}
+    )
+    clients: list[Helper] = []
+    try:
+        doors = [
+            {"name": way.name, "url": way.url(port), "body_bytes_max": way.body_bytes_max}
+            for way, port in zip(ways[0], network.hear(), strict=True)
+        ]
+        groups, processes = load.sessions // GROUP, load.processes
+        for number in range(processes):
+            first, end = groups * number // processes, groups * (number + 1) // processes
+            share = {
+                "doors": doors, "first": first * GROUP, "sessions": (end - first) * GROUP, "seed": load.seed + number,
+                "publish_per_s": PUBLISH_PER_S / processes, "pulls_per_s": PULLS_PER_S / processes,
+                "certificate": str(node.folder / "certificate.pem"), "channels": load.channels,
+            }  # fmt: skip
+            clients.append(Helper("relay.test.campaigns.soak_clients", share))
+        for each in clients:
+            each.hear()
+        for each in (network, *clients):
+            each.order(load.seconds)
+        rss = meanwhile(node, load.seconds)
+        network.order(0)
+        found = [each.hear() for each in clients]
+        for each in clients:
+            each.finish()
+        broken = network.end()
+    finally:
+        for each in (network, *clients):
+            each.kill()
+    return _verdict(ways[0], load.seconds, found, broken, rss)
+
+
+def soak_cluster(nodes: ClusterProcesses, load: Load, restart_s: float) -> Figures:
+    """The same of a cluster that runs. Its nodes but the first are restarted in turn, one each ``restart_s``: only a
+    process that lives all the time shows whether memory is flat."""
+    first, *others = processes = list(nodes.nodes.values())
+    statuses: list[int] = []
+
+    def restart(end_s: float) -> None:
+        due_s = time.monotonic() + restart_s / 2
+        while due_s < end_s:
+            time.sleep(max(0.0, due_s - time.monotonic()))
+            node = others[len(statuses) % len(others)]
+            statuses.append(node.stop())
+            node.start()
+            due_s = max(due_s + restart_s, time.monotonic())
+
+    def meanwhile(node: NodeProcess, seconds: float) -> list[int]:
+        with ThreadPoolExecutor(1) as thread:
+            restarting = thread.submit(restart, time.monotonic() + seconds)
+            rss = _watch(node, seconds)
+            restarting.result()
+        return rss
+
+    asyncio.run(nodes.founded(*(f"kept.{number}" for number in range(FIRST_CHANNELS))))
+    ways = [plain_ways(each) for each in processes]
+    figures = soak(first, ways, attrs.evolve(load, channels=("group", "kept")), meanwhile)
+    ok, errors = figures.pop("ok"), sum(each.log.count("Traceback") for each in processes)
+    return figures | {
+        "restarts": len(statuses),
+        "exit_statuses": sorted(set(statuses)),
+        "moved_to_the_first_node": int(first.metrics()[MOVED]),
+        "node_errors": errors,
+        "ok": ok and not (errors or any(statuses) or figures["sessions_lost"]),
+    }
+
+
+def _verdict(
+    ways: Sequence[Way], seconds: float, found: Sequence[dict[str, Any]], broken: dict[str, Any], rss: Sequence[int]
+) -> dict[str, Any]:  # Any: as the processes say it
+    figures: dict[str, Any] = {"transports": " ".join(way.name for way in ways), "seconds": seconds}
+    for name, first in found[0].items():
+        values = [each[name] for each in found]
+        if isinstance(first, dict):
+            figures[name] = dict(sum(map(Counter, values), Counter()))
+        elif isinstance(first, list):
+            figures[name] = [item for each in values for item in each][:10]
+        else:
+            figures[name] = max(values) if name == "lag_s" else sum(values)
+    third = len(rss) // 3
+    middle, last = statistics.median(rss[third : 2 * third]), statistics.median(rss[2 * third :])
+    growth = last / middle - 1
+    lag_s = max(figures["lag_s"], broken["lag_s"])
+    step = max(1, len(rss) // RSS_ROWS)
+    right = not any(figures[name] for name in WRONG)
+    return {
+        **figures,
+        **broken,
+        "resumed": sum(figures["resumed_by_transport"].values()),
+        "rss_mb": [round(statistics.median(rss[at : at + step]) / 1e6, 1) for at in range(0, len(rss), step)],
+        "rss_growth": round(growth, 4),
+        "lag_s": lag_s,
+        "overloaded": lag_s > LAG_S_MAX or broken["dropped"] > 0,
+        "ok": right and growth <= RSS_TOLERANCE,
+    }
+
+
+def _cluster(count: int, load: Load, restart_s: float, profile: str, as_json: bool) -> int:
+    with cluster(count, cluster={"profile": profile}, **CLUSTER_CONFIG) as nodes:
+        figures = soak_cluster(nodes, load, restart_s)
+        if not figures["ok"]:
+            keep_logs("soak", {node: each.log for node, each in nodes.nodes.items()})
+    return report(figures, as_json)
+
+
+def main() -> int:
+    """The command."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--seconds", type=float, default=60)
+    parser.add_argument("--sessions", type=int, default=2000)
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--json", action="store_true")
+    parser.add_argument("--transports", default="tcp,ws", help="some of them, with commas, or all")
+    parser.add_argument("--processes", type=int, default=4, help="of sessions")
+    parser.add_argument("--nodes", type=int, default=1, help="3 or more: a cluster, over tcp and ws")
+    parser.add_argument("--restart-seconds", type=float, default=60, help="between two restarts in a cluster")
+    parser.add_argument("--profile", choices=("lan", "wan"), default="lan", help="of a cluster; wan on a busy machine")
+    options = parser.parse_args()
+    load = Load(options.sessions, options.seconds, options.seed, options.processes)
+    if options.nodes > 1:
+        if options.nodes < 3 or options.transports != parser.get_default("transports"):
+            parser.error("a cluster that goes on without one node has at least 3, and its balancer carries tcp and ws")
+        return _cluster(options.nodes, load, options.restart_seconds, options.profile, options.json)
+    node = NodeProcess(CONFIG)
+    ways = chosen(options.transports, node, parser)
+
+    def campaign() -> dict[str, Any]:  # Any: as ``soak``
+        figures = soak(node, [ways], load)
+        figures["node_errors"] = node.log.count("Traceback")
+        figures["ok"] = figures["ok"] and not figures["node_errors"]
+        return figures
+
+    return run_campaign(node, campaign, options.json)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

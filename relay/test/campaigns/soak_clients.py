@@ -1,0 +1,265 @@
+"""Some of the sessions of ``relay.test.campaigns.soak``, in a process of their own: whole groups, so that nobody else
+knows them.
+
+It says when all are connected; the order is for how many seconds to go on. The figures come at the end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import random
+import time
+from collections import Counter
+from typing import Any, Final
+
+import msgspec
+
+from relay.client.aio import Client, connect
+from relay.client.options import ClientOptions, TlsFiles
+from relay.client.protocol.effects import Changed
+from relay.errors import RelayError
+from relay.test.campaigns.helper_process import Lag, on_order, run, say, task
+from relay.test.campaigns.transports import KCP
+
+GROUP: Final = 5
+PADDING: Final = (*[0] * 18, 2_000, 20_000)
+HEAD_BYTES: Final = 100
+"""Of a publication's value beside its padding, at most."""
+SETTLE_S: Final = 40.0
+
+
+class Door(msgspec.Struct, frozen=True):
+    """One transport, through the bad network. ``body_bytes_max``: what fits."""
+
+    name: str
+    url: str
+    body_bytes_max: int
+
+
+class Share(msgspec.Struct, frozen=True):
+    """What one process does. ``first``: the number of its first session; ``channels``: how the names of the groups'
+    channels begin, in turn."""
+
+    doors: list[Door]
+    first: int
+    sessions: int
+    publish_per_s: float
+    pulls_per_s: float
+    seed: int
+    certificate: str
+    channels: list[str]
+
+
+class Member:
+    """One session: what it sent, what it got, what it was asked."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+        self.group = number // GROUP
+        self.client: Client | None = None
+        self.sent = 0
+        self.got: dict[int, int] = {}
+        self.skipped: set[tuple[int, int]] = set()
+        """Senders and numbers that others have overtaken, and that have not come since."""
+        self.late = self.twice = 0
+        self.wrong: list[str] = []
+        self.done: Counter[int] = Counter()
+        self.resumed = 0
+        self.reset = 0
+
+    def event(self, event: Any) -> None:  # Any: the SDK's event
+        """A publication of the group: the next number of its sender, or something is wrong."""
+        sender, number, _ = event.value
+        expected = self.got.get(sender, 0) + 1
+        if number != expected:
+            self.wrong.append(f"{_now()} {self.number} got {number} of {sender} in {event.name}, expected {expected}")
+        if number >= expected:
+            self.skipped.update((sender, each) for each in range(expected, number))
+            self.got[sender] = number
+        elif (sender, number) in self.skipped:
+            self.skipped.remove((sender, number))
+            self.late += 1
+        else:
+            self.twice += 1
+
+    def asked(self, call: Any) -> int:  # Any: the SDK's pull
+        """A neighbour's question."""
+        self.done[call.value] += 1
+        return int(call.value) + 1
+
+    def changed(self, changed: Changed) -> None:
+        """The connection came back."""
+        if changed.state == "ready":
+            if changed.resumed:
+                self.resumed += 1
+            else:
+                self.reset += 1
+
+
+class Soak:
+    """The sessions of one process."""
+
+    def __init__(self, share: Share) -> None:
+        self.share = share
+        self.rng = random.Random(share.seed)
+        self.members = [Member(share.first + number) for number in range(share.sessions - share.sessions % GROUP)]
+        self.pulls: Counter[str] = Counter()
+        self.asked = 0
+        self.answered: list[tuple[Member, int]] = []
+        self.unknown: list[str] = []
+        self.under_way: set[asyncio.Task[None]] = set()
+
+    async def run(self) -> None:
+        """Connect all, load for the time, let it settle."""
+        lag = Lag()
+        await self._connect()
+        gc.collect()
+        gc.freeze()
+        orders: asyncio.Queue[float | None] = asyncio.Queue()
+        on_order(orders.put_nowait)
+        say("ready")
+        end = time.monotonic() + (await orders.get() or 0.0)
+        await asyncio.gather(
+            self._paced(self.share.publish_per_s, end, self._publish),
+            self._paced(self.share.pulls_per_s, end, self._pull),
+        )
+        await self._settle()
+        say({**self.figures(), "lag_s": round(lag.most_s, 3)})
+        await asyncio.gather(*(member.client.close() for member in self.members if member.client is not None))
+
+    async def _connect(self) -> None:
+        options = ClientOptions(
+            kcp=KCP, tls=TlsFiles(ca=self.share.certificate),
+            backoff_s_min=0.02, backoff_s_max=0.5, request_timeout_s=60, heartbeat_s=5,
+        )  # fmt: skip
+
+        async def one(member: Member) -> None:
+            client = member.client = await connect(
+                self._door(member).url, user=f"u{member.number}", options=options, on_state=member.changed
+            )
+            await client.subscribe(self._channel(member), member.event)
+            await client.register(f"ask.{member.number}", member.asked)
+            member.reset = 0
+
+        for first in range(0, len(self.members), 50):
+            await asyncio.gather(*(one(member) for member in self.members[first : first + 50]))
+
+    def _door(self, member: Member) -> Door:
+        """Of a member: a group has one, so that what its members publish fits all of them."""
+        return self.share.doors[member.group % len(self.share.doors)]
+
+    def _channel(self, member: Member) -> str:
+        """Of its group; each kind of channel meets each door."""
+        kinds = self.share.channels
+        return f"{kinds[member.group // len(self.share.doors) % len(kinds)]}.{member.group}"
+
+    async def _paced(self, per_s: float, end: float, act: Any) -> None:  # Any: a method without arguments
+        due = time.monotonic()
+        while (now := time.monotonic()) < end:
+            # A machine that is too slow for the rate gets a lower one: arrears are let go.
+            due = max(due, now - 0.05)
+            while due <= now:
+                act()
+                due += 1 / per_s
+            await asyncio.sleep(0.01)
+
+    def _spawn(self, coroutine: Any) -> None:  # Any: a coroutine
+        task = asyncio.create_task(coroutine)
+        self.under_way.add(task)
+        task.add_done_callback(self.under_way.discard)
+
+    def _publish(self) -> None:
+        member = self.rng.choice(self.members)
+        member.sent += 1
+        self._spawn(self._published(member, member.sent))
+
+    async def _published(self, member: Member, number: int) -> None:
+        assert member.client is not None
+        try:
+            room = self._door(member).body_bytes_max - HEAD_BYTES
+            padding = "x" * min(self.rng.choice(PADDING), room)
+            value = [member.number, number, padding]
+            await member.client.publish(self._channel(member), value, flags=("no_echo",))
+        except RelayError as error:
+            member.wrong.append(f"publish {number} of {member.number}: {error}")
+
+    def _group(self, member: Member) -> list[Member]:
+        """Its members."""
+        first = (member.number - self.share.first) // GROUP * GROUP
+        return self.members[first : first + GROUP]
+
+    def _pull(self) -> None:
+        member = self.rng.choice(self.members)
+        neighbour = self._group(member)[(member.number + 1) % GROUP]
+        self.asked += 1
+        self._spawn(self._pulled(member, neighbour, self.asked))
+
+    async def _pulled(self, member: Member, neighbour: Member, number: int) -> None:
+        assert member.client is not None
+        try:
+            event = await member.client.pull(f"ask.{neighbour.number}", number)
+        except RelayError as error:
+            self.pulls[f"{error.label} ({error.outcome})"] += 1
+            if error.outcome == "unknown":
+                times = neighbour.done[number]
+                self.unknown.append(f"{number}: {member.number} asked {neighbour.number}: {error}; done {times} times")
+            if error.outcome == "not_done" and neighbour.done[number]:
+                member.wrong.append(f"pull {number} was done, but reported as not done")
+            return
+        self.pulls["answered"] += 1
+        self.answered.append((neighbour, number))
+        if event.value != number + 1:
+            member.wrong.append(f"pull {number} got {event.value}")
+
+    async def _settle(self) -> None:
+        """Until everything under way has ended and every number has arrived, or patience has."""
+        deadline = time.monotonic() + SETTLE_S
+        while time.monotonic() < deadline and (self.under_way or self.missing()):  # noqa: ASYNC110
+            await asyncio.sleep(0.2)
+
+    # --- the verdict ----------------------------------------------------------------------------------------------
+
+    def missing(self) -> int:
+        """Publications that have not arrived."""
+        return sum(
+            other.sent - member.got.get(other.number, 0)
+            for member in self.members
+            for other in self._group(member)
+            if other is not member
+        )
+
+    def figures(self) -> dict[str, Any]:  # Any: numbers and lists
+        """What came of it."""
+        wrong = [each for member in self.members for each in member.wrong]
+        resumed: Counter[str] = Counter()
+        for member in self.members:
+            resumed[self._door(member).name] += member.resumed
+        return {
+            "sessions": len(self.members),
+            "published": sum(member.sent for member in self.members),
+            "delivered": sum(sum(member.got.values()) for member in self.members),
+            "lost": self.missing() + sum(len(member.skipped) for member in self.members),
+            "twice": sum(member.twice for member in self.members),
+            "out_of_order": sum(member.late for member in self.members),
+            "wrong_in_all": len(wrong),
+            "pulls": dict(self.pulls),
+            "unknown": self.unknown[:10],
+            "pulls_done_twice": sum(
+                count - 1 for member in self.members for count in member.done.values() if count > 1
+            ),
+            "answered_but_not_done_once": sum(neighbour.done[number] != 1 for neighbour, number in self.answered),
+            "under_way_at_the_end": len(self.under_way),
+            "resumed_by_transport": dict(resumed),
+            "sessions_lost": sum(member.reset for member in self.members),
+            "wrong": wrong[:10],
+        }  # fmt: skip
+
+
+def _now() -> str:
+    """To be looked up in the nodes' logs."""
+    return time.strftime("%H:%M:%S")
+
+
+if __name__ == "__main__":
+    run(Soak(task(Share)).run())

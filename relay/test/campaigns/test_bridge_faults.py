@@ -1,0 +1,32 @@
+"""A small share of ``relay.test.campaigns.bridge_faults``: each fault once."""
+
+from __future__ import annotations
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.test.campaigns.bridge_faults import FAULTS, broker_campaign, is_ok, redis_campaign
+
+
+class BridgeCampaigns(SynchronousTestCase):
+    """With the real servers."""
+
+    def test_redis(self):
+        """What was acknowledged is there once, and nobody is disconnected."""
+        rows = redis_campaign(len(FAULTS), list(FAULTS), seed=2, pace=0.3)
+        self.assertEqual([row["fault"] for row in rows], list(FAULTS))
+        self.assertTrue(is_ok(rows), rows)
+        for row in rows:
+            self.assertGreaterEqual(row["acknowledged"], 200)
+            self.assertGreaterEqual(row["delivered"], 2 * row["acknowledged"])  # a subscriber on each node
+
+    def test_nats(self):
+        """The same of bridges and the bus, across a broker that is killed."""
+        rows = broker_campaign("nats", 1, ["killed"], seed=2, pace=0.3)
+        self.assertEqual([row["way"] for row in rows], ["in", "queue out", "out", "bus"])
+        self.assertTrue(is_ok(rows), rows)
+
+    def test_redis_as_bus(self):
+        """What is published while it is away arrives."""
+        rows = broker_campaign("redis", 1, ["killed"], seed=2, pace=0.3)
+        self.assertEqual([(row["way"], row["acknowledged"] > 0) for row in rows], [("bus", True)])
+        self.assertTrue(is_ok(rows), rows)

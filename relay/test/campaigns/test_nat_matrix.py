@@ -1,0 +1,55 @@
+"""Clients in Python behind NATs of seven kinds, in network namespaces. Times are judged by
+``relay.test.campaigns.nat_matrix``."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+
+from twisted.trial.unittest import SkipTest, SynchronousTestCase
+
+from relay.cli.nat import in_words
+from relay.client.direct.nat_report import NatReport
+from relay.test.campaigns import faults_network
+from relay.test.campaigns.nat_matrix import MESSAGES, Matrix
+
+WORDS = {
+    "full": ("the same port", "from everybody"),
+    "addr": ("the same port", "from addresses that"),
+    "port": ("the same port", "from addresses and ports"),
+    "portnodrop": ("the same port", "from addresses and ports"),
+    "sym": ("a random port", "TURN server"),
+    "symseq": ("the next port", "predict"),
+    "blocked": ("No answer came over UDP", "through the node"),
+}
+
+
+def says(words: tuple[str, ...]) -> Callable[[NatReport], bool]:
+    """Whether ``relay nat`` would say all of them."""
+    return lambda network: all(each in " ".join(in_words(network)) for each in words)
+
+
+class MatrixTests(SynchronousTestCase):
+    """One lab for all, as it takes seconds to build."""
+
+    def test_all_pairs_then_a_cut(self):
+        """Each of the 28 pairs talks at once and finds the path that its NATs allow, as do two in one home; no
+        message is lost when a path dies; ``relay nat`` names each kind."""
+        why = faults_network.missing()
+        if why:
+            raise SkipTest(why)
+        with ExitStack() as stack:
+            matrix = Matrix(stack)
+            outcomes = matrix.run(range(4))
+            self.assertEqual(len({frozenset((each.caller, each.callee)) for each in outcomes}), 28)
+            self.assertEqual([each.fault for each in outcomes if each.fault], [])
+            self.assertEqual([matrix.neighbours(kind) for kind in ("sym", "port")], ["dial", "dial"])
+            self.assertEqual(matrix.cut()[1], MESSAGES)
+            for kind, network in matrix.networks({kind: says(words) for kind, words in WORDS.items()}).items():
+                self.assertTrue(says(WORDS[kind])(network), (kind, network))
+            command = [str(Path(sys.executable).with_name("relay")), "nat", "--url", matrix.lab.url, "--timeout=90"]
+            done = subprocess.run(matrix.at("blocked", command), capture_output=True, text=True, check=False)
+            self.assertEqual((done.stdout.partition(":")[0], done.stderr), ("No answer came over UDP", ""))

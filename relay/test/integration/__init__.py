@@ -1,0 +1,1 @@
+"""Tests that use real sockets, threads or node processes."""

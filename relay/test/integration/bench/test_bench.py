@@ -1,0 +1,246 @@
+"""The bench, in its quick form: relay's reactor beside Twisted's, and a call to a handler beside a bare echo.
+
+Ratios only, of processor time of the server for one delivery, measured in turns in the same run: whatever else the
+machine does takes time from all of them alike. ``bench/compare`` is the long form.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import json
+import os
+import sys
+from collections import Counter
+from pathlib import Path
+from typing import Any
+from unittest import SkipTest
+from xml.etree import ElementTree
+
+import attrs
+from click.testing import CliRunner
+from hypothesis import given
+from hypothesis import strategies as st
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.bench import dialects, durable, history, python_load, recovery
+from relay.bench import load as generator
+from relay.bench.load import Load, LoadFailed, percentile_us, run, run_all
+from relay.bench.measurement import Measurement
+from relay.bench.plot import chart, short
+from relay.bench.server import Server, bare_echo, cores, node
+from relay.bench.workloads import NAMES, loads
+from relay.cli.bench import bench
+from relay.errors import ConfigError
+
+EPOLL_RATIO = 1.3
+BARE_RATIO = 0.35
+ROUNDS = 3
+SECONDS = 0.5
+OUTLASTS_S = 2.0
+"""For a load that must deliver something, though a busy machine lets a process stand still."""
+ONE_TO_ONE = {"connections": 50, "window": 50}
+
+
+def cpu_us(server: Server, load: Load) -> float:
+    """The node's processor time for one delivery."""
+    result = run(attrs.evolve(load, seconds=SECONDS, warmup=0.1), server.pid)
+    assert result.cpu_us, result
+    return result.cpu_us
+
+
+class QuickBench(SynchronousTestCase):
+    """The two ratios below which something has gone wrong."""
+
+    def setUp(self):
+        if importlib.util.find_spec("uvloop") is None:
+            raise SkipTest("uvloop is not installed")
+        if not Path("/proc/self/stat").exists():
+            raise SkipTest("processor time is read from /proc")
+        if generator.generator()[1]:
+            raise SkipTest(f"no compiled load generator: {generator.generator()[1]}")
+
+    def test_ratios(self):
+        """A push costs the node on epoll at least 1.3 times what it costs it on relay's reactor, and a call to a
+        handler at most 1 / 0.35 of what it costs a server that only echoes."""
+        by_reactor, by_bare = [], []
+        with node("uv") as ours, node("epoll") as theirs, bare_echo("uv") as bare:
+            for _ in range(ROUNDS):
+                (on_uv,) = loads("one-to-one", ours.addresses["tcp"], **ONE_TO_ONE)
+                (on_epoll,) = loads("one-to-one", theirs.addresses["tcp"], **ONE_TO_ONE)
+                by_reactor.append(cpu_us(theirs, on_epoll) / cpu_us(ours, on_uv))
+                (call,) = loads("echo", ours.addresses["tcp"])
+                (echo,) = loads("echo", bare.addresses["tcp"], dialect="bare")
+                by_bare.append(cpu_us(bare, echo) / cpu_us(ours, call))
+        # The best of the rounds: what else runs here can make a round look worse, hardly better.
+        self.assertGreaterEqual(max(by_reactor), EPOLL_RATIO, by_reactor)
+        self.assertGreaterEqual(max(by_bare), BARE_RATIO, by_bare)
+
+
+class Generators(SynchronousTestCase):
+    """Both generators drive a node through the workloads that they know."""
+
+    def test_workloads(self):
+        """Every workload delivers something, in both forms and on every transport, without an error."""
+        if generator.generator()[1]:
+            raise SkipTest("the generator in Python knows only some")
+        cases = [(name, "tcp", "relay") for name in NAMES]
+        cases += [("one-to-one", "unix", "relay-json"), ("echo", "ws", "relay"), ("rpc", "ws", "relay-json")]
+        with node() as server:
+            for name, transport, dialect in cases:
+                small: Any = {"connections": 6, "seconds": 0.05, "warmup": 0.02}  # Any: options by name
+                if name == "channels":
+                    small["channels"] = 20
+                if name in ("queue", "durable"):
+                    small["seconds"] = 1.0  # its first answer is a commit away
+                for longer in (1, 10, 6):  # a machine that is busy may give nobody a turn in so short a time
+                    small["seconds"] *= longer
+                    found = run_all(loads(name, server.addresses[transport], dialect=dialect, **small), server.pid)
+                    delivered = found.count or name == "idle"
+                    if delivered:
+                        break
+                self.assertTrue(delivered and not found.errors, (name, transport, dialect, found))
+
+    def test_which(self):
+        """The compiled generator takes what it speaks, also at URLs with a query, and no secure channel."""
+        compiled = ("tcp://h:1", "unix:///s", "ws://h/ws", "ws://h/socket.io/?EIO=4&transport=websocket")
+        python = ("kcp://h:1", "quic://h:1", "tcp://h:1?key=abc", "unix:///s?prefer=1&key=abc")
+        self.assertEqual([generator.compiled_for(each) for each in compiled], [True] * 4)
+        self.assertEqual([generator.compiled_for(each) for each in python], [False] * 4)
+
+    def test_python(self):
+        """The generator in Python gives results of the same form."""
+        self.patch(generator, "generator", lambda: ([sys.executable, "-m", python_load.__name__], "asked for"))
+        with node() as server:
+            for name in ("echo", "fan-out", "one-to-one", "queue", "durable"):
+                (load,) = loads(name, server.addresses["tcp"], connections=5, seconds=OUTLASTS_S, warmup=0.05)
+                result = run(load, server.pid)
+                self.assertTrue(result.count and not result.errors and result.latency_us["p50"], (name, result))
+            with self.assertRaises(LoadFailed):
+                run(Load("spread", server.addresses["tcp"]))
+
+    def test_command(self):
+        """``relay bench`` measures a node that runs already, and writes an object and a plot."""
+        with contextlib.ExitStack() as stack:
+            server = stack.enter_context(node())
+            plot = self.mktemp()
+            options = ["--seconds", str(OUTLASTS_S), "--warmup", "0.05", "--connections", "4", "--json", "--plot", plot]
+            result = CliRunner().invoke(bench, ["echo", "--url", server.addresses["tcp"], *options])
+        self.assertIsNone(result.exception, result.output)
+        found = json.loads(result.stdout.splitlines()[-1])
+        self.assertGreater(found["count"], 0)
+        self.assertEqual((found["errors"], found["load"]["connections"]), (0, 4))
+        ElementTree.fromstring(Path(plot).read_text("utf-8"))
+
+    def test_transports(self):
+        """Over a transport that the compiled generator does not speak the one in Python uses the client library."""
+        for transport in ("secure", "udps"):
+            options = ["--seconds", str(OUTLASTS_S), "--warmup", "0.05", "--connections", "3", "--json"]
+            result = CliRunner().invoke(bench, ["echo", "--transport", transport, *options])
+            self.assertIsNone(result.exception, result.output)
+            found = json.loads(result.stdout.splitlines()[-1])
+            self.assertGreater(found["count"], 0)
+            self.assertEqual((found["errors"], found["generator"]), (0, "python"))
+        refused = CliRunner().invoke(bench, ["echo", "--url", "gopher://127.0.0.1:1"])
+        self.assertIsInstance(refused.exception, ConfigError)
+
+    def test_divided(self):
+        """Several processes share the connections and the rate, and have names of their own."""
+        found = loads("one-to-one", "tcp://x:1", processes=4, connections=100, rate=10.0)
+        self.assertEqual([each.connections for each in found], [25] * 4)
+        self.assertEqual(sum(each.rate for each in found), 10.0)
+        self.assertEqual(len({each.user for each in found}), 4)
+
+
+class Reached(SynchronousTestCase):
+    """The workloads that say what must be reached."""
+
+    def figures(self, *arguments: str) -> dict[str, dict[str, Any]]:
+        """What the command prints as an object, by name."""
+        result = CliRunner().invoke(bench, [*arguments, "--json"])
+        self.assertIsNone(result.exception, result.output)
+        found = json.loads(result.stdout.splitlines()[-1])
+        self.assertEqual(found["workload"], arguments[0])
+        return {each["name"]: each for each in found["figures"]}
+
+    def test_history(self):
+        """A publication in a channel with history costs more than one without, and both cost something."""
+        found = history.cost(1, True, 15)
+        self.assertGreater(found.kept_us, found.plain_us)
+        self.assertGreater(found.plain_us, 0)
+
+    def test_durable(self):
+        """Publications were answered, in commits that were counted, and the bare file was written to as well."""
+        if generator.generator()[1]:
+            raise SkipTest("the rounds need the compiled generator")
+        self.patch(durable, "ROUND_S", 10.0)
+        for name in ("MANY_S", "ONE_S", "BARE_S"):
+            self.patch(durable, name, 0.4)
+        found = self.figures("durable", "--connections", "8", "--window", "40", "--seconds", "1")
+        ratio = found["durable publish, many publishers, to bare commits"]
+        self.assertEqual((len(ratio["beside"]["ratios"]), ratio["beside"]["errors"], ratio["least"]), (3, 0, 0.6))
+        self.assertEqual(ratio["met"], ratio["value"] >= 0.6)
+        for batch in ratio["beside"]["batches"]:
+            self.assertTrue(1 <= batch <= 40, batch)
+        self.assertGreater(found["durable publish, one publisher, p50 to a bare commit"]["value"], 0)
+
+    def test_stored(self):
+        """All publications are recovered, and a message of the last queue comes out of a node that was just started."""
+        self.patch(recovery, "PUBLICATIONS", 700)
+        self.patch(recovery, "QUEUES", 1500)
+        found = {**self.figures("recovery"), **self.figures("queues")}
+        for name in ("recovery of 700, memory", "recovery of 700, durable", "resident then"):
+            self.assertGreater(found[name]["value"], 0)
+
+    def test_api(self):
+        """Every publication was answered, by each way, and cost something."""
+        found = self.figures("api", "--seconds", "1")
+        self.assertEqual(len(found), 6)
+        for name, each in found.items():
+            self.assertGreater(each["value"], 0, name)
+
+    def test_dialects(self):
+        """Each frame of each side came back, and cost something."""
+        with dialects.serving("auto") as server:
+            for _, *sides, size, _ in dialects.COMPARED:
+                for each in sides:
+                    self.assertGreater(dialects.cost_us(server, each, size, 2, 2, 0), 0)
+
+    def test_target(self):
+        """A bound is met on its own side."""
+        self.assertEqual([Measurement("", 2, "", most).met for most in (1, 2, None)], [False, True, None])
+        self.assertEqual([Measurement("", 2, "", None, {}, least).met for least in (3, 2)], [False, True])
+        self.assertIn("at least 3: missed", Measurement("", 2, "", None, {}, 3).line())
+
+
+class Figures(SynchronousTestCase):
+    """Percentiles and plots."""
+
+    @given(st.lists(st.integers(0, 10**12), min_size=1, max_size=50), st.floats(0.01, 1.0))
+    def test_percentiles(self, values: list[int], part: float):
+        """Each percentile of the log histogram is the exact one, or at most 1.6 % (one bucket) above."""
+        histogram = Counter(python_load.bucket_ns(value) for value in values)
+        rank = next(i for i in range(1, len(values) + 1) if i >= part * len(values))
+        exact = sorted(values)[rank - 1]
+        found = percentile_us(histogram, part) * 1000
+        self.assertTrue(exact - 1 <= found <= exact * 65 / 64 + 2, (exact, found))
+
+    def test_chart(self):
+        """A chart is well-formed whatever the names are, and every point is inside of it."""
+        for log in (False, True):
+            svg = chart("a < b & c", "x", "y", {"<one>": [(1, 5), (1000, 70)], "two": [(3, 0.5)]}, log, log)
+            root = ElementTree.fromstring(svg)
+            circles = root.findall("{http://www.w3.org/2000/svg}circle")
+            self.assertEqual(len(circles), 3)
+            for each in circles:
+                self.assertTrue(0 < float(each.attrib["cx"]) < 640 and 0 < float(each.attrib["cy"]) < 400)
+        self.assertEqual([short(each) for each in (0.5, 1500, 2e6)], ["0.5", "1.5k", "2M"])
+        with self.assertRaises(ValueError):
+            chart("", "", "", {})
+
+    def test_cores(self):
+        """Server and load have a core of their own where there are two."""
+        usable = os.sched_getaffinity(0)
+        server, load = cores()
+        self.assertTrue(server <= usable and load <= usable)
+        self.assertEqual(server.isdisjoint(load), len(usable) > 1)

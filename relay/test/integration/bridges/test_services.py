@@ -1,0 +1,243 @@
+"""Services outside relay as providers: which instance is asked; real servers of Twisted's and of grpcio."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+from typing import Any
+
+import grpc
+from twisted.internet.defer import Deferred
+from twisted.trial.unittest import SynchronousTestCase
+from twisted.web.server import NOT_DONE_YET
+
+from relay import errors
+from relay.bridges.registries.base import Instance
+from relay.bridges.services.balancer import InstanceBalancer
+from relay.bridges.services.provider import ServiceProvider
+from relay.config.registry import OutsideService, Registry, ServiceProcedure
+from relay.node.bridges.registry import calls_for
+from relay.test.support.fakes_app import FakeAnswer
+from relay.test.support.fixtures.core import Core
+from relay.test.support.fixtures.registry import WithServers
+from relay.wire import kinds
+from relay.wire.message import Message
+
+PARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
+
+
+class Choice(SynchronousTestCase):
+    """Of a node in zone a of the north."""
+
+    def chosen(self, count: int, *instances: Instance) -> str:
+        """The addresses of so many calls."""
+        known = InstanceBalancer("a", "north")
+        known.update(instances)
+        for each in known.known.values():
+            each.well = each.instance.address != "ill"
+        return "".join(found.instance.address for _ in range(count) if (found := known.choose()))
+
+    def test_weights(self):
+        """As often as they say, and spread."""
+        found = self.chosen(12, Instance("x", 3), Instance("y", 2), Instance("z"), Instance("0", 0))
+        self.assertEqual(Counter(found), {"x": 6, "y": 4, "z": 2})
+        self.assertNotIn("xxx", found)
+
+    def test_near(self):
+        """The zone, else the region, else any; not who drains or is ill; a zone of another region is not this one."""
+        far, region = Instance("f", zone="a", region="south"), Instance("r", zone="b", region="north")
+        ill, drains = Instance("ill", zone="a"), Instance("d", zone="a", draining=True)
+        self.assertEqual(self.chosen(2, far, region, Instance("z", zone="a")), "zz")
+        self.assertEqual(self.chosen(2, far, region, ill, drains), "rr")
+        self.assertEqual(self.chosen(2, far, ill, drains), "ff")
+        self.assertEqual(self.chosen(2, ill, drains), "")
+
+
+class Listed:
+    """As much of a catalog as a provider needs: what the test says."""
+
+    def __init__(self) -> None:
+        self.all: list[Instance] = []
+
+    async def instances(self, service: str, port_name: str) -> list[Instance]:
+        """Those."""
+        return self.all
+
+
+class Fairness(SynchronousTestCase):
+    """Calls that a service is slow to answer."""
+
+    def test_share_of_a_client(self):
+        """One user leaves room for others, and has its share again when a call has ended."""
+        core = Core()
+        held: list[Deferred[tuple[bytes, int]]] = []
+
+        async def call(*asked: object) -> tuple[bytes, int]:
+            held.append(Deferred())
+            return await held[-1]
+
+        service = OutsideService(name="s", procedures=(ServiceProcedure(name="p", path="/p"),), calls_max=10)
+        listed: Any = Listed()  # Any: for a catalog
+        provider = ServiceProvider(service, Registry(kind="etcd"), listed, SimpleNamespace(call=call), core.clock)
+        provider.instances.update([Instance("x")])
+        provider.instances.known["x"].well = True
+
+        def refusal(user: str) -> str:
+            answer = FakeAnswer()
+            core.guest(user)
+            provider.pull([*core.hub.sessions.values()][-1], Message(kinds.PULL, "p"), answer)
+            return str(answer.error or "")
+
+        self.assertEqual([refusal("ann") for _ in range(9)], [""] * 9)
+        self.assertIn("client_percent", refusal("ann"))
+        self.assertEqual(refusal("bob"), "")
+        held[0].callback((b"", kinds.RAW))
+        self.assertEqual(refusal("ann"), "")
+
+
+class Calling(WithServers):
+    """Calls over loopback."""
+
+    async def provide(self, paths: list[str], addresses: list[str], **settings: Any) -> None:  # Any: of the service
+        """Procedures that are named as their paths."""
+        procedures = tuple(ServiceProcedure(name=each, path=each) for each in paths)
+        service = OutsideService(name="s", procedures=procedures, **{"timeout_s": 120.0} | settings)
+        listed: Any = Listed()  # Any: for a catalog
+        self.listed = listed
+        self.listed.all = [Instance(each) for each in addresses]
+        section = Registry(kind="etcd", look_s=0.05, timeout_s=60, instances_max=2)
+        self.provider = ServiceProvider(service, section, listed, calls_for(service, self.reactor), self.reactor)
+        core = Core()
+        core.guest("jörg")
+        (self.session,) = core.hub.sessions.values()
+        self.provider.start()
+
+    def begin(self, name: str, body: bytes = b"", codec: int = kinds.RAW) -> FakeAnswer:
+        """A call."""
+        answer = FakeAnswer()
+        message = Message(kinds.PULL, name, body, codec, 0, 1, {kinds.TRACEPARENT: PARENT})
+        self.provider.pull(self.session, message, answer)
+        return answer
+
+    async def end(self, answer: FakeAnswer) -> Any:  # Any: body and codec, or the error
+        """How it ends."""
+        await self.until(lambda: answer.done)
+        return answer.error or answer.replies[0][:2]
+
+    async def call(self, name: str, body: bytes = b"", codec: int = kinds.RAW) -> Any:  # Any: as above
+        """Both."""
+        return await self.end(self.begin(name, body, codec))
+
+    async def usable(self, count: int) -> None:
+        """Until so many instances get calls."""
+        await self.until(lambda: len(self.provider.instances.usable()) == count)
+
+    def test_http(self):
+        """Bodies, who calls, errors; an instance that is not reached is passed over, one that has the call is not asked
+        twice; limits; health; one that drains ends its calls."""
+        held: list[Any] = []  # Any: requests
+        health = [200]
+
+        def answer(request: Any) -> Any:  # Any: Twisted's
+            if request.path == b"/hold":
+                held.append(request)
+                return NOT_DONE_YET
+            request.setResponseCode({b"/health": health[0], b"/busy": 503}.get(request.path, 200))
+            request.setHeader("content-type", request.getHeader("content-type") or "text/plain")
+            said = (request.getHeader(each) or "" for each in ("relay-user", "traceparent"))
+            return " ".join(said).encode() if request.path == b"/who" else request.content.read()
+
+        async def body() -> None:
+            address = f"127.0.0.1:{self.reactor.listenTCP(0, self.site(answer), interface='127.0.0.1').getHost().port}"
+            paths = ["/echo", "/who", "/busy", "/hold"]
+            await self.provide(paths, [self.closed_port(), address, "beyond-the-limit"], reply_bytes_max=100)
+            await self.usable(2)
+            self.assertEqual(await self.call("/echo", b"[1]", kinds.JSON), (b"[1]", kinds.JSON))
+            self.assertEqual((await self.call("/who"))[0], f"j%C3%B6rg {PARENT}".encode())
+            busy = await self.call("/busy", b"later")
+            self.assertEqual((busy.app_code, str(busy), busy.temporary), (1503, "later", True))
+            self.assertIn("more than 100 bytes", str(await self.call("/echo", bytes(101))))
+            await self.provider.stop()
+
+            await self.provide(paths, [address], health="/health", calls_max=2)
+            await self.usable(1)
+            lost = self.begin("/hold")
+            await self.until(lambda: held)
+            kept = self.begin("/hold")
+            self.assertIsInstance(await self.call("/echo"), errors.Full)
+            await self.until(lambda: len(held) == 2)
+            held[0].transport.abortConnection()
+            self.assertEqual((await self.end(lost)).outcome, "unknown")
+            for health[0], count in ((500, 0), (200, 1)):
+                await self.usable(count)
+            self.listed.all = [Instance(address, draining=True)]
+            await self.usable(0)
+            self.assertIsInstance(await self.call("/echo"), errors.NoProvider)
+            held[1].finish()
+            self.assertEqual((await self.end(kept), len(held)), ((b"", kinds.RAW), 2))
+            self.assertEqual(self.provider.outcomes, {"answered": 1, "failed": 0, "lost": 1, "refused": 2})
+            await self.provider.stop()
+
+        self.drive(body)
+
+    def grpc_server(self) -> str:
+        """One that takes four calls at once on a connection; its address."""
+        self.release, self.health = threading.Event(), [b"\x08\x01"]
+        self.holding: list[Any] = []  # Any: contexts of grpcio's
+        self.addCleanup(self.release.set)
+
+        def hold(request: bytes, context: Any) -> bytes:  # Any: grpcio's
+            self.holding.append(context)
+            self.release.wait(120)
+            return b"late"
+
+        methods = {
+            "Echo": lambda request, context: request, "Hold": hold, "Check": lambda request, context: self.health[0],
+            "Who": lambda request, context: dict(context.invocation_metadata())["relay-user"].encode(),
+            "Fail": lambda request, context: context.abort(grpc.StatusCode.NOT_FOUND, "kein Kunde ö"),
+        }  # fmt: skip
+        handlers = {name: grpc.unary_unary_rpc_method_handler(each) for name, each in methods.items()}
+        self.server = grpc.server(ThreadPoolExecutor(8), options=[("grpc.max_concurrent_streams", 4)])
+        self.server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("t", handlers)])
+        port = self.server.add_insecure_port("127.0.0.1:0")
+        self.server.start()
+        self.addCleanup(lambda: self.server.stop(0).wait())
+        return f"127.0.0.1:{port}"
+
+    def test_grpc(self):
+        """Messages beyond the windows of HTTP/2, more calls than streams, errors, cancel, health; a server that stops
+        with grace answers what it has."""
+        address = self.grpc_server()
+
+        async def body() -> None:
+            paths = [f"/t/{each}" for each in ("Echo", "Who", "Fail", "Hold", "None")]
+            addresses = [self.closed_port(), address]
+            await self.provide(paths, addresses, protocol="grpc", health="/t/Check", reply_bytes_max=300_000)
+            await self.usable(1)
+            for size in (0, 300_000):
+                self.assertEqual(await self.call("/t/Echo", bytes(size)), (bytes(size), kinds.PROTOBUF))
+            self.assertIn("more than 300000 bytes", str(await self.call("/t/Echo", bytes(300_001))))
+            many = [self.begin("/t/Echo", b"%d" % number) for number in range(20)]
+            self.assertEqual([(await self.end(each))[0] for each in many], [b"%d" % number for number in range(20)])
+            self.assertEqual((await self.call("/t/Who"))[0], b"j%C3%B6rg")
+            failed = await self.call("/t/Fail")
+            self.assertEqual((failed.app_code, str(failed)), (1005, "kein Kunde ö"))
+            self.assertEqual((await self.call("/t/None", bytes(200_000))).app_code, 1012)
+            self.assertIsInstance(await self.call("/t/Echo", b"{}", kinds.JSON), errors.BadBody)
+            for self.health[0], count in ((b"\x08\x02", 0), (b"\x08\x01", 1)):
+                await self.usable(count)
+            cancelled = self.begin("/t/Hold")
+            await self.until(lambda: self.holding)
+            cancelled.cancel()
+            await self.until(lambda: not self.holding[0].is_active())
+            kept = self.begin("/t/Hold")
+            await self.until(lambda: len(self.holding) == 2)
+            self.server.stop(120)
+            await self.usable(0)
+            self.release.set()
+            self.assertEqual((await self.end(kept))[0], b"late")
+            await self.provider.stop()
+
+        self.drive(body)

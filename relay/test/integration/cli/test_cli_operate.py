@@ -1,0 +1,190 @@
+"""``relay session`` and ``relay token``, as an operator uses them against a node with tokens."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import jwt
+from click.testing import CliRunner, Result
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.cli.admin import group
+from relay.cli.admin_run import table
+from relay.cli.main import cli
+from relay.core.auth.passwords import hash_password
+from relay.test.support.servers.node_process import NodeProcess
+
+SECRET = "s" * 32
+OTHER = "o" * 32
+HONEST = """
+import asyncio, sys
+from relay.client.aio import connect
+async def main():
+    tokens = sys.argv[2:]
+    async with await connect(sys.argv[1], token=lambda: tokens.pop(0)) as client:
+        print(client.welcome.session, flush=True)
+        async for event in client.subscribe("news"):
+            print(event.value, client.welcome.session, flush=True)
+asyncio.run(main())
+"""
+"""A client whose token is a function."""
+RELAY = "import sys; from relay.cli.main import run; sys.exit(run(sys.argv[1:]))"
+
+
+class OptionTests(SynchronousTestCase):
+    """What the commands are made of."""
+
+    def test_help(self):
+        """Fields are options with their words; what would say who the caller is has another name."""
+        text = " ".join(CliRunner().invoke(cli, ["session", "end", "--help"]).output.split())
+        self.assertIn("session end [OPTIONS] [SESSION]", text)
+        self.assertIn("--of-user TEXT Sessions of this user.", text)
+        self.assertIn("--user TEXT User name.", text)
+        self.assertIn("--everybody", text)
+
+    def test_kinds(self):
+        """Lists are options that repeat, words are told from the start, and what is needed is asked for at once."""
+        command = group("queue", "").commands["requeue"]
+        found = command.make_context("requeue", ["jobs", "--offsets", "5", "--offsets", "7"]).params
+        self.assertEqual((found["the_queue"], found["offsets"]), ("jobs", (5, 7)))
+        for words, said in (
+            (("logger", "set", "relay", "--level", "loud"), "'critical', 'debug'"),
+            (("user", "show"), "Missing argument 'USER'"),
+            (("channel", "subscribe", "a"), "Missing option '--of-user'"),
+        ):
+            done = CliRunner().invoke(cli, ["admin", *words])
+            self.assertIn(said, done.output.replace("\n", " "))
+
+    def test_table(self):
+        """Columns below their names; empty ones are left out, and no name reaches the terminal as a command."""
+        rows = [
+            {"user": "ann", "device": "", "started_at_ms": 0},
+            {"user": "\x1b[2J", "device": "", "started_at_ms": 1000},
+        ]
+        self.assertEqual(table(rows), ["user         started", "ann", '"\\u001b[2J"  1970-01-01T00:00:01Z'])
+        self.assertEqual(table([]), [])
+
+
+class NodeCase(SynchronousTestCase):
+    """A node with an issuer of tokens, and an operator."""
+
+    def setUp(self) -> None:
+        password = hash_password("secret", bytes(16), 16, 1, 1).line()
+        operator = {"name": "ops", "password_scrypt": password, "permissions": {"call": ["$admin.**"]}}
+        issuer = {"name": "shop", "algorithms": ["HS256"], "secret": SECRET}
+        self.node = NodeProcess({"auth": {"static": [operator], "jwt": [issuer]}})
+        self.addCleanup(self.node.close)
+        self.node.start()
+
+    def relay(self, *words: str, status: int = 0) -> str:
+        """The output of a command; of a failed one, its error."""
+        url = [] if words[:2] == ("token", "make") else ["--url", self.node.tcp]
+        done = CliRunner().invoke(cli, [*words, *url])
+        self.assertEqual(done.exit_code, status, done.output)
+        return done.stderr if status else done.stdout
+
+    def operate(self, *words: str) -> str:
+        """The output of a command of the operator's."""
+        return self.relay(*words, "--user", "ops", "--password", "secret")
+
+    def listener(self, token: str) -> subprocess.Popen[str]:
+        """A client that listens, with that token."""
+        command = [sys.executable, "-c", RELAY, "sub", "news", "--url", self.node.tcp, "--token", token]
+        client = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
+        self.addCleanup(client.communicate)
+        self.addCleanup(client.kill)
+        assert client.stderr is not None
+        self.assertIn("listening as ann", client.stderr.readline())
+        return client
+
+
+class MakeTests(SynchronousTestCase):
+    """``relay token make``: what the node takes, and what is wrong with the options."""
+
+    def make(self, *options: str, **issuer: object) -> Result:
+        """A run with a configuration that has these issuers."""
+        file = Path(self.mktemp() + ".json")
+        entry = {"name": "shop", "algorithms": ["HS256"], "secret": SECRET}
+        file.write_text(json.dumps({"auth": {"jwt": [entry | issuer, {**entry, "name": "other", "secret": OTHER}]}}))
+        return CliRunner().invoke(cli, ["token", "make", "ann", "--config", str(file), *options])
+
+    def test_claims(self):
+        """All that the entry checks is in it, under the names that it has there."""
+        may = ("--may", "call=$admin.**", "--may", "call=a", "--realm", "r")
+        done = self.make("--issuer", "shop", *may, audience="relay", user_claim="uid", issuer="https://shop")
+        found = jwt.decode(done.output.strip(), SECRET, ["HS256"], audience="relay")
+        del found["jti"], found["iat"], found["exp"]
+        self.assertEqual(
+            found,
+            {
+                "uid": "ann",
+                "aud": "relay",
+                "iss": "https://shop",
+                "realm": "r",
+                "permissions": {"call": ["$admin.**", "a"]},
+            },
+        )
+
+    def test_mistakes(self):
+        """Each is told with what would be right."""
+        for options, words in (
+            ((), "one of shop, other is needed"),
+            (("--issuer", "x"), "not 'x'"),
+            (("--issuer", "shop", "--may", "cal=x"), "publish, subscribe"),
+            (("--issuer", "shop", "--may", "call=**.a"), "** is not the last"),
+        ):
+            self.assertIn(words, str(self.make(*options).exception))
+
+
+class ThiefTests(NodeCase):
+    """A stolen token: found, thrown out, and of no use from then on."""
+
+    def test_thief(self):
+        """Also after the node was started again."""
+        stolen, own = (jwt.encode({"sub": "ann", "jti": name}, SECRET, "HS256") for name in ("t1", "t2"))
+        thief = self.listener(stolen)
+        listed = json.loads(self.operate("session", "list", "--of-user", "ann", "--json"))["sessions"]
+        self.assertEqual([(each["token"], each["method"]) for each in listed], [("t1", "shop")])
+        self.assertIn("ann   default  shop    t1", self.operate("session", "list"))
+        self.assertEqual(self.operate("token", "revoke", "t1"), "sessions  1\n")
+        self.assertIn("revoked", thief.communicate(timeout=30)[1])
+        self.assertIn("ops (session", self.node.log)
+        self.assertIn("the token was revoked", self.relay("pub", "news", "x", "--token", stolen, status=4))
+        self.node.stop()
+        self.node.start()
+        self.assertIn("the token was revoked", self.relay("pub", "news", "x", "--token", stolen, status=4))
+        self.relay("pub", "news", "x", "--token", own)
+        self.assertIn("$admin.**", self.relay("session", "list", "--token", own, status=4))
+        made = self.relay("token", "make", "eve", "--config", str(self.node.file), "--may", "call=$admin.session.list")
+        self.assertIn("eve", self.relay("session", "list", "--token", made.strip()))
+
+
+class LostSecretTests(NodeCase):
+    """The steps of ``docs/lost-secret.md``: honest clients keep their sessions, the thief does not."""
+
+    def test_replaced(self):
+        """The secret changes below open sessions; who can sign with the new one only goes on."""
+        tokens = [jwt.encode({"sub": "ann"}, secret, "HS256") for secret in (SECRET, OTHER)]
+        command = [sys.executable, "-c", HONEST, self.node.tcp, *tokens]
+        honest = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+        self.addCleanup(honest.communicate)
+        self.addCleanup(honest.kill)
+        assert honest.stdout is not None
+        session = honest.stdout.readline().strip()
+        thief = self.listener(tokens[0])
+        self.node.config["auth"]["jwt"] = [{"name": "shop-2", "algorithms": ["HS256"], "secret": OTHER}]
+        self.node.write_config()
+        self.node.signal(signal.SIGHUP)
+        self.node.wait_until(lambda: "applied the changed configuration" in self.node.log)
+        self.assertEqual(self.operate("session", "refresh", "--method", "shop", "--within-s", "5"), "sessions  2\n")
+        self.assertIn("expired", thief.communicate(timeout=30)[1])
+        self.assertEqual(self.operate("session", "list", "--method", "shop"), "no sessions\n")
+        listed = json.loads(self.operate("session", "list", "--method", "shop-2", "--json"))["sessions"]
+        self.assertEqual([each["session"] for each in listed], [session])
+        self.relay("pub", "news", "hi", "--token", tokens[1])
+        self.assertEqual(honest.stdout.readline().split(), ["hi", session])
+        self.relay("pub", "news", "x", "--token", tokens[0], status=4)

@@ -1,0 +1,155 @@
+"""The client on Twisted, against a node over real sockets."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import tempfile
+from typing import Any
+
+from twisted.internet import reactor
+from twisted.internet.address import IPv4Address, IPv6Address
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.interfaces import IHostnameResolver
+from twisted.trial import unittest
+from zope.interface import implementer
+
+from relay.client import tx
+from relay.client.api import Client
+from relay.test.support.scenarios import (  # noqa: F401 - more scenarios
+    client_channel_scenarios,
+    client_history_scenarios,
+    client_queue_scenarios,
+    client_transport_scenarios,
+)
+from relay.test.support.scenarios.client_scenarios import Scenario, Scenarios
+from relay.test.support.servers.client_node import ClientNode
+
+
+class TwistedShell:
+    """``relay.test.support.scenarios.client_scenarios.Shell``: client and node on one reactor."""
+
+    def __init__(self, node: ClientNode) -> None:
+        self._node = node
+        self.clients: list[Client] = []
+        self.folder = node.folder
+
+    async def connect(self, *urls: str, **settings: Any) -> Client:
+        """A client that is closed when the test ends."""
+        client = await tx.connect(reactor, *urls, **settings)
+        self.clients.append(client)
+        return client
+
+    def url(self, scheme: str = "tcp", form: str = "binary") -> str:
+        """The node's URL."""
+        return self._node.url(scheme, form)
+
+    async def node(self, method: str, *args: Any) -> Any:
+        """Call a method of the node."""
+        return getattr(self._node, method)(*args)
+
+    def future(self) -> Any:
+        """A Waiter."""
+        return tx.TwistedRuntime(reactor, tx.ClientOptions()).waiter()
+
+
+@implementer(IHostnameResolver)
+class _Resolver:
+    """Knows ``somewhere.test``."""
+
+    def __init__(self, known: Any) -> None:
+        self._known = known
+
+    def resolveHostName(  # noqa: N802 - Twisted's name
+        self,
+        resolutionReceiver: Any,  # noqa: N803 - as above
+        hostName: str,  # noqa: N803 - as above
+        portNumber: int = 0,  # noqa: N803 - as above
+        addressTypes: Any = None,  # noqa: N803 - as above
+        transportSemantics: str = "TCP",  # noqa: N803 - as above
+    ) -> Any:
+        """As ``IHostnameResolver``."""
+        receiver = resolutionReceiver
+        if hostName != "somewhere.test":
+            return self._known.resolveHostName(receiver, hostName, portNumber, addressTypes, transportSemantics)
+        receiver.resolutionBegan(self)
+        for place in client_transport_scenarios.PLACES:
+            kind = IPv6Address if ":" in place else IPv4Address
+            receiver.addressResolved(kind("TCP", place, portNumber))
+        receiver.resolutionComplete()
+        return self
+
+
+class ShellTestCase(unittest.TestCase):
+    """Runs scenarios."""
+
+    timeout = 30
+
+    def run_scenario(self, scenario: Scenario) -> Deferred[None]:
+        """A node, the scenario, and the end of both."""
+
+        known = reactor.installNameResolver(_Resolver(reactor.nameResolver))  # type: ignore[attr-defined]  # it has both
+        self.addCleanup(reactor.installNameResolver, known)  # type: ignore[attr-defined]  # as above
+
+        async def run() -> None:
+            node = ClientNode(reactor, self.mktemp_folder())
+            await node.start(tls=True)
+            shell = TwistedShell(node)
+            try:
+                await scenario(shell)
+            finally:
+                for client in shell.clients:
+                    await client.close()
+                await node.stop()
+            self.flushLoggedErrors(ValueError, asyncio.CancelledError)
+
+        return Deferred.fromCoroutine(run())
+
+    def mktemp_folder(self) -> str:
+        """A short path: those of Unix sockets are limited."""
+        folder = tempfile.mkdtemp(prefix="relay")
+        self.addCleanup(shutil.rmtree, folder)
+        return folder
+
+
+class CancelTests(ShellTestCase):
+    """What only Twisted has."""
+
+    def test_cancelling_a_deferred_takes_the_pull_back(self) -> Deferred[None]:
+        """The provider of a pull whose Deferred was cancelled is stopped."""
+
+        async def scenario(shell: Any) -> None:
+            client = await shell.connect(shell.url(), user="ann")
+            started, stopped = shell.future(), shell.future()
+
+            async def wait(pull: object) -> None:
+                started.succeed(None)
+                try:
+                    await shell.future()
+                finally:
+                    stopped.succeed("stopped")
+
+            await client.register("wait", wait)
+            asked = Deferred.fromCoroutine(client.pull("wait"))
+            await started
+            asked.cancel()
+            asked.addErrback(lambda failure: failure.trap(CancelledError))
+            self.assertEqual(await stopped, "stopped")
+
+        return self.run_scenario(scenario)
+
+
+class TwistedClientTests(ShellTestCase):
+    """Each scenario of ``relay.test.support.scenarios.client_scenarios``."""
+
+
+def _add(scenario: Scenario, name: str) -> None:
+    def test(self: TwistedClientTests) -> Deferred[None]:
+        return self.run_scenario(scenario)
+
+    test.__doc__ = scenario.__doc__
+    setattr(TwistedClientTests, f"test_{name}", test)
+
+
+for _name, _scenario in Scenarios.all.items():
+    _add(_scenario, _name)

@@ -1,0 +1,296 @@
+"""Conversations between two clients in Python, on both event loops, through a real node on loopback."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import random
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import AsyncExitStack
+from typing import Any
+
+from twisted.internet import reactor
+from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
+from twisted.internet.threads import deferToThread
+from twisted.trial.unittest import SynchronousTestCase, TestCase
+
+from relay import errors
+from relay.bench.ports import free_port
+from relay.bench.turn import TurnClient
+from relay.client import aio, tx
+from relay.client.api import Client
+from relay.client.direct import manager
+from relay.client.direct.conversation import Direct
+from relay.client.events import Event
+from relay.client.options import ClientOptions, DirectSettings
+from relay.test.integration.node.test_workers import apart
+from relay.test.support.servers.node_process import NodeProcess
+
+WAIT_S = 60.0
+RELAYED = ClientOptions(direct=DirectSettings(attempts=False))
+
+
+def start_node(**config: Any) -> NodeProcess:
+    """With a port for STUN."""
+    node = NodeProcess({"auth": {"allow_anonymous": True}, **config})
+    address = f"udp:127.0.0.1:{free_port()}"
+    node.config["listeners"].append({"name": "stun", "address": address, "transport": "stun"})
+    return node.start()
+
+
+class Scenes:
+    """What is tried on each event loop; a subclass says how to connect and to sleep."""
+
+    def __init__(self, case: SynchronousTestCase, url: str) -> None:
+        self.case = case
+        self.url = url
+        self.clients: list[Client] = []
+
+    async def connect(self, user: str, options: ClientOptions | None) -> Client:
+        """A client."""
+        raise NotImplementedError
+
+    async def sleep(self) -> None:
+        """A moment."""
+        raise NotImplementedError
+
+    async def client(self, user: str, options: ClientOptions | None = None) -> Client:
+        """One that is closed at the end."""
+        self.clients.append(await self.connect(user, options))
+        return self.clients[-1]
+
+    async def until(self, condition: Callable[[], object]) -> None:
+        """Wait for it."""
+        for _ in range(int(WAIT_S * 100)):
+            if condition():
+                return
+            await self.sleep()
+        self.case.fail("not in time")
+
+    async def pair(self, set_up: Callable[[Direct], object], options: ClientOptions | None = None) -> list[Direct]:
+        """Ann's and Bob's side of one conversation; ``set_up`` gets Bob's."""
+        ann, bob = await self.client("ann", options), await self.client("bob", options)
+        taken: list[Direct] = []
+
+        def take(direct: Direct) -> None:
+            set_up(direct)
+            taken.append(direct)
+
+        bob.on_direct(take)
+        direct = await ann.direct("bob", info={"why": 1})
+        await self.until(lambda: taken)
+        return [direct, taken[0]]
+
+    async def all(self) -> None:
+        """Each scene, with clients of its own."""
+        bad = self.refusals, self.bad_signals, self.leaving
+        for scene in (self.talk, self.bytes_in_bulk, self.pause, self.greeting, self.beside_a_refusal, *bad):
+            try:
+                await scene()
+            finally:
+                while self.clients:
+                    await self.clients.pop().close()
+
+    async def talk(self) -> None:
+        """Pushes keep their order while the path changes; pulls are answered; a close delivers what was sent."""
+        got: list[int] = []
+        ann, bob = await self.pair(lambda direct: direct.on_push("n", lambda event: got.append(event.value)))
+        self.case.assertEqual((ann.user, bob.user, bob.info), ("bob", "ann", {"why": 1}))
+        bob.register("double", lambda pull: pull.value * 2)
+        sent = 0
+        while (ann.path, bob.path) != ("direct", "direct"):
+            await ann.push("n", sent)
+            sent += 1
+        self.case.assertEqual((await ann.pull("double", 21)).value, 42)
+        with self.case.assertRaises(errors.NoProvider):
+            await bob.pull("double", 1)
+        for number in range(sent, sent + 5000):
+            ann.tell("n", number)
+        await ann.push("n", sent + 5000)
+        await ann.close()
+        self.case.assertIsNone(await bob.wait_closed())
+        self.case.assertEqual(got, list(range(sent + 5001)))
+        with self.case.assertRaises(errors.ConnectionClosed):
+            bob.tell("n", 1)
+
+    async def bytes_in_bulk(self) -> None:
+        """More than all windows hold passes unchanged, by both ways; one message that is too large is refused."""
+        for options, path in ((RELAYED, "node"), (None, "direct")):
+            sent, got = hashlib.sha256(), hashlib.sha256()
+            ann, _ = await self.pair(lambda to: to.on_push("b", lambda event: got.update(event.value)), options)  # noqa: B023
+            await self.until(lambda: ann.path == path)  # noqa: B023
+            draw = random.Random(1)
+            for size in (1, 1_000_000, *[200_000] * 25):
+                sent.update(data := draw.randbytes(size))
+                await ann.push("b", data, ack=False)
+            await ann.push("b", b"")
+            self.case.assertEqual(got.digest(), sent.digest())
+            with self.case.assertRaises(errors.FrameTooLarge):
+                ann.tell("b", bytes(ann.message_bytes_max))
+            while self.clients:
+                await self.clients.pop().close()
+
+    async def pause(self) -> None:
+        """A receiver that pauses takes the sender's room, then its queue; all comes when it goes on."""
+        got: list[bytes] = []
+        ann, bob = await self.pair(lambda direct: direct.on_push("b", lambda event: got.append(event.value)), RELAYED)
+        bob.pause()
+        room = []
+        with self.case.assertRaisesRegex(errors.Full, "direct.queue_bytes_max"):
+            while True:
+                room.append(ann.tell("b", bytes(100_000)))
+        self.case.assertEqual((room[:3], set(room[3:])), ([True] * 3, {False}))
+        await bob.push("other.way")
+        self.case.assertEqual(got, [])
+        bob.resume()
+        await ann.room()
+        await ann.push("end")
+        self.case.assertEqual(len(got), len(room))
+
+    async def greeting(self) -> None:
+        """What the callee sends at once waits for the caller's callbacks; of two that accept, one is told the end."""
+        ann = await self.client("ann")
+        ended: list[Direct] = []
+
+        async def greet(direct: Direct) -> None:
+            direct.tell("hello", "first")
+            await direct.wait_closed()
+            ended.append(direct)
+
+        for _ in range(2):
+            (await self.client("bob")).on_direct(greet)
+        got: list[Any] = []
+        direct = await ann.direct("bob")
+        direct.on_push("**", lambda event: got.append((event.value, event.sender_user)))
+        await self.until(lambda: got)
+        self.case.assertEqual(got, [("first", "bob")])
+
+    async def beside_a_refusal(self) -> None:
+        """What comes before a call's answer is kept for it when another call fails meanwhile."""
+        ann, bob = await self.client("ann", RELAYED), await self.client("bob", RELAYED)
+        bob.on_direct(lambda direct: direct.tell("hello"))
+
+        async def pull(name: str, body: Any, **options: Any) -> Event:
+            reply = await ann.pull(name, body, **options)
+            await self.until(lambda: any(b"hello" in each.message.body for each in calls._early))
+            with self.case.assertRaises(errors.NoReceiver):
+                await calls.call({"user": "nobody"}, WAIT_S)
+            return reply
+
+        calls = manager.ConversationManager(ann._driver, pull)
+        got: list[Event] = []
+        (await calls.call({"user": "bob"}, WAIT_S)).on_push("hello", got.append)
+        await self.until(lambda: got)
+
+    async def refusals(self) -> None:
+        """Each reason has its error."""
+        ann, bob = await self.client("ann"), await self.client("bob")
+        with self.case.assertRaisesRegex(errors.NoReceiver, "user nobody is not connected"):
+            await ann.direct("nobody")
+        with self.case.assertRaisesRegex(errors.Refused, "takes direct paths"):
+            await ann.direct("bob")
+        stop = bob.on_direct(lambda direct: None, accept=lambda ring: ring.info == "please")
+        with self.case.assertRaisesRegex(errors.Refused, "declined"):
+            await ann.direct("bob")
+        await ann.direct(session=bob.welcome.session, info="please")
+        with self.case.assertRaises(errors.ConfigError):
+            bob.on_direct(lambda direct: None)
+        stop()
+        with self.case.assertRaisesRegex(errors.Refused, "takes direct paths"):
+            await ann.direct("bob", info="please")
+
+    async def bad_signals(self) -> None:
+        """They end that conversation with a sentence, and nothing else."""
+        ann, bob = await self.client("ann"), await self.client("bob")
+        taken: list[Direct] = []
+        bob.on_direct(taken.append)
+        offer = {"generation": 1, "offer": {"key": "", "profile": {}}}
+        hasty = [{"generation": number} for number in range(1, 17)]
+        wrong: dict[str, Sequence[object]] = {"Expected `object`": [[]], "offer.key": [offer], "16 attempts": hasty}
+        for words, signals in wrong.items():
+            await ann.pull("$direct.call", {"user": "bob", "ways": ["punch"]})
+            await self.until(lambda: taken)
+            direct = taken.pop()
+            for signal in signals:
+                direct.paths.signalled(json.dumps(signal).encode())
+            self.case.assertIn(words, str(await direct.wait_closed()))
+
+    async def leaving(self) -> None:
+        """When the other client closes, who waits for an answer is told."""
+        asked: list[object] = []
+
+        async def never(pull: object) -> None:
+            asked.append(pull)
+            await self.clients.pop().close()
+            await self.until(lambda: False)
+
+        ann, _ = await self.pair(lambda direct: direct.register("never", never))
+        with self.case.assertRaises(errors.ConnectionClosed):
+            await ann.pull("never")
+        self.case.assertEqual(len(asked), 1)
+
+
+class OnAsyncio(Scenes):
+    """With ``relay.client.aio``."""
+
+    async def connect(self, user: str, options: ClientOptions | None) -> Client:
+        return await aio.connect(self.url, user=user, options=options)
+
+    async def sleep(self) -> None:
+        await asyncio.sleep(0.01)
+
+
+class OnTwisted(Scenes):
+    """With ``relay.client.tx``."""
+
+    async def connect(self, user: str, options: ClientOptions | None) -> Client:
+        return await tx.connect(reactor, self.url, user=user, options=options)
+
+    async def sleep(self) -> None:
+        await deferLater(reactor, 0.01)
+
+
+class Conversations(TestCase):
+    """The same scenes on both event loops."""
+
+    timeout = 4 * WAIT_S
+
+    def setUp(self):
+        self.node = start_node()
+        self.addCleanup(self.node.close)
+
+    def test_on_asyncio(self):
+        """In a thread: the reactor may have this one's event loop."""
+        scenes: Coroutine[Any, Any, None] = OnAsyncio(self, self.node.tcp).all()
+        return deferToThread(asyncio.run, asyncio.wait_for(scenes, 3 * WAIT_S))
+
+    def test_on_twisted(self):
+        """On the reactor of the tests."""
+        return Deferred.fromCoroutine(OnTwisted(self, self.node.tcp).all())
+
+
+class WithWorkers(SynchronousTestCase):
+    """STUN and TURN are worker 0's alone."""
+
+    def test_each_worker_names_them(self):
+        """Clients of two workers talk; both are told the servers, and TURN takes the credentials of both."""
+        node = start_node(workers=2, direct={"turn": {"addresses": ["127.0.0.1"], "allow": ["127.0.0.1"]}})
+        self.addCleanup(node.close)
+        asyncio.run(asyncio.wait_for(self.on_both(node), 3 * WAIT_S))
+
+    async def on_both(self, node: NodeProcess) -> None:
+        async with AsyncExitStack() as stack:
+            await self.talk(*await apart(stack, node.tcp, node.tcp, user="ann"))
+
+    async def talk(self, one: Client, other: Client) -> None:
+        other.on_direct(lambda direct: direct.register("echo", lambda pull: pull.value))
+        direct = await one.direct(session=other.welcome.session)
+        self.assertEqual((await direct.pull("echo", b"\xff")).value, b"\xff")
+        for client in (one, other):
+            (url,) = (await client.pull("$direct.servers")).value["stun"]
+            given = (await client.pull("$turn.credentials")).value
+            visitor = TurnClient(("127.0.0.1", int(url.rpartition(":")[2])), given["username"], given["credential"])
+            self.addCleanup(visitor.socket.close)
+            visitor.join(visitor.socket.getsockname())

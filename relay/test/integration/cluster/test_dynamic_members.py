@@ -1,0 +1,314 @@
+"""Nodes that join a running cluster by themselves: who is let in, and real ones that come and go."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import subprocess
+import sys
+import time
+from functools import partial
+from typing import Any
+
+from click.testing import CliRunner
+from twisted.internet.task import Clock
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.cli.main import cli
+from relay.client.aio import connect
+from relay.cluster.links.handshake import NONCE_BYTES, VERSION, Handshake, Hello, LinkRefused
+from relay.cluster.membership.dynamic_members import ENDED, DynamicMembers, LearnerAdmission
+from relay.cluster.membership.join_tokens import JoinTokenClaims, make_token, read_token, ticket_of
+from relay.cluster.membership.peer_finder import AbsenceTracker, DialBackTransport
+from relay.cluster.routing.multihop.codec import HUB, LEAF, PathAdvertisement
+from relay.config import Config
+from relay.config.cluster import MEMBERS, Cluster, ClusterMembers, ClusterPeer
+from relay.errors import Conflict, NotFound, RelayError, Unavailable
+from relay.node.checks.cluster import check_cluster
+from relay.test.integration.cluster.test_slot_nodes import CHANNELS, QUEUES, again, until
+from relay.test.support.clusters.group_cluster import GroupCluster
+from relay.test.support.servers.cluster_processes import ClusterProcesses
+from relay.test.support.servers.node_process import NodeProcess
+
+SECRET = b"the secret of the tests"
+MEMBER = MEMBERS[7]
+TOKEN = make_token(SECRET, "relay", 1000, b"abcd")
+PEERS = tuple(ClusterPeer(node=node, address=f"tcp:n{node}:1") for node in (1, 2, 3))
+
+
+def hello(node: int, *features: str, address: str = "7400") -> Hello:
+    """Of a node that dials node 1."""
+    return Hello(VERSION, "relay", node, b"", 1, 1, address, (), bytes(NONCE_BYTES), features=features)
+
+
+class Tokens(SynchronousTestCase):
+    """In the handshake."""
+
+    def shake(self, key: bytes, ticket: JoinTokenClaims) -> bool:
+        """Whether who has ``key`` and says ``ticket`` gets a link to a node with the secret."""
+
+        def secret_for(said: Hello) -> bytes:
+            found = ticket_of(said)
+            return SECRET if found is None else found.key(SECRET, "relay")
+
+        member = Handshake(key, b"m" * 32, lambda to: hello(MEMBER, ticket.feature), lambda said: None, 1)
+        voter = Handshake(SECRET, b"v" * 32, lambda to: hello(1), lambda said: None, secret_for=secret_for)
+        frame: bytes | None = member.begin()
+        try:
+            for side in (voter, member, voter, member):
+                frame = side.receive(frame or b"")
+        except LinkRefused:
+            return False
+        return member.done and voter.done
+
+    def test_proves(self):
+        """A token is good with its own end, for its own cluster."""
+        ticket, key = read_token(TOKEN + "\n")
+        self.assertTrue(self.shake(key, ticket))
+        self.assertFalse(self.shake(key, ticket._replace(ends_s=2000)))
+        self.assertFalse(self.shake(read_token(make_token(SECRET, "other", 1000, b"abcd"))[1], ticket))
+
+
+class Door(SynchronousTestCase):
+    """Whom a node lets in, and whom a member dials."""
+
+    def comers(self, **settings: Any) -> DynamicMembers:  # Any: of the section
+        """Whose links never start."""
+        self.clock = Clock()
+        self.ended: list[str] = []
+        config = Cluster(**settings)
+        self.raft, self.messages = (DialBackTransport(config.node, self.clock, b"", *[None] * 6) for _ in range(2))
+        return DynamicMembers(config, self.raft, self.messages, lambda: 0.0, self.clock.seconds, self.ended.append)
+
+    def test_refused(self):
+        """A token that has ended, or under a voter's number; an address of any kind; one member too many."""
+        voter, ticket = self.comers(node=1, peers=PEERS), read_token(TOKEN)[0].feature
+        self.assertIsNone(voter.check(hello(MEMBER, ticket)))
+        self.assertIn("that is for members", str(voter.check(hello(2, ticket))))
+        self.assertIn("names no port", str(voter.check(hello(MEMBER, address="unix:somewhere"))))
+        self.clock.advance(1000)
+        self.assertIn("has ended", str(voter.check(hello(MEMBER, ticket))))
+        closed = self.comers(node=1, peers=PEERS, members=ClusterMembers(count_max=0))
+        self.assertIn("cluster.members.count_max", str(closed.check(hello(MEMBER))))
+        self.assertIn("of one node", str(self.comers(node=1, peers=PEERS[:1]).check(hello(MEMBER))))
+
+    def test_number_of_another(self):
+        """A token gets no link under the number of who has the secret or another token, until that one is forgotten."""
+        voter = self.comers(node=1, peers=PEERS)
+        voter.start((), 1)
+        self.addCleanup(voter.stop)
+        own, other = (hello(MEMBER, JoinTokenClaims(1000, each * 8).feature) for each in "ab")
+        self.messages.add(MEMBER, "tcp:member:1")
+        voter.met(own)
+        self.clock.advance(1)
+        self.assertEqual((voter.check(own), voter.check(hello(MEMBER))), (None, None))
+        self.assertIn("another member's", str(voter.check(other)))
+        voter.met(hello(MEMBER))
+        self.assertIn("another member's", str(voter.check(own)))
+        self.clock.advance(ClusterMembers().forget_s + 1)
+        self.assertIsNone(voter.check(other))
+
+    def test_leaves_at_the_end(self):
+        """Of its token, with a sentence."""
+        member = self.comers(node=MEMBER, token=TOKEN)
+        member.start((), 1)
+        self.addCleanup(member.stop)
+        self.clock.advance(999)
+        self.assertEqual(self.ended, [])
+        self.clock.advance(1)
+        self.assertEqual(self.ended, [ENDED])
+
+    def test_dials(self):
+        """Hubs always, for both purposes; other members while there are few, and neither has a token."""
+        roles = {1: HUB, 2: HUB, MEMBERS[1]: 0, MEMBERS[2]: LEAF}
+        known = {node: PathAdvertisement(node, 0, 1, role, f"tcp:n{node}:1") for node, role in roles.items()}
+        known[3] = PathAdvertisement(3, 0, 1, HUB, "unix:somewhere")
+        for settings, more in (
+            ({}, [MEMBERS[1]]), ({"members": ClusterMembers(direct_max=5)}, []), ({"token": TOKEN}, []),
+        ):  # fmt: skip
+            self.comers(node=MEMBER, **settings).learn(known)
+            self.assertEqual((sorted(self.raft.dialers), sorted(self.messages.dialers)), ([1, 2], [1, 2, *more]))
+
+    def test_mistakes(self):
+        """Of the section."""
+        secret = SECRET.decode()
+        for settings, part in (
+            ({"secret": secret}, "cluster.peers: missing"),
+            ({"find": ("n1:1",)}, "cluster.secret: other machines"),
+            ({"find": ("n1",), "secret": secret}, "cluster.find: expected HOST:PORT"),
+            ({"find": ("n1:1",), "token": secret}, "cluster.token: expected what"),
+            ({"find": ("multicast",), "token": TOKEN}, "with a token name HOST:PORT"),
+            ({"node": 1, "peers": PEERS, "listen": "tcp:1", "token": TOKEN}, "it is for members"),
+        ):
+            (found,) = check_cluster(Config(cluster=Cluster(**settings)))
+            self.assertIn(part, found)
+
+
+class Learners(SynchronousTestCase):
+    """The leader's part."""
+
+    def test_come_and_go(self):
+        """Members are added, never promoted, and removed when they have stayed away; other learners are left alone."""
+        nodes = GroupCluster(3)
+        group = nodes.elect().group()
+        nodes.call(group.add_learner, 4)
+        there = set(MEMBERS[:3])
+        admission = LearnerAdmission(group, lambda: there, AbsenceTracker(nodes.clock.seconds, 30.0))
+
+        def after(seconds: float) -> tuple[int, ...]:
+            nodes.run(seconds)
+            admission.look()
+            nodes.run(1)
+            return group.status().learners
+
+        self.assertEqual(after(0), (4, *MEMBERS[:3]))
+        with self.assertRaisesRegex(Conflict, "cannot vote"):
+            nodes.call(group.promote, MEMBERS[0])
+        there = {MEMBERS[0]}
+        self.assertEqual(after(0), after(25))
+        self.assertEqual(after(5), (4, MEMBERS[0]))
+
+
+class Nodes(SynchronousTestCase):
+    """Real processes; one start for all, as it takes most of the time."""
+
+    def setUp(self) -> None:
+        self.settings: dict[str, Any] = {"channels": [{"pattern": "kept.*", "history": {"kind": "durable"}}]}
+        self.nodes = ClusterProcesses(3, 1, **self.settings)
+        self.addCleanup(self.nodes.close)
+        for number, node in self.nodes.nodes.items():
+            node.config["cluster"]["members"] = {"forget_s": 3}
+            if number < 4:
+                node.start()
+        self.first = self.nodes.nodes[1]
+
+    def member(self, **section: Any) -> NodeProcess:  # Any: JSON
+        """One that knows the address of node 2."""
+        port = self.nodes.nodes[2].config["cluster"]["listen"].split(":")[1]
+        own = {"name": "test", "find": [f"127.0.0.1:{port}"], "listen": "tcp:0:interface=127.0.0.1", "look_s": 0.2}
+        node = NodeProcess({"cluster": own | section, **self.settings})
+        self.addCleanup(node.close)
+        return node.start()
+
+    def ask(self, operation: str, at: NodeProcess | None = None, **request: Any) -> Any:  # Any: JSON
+        """By default at node 1."""
+
+        async def asked() -> Any:  # Any: as above
+            async with await connect((at or self.first).tcp) as client:
+                return (await client.pull(f"$admin.cluster.{operation}", request)).value
+
+        return asyncio.run(asked())
+
+    def well(self, count: int) -> Any:  # Any: JSON
+        """The status when all is well with so many nodes."""
+        found: Any = None
+
+        def is_well() -> bool:
+            nonlocal found
+            time.sleep(0.2)  # each look costs all nodes some work
+            found = self.ask("status")
+            learners = {len(each["learners"]) for view in found["views"] for each in view["sees"]["groups"]}
+            return bool(found["well"] and found["answered"] == count and learners == {count - 3})
+
+        try:
+            self.first.wait_until(is_well)
+        except AssertionError:
+            self.fail(found)
+        return found
+
+    def command(self, *more: str) -> subprocess.CompletedProcess[str]:
+        """``relay cluster status``."""
+        words = [sys.executable, "-c", "from relay.cli.main import main; main()", "cluster", "status"]
+        return subprocess.run([*words, "--url", self.first.tcp, *more], capture_output=True, text=True, check=False)
+
+    def test_nodes(self):
+        """Two join, with the secret and with a token, and have everything; they go, and nothing is left of them."""
+        self.well(3)
+        asyncio.run(self.before())
+        made = CliRunner().invoke(cli, ["cluster", "token", "--config", str(self.first.file), "--expires", "1h"])
+        one, other = self.member(secret=SECRET.decode()), self.member(token=made.output.strip())
+        groups = self.ask("show", at=other)["groups"]
+        self.assertEqual([bool(each["learners"]) for each in groups], [True] * 4, "it is ready when it has joined")
+        self.first.wait_until(lambda: self.behind_hubs() == ["member"] * 2)  # who has a token is reached by a hub
+        asyncio.run(self.talk(one, other))
+        shown = self.command("--wait", "60")
+        self.assertEqual(shown.returncode, 0, shown.stdout + shown.stderr)
+        self.assertRegex(shown.stdout, r"(?s)member.* via [123].*85 slots.*all is well")
+        one.signal(signal.SIGKILL)
+        self.assertEqual(other.stop(), 0)
+        self.well(3)
+        known = json.loads((self.first.folder / "data" / "cluster" / "identity.json").read_text())["known"]
+        self.assertEqual(sorted(known), ["2", "3"])
+        self.replace_a_voter()
+
+    def behind_hubs(self) -> list[str]:
+        """What those are that a node does not dial; for a moment also a member that a voter has yet to dial back."""
+        seen = [each for view in self.well(5)["views"] for each in view["sees"]["nodes"]]
+        return [each["member"] for each in seen if each["via"] and not each["address"]]
+
+    def replace_a_voter(self) -> None:
+        """The status fails from the loss of a node until no group counts it any more, on any node."""
+        self.nodes.nodes[3].signal(signal.SIGKILL)
+        shown = self.command()
+        self.assertEqual(shown.returncode, 1, shown.stdout + shown.stderr)
+        self.assertIn("node 3 does not answer", shown.stdout)
+        self.nodes.nodes[4].start()
+        for change, node, voters in (("add", 4, "123"), ("promote", 4, "1234"), ("remove", 3, "124")):
+            self.first.wait_until(partial(self.changed, change, node, voters))
+        groups = [each for view in self.well(3)["views"] for each in view["sees"]["groups"]]
+        self.assertEqual([each["voters"] for each in groups], [["1", "2", "4"]] * 12)
+        self.first.wait_until(lambda: self.tried("transfer", node=4, group=3) == {"leader": "4"})
+        with self.assertRaises(NotFound):
+            self.first.wait_until(lambda: self.tried("transfer", node=4, group=9) is not None)
+
+    def changed(self, change: str, node: int, voters: str) -> bool:
+        """Ask for a change of the first group; whether it is so, by this call or an earlier one."""
+        self.tried(change, node=node)
+        keys = self.ask("show")["groups"][0]
+        return "".join(keys["voters"]) == voters and "4" in keys["voters"] + keys["learners"]
+
+    def tried(self, operation: str, **request: Any) -> Any:  # Any: JSON
+        """None when it was refused: a node has to catch up first, there is an election, or the leader is late."""
+        try:
+            return self.ask(operation, **request)
+        except RelayError as error:
+            if not (isinstance(error, Conflict | Unavailable) or error.outcome == "unknown"):
+                raise
+            time.sleep(0.1)
+            return None
+
+    async def before(self) -> None:
+        """What members have to catch up with."""
+        async with await connect(self.first.tcp, user="ann") as ann:
+            for channel in CHANNELS:
+                await again(partial(ann.publish, channel, "before"))
+
+    async def talk(self, one: NodeProcess, other: NodeProcess) -> None:
+        """From member to member."""
+        async with await connect(one.tcp, user="ann") as ann, await connect(other.tcp, user="bob") as bob:
+            got: list[Any] = []  # Any: values
+            for channel in CHANNELS:
+                await again(partial(ann.publish, channel, "after"))
+                await again(partial(bob.publish, channel, "last"))
+                found = await bob.history(channel)
+                self.assertEqual([each.value for each in found.events], ["before", "after", "last"])
+            await bob.subscribe("room", lambda event: got.append(event.value))
+            await until_reached(ann, got)
+            await again(partial(ann.enqueue, QUEUES[0], "job"))
+            async for delivery in bob.consume(QUEUES[0], ack="explicit", credits=1):
+                self.assertEqual(delivery.value, "job")
+                break
+
+
+async def until_reached(client: Any, got: list[Any]) -> None:  # Any: a client, and values
+    """A node that is busy hears of a subscription later than its client does."""
+
+    async def publish() -> None:
+        while not got:
+            await client.publish("room", "hello")
+            await asyncio.sleep(0.05)
+
+    publishing = asyncio.ensure_future(publish())
+    await until(lambda: got)
+    await publishing

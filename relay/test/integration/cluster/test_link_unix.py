@@ -1,0 +1,57 @@
+"""Links between nodes over a Unix socket, as workers of one machine have them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from secrets import token_bytes
+
+from twisted.internet.endpoints import serverFromString
+
+from relay.cluster.links.frames import BULK
+from relay.cluster.links.handshake import MESSAGES
+from relay.cluster.links.transport import AcceptFactory, TcpTransport
+from relay.test.support.fixtures.reactor import ReactorTestCase
+from relay.test.unit.cluster.links.test_link_transport import Receiver
+from relay.test.unit.cluster.links.test_links import anybody, hello_of
+
+
+class UnixLinks(ReactorTestCase):
+    """On relay's reactor."""
+
+    def test_links(self):
+        """Two nodes find each other by the paths of their sockets, for both purposes."""
+        folder = Path(self.mktemp()).resolve()
+        folder.mkdir()
+        paths = {node: f"{folder}/{node}" for node in (1, 2)}
+
+        def transport(node: int, purpose: int = 1) -> TcpTransport:
+            found = TcpTransport(
+                self.reactor, b"s", hello_of(node, address=f"unix:{paths[node]}"), anybody, lambda _: None,
+                lambda *_: None, lambda: 0.0, token_bytes, purpose=purpose,
+            )  # fmt: skip
+            found.use(Receiver())
+            self.addCleanup(found.stop)
+            return found
+
+        async def body() -> None:
+            nodes = {node: transport(node) for node in paths}
+            for node, path in paths.items():
+                nodes[node].others[MESSAGES] = transport(node, MESSAGES)
+                port = await serverFromString(self.reactor, f"unix:{path}").listen(AcceptFactory(nodes[node]))
+                self.addCleanup(port.stopListening)
+            for own in (nodes[1], nodes[1].others[MESSAGES]):
+                own.add(2, f"unix:{paths[2]}")
+            for each in nodes.values():
+                each.start()
+                each.others[MESSAGES].start()
+            pairs = [(nodes[1], nodes[2]), (nodes[1].others[MESSAGES], nodes[2].others[MESSAGES])]
+            for one, two in pairs:
+                for source, target, number in ((one, two, 2), (two, one, 1)):
+                    while not source.send(number, BULK, b"frame"):
+                        await self.later(0.005)
+                    receiver = target.receiver
+                    assert isinstance(receiver, Receiver)
+                    while ("received", 3 - number, b"frame") not in receiver.told:
+                        await self.later(0.005)
+
+        self.drive(body)

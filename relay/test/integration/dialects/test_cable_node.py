@@ -1,0 +1,121 @@
+"""Cable against a node that runs: its transports, and its back ends over HTTP and gRPC."""
+
+from __future__ import annotations
+
+import atexit
+import functools
+import http.client
+import json
+import socket
+from typing import Any, Final
+
+import grpc
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.admin.auth import hash_of
+from relay.bench.ports import free_port
+from relay.test.support.servers.node_process import NodeProcess
+from relay.test.unit.dialects.test_cable import ACCEPTED, KICKED, PING, PONG, TO_CHANNEL, TO_USER, connect
+from relay.wire.protobuf_fields import flat
+
+KEY: Final = "a-key-of-the-back-end"
+WAIT_S: Final = 60
+
+
+@functools.cache
+def node() -> tuple[NodeProcess, int]:
+    """One for all of them, and its port for TCP, UDP and both APIs."""
+    found = NodeProcess({"api": {"keys": [{"name": "shop", "role": "operate", "hash": hash_of(KEY)}]}})
+    port = free_port()
+    found.config["listeners"] += [
+        {"address": f"tcp:{port}:interface=127.0.0.1", "protocols": ["cable", "http", "grpc"]},
+        {"address": f"udp:127.0.0.1:{port}", "transport": "udp", "protocols": ["cable"]},
+    ]
+    atexit.register(found.close)
+    return found.start(), port
+
+
+class BackEnds(SynchronousTestCase):
+    """The user ``u7`` has a client by TCP and one by UDP."""
+
+    def setUp(self) -> None:
+        _, self.port = node()
+        self.clients = [socket.socket(type=each) for each in (socket.SOCK_STREAM, socket.SOCK_DGRAM)]
+        for number, client in enumerate(self.clients):
+            self.addCleanup(client.close)
+            client.settimeout(WAIT_S)
+            client.connect(("127.0.0.1", self.port))
+            client.sendall(connect("u7", str(number)))
+        self.assert_got(ACCEPTED)
+
+    def assert_got(self, packet: bytes) -> None:
+        """It is the next that each client gets."""
+        self.assertEqual([each.recv(len(packet)) for each in self.clients], [packet] * 2)
+
+    def ask(self, path: str, body: Any = None, key: str = KEY, **headers: str) -> tuple[int, Any]:  # Any: JSON
+        """Status and body of the answer."""
+        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=WAIT_S)
+        self.addCleanup(connection.close)
+        data = json.dumps(body).encode() if isinstance(body, dict) else body
+        fields = {"X-API-Key": key} | {name.replace("_", "-"): value for name, value in headers.items()}
+        connection.request("GET" if body is None else "POST", path, data, fields)
+        answer = connection.getresponse()
+        said = answer.read()
+        return answer.status, json.loads(said) if "json" in answer.headers["content-type"] else said.decode()
+
+    def test_http(self) -> None:
+        """Each path does what Cable's does."""
+        both, member = (200, {"total": 2, "success": 2}), {"uid": "u7", "channels": {"c1": "owner"}}
+        self.assertEqual((self.ask("/health", key=""), self.ask("/inspect")[0]), ((200, "ok"), 200))
+        self.assertEqual([self.ask(f"/isOnline?uid={each}")[1]["online"] for each in ("u7", "u8")], [True, False])
+        self.assertEqual(self.ask("/sendToUser", b"hi", message_uid="u7", message_kind="0"), both)
+        self.assert_got(TO_USER)
+        self.assertEqual(self.ask("/sendToUser", b"hi", message_uid="u8"), (200, {"total": 0, "success": 0}))
+        self.assertEqual(self.ask("/sendToAll", b"hi", message_kind="2"), both)
+        self.assert_got(b"\x20\x04\x02\0hi")
+        self.assertEqual(self.ask("/joinChannel", member), (200, "ok"))
+        self.assertEqual((self.ask("/listChannels?uid=u7")[1], self.ask("/listUsers")[1]), ({"c1": "owner"}, ["u7"]))
+        self.assertEqual(self.ask("/sendToChannel", b"hi", message_channel="c1", message_kind="1"), both)
+        self.assert_got(TO_CHANNEL)
+        self.assertEqual((self.ask("/leaveChannel", member)[0], self.ask("/listChannels?uid=u7")[1]), (200, {}))
+        self.assertEqual(self.ask("/kickUser?uid=u7"), (200, "ok"))
+        self.assert_got(KICKED)
+
+    def test_refused(self) -> None:
+        """Without a key, from a page, beyond the key's role, or with something missing: nothing happens."""
+        for status, found in (
+            (401, self.ask("/kickUser?uid=u7", key="")), (400, self.ask("/kickUser")),
+            (403, self.ask("/kickUser?uid=u7", sec_fetch_site="cross-site")), (403, self.ask("/kickNode", {"id": 2})),
+            (403, self.ask("/kickUser?uid=u7", sec_fetch_site="same-site")),
+            (400, self.ask("/sendToUser", b"hi")), (400, self.ask("/sendToAll", b"hi", message_kind="256")),
+            (400, self.ask("/joinChannel", b"{")), (400, self.ask("/joinChannel", {"uid": "u7", "channels": {}})),
+        ):  # fmt: skip
+            self.assertEqual(found[0], status, found)
+        for client in self.clients:
+            client.sendall(PING)
+        self.assert_got(PONG)
+
+    def test_grpc(self) -> None:
+        """So does each method."""
+        channel = grpc.insecure_channel(f"127.0.0.1:{self.port}", [("grpc.enable_http_proxy", 0)])
+        self.addCleanup(channel.close)
+
+        def call(method: str, *fields: tuple[int, int | bytes], key: str = KEY) -> bytes:
+            asked = channel.unary_unary(f"/pb.CableService/{method}")
+            said: bytes = asked(flat(*fields), WAIT_S, metadata=[("x-api-key", key)])
+            return said
+
+        user, both, role = (1, b"u7"), flat((1, 2), (2, 2)), flat((1, b"c1"), (2, b"owner"))
+        with self.assertRaises(grpc.RpcError) as refused:
+            call("KickUser", user, key="")
+        self.assertEqual(refused.exception.code(), grpc.StatusCode.UNAUTHENTICATED)
+        self.assertEqual((call("IsOnline", user), call("SendToUser", user, (4, b"hi"))), (flat((1, 1)), both))
+        self.assert_got(TO_USER)
+        self.assertEqual(call("SendToAll", (2, 2), (3, b"hi")), both)
+        self.assert_got(b"\x20\x04\x02\0hi")
+        self.assertEqual((call("JoinChannel", user, (2, role)), call("ListChannels", user)), (b"", flat((1, role))))
+        self.assertEqual(call("SendToChannel", (1, b"c1"), (3, 1), (4, b"hi")), both)
+        self.assert_got(TO_CHANNEL)
+        self.assertEqual([call("LeaveChannel", user, (2, role)), call("ListChannels", user)], [b"", b""])
+        call("KickUser", user)
+        self.assert_got(KICKED)

@@ -1,0 +1,106 @@
+"""Procedures that decide about logins and permissions, written as for Crossbar.io, in a program of their own."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from typing import Any
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.dialects import challenge_auth
+from relay.test.interop.peers.wamp_backend import KEY
+from relay.test.support.fixtures.wamp_socket import WampSocket
+from relay.test.support.servers.node_process import NodeProcess
+
+SECRET = "backend's"
+AUTH: dict[str, Any] = {
+    "wamp": [{"name": "backend", "secret": SECRET}],
+    "procedures": {
+        "authenticator": "com.example.authenticate", "authorizer": "com.example.authorize",
+        "authorized_roles": ["frontend"], "timeout_s": 2,
+        "roles": [{"name": "frontend"}, {"name": "backend", "permissions": {"call": ["com.example.**"]}}],
+    },
+}  # fmt: skip
+
+
+class Backend(SynchronousTestCase):
+    """A node that knows its users by a service."""
+
+    def setUp(self) -> None:
+        self.node = NodeProcess({"auth": AUTH})
+        self.addCleanup(self.node.close)
+        self.node.start()
+
+    def client(self) -> WampSocket:
+        """One that has not said hello."""
+        client = WampSocket(self.node.stream)
+        self.addCleanup(client.close)
+        return client
+
+    def begin(self) -> None:
+        """Start the service."""
+        command = [sys.executable, "-m", "relay.test.interop.peers.wamp_backend", self.node.websocket, SECRET]
+        service = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+        self.addCleanup(service.wait)
+        self.addCleanup(service.kill)
+        assert service.stdout is not None
+        self.addCleanup(service.stdout.close)
+        self.assertEqual(service.stdout.readline(), "ready\n")
+
+    def test_decisions(self) -> None:
+        """Who comes in, and what they may do."""
+        # Nobody can be asked yet: clients are told nothing, so that they come back by themselves.
+        self.assertRaises(ConnectionError, self.client().with_ticket, "joe", "secret!!!")
+        self.begin()
+        self.check_logins()
+        self.check_permissions()
+
+    def check_logins(self) -> None:
+        """By each method."""
+        joe = self.client()
+        self.assertEqual(joe.with_ticket("joe", "secret!!!")[0], 2)
+        found = [joe.details[key] for key in ("authid", "authrole", "authmethod", "authextra")]
+        self.assertEqual(found, ["joe", "frontend", "ticket", {"plan": "free"}])
+        self.assertEqual(self.client().with_ticket("ann", "open sesame")[2]["authrole"], "frontend")
+        for user, ticket, why in (
+            ("joe", "wrong", "wrong ticket"), ("bob", "x", "could not authenticate bob"),
+            ("eve", "secret!!!", "there is no role 'nosuch' (auth.procedures.roles)"),
+        ):  # fmt: skip
+            code, details, reason = self.client().with_ticket(user, ticket)
+            self.assertEqual((code, details["message"], reason), (3, why, "wamp.error.authentication_failed"))
+        peter = self.client()
+        _, _, extra = peter.join(authid="peter", authmethods=["wampcra"])
+        peter.say(5, challenge_auth.cra_signature("secret1", extra["challenge"]), {})
+        self.assertEqual(peter.hear()[2]["authrole"], "frontend")
+        keyed = self.client()
+        _, _, extra = keyed.join(authmethods=["cryptosign"], authextra={"pubkey": KEY})
+        challenge = bytes.fromhex(extra["challenge"])
+        key = Ed25519PrivateKey.from_private_bytes(bytes(range(32)))
+        keyed.say(5, (key.sign(challenge) + challenge).hex(), {})
+        details = keyed.hear()[2]
+        self.assertEqual((details["authid"], details["authrole"]), ("key", "backend"))
+        self.assertEqual(keyed.ask(32, {}, "x")[4], "wamp.error.not_authorized")
+        self.assertEqual(keyed.ask(48, {}, "com.example.asked")[0], 50)
+
+    def check_permissions(self) -> None:
+        """Asked for each request, but for what may be kept; others are not asked about."""
+        joe = self.client()
+        joe.with_ticket("joe", "secret!!!")
+        for code, options in ((16, {"acknowledge": True}), (32, {}), (64, {}), (48, {})):
+            self.assertEqual(joe.ask(code, options, "com.secret.x")[4], "wamp.error.not_authorized")
+        for _ in range(3):
+            self.assertEqual(joe.ask(16, {"acknowledge": True}, "com.cached")[0], 17)
+            self.assertEqual(joe.ask(16, {"acknowledge": True}, "com.fresh")[0], 17)
+        self.assertEqual(joe.ask(32, {"match": "prefix"}, "com.fre")[0], 33)
+        asked = [each for each in joe.ask(48, {}, "com.example.asked")[3][0] if each.startswith("joe ")]
+        self.assertEqual(asked, [
+            "joe publish com.secret.x", "joe subscribe com.secret.x", "joe register com.secret.x",
+            "joe call com.secret.x", "joe publish com.cached", "joe publish com.fresh", "joe publish com.fresh",
+            "joe publish com.fresh", "joe subscribe com.fre", "joe call com.example.asked",
+        ])  # fmt: skip
+        joe.ask(64, {}, "com.mine")
+        joe.say(48, 99, {}, "com.mine")
+        details = joe.hear()[3]
+        self.assertEqual((details["caller_authid"], details["caller_authrole"]), ("joe", "frontend"))

@@ -1,0 +1,461 @@
+"""Files from client to client and through the node's store, with a real node."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import hashlib
+import os
+import random
+import shutil
+import tempfile
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay import errors
+from relay.cli.progress import line_of
+from relay.client.api import Client
+from relay.client.files import receiving
+from relay.client.files.receiving import Incoming, Receiver
+from relay.client.files.sending import send
+from relay.client.files.transfer import Progress
+from relay.config.auth import EVERYTHING
+from relay.config.file_store import FileStore
+from relay.core.identity import Identity
+from relay.core.permissions import Permissions
+from relay.nat.files.partial_file import PartialFile, root_of
+from relay.nat.files.store import IDLE_S, FileRepository, StoredFile
+from relay.test.support.fixtures.tunnel import Line, Scene, scene, token, until
+from relay.wire.files import CHUNK_BYTES, WINDOW_BYTES, ChunkPart, Offer, check_file_name, write_piece
+
+CONTENT = random.Random(1).randbytes(3 * CHUNK_BYTES + 12_345)
+
+
+def sha(data: bytes) -> bytes:
+    """Its SHA-256."""
+    return hashlib.sha256(data).digest()
+
+
+def temporary(case: SynchronousTestCase) -> Path:
+    """A folder until the end of the test."""
+    folder = Path(tempfile.mkdtemp(prefix="relay-files-"))
+    case.addCleanup(shutil.rmtree, folder)
+    return folder
+
+
+class Transfers(Scene):
+    """Has a folder to send from, and one to receive into."""
+
+    def setUp(self) -> None:
+        """The folders."""
+        self.out, self.inbox = temporary(self), temporary(self)
+
+    def file(self, name: str = "a.bin", content: bytes = CONTENT) -> Path:
+        """One to send."""
+        (self.out / name).write_bytes(content)
+        return self.out / name
+
+    def has(self, name: str = "a.bin", content: bytes = CONTENT) -> None:
+        """It has arrived."""
+        self.assertEqual(sha((self.inbox / name).read_bytes()), sha(content))
+
+    def names(self) -> list[str]:
+        """What the receiver's folder has."""
+        return sorted(os.listdir(self.inbox))
+
+    async def receiver(self, user: str, accept: Callable[[Incoming], bool] = lambda _: True, **more: Any) -> Receiver:
+        """One that takes files."""
+        return await self.stack.enter_async_context(Receiver(await self.client(user), self.inbox, accept, **more))
+
+
+class BetweenClients(Transfers):
+    """Both are there."""
+
+    @scene
+    async def test_sizes(self) -> None:
+        """Empty, one chunk exactly, several; sent again, a file is there at once; another is never put in its place."""
+        asked: list[Incoming] = []
+        await self.receiver("r1", lambda incoming: not asked.append(incoming))  # type: ignore[func-returns-value]
+        ann = await self.client("ann")
+        for name, content in {"empty": b"", "one": CONTENT[:CHUNK_BYTES], "größe 3.bin": CONTENT}.items():
+            for _ in range(2):
+                self.assertIsNone(await send(ann, self.file(name, content), "r1", direct=False))
+            self.has(name, content)
+        await self.refused(errors.Conflict, "has another one", send(ann, self.file("one", b"other"), "r1"))
+        self.has("one", CONTENT[:CHUNK_BYTES])
+        self.assertEqual(self.names(), ["empty", "größe 3.bin", "one"])
+        self.assertEqual(asked[0], Incoming("ann", "empty", 0, False))
+
+    @scene
+    async def test_declined_or_away(self) -> None:
+        """The sender is told, and nothing is written."""
+        await self.receiver("r2", lambda _: False)
+        ann = await self.client("ann")
+        await self.refused(errors.Refused, "has declined a.bin", send(ann, self.file(), "r2"))
+        await self.refused(errors.NoReceiver, "run `relay receive` there", send(ann, self.file(), "nobody"))
+        self.assertEqual(self.names(), [])
+
+    @scene
+    async def test_direct(self) -> None:
+        """Chunks take the direct path once it stands; the user's client that takes files is found among others."""
+        receiver = await self.receiver("r3")
+        await self.client("r3")
+        directs: list[Any] = []  # Any: a Direct
+        ann = await self.client("ann")
+        call, offered = ann.direct, receiver.offered
+
+        async def remembered(*given: Any, **more: Any) -> Any:  # Any: as ``direct``
+            directs.append(await call(*given, **more))
+            return directs[-1]
+
+        async def slowly(user: str, offer: Offer) -> Any:  # Any: as ``offered``
+            await until(lambda: directs and directs[-1].path == "direct")
+            return await offered(user, offer)
+
+        self.patch(ann, "direct", remembered)
+        self.patch(receiver, "offered", slowly)
+        sent: set[str] = set()
+        await send(ann, self.file(), "r3", on_progress=lambda progress: sent.add(progress.path))
+        self.has()
+        self.assertIn("direct", sent)
+
+    @scene
+    async def test_breaks(self) -> None:
+        """Ten times a side is gone, and a new one begins: the file is right; a break costs what was under way."""
+        content = random.Random(2).randbytes(24 * CHUNK_BYTES)
+        path, line, done = self.file(content=content), Line(self.node.stream), [0]
+        url = f"tcp://127.0.0.1:{await self.service(line.serve)}"
+
+        async def receive() -> None:
+            async with await self.client("r4") as client, Receiver(client, self.inbox, lambda _: True):
+                await client.wait_closed()
+
+        async def sending() -> None:
+            async with await self.client("ann", url) as client:
+                await send(client, path, "r4", direct=False, wait=True, on_progress=progressed)
+
+        def progressed(progress: Progress) -> None:
+            if progress.done >= (done[0] + 1) * 2 * CHUNK_BYTES + CHUNK_BYTES // 2 and done[0] < 10:
+                side = done[0] % 2
+                done[0] += 1
+                sides[side].cancel()
+                sides[side] = asyncio.create_task((receive, sending)[side]())
+
+        sides = [asyncio.create_task(receive()), asyncio.create_task(sending())]
+        await until(lambda: done[0] == 10)
+        await sides[1]
+        sides[0].cancel()
+        self.has(content=content)
+        self.assertLess(line.passed - len(content), 10 * (CHUNK_BYTES + WINDOW_BYTES))
+
+    @scene
+    async def test_commands(self) -> None:
+        """``relay receive`` fetches what was stored, takes what is sent, and ends after its count."""
+        await send(await self.client("ann"), self.file("stored.txt", b"kept"), "r5", store="away")
+        receiver = await self.command("receive", str(self.inbox), "--from", "ann", "--count", "2", "--user", "r5")
+        self.assertEqual((await receiver.event("received"))["user"], "ann")
+        await self.refused(errors.Refused, "declined", send(await self.client("eve"), self.file(), "r5"))
+        sender = await self.command("send", str(self.file()), "--to", "r5", "--user", "ann")
+        await sender.event("sent")
+        self.assertEqual([await each.process.wait() for each in (sender, receiver)], [0, 0])
+        self.has()
+        self.has("stored.txt", b"kept")
+
+    @scene
+    async def test_killed_receiver(self) -> None:
+        """A sender hears at once that ``relay receive`` is gone: it does not wait for a session that nobody resumes."""
+        receiver = await self.command("receive", str(self.inbox), "--from", "ann", "--user", "r6")
+        await receiver.event("ready")
+        receiver.process.kill()
+        await receiver.process.wait()
+        ask = partial((await self.client("ann")).pull, "file.data", user="r6", timeout_s=10)
+        with self.assertRaises(errors.NoReceiver):
+            try:
+                await ask()
+            except errors.ProviderLost:  # the node has seen the end of the connection only now
+                await ask()
+
+
+class Liars(Transfers):
+    """Senders that speak the calls themselves."""
+
+    async def offer(self, name: str, size: int, root: str, user: str) -> Callable[..., Any]:  # Any: an awaitable
+        """Offer a file to a new receiver; what sends a piece of it, or without arguments says ``done``."""
+        await self.receiver(user)
+        eve = await self.client("eve")
+        transfer = (await eve.pull("file.offer", Offer(name, size, root), user=user)).value["transfer"]
+
+        def say(chunk: int = 0, offset: int = 0, digest: bytes = b"", data: bytes = b"", by: Client = eve) -> Any:
+            if not data:
+                return by.pull("file.done", transfer, user=user)
+            return by.pull("file.data", write_piece(ChunkPart(transfer, chunk, offset, digest, data)), user=user)
+
+        return say
+
+    @scene
+    async def test_names(self) -> None:
+        """What leads out of the folder is refused by the receiver and by the store."""
+        await self.receiver("l1")
+        eve = await self.client("eve")
+        for name in ("../a", str(self.out / "a"), "a/b", "..\\a", ".profile"):
+            offer = {"name": name, "size": 0, "root": root_of(b""), "to": "l1"}
+            await self.refused(errors.BadName, "is refused", eve.pull("file.offer", offer, user="l1"))
+            await self.refused(errors.BadName, "is refused", eve.pull("$files.offer", offer))
+        self.assertEqual((self.names(), os.listdir(self.out)), ([], []))
+
+    @scene
+    async def test_size(self) -> None:
+        """More than was offered, less, and more than the disk has."""
+        say = await self.offer("a", 5, root_of(sha(b"12345")), "l2")
+        await self.refused(errors.BadBody, "more than the 5 bytes", say(0, 0, sha(b"123456"), b"123456"))
+        await self.refused(errors.BadBody, "more than the 5 bytes", say(1, 0, sha(b"1"), b"1"))
+        await self.refused(errors.BadBody, "only 0 of the 5 bytes", say())
+        usage = shutil.disk_usage(self.inbox)._replace(free=99)
+        self.patch(shutil, "disk_usage", lambda _: usage)
+        await self.refused(errors.LimitExceeded, "no room", self.offer("b", 100, root_of(b""), "l2"))
+
+    @scene
+    async def test_hashes(self) -> None:
+        """A chunk against its hash; hashes against the root, which deletes all; a piece from another user."""
+        say = await self.offer("a", 5, root_of(sha(b"12345")), "l3")
+        await self.refused(errors.BadBody, "not what its hash says", say(0, 0, sha(b"12345"), b"54321"))
+        other = await self.client("mallory")
+        await self.refused(errors.NotFound, "does not know", say(0, 0, sha(b"54321"), b"54321", other))
+        await say(0, 0, sha(b"54321"), b"54321")
+        await self.refused(errors.Refused, "another root", say())
+        self.assertEqual(self.names(), [])
+
+    @scene
+    async def test_links(self) -> None:
+        """A link in the place of the file or of its part is not followed."""
+        target, ann = self.file("target", b"untouched"), await self.client("ann")
+        offer = Offer("a.bin", 5, root_of(sha(b"12345")))
+        async with Receiver(await self.client("l4"), self.inbox, lambda _: True) as receiver:
+            await receiver.offered("ann", offer)
+        [part] = self.names()
+        (self.inbox / part).unlink()
+        await self.receiver("l4")
+        for name in (part, "a.bin"):
+            (self.inbox / name).symlink_to(target)
+            await self.refused(errors.Refused, "symbolic link", send(ann, self.file(content=b"12345"), "l4"))
+        self.assertEqual(target.read_bytes(), b"untouched")
+
+    @scene
+    async def test_a_disk_that_fills_up(self) -> None:
+        """The sender is told; when there is room, what was verified is not sent again."""
+        await self.receiver("l5")
+        ann, write, seen = await self.client("ann"), os.pwrite, list[Progress]()
+
+        def full(descriptor: int, data: bytes, at: int) -> int:
+            if 2 * CHUNK_BYTES <= at < len(CONTENT):
+                raise OSError(errno.ENOSPC, "No space left on device")
+            return write(descriptor, data, at)
+
+        patch = self.patch(os, "pwrite", full)
+        await self.refused(errors.LimitExceeded, "disk is full", send(ann, self.file(), "l5", direct=False))
+        patch.restore()
+        await send(ann, self.file(), "l5", on_progress=seen.append)
+        self.has()
+        self.assertEqual(seen[0].done, 2 * CHUNK_BYTES)
+
+    @scene
+    async def test_a_file_that_changes(self) -> None:
+        """The sender gives up, and says what may be the cause."""
+        path = self.file()
+        await self.receiver("l6", lambda _: bool(self.file(content=bytes(len(CONTENT)))))
+        await self.refused(errors.BadBody, "has the file changed", send(await self.client("ann"), path, "l6"))
+
+    @scene
+    async def test_transfers_max(self) -> None:
+        """A further one has to wait; those that run share the window."""
+        self.patch(receiving, "TRANSFERS_MAX", 2)
+        self.patch(receiving, "IDLE_S", 1e6)
+        receiver = await self.receiver("l7")
+        windows = [(await receiver.offered("ann", Offer(name, 1, root_of(b"")))).window for name in "ab"]
+        self.assertEqual(windows, [WINDOW_BYTES, WINDOW_BYTES // 2])
+        third = receiver.offered("ann", Offer("c", 1, root_of(b"")))
+        await self.refused(errors.LimitExceeded, "2 files at once", third)
+
+    @scene
+    async def test_unanswered_offers(self) -> None:
+        """Those of one sender leave room for others; when they are declined, it has its places again."""
+        verdict = asyncio.get_running_loop().create_future()
+        receiver = Receiver(await self.client("l8"), self.inbox, lambda incoming: incoming.user == "ann" or verdict)
+        await self.stack.enter_async_context(receiver)
+        offers = [Offer(f"f{number}", 1, root_of(b"")) for number in range(receiving.TRANSFERS_MAX)]
+        waiting = [asyncio.create_task(receiver.offered("eve", each)) for each in offers]
+        await self.refused(errors.LimitExceeded, "8 files of one sender", waiting[-1])
+        await receiver.offered("ann", offers[0])
+        verdict.set_result(False)
+        ends = await asyncio.gather(*waiting, return_exceptions=True)
+        self.assertEqual([type(each) for each in ends], [errors.Refused] * 8 + [errors.LimitExceeded] * 8)
+        await self.refused(errors.Refused, "declined", receiver.offered("eve", offers[-1]))
+
+
+class InTheStore(Transfers):
+    """The receiver is away."""
+
+    @scene
+    async def test_stored_and_fetched(self) -> None:
+        """Only its receiver finds it, who is told if there; afterwards it is gone."""
+        ann, eve, told = await self.client("ann"), await self.client("eve"), list[Any]()
+        (await self.client("s1")).on_push("$files.stored", lambda event: told.append(event.value["id"]))
+        stored = await send(ann, self.file(), "s1", store="away", keep_s=3600)
+        assert stored is not None
+        self.assertEqual(await send(ann, self.file(), "s1", store="always"), stored)
+        await until(lambda: told == [stored.id])
+        self.assertEqual((await eve.pull("$files.waiting")).value, [])
+        read = {"id": stored.id, "offset": 0, "size": 1}
+        for name, body in (("read", read), ("remove", stored.id), ("cancel", stored.id)):
+            await self.refused(errors.NotFound, "no stored file", eve.pull(f"$files.{name}", body))
+        receiver = await self.receiver("s1")
+        self.assertEqual(await receiver.waiting(), [stored])
+        await receiver.fetch(stored)
+        self.has()
+        self.assertEqual(await receiver.waiting(), [])
+        self.assertEqual(list((self.node.folder / "data/files").glob(f"{stored.id}*")), [])
+
+    @scene
+    async def test_permission(self) -> None:
+        """To store a file for a user needs ``push``, to send it ``call``."""
+        joe = await self.client("", token=token("joe", permissions={"push": ["s2"]}))
+        await self.refused(errors.Denied, "`push` for user s3", send(joe, self.file(), "s3", store="always"))
+        await self.refused(errors.Denied, "`call`", send(joe, self.file(), "s2"))
+        self.assertIsNotNone(await send(joe, self.file(content=b""), "s2", store="always"))
+
+
+class Shelves(SynchronousTestCase):
+    """The store by itself, with a clock that the test sets."""
+
+    def setUp(self) -> None:
+        """A folder."""
+        self.folder, self.now = temporary(self), 1000.0
+
+    def shelf(self, **settings: Any) -> FileRepository:  # Any: of FileStore
+        """As after a start."""
+        shelf = FileRepository(FileStore(**settings), self.folder, maybeDeferred, lambda: self.now, lambda _: None)
+        shelf.load()
+        return shelf
+
+    def begin(self, shelf: FileRepository, user: str, name: str, size: int, keep_s: float = 0, root: str = "") -> Any:
+        """The coroutine of a new file."""
+        return shelf.begin(Identity(user, "default", Permissions(EVERYTHING), "test"), "bob", name, size, root, keep_s)
+
+    def test_quotas(self) -> None:
+        """Each is reached, and named."""
+        shelf = self.shelf(user_bytes_max=100, bytes_max=150, user_files_max=2, files_max=3, uploads_max=1)
+        steps = [
+            ("ann", 101, "user_bytes_max"), ("ann", 100, ""), ("joe", 51, "files.bytes_max"), ("ann", 0, ""),
+            ("ann", 0, "user_files_max"), ("joe", 50, ""), ("sue", 0, "files.files_max"),
+        ]  # fmt: skip
+        for user, size, setting in steps:
+            if setting:
+                failure = self.failureResultOf(self.begin(shelf, user, "a", size), errors.LimitExceeded)
+                self.assertIn(setting, str(failure.value))
+            else:
+                self.successResultOf(self.begin(shelf, user, "a", size))
+        first, second, _ = shelf.files.values()
+        self.successResultOf(shelf.write(first, PartialFile.have))
+        self.assertIn("uploads_max", str(self.failureResultOf(shelf.write(second, PartialFile.have)).value))
+        self.now += IDLE_S
+        self.successResultOf(shelf.sweep())
+        self.successResultOf(shelf.write(second, PartialFile.have))
+
+    def test_only_arriving_files_hold_places(self) -> None:
+        """More for a file that is deleted, or whole, keeps nobody from uploading."""
+        shelf = self.shelf(uploads_max=1)
+        deleted, whole, other = (self.successResultOf(self.begin(shelf, "ann", name, 0)) for name in "abc")
+        self.successResultOf(shelf.remove(deleted))
+        self.successResultOf(shelf.finish(whole))
+        self.failureResultOf(shelf.write(deleted, PartialFile.have), errors.NotFound)
+        self.failureResultOf(shelf.write(whole, PartialFile.have), errors.Conflict)
+        self.successResultOf(shelf.finish(other))
+
+    def test_no_descriptor_at_the_end(self) -> None:
+        """What has come stays, and is finished later; a file with another root does not."""
+        shelf = self.shelf()
+        kept = self.successResultOf(self.begin(shelf, "ann", "a", 5))
+        self.successResultOf(shelf.write(kept, lambda part: part.append(b"12345")))
+
+        def fail(*_: object) -> None:
+            raise OSError(errno.EMFILE, "Too many open files")
+
+        patch = self.patch(Path, "open", fail)
+        refused = Deferred.fromCoroutine(shelf.finish(kept))
+        patch.restore()
+        self.failureResultOf(refused, errors.Refused)
+        self.successResultOf(shelf.finish(kept))
+        false = self.successResultOf(self.begin(shelf, "ann", "b", 0, root="0" * 64))
+        self.failureResultOf(shelf.finish(false), errors.Refused)
+        self.assertEqual(list(shelf.files.values()), [kept])
+
+    def test_room_for_the_rest_of_the_node(self) -> None:
+        """A file that would take it is refused, and leaves nothing."""
+        shelf = self.shelf(free_bytes_min=2**52)
+        self.assertIn("no room", str(self.failureResultOf(self.begin(shelf, "ann", "a", 1)).value))
+        self.assertEqual((shelf.files, os.listdir(self.folder)), ({}, []))
+
+    def test_ends(self) -> None:
+        """A whole file goes after its time, which the node limits, an unfinished one after its own; starts too."""
+        shelf = self.shelf(keep_s_max=500, unfinished_s=200)
+        for name, keep_s in (("short", 100), ("long", 9999)):
+            self.successResultOf(shelf.finish(self.successResultOf(self.begin(shelf, "ann", name, 0, keep_s))))
+        self.successResultOf(self.begin(shelf, "ann", "unfinished", 1))
+        for now, left in ((1099, {"short", "long", "unfinished"}), (1100, {"long", "unfinished"}), (1200, {"long"})):
+            self.now, shelf = now, self.shelf()
+            self.successResultOf(shelf.sweep())
+            self.assertEqual({each.record.name for each in shelf.files.values()}, left)
+        self.now = 1500
+        self.successResultOf(shelf.sweep())
+        self.assertEqual(os.listdir(self.folder), [])
+
+    def test_an_upload_outlives_the_node(self) -> None:
+        """It goes on at the byte that was confirmed, and has the root of the whole."""
+        shelf, at = self.shelf(), CHUNK_BYTES + 7
+        kept: StoredFile = self.successResultOf(self.begin(shelf, "ann", "a", len(CONTENT)))
+        self.successResultOf(shelf.write(kept, lambda part: part.append(CONTENT[:at])))
+        self.assertEqual(self.successResultOf(shelf.note(kept)), at)
+        shelf = self.shelf()
+        [kept] = shelf.files.values()
+        self.assertEqual(self.successResultOf(shelf.write(kept, lambda part: part.offset)), at)
+        self.successResultOf(shelf.write(kept, lambda part: part.append(CONTENT[at:])))
+        self.successResultOf(shelf.finish(kept))
+        hashes = b"".join(sha(CONTENT[n : n + CHUNK_BYTES]) for n in range(0, len(CONTENT), CHUNK_BYTES))
+        self.assertEqual(kept.record.root, sha(hashes).hex())
+
+
+class Parts(SynchronousTestCase):
+    """What needs no node."""
+
+    def test_a_torn_chunk(self) -> None:
+        """A wrong byte on the disk costs its chunk, and no other."""
+        path = temporary(self) / "part"
+        part = PartialFile(path, len(CONTENT))
+        part.append(CONTENT)
+        part.close()
+        with path.open("r+b") as file:
+            file.seek(CHUNK_BYTES + 5)
+            file.write(bytes([CONTENT[CHUNK_BYTES + 5] ^ 1]))
+        part = PartialFile(path, len(CONTENT))
+        self.addCleanup(part.close)
+        self.assertEqual((part.have(), part.done), (bytes([0b1101]), len(CONTENT) - CHUNK_BYTES))
+
+    def test_names(self) -> None:
+        """Those that mean something else somewhere, or show as another."""
+        hidden = ("a\nb", "a\0", "a\u202egpj.exe")
+        for name in ("", ".", "..", "C:a", "-rf", "a ", "a.", "NUL", "com1.txt", "ü" * 101, *hidden):
+            self.assertRaises(errors.BadName, check_file_name, name)
+        for name in ("a..b", "console.txt", "報告 (1).pdf", "a" * 200):
+            check_file_name(name)
+
+    def test_bar(self) -> None:
+        """It has part, size, rate, time left and path, fits the terminal, and shows no control character."""
+        line = line_of(Progress("a.bin", 500_000_000, 2_000_000_000, "direct"), 20e6, 100)
+        self.assertEqual(line, "a.bin  [###---------]  25% of 2.0 GB  20.0 MB/s  1:15 left  directly")
+        line = line_of(Progress("n" * 200, 0, 1, "waiting", "\x1b[2J"), 0, 80)
+        self.assertEqual((len(line) < 80, "\x1b" in line, "waiting" in line), (True, False, True))

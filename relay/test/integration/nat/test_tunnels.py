@@ -1,0 +1,474 @@
+"""Tunnels for TCP and UDP, with a real node, real services and real visitors."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import random
+import signal
+import socket
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay import errors
+from relay.bench.ports import free_port
+from relay.client.api import Client
+from relay.client.tunnels import service as services
+from relay.client.tunnels import udp_flows
+from relay.client.tunnels.forward import Forwards
+from relay.client.tunnels.options import Exposure, Forward, target_of
+from relay.client.tunnels.tunnels import Tunnel, Tunnels
+from relay.config import Config
+from relay.node.checks.config import problems
+from relay.test.support.fixtures.tunnel import (
+    WAIT_S,
+    Line,
+    Reader,
+    Scene,
+    TunnelNode,
+    Writer,
+    digest,
+    echo,
+    saying,
+    scene,
+    token,
+    until,
+)
+from relay.wire.tunnels import frames
+
+DATA = random.Random(0).randbytes(3_000_000)
+
+
+async def exchange(reader: Reader, writer: Writer, data: bytes) -> bytes:
+    """Send all of ``data``, end, and read to the end."""
+    writer.write(data)
+    with contextlib.suppress(OSError):  # it was reset, which reading says
+        writer.write_eof()
+    return await reader.read()
+
+
+async def listed(admin: Client, name: str) -> list[dict[str, Any]]:  # Any: JSON
+    """What operators see of a name."""
+    return [each for each in (await admin.pull("$admin.tunnel.list", {})).value["tunnels"] if each["tunnel"] == name]
+
+
+class Tcp(Scene):
+    """Connections."""
+
+    @scene
+    async def test_every_carrier(self) -> None:
+        """Bytes pass both ways, with half-close, over TCP, TLS, the secure channel and a WebSocket's port."""
+        node = self.node
+        secure = f"tcp://127.0.0.1:{node.secure}?key=first-use"
+        for url in (node.tcp, f"tls://127.0.0.1:{node.tls}", secure, node.websocket):
+            tunnels = await self.tunnels("ann", url)
+            echoing, hashing = await self.expose(tunnels), await self.expose(tunnels, digest)
+            self.assertEqual(echoing.url, f"tcp://127.0.0.1:{echoing.wanted.port}")
+            self.assertTrue(await exchange(*await self.visit(echoing), DATA) == DATA, url)
+            self.assertEqual(await exchange(*await self.visit(hashing), DATA), hashlib.sha256(DATA).digest())
+            await until(lambda: not tunnels.streams)  # noqa: B023 - awaited here
+
+    @scene
+    async def test_the_service_ends_first(self) -> None:
+        """It still gets what the visitor sends afterwards."""
+        got: asyncio.Future[bytes] = asyncio.Future()
+
+        async def ends(reader: Reader, writer: Writer) -> None:
+            writer.write(DATA)
+            writer.write_eof()
+            got.set_result(await reader.read())
+
+        reader, writer = await self.visit(await self.expose(await self.tunnels("ann"), ends))
+        self.assertTrue(await reader.read() == DATA)
+        await exchange(reader, writer, b"afterwards")
+        self.assertEqual(await got, b"afterwards")
+
+    @scene
+    async def test_a_visitor_that_reads_nothing(self) -> None:
+        """It holds up its own service and no other visitor; the operator sees the bytes."""
+
+        async def floods(reader: Reader, writer: Writer) -> None:
+            while True:
+                writer.write(DATA)
+                await writer.drain()
+
+        tunnels, admin = await self.tunnels("ann"), await self.client("admin")
+        flooding, echoing = await self.expose(tunnels, floods, name="flood"), await self.expose(tunnels, name="beside")
+        await (await self.visit(flooding))[0].read(1)
+        visitors = [await self.visit(echoing) for _ in range(50)]
+        answers = await asyncio.gather(*(exchange(*each, DATA[n : n + 50_000]) for n, each in enumerate(visitors)))
+        self.assertTrue(answers == [DATA[n : n + 50_000] for n in range(50)])
+        [flood], [beside] = await listed(admin, "flood"), await listed(admin, "beside")
+        self.assertLess(flood["bytes_out"], 50_000_000)
+        self.assertEqual([beside[each] for each in ("opened", "bytes_in", "bytes_out")], [50, 2_500_000, 2_500_000])
+        self.assertEqual(self.node.metrics()['relay_tunnel_bytes_total{direction="in",tunnel="beside"}'], 2_500_000)
+
+    @scene
+    async def test_nobody_listens(self) -> None:
+        """The visitor is reset, and the client says why."""
+        visits: list[str] = []
+        client = await self.client("ann")
+        with socket.socket() as closed:
+            closed.bind(("127.0.0.1", 0))
+            async with Tunnels(client, on_visit=lambda _, visit: visits.append(visit.error)) as tunnels:
+                tunnel = await tunnels.expose(Exposure(kind="tcp", target=closed.getsockname()[1]))
+                self.assertEqual(await self.first(tunnel), b"")
+        self.assertIn("Connection refused", visits[0])
+
+    @scene
+    async def test_the_service_learns_who_visits(self) -> None:
+        """By the PROXY protocol."""
+        tunnel = await self.expose(await self.tunnels("ann"), proxy_protocol=1)
+        reader, writer = await self.visit(tunnel, "127.0.0.9")
+        ports = writer.get_extra_info("sockname")[1], tunnel.wanted.port
+        self.assertEqual(await exchange(reader, writer, b"x"), b"PROXY TCP4 127.0.0.9 127.0.0.1 %d %d\r\nx" % ports)
+
+    @scene
+    async def test_address_lists(self) -> None:
+        """Who is not allowed, or denied, is turned away."""
+        tunnels = await self.tunnels("ann")
+        tunnel = await self.expose(tunnels, saying(b"!"), allow=("127.0.1.0/24",), deny=("127.0.1.2",))
+        found = [await self.first(tunnel, host) for host in ("127.0.1.1", "127.0.1.2", "127.0.2.1")]
+        self.assertEqual(found, [b"!", b"", b""])
+        await self.refused(errors.BadBody, "expected a network", self.expose(tunnels, allow=("everybody",)))
+
+
+class Away(Scene):
+    """Connections and sessions that end."""
+
+    @scene
+    async def test_streams_outlive_connections(self) -> None:
+        """The line breaks five times in the middle of a transfer; who connects meanwhile is served afterwards."""
+        line = Line(self.node.stream)
+        tunnel = await self.expose(await self.tunnels("ann", f"tcp://127.0.0.1:{await self.service(line.serve)}"))
+        reader, writer = await self.visit(tunnel)
+        echoed = asyncio.create_task(reader.read())
+        for _ in range(5):
+            goal = line.passed + 1_000_000
+            writer.write(DATA)
+            await until(lambda: line.passed > goal)  # noqa: B023 - awaited here
+            line.cut()
+            late = await self.visit(tunnel)
+            line.up = True
+            self.assertEqual(await exchange(*late, b"late"), b"late")
+        writer.write_eof()
+        self.assertTrue(await echoed == DATA * 5)
+
+    @scene
+    async def test_a_session_that_is_ended(self) -> None:
+        """Nothing passes any more, and its ticket opens nothing: not for itself, not for another user."""
+        client, admin = await self.client("ann"), await self.client("admin")
+        lease = (await client.pull("$tunnel.carrier")).value
+        hello = frames.HELLO.pack(frames.PREFACE, lease["ticket"].encode(), 0)
+        wanted = {"number": 1, "wanted": {"kind": "tcp"}}
+        port = (await client.pull("$tunnel.open", wanted)).value["port"]
+        reader, writer = await self.visit(self.node.stream)
+        writer.write(hello)
+        self.assertEqual(await reader.readexactly(9), frames.WELCOME.pack(True, 0))
+        await admin.pull("$admin.session.end", {"session": client.welcome.session})
+        with contextlib.suppress(ConnectionError):
+            await reader.read()
+        self.assertEqual(await exchange(*await self.visit(self.node.stream), hello), frames.WELCOME.pack(False, 0))
+        other = await self.client("eve")
+        self.assertNotEqual((await other.pull("$tunnel.carrier", lease["ticket"])).value["ticket"], lease["ticket"])
+        # The same user in a new session goes on with it.
+        again = await self.client("ann")
+        self.assertEqual((await again.pull("$tunnel.carrier", lease["ticket"])).value, {**lease, "tunnels": [1]})
+        self.assertEqual((await again.pull("$tunnel.open", wanted)).value["port"], port)
+
+    @scene
+    async def test_a_client_that_breaks_the_rules(self) -> None:
+        """One that opens a stream towards the node is told so, and loses its carrier."""
+        lease = (await (await self.client("eve")).pull("$tunnel.carrier")).value
+        reader, writer = await self.visit(self.node.stream)
+        writer.write(frames.HELLO.pack(frames.PREFACE, lease["ticket"].encode(), 0))
+        await reader.readexactly(9)
+        opening = frames.write_opening(frames.StreamOpenInfo(1))
+        writer.write(frames.HEAD.pack(frames.OPEN, 1, len(opening)) + opening)
+        self.assertIn(b"only the node opens streams", await reader.read())
+
+    @scene
+    async def test_restart_of_the_client(self) -> None:
+        """A new command takes name and port; the old one serves its open stream, and then ends by itself."""
+        target = str(await self.service(saying(b"o")))
+        old = await self.command("expose", "tcp", target, "--name", "restarted", "--user", "ann")
+        port = int((await old.event("open"))["url"].rpartition(":")[2])
+        reader, writer = await self.visit(port)
+        self.assertEqual(await reader.read(1), b"o")
+        new = await self.expose(await self.tunnels("ann"), saying(b"n"), name="restarted")
+        self.assertEqual((new.wanted.port, await self.first(port)), (port, b"n"))
+        self.assertIn("has taken the name", (await old.event("closed"))["why"])
+        self.assertTrue(await exchange(reader, writer, DATA) == DATA)
+        self.assertEqual(await old.process.wait(), 0)
+
+    @scene
+    async def test_restart_of_the_node(self) -> None:
+        """The new node gets name and port while a stream ends in the old one. It has a proxy in front, and keeps a
+        client that is away for a moment only."""
+        old = self.node = TunnelNode({"tunnels": {"quota": {"ports": ["22000-22999"]}, "drain_s": 600}})
+        new = TunnelNode()
+        new.web = old.web
+        tunnels = {**old.config["tunnels"], "proxy_protocol": True, "streams_per_address_max": 1, "clients_max": 1}
+        new.config = {**old.config, "data": new.config["data"], "tunnels": tunnels}
+        for node in (old, new):
+            self.addCleanup(node.close)
+        await asyncio.to_thread(old.start)
+        client = await self.client("ann")
+        tunnel = await self.expose(await self.stack.enter_async_context(Tunnels(client)), proxy_protocol=1)
+        reader, writer = await self.visit(tunnel)
+        await reader.readline()
+        before = tunnel.carrier
+        old.signal(signal.SIGTERM)
+        await until(lambda: client.state != "ready")
+        await asyncio.to_thread(new.start)
+        await until(lambda: tunnel.carrier is not before)
+
+        header = b"PROXY TCP4 192.0.2.7 192.0.2.1 40000 22\r\n"
+        first = await self.visit(tunnel)
+        first[1].write(header)
+        self.assertEqual(await first[0].readline(), b"PROXY TCP4 192.0.2.7 127.0.0.1 40000 %d\r\n" % tunnel.wanted.port)
+        for turned_away in (header, b"no header at all\r\n"):
+            with contextlib.suppress(ConnectionError):
+                self.assertEqual(await exchange(*await self.visit(tunnel), turned_away), b"")
+        await self.refused(errors.LimitExceeded, "tunnels.clients_max", self.tunnels("bob"))
+
+        self.assertTrue(await exchange(reader, writer, DATA) == DATA)
+        assert old.process is not None
+        self.assertEqual(await asyncio.to_thread(old.process.wait), 0)
+        self.assertNotIn("Traceback", new.log)
+
+
+class Names(Scene):
+    """Who may have what."""
+
+    @scene
+    async def test_not_anothers(self) -> None:
+        """Neither name nor port of another user's tunnel, also not by sharing; they are free when it is closed."""
+        ann, eve = await self.tunnels("ann"), await self.tunnels("eve")
+        tunnel = await self.expose(ann, saying(b"a"), name="anns", balance="round_robin")
+        for balance in ("alone", "round_robin"):
+            await self.refused(errors.Conflict, "another user's", self.expose(eve, name="anns", balance=balance))
+        await self.refused(errors.Conflict, "is in use", self.expose(eve, port=tunnel.wanted.port))
+        self.assertEqual(await self.first(tunnel), b"a")
+        await ann.withdraw(tunnel)
+        await self.expose(eve, name="anns")
+
+    @scene
+    async def test_permission(self) -> None:
+        """``expose`` says which names; without it there is no carrier."""
+        tunnels = await self.tunnels("", token=token("joe", permissions={"expose": ["*.{user}"]}))
+        await self.expose(tunnels, name="api.joe")
+        await self.refused(errors.Denied, "allowed: *.joe", self.expose(tunnels, name="api.ann"))
+        without = self.tunnels("", token=token("joe", permissions={"call": ["**"]}))
+        await self.refused(errors.Denied, "no permission `expose`", without)
+
+    @scene
+    async def test_ports_of_users_and_tokens(self) -> None:
+        """They get their own, and nobody else does."""
+        owner, ann = await self.tunnels("owner"), await self.tunnels("ann")
+        special = await self.tunnels("", token=token("ann", jti="special", permissions={"expose": ["**"]}))
+        self.assertIn((await self.expose(owner)).wanted.port, range(21000, 21100))
+        self.assertIn((await self.expose(special)).wanted.port, range(21100, 21200))
+        for tunnels, port in ((ann, 21000), (ann, 21100), (ann, 22), (owner, 20000)):
+            await self.refused(errors.Denied, "ports of its quota", self.expose(tunnels, port=port))
+
+    @scene
+    async def test_quota(self) -> None:
+        """Tunnels and connections of a user count over all of its clients."""
+        tunnel = await self.expose(await self.tunnels("few"), saying(b"!"))
+        await self.refused(errors.LimitExceeded, "tunnels_max", self.expose(await self.tunnels("few")))
+        self.assertEqual([await self.first(tunnel) for _ in range(3)], [b"!", b"!", b""])
+
+    @scene
+    async def test_bytes_of_a_day(self) -> None:
+        """The stream that goes beyond them is cut off."""
+        tunnel = await self.expose(await self.tunnels("daily"), digest)
+        self.assertEqual(len(await exchange(*await self.visit(tunnel), bytes(90_000))), 32)
+        with contextlib.suppress(ConnectionError):
+            self.assertEqual(await exchange(*await self.visit(tunnel), bytes(200_000)), b"")
+
+    @scene
+    async def test_operators(self) -> None:
+        """They open what the client allows and nothing else, and close it; other clients cannot ask."""
+        target, admin = await self.service(saying(b"!")), await self.client("admin")
+        client = await self.client("device")
+        tunnels = await self.stack.enter_async_context(Tunnels(client, allow=[target]))
+        wanted = {"tunnel": "remote", "user": "device", "kind": "tcp"}
+        other = {**wanted, "target": str(await self.service(echo))}
+        await self.refused(errors.Denied, f"it allows 127.0.0.1:{target}", admin.pull("$admin.tunnel.open", other))
+        asked = {"wanted": {"kind": "tcp"}, "target": str(target)}
+        await self.refused(errors.RelayError, "", admin.pull("$tunnel.asked", asked, user="device"))
+        self.assertEqual(tunnels.tunnels, {})
+        await admin.pull("$admin.tunnel.open", {**wanted, "target": str(target)})
+        [tunnel] = tunnels.tunnels.values()
+        self.assertEqual(await self.first(tunnel), b"!")
+        await admin.pull("$admin.tunnel.close", {"tunnel": "remote"})
+        self.assertIn("an operator has closed it", str(await tunnel.wait_closed()))
+
+
+class Balancing(Scene):
+    """Several clients behind one name."""
+
+    async def two(self, name: str, balance: str, weight: int = 1) -> Tunnel:
+        """Clients that say ``a``, with that weight, and ``b``."""
+        await self.expose(await self.tunnels("ann"), saying(b"a"), name=name, balance=balance, weight=weight)
+        return await self.expose(await self.tunnels("ann"), saying(b"b"), name=name, balance=balance)
+
+    @scene
+    async def test_policies(self) -> None:
+        """In turn, by weight, and by the visitor's address."""
+        turns, weighted = await self.two("turns", "round_robin", 3), await self.two("weights", "weighted", 3)
+        self.assertEqual(b"".join([await self.first(turns) for _ in range(4)]), b"abab")
+        self.assertEqual(Counter([await self.first(weighted) for _ in range(8)]), {b"a": 6, b"b": 2})
+        sticky = await self.two("sticky", "sticky")
+        rounds = [[await self.first(sticky, f"127.0.3.{n}") for n in range(1, 41)] for _ in range(2)]
+        self.assertEqual((rounds[0], set(rounds[0])), (rounds[1], {b"a", b"b"}))
+        other = self.expose(await self.tunnels("ann"), name="sticky", balance="weighted")
+        await self.refused(errors.Conflict, "another kind, place, balance", other)
+
+    @scene
+    async def test_health(self) -> None:
+        """A client whose service fails its checks gets no visitors until it passes them again."""
+        self.patch(services, "CHECK_S", WAIT_S)
+        status = [b"200"]
+
+        async def checked(reader: Reader, writer: Writer) -> None:
+            writer.write(b"HTTP/1.0 %b x\r\n\r\n" % status[0])
+            await reader.read()
+
+        shared = {"name": "checked", "balance": "round_robin"}
+        await self.expose(await self.tunnels("ann"), saying(b"b"), **shared)
+        tunnel = await self.expose(await self.tunnels("ann"), checked, health_s=0.05, health_path="/up", **shared)
+        status[0] = b"503"
+        await until(lambda: not tunnel.told_healthy)
+        self.assertEqual([await self.first(tunnel) for _ in range(3)], [b"b"] * 3)
+        status[0] = b"200"
+        await until(lambda: tunnel.told_healthy)
+        self.assertEqual({await self.first(tunnel) for _ in range(2)}, {b"b", b"H"})
+
+
+class Udp(Scene):
+    """Datagrams."""
+
+    async def datagrams(self) -> Tunnel:
+        """A tunnel to a service that sends each back."""
+        service, loop = self.bound(), asyncio.get_running_loop()
+        loop.add_reader(service, lambda: service.sendto(*service.recvfrom(65_535)))
+        self.stack.callback(loop.remove_reader, service)
+        self.line = Line(self.node.stream)
+        tunnels = await self.tunnels("ann", f"tcp://127.0.0.1:{await self.service(self.line.serve)}")
+        return await tunnels.expose(Exposure(kind="udp", target=service.getsockname()[1]))
+
+    def bound(self) -> socket.socket:
+        """One on loopback."""
+        made = self.stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+        made.bind(("127.0.0.1", 0))
+        made.setblocking(False)
+        return made
+
+    async def answered(self, visitor: socket.socket, tunnel: Tunnel, data: bytes) -> None:
+        """Send ``data`` until it comes back, as programs on UDP do."""
+        while True:
+            visitor.sendto(data, ("127.0.0.1", tunnel.wanted.port))
+            with contextlib.suppress(TimeoutError):
+                while await asyncio.wait_for(asyncio.get_running_loop().sock_recv(visitor, 65_535), 0.5) != data:
+                    pass
+                return
+
+    @scene
+    async def test_beside_the_carrier(self) -> None:
+        """Datagrams of every size pass, each visitor's to itself, while the carrier has no connection at all."""
+        tunnel = await self.datagrams()
+        await until(lambda: tunnel.flows is not None and tunnel.flows.beside)
+        visitors = [self.bound(), self.bound()]
+        await self.answered(visitors[0], tunnel, b"first")
+        self.line.cut()
+        for size in (0, 1, 1500, 65_507):
+            await asyncio.gather(*(self.answered(each, tunnel, DATA[n : n + size]) for n, each in enumerate(visitors)))
+        self.line.up = True
+
+    @scene
+    async def test_through_the_carrier(self) -> None:
+        """Where the client's UDP does not reach the node."""
+        self.patch(udp_flows, "PROBE", 1)  # the node takes no probe for one
+        tunnel = await self.datagrams()
+        before = self.line.passed
+        await self.answered(self.bound(), tunnel, DATA[:65_507])
+        self.assertGreater(self.line.passed - before, 2 * 65_507)
+
+    @scene
+    async def test_flows_max(self) -> None:
+        """A further address is not served, and counted."""
+        tunnel, admin = await self.datagrams(), await self.client("admin")
+        visitors = [self.bound() for _ in range(5)]
+        for visitor in visitors[:4]:
+            await self.answered(visitor, tunnel, b"hello")
+        while not (shown := (await listed(admin, tunnel.wanted.name))[0])["refused"]:
+            visitors[4].sendto(b"hello", ("127.0.0.1", tunnel.wanted.port))
+        self.assertEqual(shown["opened"], 4)
+
+
+class Forwarding(Scene):
+    """From client to client."""
+
+    @scene
+    async def test_direct(self) -> None:
+        """Streams begin at once, and go on when the direct path stands."""
+        paths: list[str] = []
+        bob = await self.stack.enter_async_context(Forwards(await self.client("bob")))
+        ann = Forwards(await self.client("ann"), on_path=lambda _, path: paths.append(path))
+        await self.stack.enter_async_context(ann)
+        name = bob.offer(Exposure(kind="tcp", target=await self.service(echo), to=("ann",)))
+        port = await ann.forward(Forward(listen=1, user="bob", name=name), port=0)
+        reader, writer = await self.visit(port)
+        echoed = asyncio.create_task(reader.read())
+        writer.write(DATA)
+        await until(lambda: "direct" in paths)
+        writer.write(DATA)
+        writer.write_eof()
+        self.assertEqual(await exchange(*await self.visit(port), b"beside"), b"beside")
+        self.assertTrue(await echoed == DATA * 2)
+        await until(lambda: not ann.streams and not bob.streams)
+
+    @scene
+    async def test_commands(self) -> None:
+        """Only who is named reaches a service, and only that one; it has no public port."""
+        target, port = await self.service(digest), free_port()
+        file = Path(self.mktemp() + ".yaml")
+        file.write_text(f"expose:\n  - {{kind: tcp, target: {target}, name: hash, to: [joe]}}\n")  # noqa: ASYNC240 - a small file
+        await (await self.command("expose", "--config", str(file), "--user", "sue")).event("offered")
+        for user, name in (("eve", "hash"), ("joe", target)):
+            forwards = await self.stack.enter_async_context(Forwards(await self.client(user)))
+            asked = forwards.forward(Forward(listen=port, user="sue", name=name))
+            await self.refused(errors.Refused, f"sue must run: relay expose tcp {name} --to {user}", asked)
+        self.assertEqual(await listed(await self.client("admin"), "hash"), [])
+        joe = await self.command("forward", str(port), "sue:hash", "--user", "joe")
+        await joe.event("forwarding")
+        self.assertEqual(await exchange(*await self.visit(port), DATA), hashlib.sha256(DATA).digest())
+        joe.process.terminate()
+        self.assertEqual(await joe.process.wait(), 0)
+
+
+class Settings(SynchronousTestCase):
+    """Mistakes in what people write."""
+
+    def test_of_the_node(self) -> None:
+        """Each has its sentence."""
+        tunnels = {"interface": "here", "quota": {"ports": ["9-1"]}, "quotas": [{"ports": [22]}]}
+        found = "\n".join(problems(msgspec.convert({"tunnels": tunnels, "workers": 2}, Config)))
+        for words in ("use workers: 1", "tunnels.interface", "tunnels.quota.ports", "tunnels.quotas[0]: is for nobody"):
+            self.assertIn(words, found)
+
+    def test_of_the_client(self) -> None:
+        """Targets, names and paths."""
+        self.assertEqual([str(target_of(each)) for each in (22, "[::1]:22")], ["127.0.0.1:22", "[::1]:22"])
+        for wrong in ("", "http://x", "70000", "host:"):
+            self.assertRaises(errors.ConfigError, target_of, wrong)
+        mistakes: list[dict[str, Any]] = [{"name": "Demo"}, {"name": "a\n"}, {"path": "/a/../b"}, {"to": ("ann",)}]
+        for fields in mistakes:
+            self.assertRaises(errors.ConfigError, Exposure(kind="http", target=80, **fields).wanted)

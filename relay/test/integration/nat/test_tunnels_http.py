@@ -1,0 +1,129 @@
+"""HTTP tunnels: visitors come through the reverse proxy of a real node."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import http.client
+import re
+from collections import Counter
+from typing import Any
+
+from relay import errors
+from relay.client.tunnels.tunnels import Tunnel, Tunnels
+from relay.test.integration.nat.test_tunnels import DATA, listed
+from relay.test.support.fixtures.tunnel import WAIT_S, Handler, Reader, Scene, Writer, echo, scene
+
+
+def site(name: bytes, proxied: bool = False) -> Handler:
+    """A web server that answers with its name, the request's head and its body's hash; ``/large`` with ``DATA``."""
+
+    async def serve(reader: Reader, writer: Writer) -> None:
+        first = await reader.readline() if proxied else b""
+        while head := await reader.readuntil(b"\r\n\r\n"):
+            if b"upgrade: websocket" in head.lower():
+                writer.write(b"HTTP/1.1 101 Switching\r\nUpgrade: websocket\r\nConnection: upgrade\r\n\r\n")
+                return await echo(reader, writer)
+            length = re.search(rb"content-length: (\d+)", head.lower())
+            body = await reader.readexactly(int(length[1]) if length else 0)
+            answer = name + first + head + hashlib.sha256(body).hexdigest().encode()
+            answer = DATA if head.startswith(b"GET /large") else answer
+            writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(answer), answer))
+        return None
+
+    return serve
+
+
+class Web(Scene):
+    """Hosts and paths."""
+
+    async def web(self, tunnels: Tunnels, says: bytes, **fields: Any) -> Tunnel:  # Any: of Exposure
+        """A tunnel to a new ``site``."""
+        return await self.expose(tunnels, site(says, "proxy_protocol" in fields), kind="http", **fields)
+
+    async def get(self, host: str, path: str = "/", body: bytes | None = None, **headers: str) -> tuple[int, bytes]:
+        """Status and body of a request, on a connection of its own; ``cookie``: what the answer has set."""
+
+        def ask() -> tuple[int, bytes]:
+            connection = http.client.HTTPConnection("127.0.0.1", self.node.edge, WAIT_S, ("127.0.0.7", 0))
+            try:
+                connection.request("GET" if body is None else "POST", path, body, {"Host": host, **headers})
+                answer = connection.getresponse()
+                self.cookie = answer.getheader("Set-Cookie", "").partition(";")[0]
+                return answer.status, answer.read()
+            finally:
+                connection.close()
+
+        return await asyncio.to_thread(ask)
+
+    @scene
+    async def test_command(self) -> None:
+        """It prints the URL and each request; after SIGTERM it ends well, and the name is gone."""
+        command = await self.command("expose", "http", str(await self.service(site(b"!"))), "--name", "demo")
+        self.assertEqual((await command.event("open"))["url"], f"http://demo.localhost:{self.node.edge}")
+        for path in ("/a?b=c", "/d"):
+            status, body = await self.get("demo.localhost", path)
+            self.assertEqual((status, b"x-forwarded-for: 127.0.0.7" in body.lower()), (200, True))
+            visit = await command.event("visit")
+            self.assertEqual([visit[each] for each in ("what", "status", "visitor")], [f"GET {path}", 200, "127.0.0.7"])
+        command.process.terminate()
+        self.assertEqual(await command.process.wait(), 0)
+        self.assertEqual((await self.get("demo.localhost"))[0], 404)
+
+    @scene
+    async def test_large_bodies_and_websockets(self) -> None:
+        """Both ways, beyond the windows; and bytes after an upgrade."""
+        await self.web(await self.tunnels("ann"), b"", name="large")
+        self.assertTrue(await self.get("large.localhost", "/large") == (200, DATA))
+        self.assertIn(hashlib.sha256(DATA).hexdigest().encode(), (await self.get("large.localhost", "/", DATA))[1])
+        reader, writer = await self.visit(self.node.edge)
+        writer.write(b"GET / HTTP/1.1\r\nHost: large.localhost\r\nUpgrade: websocket\r\nConnection: upgrade\r\n\r\n")
+        self.assertIn(b" 101 ", await reader.readuntil(b"\r\n\r\n"))
+        writer.write(DATA)
+        self.assertTrue(await reader.readexactly(len(DATA)) == DATA)
+
+    @scene
+    async def test_hosts_and_paths(self) -> None:
+        """A user's tunnels share a host by paths; no other user gets any part of it, nor a host of another's quota."""
+        owner, eve = await self.tunnels("owner"), await self.tunnels("eve")
+        await self.web(owner, b"s", name="shop")
+        api = await self.web(owner, b"a", name="shop-api", host="shop.localhost", path="/api/")
+        await self.web(owner, b"o", host="www.owner.test")
+        self.assertEqual(api.url, f"http://shop.localhost:{self.node.edge}/api")
+        places = [("shop.localhost", "/apis"), ("shop.localhost", "/api/x"), ("www.owner.test", "/")]
+        self.assertEqual([(await self.get(*each))[1][:1] for each in places], [b"s", b"a", b"o"])
+        await self.refused(errors.Conflict, "another user's", self.web(eve, b"", host="shop.localhost", path="/login"))
+        for fields in ({"host": "x.owner.test"}, {"name": "mine"}, {"host": "example.test"}, {"host": "localhost"}):
+            await self.refused(errors.Denied, "not among this user's", self.web(eve, b"", **fields))
+
+    @scene
+    async def test_who_visits(self) -> None:
+        """Address lists hold, and the PROXY header names the visitor."""
+        tunnels = await self.tunnels("ann")
+        await self.web(tunnels, b"", name="closed", deny=("127.0.0.7",))
+        await self.web(tunnels, b"", name="told", proxy_protocol=1)
+        self.assertEqual((await self.get("closed.localhost"))[0], 403)
+        self.assertEqual((await self.get("told.localhost"))[1][:21], b"PROXY TCP4 127.0.0.7 ")
+
+    @scene
+    async def test_several_clients(self) -> None:
+        """Requests are shared by weight, or stay by a cookie."""
+        clients = {says: await self.tunnels("ann") for says in (b"a", b"b")}
+        for weight, (says, tunnels) in zip((3, 1), clients.items(), strict=True):
+            await self.web(tunnels, says, name="shared", balance="weighted", weight=weight)
+            await self.web(tunnels, says, name="cookie", balance="sticky")
+        found = Counter([(await self.get("shared.localhost"))[1][:1] for _ in range(8)])
+        self.assertEqual(found, {b"a": 6, b"b": 2})
+        first, cookie = (await self.get("cookie.localhost"))[1][:1], self.cookie
+        self.assertEqual({(await self.get("cookie.localhost", Cookie=cookie))[1][:1] for _ in range(4)}, {first})
+
+    @scene
+    async def test_a_service_that_fails(self) -> None:
+        """The visitor gets 502, and no stream is left."""
+
+        async def hangs_up(reader: Reader, writer: Writer) -> None:
+            await reader.readline()
+
+        await self.expose(await self.tunnels("ann"), hangs_up, kind="http", name="failing")
+        self.assertEqual((await self.get("failing.localhost"))[0], 502)
+        self.assertEqual((await listed(await self.client("admin"), "failing"))[0]["streams"], 0)

@@ -1,0 +1,326 @@
+"""What operators change while a node runs: clients sent elsewhere, listeners started and stopped, levels of the log."""
+
+from __future__ import annotations
+
+import json
+import socket
+import urllib.error
+import urllib.request
+from typing import Any
+
+import msgspec
+from click.testing import CliRunner
+from twisted.internet.task import Clock
+from twisted.logger import LogLevel
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.admin.handlers.drain import DrainOperations
+from relay.admin.handlers.loggers import LoggerOperations
+from relay.admin.schema.catalog import PREFIX
+from relay.admin.schema.listeners import StartListener
+from relay.bench.ports import free_port
+from relay.cli.main import cli
+from relay.config import Config, Listener, Log
+from relay.config.api import Api as ApiConfig
+from relay.config.auth import EVERYTHING, Permit
+from relay.config.loader.load import read_listener
+from relay.core.rpc.system_access import SystemProcedureGuard
+from relay.errors import RelayError
+from relay.node.listener_control import ListenerOverrides
+from relay.node.process.logs import LogLevelFilter
+from relay.test.support.fixtures.api import ApiCase
+from relay.test.support.fixtures.core import Guest
+from relay.test.support.servers.node_process import NodeProcess, merged
+from relay.test.tools.console_world import BOSS, CONFIG, VIEWER, Talker, operate
+from relay.wire import kinds
+from relay.wire.handshake import Resume
+
+
+class DrainTests(ApiCase):
+    """Operations that begin with ``drain.``."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        DrainOperations(self.desk, self.core.gate)
+        self.use(ApiConfig(this_machine="admin"))
+        self.core.hub.doors[PREFIX] = SystemProcedureGuard(PREFIX, local=False)
+
+    def operator(self, user: str) -> Guest:
+        """Who says that it operates the node, and may."""
+        self.core.permit = Permit(call=("$admin.drain.*",))
+        guest = self.core.guest(user, features=("operate",))
+        self.core.permit = EVERYTHING
+        return guest
+
+    def test_only_operators_are_spared(self):
+        """Who says ``operate`` and may not is sent away as all others, and neither begins nor resumes a session."""
+        guest = Guest(self.core)
+        welcome = guest.hello(user="eve", features=("operate", "resume"))
+        self.json("drain.start", b'{"over_s":0}')
+        self.assertEqual(guest.goodbye().reason, kinds.DRAIN)
+        self.assertIn(welcome.session, self.core.hub.sessions)
+        for resume in (None, Resume(welcome.session, welcome.secret, 0)):
+            again = Guest(self.core)
+            again.send(kinds.HELLO, "", {"user": "eve", "features": ("operate", "resume"), "resume": resume}, seq=0)
+            self.assertEqual((len(again.got), again.goodbye().reason), (1, kinds.UNAVAILABLE))
+
+    def test_drain(self):
+        """Clients are asked to leave one after the other, with the address to prefer; nobody else comes in, but who
+        operates the node."""
+        guests = [self.core.guest(f"u{number}") for number in range(4)]
+        boss = self.operator("ops")
+        started = self.json("drain.start", b'{"over_s":4,"to":"wss://b.example"}')
+        self.assertEqual([started[name] for name in ("state", "total", "left")], ["draining", 4, 3])
+        refused = Guest(self.core)
+        refused.send(kinds.HELLO, "", {"user": "late"}, seq=0)
+        self.assertEqual((refused.goodbye().reason, refused.goodbye().reconnect), (kinds.UNAVAILABLE, True))
+        self.operator("ops2")
+        self.core.pass_time(2.1)
+        self.assertEqual(self.json("drain.show", method="GET")["left"], 1)
+        self.core.pass_time(2)
+        self.assertEqual(self.json("drain.show", method="GET")["state"], "drained")
+        self.assertIsNone(boss.peer.closed)
+        goodbye = guests[3].goodbye()
+        self.assertEqual((goodbye.reason, goodbye.reconnect_to), (kinds.DRAIN, "wss://b.example"))
+
+    def test_cancel(self):
+        """Who was not asked to leave stays, and others come in again."""
+        guests = [self.core.guest(f"u{number}") for number in range(4)]
+        self.json("drain.start", b'{"over_s":4}')
+        self.core.pass_time(1.1)
+        self.assertEqual(self.json("drain.cancel")["state"], "open")
+        self.core.pass_time(5)
+        self.assertEqual([guest.peer.closed is None for guest in guests], [False, False, True, True])
+        self.core.guest("late")
+        self.json("drain.start", b'{"over_s":0}')
+        self.assertEqual(self.json("drain.show", method="GET")["state"], "drained")
+
+    def test_follow(self):
+        """How many are left, every second, until nobody is."""
+        for number in range(2):
+            self.core.guest(f"u{number}")
+        self.json("drain.start", b'{"over_s":2}')
+        self.send("drain.follow", method="GET")
+        self.core.pass_time(3)
+        said = self.talk.transport.take().decode()
+        states = [json.loads(line[6:])["state"] for line in said.splitlines() if line.startswith("data: ")]
+        self.assertEqual((states[0], states[-1]), ("draining", "drained"))
+
+    def test_mistakes(self):
+        """An address that is none."""
+        for body in (b'{"to":"b.example"}', b'{"over_s":-1}', b'{"over_s":1e99}'):
+            self.problem(422, "drain.start", body)
+
+
+class LoggerTests(ApiCase):
+    """Operations that begin with ``logger.``."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.clock = Clock()
+        self.levels = LogLevelFilter(Log(levels={"relay.core": "warn"}))
+        LoggerOperations(self.desk, self.levels, self.clock, lambda: 1000.0 + self.clock.seconds())
+        self.use(ApiConfig(this_machine="admin"))
+
+    def test_levels(self):
+        """A level holds for the names below, for a while or until it is reset, and over a reload."""
+        self.levels({"log_namespace": "relay.core.gate", "log_level": LogLevel.info})
+        found = self.json("logger.set", b'{"logger":"relay.core.gate","level":"debug","for_s":60}')
+        self.assertEqual(found["names"], ["relay.core.gate"] if self.levels.names() else [])
+        rows = {each["logger"]: each for each in found["loggers"]}
+        self.assertEqual(rows["relay.core.gate"]["until_at_ms"], 1_060_000)
+        self.assertEqual((rows[""]["level"], rows["relay.core"]["configured"]), ("info", "warn"))
+        self.levels.set(Log())
+        self.assertIs(self.levels.level("relay.core.gate"), LogLevel.debug)
+        self.assertIs(self.levels.level("relay.core"), LogLevel.info)
+        self.clock.advance(60)
+        self.levels.expire(self.clock.seconds())
+        self.assertIs(self.levels.level("relay.core.gate"), LogLevel.info)
+        self.json("logger.set", b'{"level":"error"}')
+        self.assertIs(self.levels.level("anything"), LogLevel.error)
+        self.json("logger.reset")
+        self.assertIs(self.levels.level("anything"), LogLevel.info)
+
+    def test_mistakes(self):
+        """Levels that there are not, names that are none."""
+        for body in (b"{}", b'{"level":"loud"}', b'{"level":"info","logger":"a..b"}', b'{"level":"info","for_s":-1}'):
+            self.problem(422, "logger.set", body)
+
+
+class DeclaredTests(SynchronousTestCase):
+    """Settings of a new listener."""
+
+    def test_forms(self):
+        """An object, or the same as YAML."""
+        wanted = Listener(name="extra", address="tcp:9000", protocols=("relay",))
+        for settings in ({"address": "tcp:9000", "protocols": ["relay"]}, "{address: tcp:9000, protocols: [relay]}"):
+            self.assertEqual(read_listener("extra", settings, {}), wanted)
+
+    def test_mistakes(self):
+        """Each with what would be right."""
+        for settings, words in (
+            ({"adress": "tcp:1"}, "did you mean address"), ({"address": "tcp:1", "protocols": ["rely"]}, "relay"),
+            ("{address: [", "settings:"), ("hello", "expected an object"), (None, "expected an object"),
+            ({"address": 9000}, "settings: listeners[0].address"), ({1: 2}, "must be text"),
+        ):  # fmt: skip
+            self.assertIn(words, str(self.assertRaises(RelayError, read_listener, "extra", settings, {})))
+
+    def test_secrets(self):
+        """The log shows which listener it is, and no key: not of settings, of a text, or of one that cannot be read."""
+        settings = {"address": "udp:9000", "kcp": {"key": "hidden"}}
+        shown = StartListener(listener="a", settings=settings).shown()
+        self.assertEqual(shown, StartListener(listener="a", settings={"address": "udp:9000", "kcp": "…"}))
+        self.assertNotIn("hidden", repr(StartListener(settings="{kcp: {key: hidden}}").shown()))
+        for text in ("{kcp: {key: hidden}", "{kcp: {key: *hidden}}", "{kcp: {key: !hidden a}}"):
+            error = self.assertRaises(RelayError, read_listener, "a", text, {})
+            self.assertIn("(line 1, column", str(error))
+            self.assertNotIn("hidden", str(error))
+
+    def test_over(self):
+        """What was started and stopped holds over a reload; what the file has, too, is the file's."""
+        web, stream, extra = (Listener(name=name, address="tcp:0") for name in ("web", "stream", "extra"))
+        switched = ListenerOverrides()
+        switched.started["extra"], switched.stopped["web"] = extra, web
+        config = Config(listeners=(web, stream))
+        self.assertEqual([each.label for each in switched.over(config).listeners], ["stream", "extra"])
+        switched.keep(config)
+        self.assertEqual((list(switched.started), list(switched.stopped)), (["extra"], ["web"]))
+        changed = msgspec.structs.replace(extra, address="tcp:1")
+        switched.keep(Config(listeners=(stream, changed)))
+        self.assertEqual((switched.started, switched.stopped), ({}, {}))
+        self.assertEqual(switched.over(Config(listeners=(stream, changed))).listeners, (stream, changed))
+
+
+class NodeTests(SynchronousTestCase):
+    """A real node with real listeners."""
+
+    def setUp(self) -> None:
+        self.node = NodeProcess(CONFIG)
+        self.addCleanup(self.node.close)
+        self.node.start()
+
+    def refused(self, status: int, name: str, request: dict[str, Any]) -> str:  # Any: JSON
+        """The sentence of a problem."""
+        error = self.assertRaises(urllib.error.HTTPError, operate, self.node, name, request)
+        self.assertEqual(error.code, status)
+        return str(json.load(error)["detail"])
+
+    def states(self) -> dict[str, str]:
+        """Of the listeners, by name."""
+        return {each["listener"]: each["state"] for each in operate(self.node, "listener.list", {})["listeners"]}
+
+    def test_listeners(self) -> None:
+        """A new one with any free port works at once, is named, and goes; its client is told; one of the file stops
+        and starts, over a reload; mistakes are told as for the file."""
+        settings = {"address": "tcp:0:interface=127.0.0.1", "protocols": ["relay"]}
+        made = operate(self.node, "listener.start", {"listener": "extra", "settings": settings})
+        self.assertEqual((made["state"], made["started_by"]), ("listening", "operator"))
+        client = Talker(made["port"], "ann")
+        self.assertEqual(operate(self.node, "listener.start", {"listener": "extra"})["port"], made["port"])
+        operate(self.node, "node.reload", {})
+        self.assertEqual(operate(self.node, "listener.stop", {"listener": "extra", "over_s": 0})["state"], "stopping")
+        goodbye = client.hear("goodbye")["body"]
+        self.assertEqual((goodbye["name"], goodbye["reconnect"]), ("drain", True))
+        self.assertIn("extra was stopped", goodbye["text"])
+        client.close()
+        self.assertRaises(OSError, socket.create_connection, ("127.0.0.1", made["port"]), 1)
+
+        operate(self.node, "listener.stop", {"listener": "stream"})
+        operate(self.node, "node.reload", {})
+        wanted = {"web": "listening", "stream": "stopped", "extra": "stopped"}
+        self.node.wait_until(lambda: self.states() == wanted)
+        self.assertIn("only listener with the HTTP API", self.refused(409, "listener.stop", {"listener": "web"}))
+        operate(self.node, "listener.start", {"listener": "stream"})
+        Talker(self.node.stream, "ann").close()
+
+        self.assertIn("did you mean web", self.refused(404, "listener.stop", {"listener": "wep"}))
+        taken = {"address": f"tcp:{self.node.web}", "protocols": ["relay"]}
+        self.assertIn("are one port", self.refused(409, "listener.start", {"listener": "x", "settings": taken}))
+        with socket.create_server(("127.0.0.1", free_port())) as other:
+            port = other.getsockname()[1]
+            taken = {"address": f"tcp:{port}:interface=127.0.0.1"}
+            self.assertIn("in use", self.refused(409, "listener.start", {"listener": "x", "settings": taken}))
+        self.answered_last()
+        self.check_sent()
+        self.node.config |= {"limits": {"frame_byte_max": 1}, "timing": {"drain_s": "soon"}}
+        self.node.write_config()
+        told = self.refused(422, "node.check", {})
+        self.assertTrue("frame_bytes_max" in told and "drain_s" in told, told)
+        log = self.node.log
+        self.assertIn("listener.stop", log)
+        self.assertIn("ops from 127.0.0.1: listener.start", log)
+
+    def check_sent(self) -> None:
+        """A configuration can be checked before it is saved: by who may change the node, as it names files there."""
+        text = self.node.file.read_text()
+        self.assertEqual(operate(self.node, "node.check", {"text": text}), operate(self.node, "node.check", {}))
+        wrong = "limits:\n  frame_byte_max: 1\nlisteners:\n- {address: 'tcp:0', protocols: [relay]}\n"
+        told = self.refused(409, "node.check", {"text": wrong})
+        self.assertIn("configuration:2: limits.frame_byte_max", told)
+        self.assertIn("configuration:4: listeners[0].address: other machines can reach", told)
+        with self.assertRaises(urllib.error.HTTPError) as caught:
+            operate(self.node, "node.check", {"text": text}, VIEWER)
+        self.assertEqual(caught.exception.code, 403)
+
+    def answered_last(self) -> None:
+        """Who stops the listener that it uses gets the answer, and the connection ends with it."""
+        settings = {"address": "tcp:0:interface=127.0.0.1", "protocols": ["http"]}
+        port = operate(self.node, "listener.start", {"listener": "extra", "settings": settings})["port"]
+        asked = urllib.request.Request(
+            f"http://127.0.0.1:{port}/api/v1/listener.stop", b'{"listener":"extra"}',
+            {"Authorization": f"Bearer {BOSS}", "Content-Type": "application/json"},
+        )  # fmt: skip
+        with urllib.request.urlopen(asked, timeout=10) as answer:
+            self.assertEqual(answer.headers["Connection"], "close")
+            self.assertEqual(json.load(answer)["listener"], "extra")
+
+
+class CommandTests(SynchronousTestCase):
+    """``relay drain``, ``listener`` and ``logger``."""
+
+    def test_commands(self) -> None:
+        """A node without a configuration of its own is drained from the command line, which is let in meanwhile."""
+        node = NodeProcess()
+        self.addCleanup(node.close)
+        node.start()
+        clients = [Talker(node.stream, user) for user in ("ann", "bob")]
+
+        def relay(*words: str) -> str:
+            done = CliRunner().invoke(cli, [*words, "--url", node.tcp])
+            self.assertEqual(done.exit_code, 0, done.output)
+            return done.output
+
+        self.assertIn("draining", relay("drain", "start", "--over-s", "2"))
+        self.assertIn("state drained", relay("drain", "follow"))
+        self.assertEqual([each.hear("goodbye")["body"]["name"] for each in clients], ["drain", "drain"])
+        for each in clients:
+            each.close()
+        with self.assertRaises(urllib.error.HTTPError), urllib.request.urlopen(f"{node.page}readyz", timeout=10):
+            self.fail("the node says that it is ready")
+        self.assertIn("open", relay("drain", "cancel"))
+        Talker(node.stream, "ann").close()
+        self.assertIn("debug", relay("logger", "set", "relay.core", "--level", "debug"))
+        made = relay("listener", "start", "extra", "--settings", "{address: 'tcp:0:interface=127.0.0.1'}", "--json")
+        Talker(json.loads(made)["port"], "bob").close()
+
+
+class WorkerTests(SynchronousTestCase):
+    """A node of two processes is one to its operators."""
+
+    def test_all_workers(self) -> None:
+        """Clients of both are sent away and counted; a stopped listener is stopped at both; both write more."""
+        node = NodeProcess(merged(CONFIG, {"workers": 2}))
+        self.addCleanup(node.close)
+        node.start()
+        clients = [Talker(node.stream, f"u{number}") for number in range(12)]
+        self.assertEqual(operate(node, "drain.start", {"over_s": 1})["total"], 12)
+        self.assertEqual({each.hear("goodbye")["body"]["name"] for each in clients}, {"drain"})
+        node.wait_until(lambda: operate(node, "drain.show", {})["state"] == "drained")
+        operate(node, "drain.cancel", {})
+        again = [Talker(node.stream, f"u{number}") for number in range(12)]
+        operate(node, "logger.set", {"logger": "relay.core", "level": "debug"})
+        operate(node, "listener.stop", {"listener": "stream", "over_s": 0})
+        self.assertEqual({each.hear("goodbye")["body"]["name"] for each in again}, {"drain"})
+        for each in (*clients, *again):
+            each.close()
+        self.assertRaises(OSError, socket.create_connection, ("127.0.0.1", node.stream), 1)

@@ -1,0 +1,135 @@
+"""A node under what looks after services: sockets that systemd passes, logrotate, starts that fail."""
+
+from __future__ import annotations
+
+import signal
+import socket
+from functools import partial
+from pathlib import Path
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.test.support.servers.node_process import NodeProcess
+
+PASS = """
+import os, socket
+if {path!r}:
+    made = socket.socket(socket.AF_UNIX)
+    made.bind({path!r})
+    os.chmod({path!r}, 0o600)
+    made.listen(64)
+else:
+    made = socket.create_server(("127.0.0.1", {port}), backlog=64)
+passed = made.detach()
+if passed != 3:
+    os.dup2(passed, 3)
+    os.close(passed)
+os.environ.update(LISTEN_PID=str(os.getpid()), LISTEN_FDS="1", LISTEN_FDNAMES="relay")
+"""
+"""What systemd does before it starts a service (sd_listen_fds(3)); Python runs it before anything else."""
+
+
+class PassedSocketTests(SynchronousTestCase):
+    """``systemd:…`` as an address."""
+
+    def has_listened(self, node: NodeProcess, times: int) -> bool:
+        """Whether the node has begun to listen on the passed socket so many times."""
+        return node.log.count("listening on systemd:") == times
+
+    def check(self, reactor: str) -> None:
+        """A listener whose protocols change needs its socket again, each time."""
+        node = NodeProcess({"auth": {"allow_anonymous": True}}, reactor)
+        self.addCleanup(node.close)
+        (node.folder / "sitecustomize.py").write_text(PASS.format(port=node.web, path=""))
+        web = node.config["listeners"][0]
+        web["address"] = "systemd:domain=INET:index=0"
+        node.start()
+        for number in range(1, 4):
+            web["protocols"] = ["http", "websocket", "relay"][: 2 + number % 2]
+            node.write_config()
+            node.signal(signal.SIGHUP)
+            node.wait_until(partial(self.has_listened, node, number + 1))
+            self.assertTrue(node.ready(), node.log)
+            with socket.create_connection(("127.0.0.1", node.web), 10) as client:
+                client.sendall(b'{"kind":"hello"}\n')
+                self.assertEqual(client.recv(100).startswith(b'{"kind":"welcome"'), "relay" in web["protocols"])
+
+    def test_unix(self) -> None:
+        """The file of a Unix socket keeps its mode, and is there after a reload and after the node."""
+        for reactor in ("auto", "epoll"):
+            node = NodeProcess({"auth": {"allow_anonymous": True}}, reactor)
+            self.addCleanup(node.close)
+            path = node.folder / "passed.sock"
+            (node.folder / "sitecustomize.py").write_text(PASS.format(port=0, path=str(path)))
+            stream = node.config["listeners"][1]
+            stream["address"] = "systemd:domain=UNIX:name=relay"
+            node.start()
+            stream["protocols"] = ["relay", "http"]
+            node.write_config()
+            node.signal(signal.SIGHUP)
+            node.wait_until(partial(self.has_listened, node, 2))
+            with socket.socket(socket.AF_UNIX) as client:
+                client.settimeout(10)
+                client.connect(str(path))
+                client.sendall(b'{"kind":"hello"}\n')
+                self.assertTrue(client.recv(100).startswith(b'{"kind":"welcome"'))
+            self.assertEqual(node.stop(), 0)
+            self.assertEqual(path.stat().st_mode & 0o777, 0o600)
+
+    def test_uv(self) -> None:
+        """On relay's reactor."""
+        self.check("auto")
+
+    def test_epoll(self) -> None:
+        """On Twisted's."""
+        self.check("epoll")
+
+
+class LogTests(SynchronousTestCase):
+    """A log file that is moved away."""
+
+    def test_rotation(self) -> None:
+        """SIGUSR1, as rules for twistd's logs send it: the node goes on, in a new file."""
+        node = NodeProcess()
+        self.addCleanup(node.close)
+        file, old = node.folder / "relay.log", node.folder / "relay.log.1"
+        node.config["log"] = {"file": str(file)}
+        node.start()
+        file.rename(old)
+        node.signal(signal.SIGUSR1)
+        node.wait_until(lambda: file.exists() and "reopened the log" in file.read_text())
+        self.assertTrue(node.ready())
+        self.assertIn("listening on", Path(old).read_text())
+
+
+class FailedStartTests(SynchronousTestCase):
+    """What a node that cannot start leaves behind."""
+
+    def check(self, reactor: str) -> None:
+        """Another program has the second address: one line says so, and the first one's socket is gone."""
+        node = NodeProcess(reactor=reactor)
+        self.addCleanup(node.close)
+        path, other = node.folder / "relay.sock", node.folder / "other.sock"
+        # Ports are tried before the start; of a Unix socket it is found when the first one is there.
+        with socket.socket(socket.AF_UNIX) as taken:
+            taken.bind(str(other))
+            taken.listen()
+            address = f"unix:{other}"
+            node.config["listeners"] = [{"name": "first", "address": f"unix:{path}"}, {"address": address}]
+            self.assertRaises(RuntimeError, node.start)
+            assert node.process is not None
+            self.assertEqual(node.process.returncode, 1)
+            self.assertIn("listening on unix:", node.log)
+            lines = [line for line in node.log.splitlines() if line.startswith("relay: ")]
+            self.assertEqual(len(lines), 1, node.log)
+            self.assertIn(f"cannot listen on {address}: Address already in use; stop the program that", lines[0])
+            self.assertNotIn("Traceback", node.log)
+            self.assertFalse(path.exists())
+
+    def test_uv(self) -> None:
+        """On relay's reactor."""
+        self.check("auto")
+
+    def test_epoll(self) -> None:
+        """On Twisted's."""
+        self.check("epoll")

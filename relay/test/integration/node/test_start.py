@@ -1,0 +1,210 @@
+"""``twistd relay`` as an operator starts and stops it: ports that are taken, daemons, pid files, another user."""
+
+from __future__ import annotations
+
+import json
+import os
+import pwd
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.error
+import urllib.request
+from pathlib import Path
+from typing import Any
+
+from twisted.trial.unittest import SkipTest, SynchronousTestCase
+
+from relay.bench.ports import free_port
+from relay.config import Config, Listener, Timing
+from relay.config.auth import Auth, Jwt
+from relay.core.sessions.admission import GOODBYES_S_MAX
+from relay.node.process.banner import banner
+from relay.test.support.servers.node_process import NodeProcess
+from relay.test.unit.protocols.test_tls import Authority
+
+DOCKER_STOP_S = 10.0
+WAIT_S = 30.0
+
+
+class StartCase(SynchronousTestCase):
+    """Runs twistd in a folder of its own."""
+
+    def setUp(self) -> None:
+        self.folder = Path(tempfile.mkdtemp(prefix="relay-start-"))
+        self.addCleanup(shutil.rmtree, self.folder, True)
+        self.web, self.stream = free_port(), free_port()
+
+    def configure(self, **settings: Any) -> str:  # Any: a configuration as JSON
+        """The name of a file with these settings."""
+        listeners = [
+            {"name": "web", "address": f"tcp:{self.web}:interface=127.0.0.1", "protocols": ["http", "websocket"]},
+            {"name": "stream", "address": f"tcp:{self.stream}:interface=127.0.0.1"},
+        ]
+        timing = {"drain_s": 0, "unready_s": 0}
+        config = {"data": str(self.folder / "data"), "listeners": listeners, "timing": timing, **settings}
+        (self.folder / "relay.json").write_text(json.dumps(config))
+        return "relay.json"
+
+    def twistd(self, *words: str) -> subprocess.Popen[str]:
+        """A start, with both outputs in one."""
+        script = shutil.which("twistd", path=os.path.dirname(sys.executable)) or "twistd"
+        process = subprocess.Popen(
+            [sys.executable, script, *words], cwd=self.folder, text=True,
+            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+        )  # fmt: skip
+        self.addCleanup(process.communicate)
+        self.addCleanup(process.kill)
+        return process
+
+    def fails(self, *words: str) -> str:
+        """The only line of a start that does not work."""
+        process = self.twistd(*words)
+        said, _ = process.communicate(timeout=WAIT_S)
+        self.assertEqual((process.returncode, said.count("\n")), (1, 1), said)
+        self.assertFalse((self.folder / "twistd.pid").exists())
+        return said.strip()
+
+    def runs(self, port: int) -> None:
+        """Waits until a node answers at ``port``."""
+        deadline = time.monotonic() + WAIT_S
+        while True:
+            try:
+                with urllib.request.urlopen(f"http://127.0.0.1:{port}/readyz", timeout=5) as answer:
+                    self.assertEqual(answer.status, 200)
+                    return
+            except OSError:
+                self.assertLess(time.monotonic(), deadline)
+                time.sleep(0.05)
+
+
+class FailingTests(StartCase):
+    """One line, in the foreground and as a daemon."""
+
+    def test_ports_in_use(self) -> None:
+        """It says what to do, and that works."""
+        file = self.configure()
+        with socket.socket() as one, socket.socket() as other:
+            for taken, port in ((one, self.web), (other, self.stream)):
+                taken.bind(("127.0.0.1", port))
+                taken.listen()
+            said = self.fails("-n", "relay", f"--config={file}")
+            self.assertEqual(self.fails("relay", f"--config={file}"), said)
+            start, _, flags = said.partition("; to use free ones, add ")
+            self.assertEqual(start, f"relay: ports {self.web} and {self.stream} are in use by another program")
+            process = self.twistd("-n", "relay", f"--config={file}", *flags.split())
+            self.runs(int(flags.split()[1]))
+            process.terminate()
+            self.assertEqual(process.wait(WAIT_S), 0)
+
+    def test_wrong_words(self) -> None:
+        """A mistake on the command line or in the file is not lost in twistd's help."""
+        self.assertEqual(self.fails("-n", "relay", "--prot=1"), "relay: option --prot not recognized")
+        self.assertIn("--config=relay.yaml", self.fails("-n", "relay", "relay.yaml"))
+        file = self.configure(limts={})
+        self.assertIn("did you mean limits?", self.fails("relay", f"--config={file}"))
+
+    def test_as_a_daemon(self) -> None:
+        """Also what is found only when the daemon has left the terminal is told there, whole."""
+        file = self.configure()
+        (self.folder / "data").mkdir()
+        (self.folder / "data" / "node.id").write_text("this is not the id of a node")
+        said = self.fails("relay", f"--config={file}")
+        self.assertEqual(said, f"relay: {self.folder}/data/node.id does not hold a node id of 16 hexadecimal digits")
+        self.assertIn("does not hold a node id", (self.folder / "twistd.log").read_text())
+
+
+class BannerTests(SynchronousTestCase):
+    """The commands that a terminal shows."""
+
+    def test_real_addresses(self) -> None:
+        """They lead to this node, wherever it listens, and bring a token where one is needed."""
+        self.assertNotIn("export", banner(Config()))
+        web = Listener(address="tcp6:81", protocols=("http", "websocket"))
+        shown = banner(Config(listeners=(Listener(address="tcp:8001", protocols=("relay", "wamp")), web)))
+        for line in (
+            "programs     tcp://127.0.0.1:8001", "the page     http://[::1]:81/", "browsers     ws://[::1]:81/ws",
+            "try          export RELAY_URL=tcp://127.0.0.1:8001", "others       wamp tcp://127.0.0.1:8001",
+        ):  # fmt: skip
+            self.assertIn(f"\n  {line}\n", shown)
+        shown = banner(Config(auth=Auth(jwt=(Jwt(algorithms=("HS256",), secret="s" * 32),))), "", "/etc/relay.yaml")
+        self.assertRegex(shown, r"export RELAY_TOKEN=\$\(.*relay token --user ann --config /etc/relay.yaml\)")
+
+
+class RunningTests(StartCase):
+    """What a start leaves behind, and a stop."""
+
+    def test_pid_file(self) -> None:
+        """None in the foreground, unless it is asked for; a daemon has one."""
+        file = self.configure()
+        for words, name in ((["-n"], ""), (["-n", "--pidfile=my.pid"], "my.pid"), ([], "twistd.pid")):
+            process = self.twistd(*words, "relay", f"--config={file}")
+            self.runs(self.web)
+            self.assertEqual([each.name for each in self.folder.glob("*.pid")], [name] if name else [])
+            pid = int((self.folder / name).read_text()) if name else process.pid
+            os.kill(pid, signal.SIGTERM)
+            process.wait(WAIT_S)
+            deadline = time.monotonic() + WAIT_S
+            while list(self.folder.glob("*.pid")) and time.monotonic() < deadline:
+                time.sleep(0.02)
+
+    def test_another_user(self) -> None:
+        """Started as root, the node owns its data, and says which certificates it could not read again."""
+        if os.geteuid() != 0:
+            raise SkipTest("needs root")
+        self.folder.chmod(0o755)
+        nobody = pwd.getpwnam("nobody")
+        certificate, key = Authority("test").issue("localhost")
+        (self.folder / "chain.pem").write_bytes(certificate)
+        (self.folder / "key.pem").write_bytes(key)
+        (self.folder / "key.pem").chmod(0o600)
+        file = self.configure()
+        config = json.loads((self.folder / file).read_text())
+        config["listeners"][1]["tls"] = {"certificate": "chain.pem", "key": "key.pem"}
+        (self.folder / file).write_text(json.dumps(config))
+        process = self.twistd("-n", "--uid=nobody", "relay", f"--config={file}")
+        self.runs(self.web)
+        process.terminate()
+        said, _ = process.communicate(timeout=WAIT_S)
+        self.assertIn("may not read key.pem: when the certificate is renewed, the old one stays in use", said)
+        self.assertEqual({each.stat().st_uid for each in (self.folder / "data").iterdir()}, {nobody.pw_uid})
+
+    def test_time_to_stop(self) -> None:
+        """With clients that do not leave by themselves a node ends before docker kills it."""
+        timing = Timing()
+        self.assertLess(timing.unready_s + GOODBYES_S_MAX + timing.close_timeout_s, DOCKER_STOP_S - 1)
+
+    def test_no_descriptors(self) -> None:
+        """When the system gives no more, the log says so, with the cure; afterwards the node goes on."""
+        prlimit = shutil.which("prlimit")
+        if prlimit is None:
+            raise SkipTest("prlimit is not installed")
+        node = NodeProcess()
+        self.addCleanup(node.close)
+        node.inside = lambda command: [str(prlimit), "--nofile=80:80", *command]
+        node.start()
+        clients = [socket.create_connection(("127.0.0.1", node.stream), 5) for _ in range(100)]
+        node.wait_until(lambda: "all of the 80 files and connections that the system allows are open" in node.log)
+        self.assertIn("LimitNOFILE=", node.log)
+        for client in clients:
+            client.close()
+        node.wait_until(node.ready)
+
+    def test_not_ready_first(self) -> None:
+        """A stopping node says so at ``/readyz`` before it takes no more connections."""
+        node = NodeProcess({"timing": {"unready_s": 4.0}})
+        self.addCleanup(node.close)
+        node.start().signal()
+        with self.assertRaises(urllib.error.HTTPError) as caught:
+            while True:
+                urllib.request.urlopen(f"{node.page}readyz", timeout=5).close()
+        self.assertEqual(caught.exception.code, 503)
+        caught.exception.close()
+        with self.assertRaises(OSError):
+            while True:
+                self.assertFalse(node.ready())
+                urllib.request.urlopen(f"{node.page}healthz", timeout=5).close()

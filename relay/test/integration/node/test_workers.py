@@ -1,0 +1,593 @@
+"""One node as several processes: real ones, which the tests of this module share."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import base64
+import contextlib
+import functools
+import os
+import signal
+import time
+import urllib.request
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
+from queue import Queue
+from typing import Any, TypeVar
+
+import paho.mqtt.client as mqtt
+from paho.mqtt.enums import CallbackAPIVersion
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.bench.certificates import make_certificate
+from relay.bench.ports import free_port
+from relay.client.aio import connect
+from relay.client.api import Client
+from relay.client.options import ClientOptions, TlsFiles
+from relay.config import Config
+from relay.config.loader.load import load
+from relay.config.mesh import Mesh
+from relay.errors import ConfigError, RelayError
+from relay.node.checks.config import problems
+from relay.node.workers import identity
+from relay.node.workers.connection_counts import STEP_S
+from relay.node.workers.identity import count_of
+from relay.test.integration.core.test_migration_nodes import Moving
+from relay.test.support.faults.lossy_tcp_proxy import BadNetwork
+from relay.test.support.servers.node_process import NodeProcess, running
+
+WORKERS = 2
+CHANNELS = 'relay_channels{realm="default"}'
+SESSIONS = 'relay_sessions{dialect="relay.binary",transport="tcp"}'
+WAIT_S = 60.0
+PREFIX_LETTERS = 12
+"""Of a session's id: the node and the number of the worker."""
+PORTS = {name: free_port() for name in ("udp", "kcp", "quic", "proxied", "hook")}
+PER_ADDRESS_MAX = 6
+VERSION2 = CallbackAPIVersion.VERSION2
+KCP_KEY = "a-key-for-the-workers"
+
+T = TypeVar("T")
+
+
+@functools.cache
+def node() -> NodeProcess:
+    """The node that all tests use."""
+    kept = {"pattern": "kept.**", "history": {"kind": "durable"}}
+    hook = {"name": "hook", "url": f"http://127.0.0.1:{PORTS['hook']}/", "secret": "s" * 16}
+    made = NodeProcess({
+        "workers": WORKERS,
+        "limits": {"connections_per_address_max": PER_ADDRESS_MAX},
+        "timing": {"handshake_timeout_s": 2 * WAIT_S},  # test_limit_of_an_address never logs in
+        "channels": [kept, {"pattern": "lobby.**", "history": {}}],
+        "webhooks": [hook | {"events": ["session_started"], "retry_s_min": 0.1, "retry_s_max": 0.2}],
+    })  # fmt: skip
+    certificate, key = make_certificate(str(made.folder))
+    more: dict[str, dict[str, Any]] = {
+        "udp": {"address": f"udp:127.0.0.1:{PORTS['udp']}"},
+        "kcp": {"address": f"udp:127.0.0.1:{PORTS['kcp']}", "kcp": {"cipher": "aes-256-gcm", "key": KCP_KEY}},
+        "quic": {"address": f"udp:127.0.0.1:{PORTS['quic']}", "tls": {"certificate": certificate, "key": key}},
+        "stream": {"address": f"unix:{made.folder}/socket"},
+    }
+    proxied = {"name": "proxied", "address": f"tcp:{PORTS['proxied']}:interface=127.0.0.1", "proxy_protocol": True}
+    made.config["listeners"] += [{"name": f"by {name}", "transport": name, **each} for name, each in more.items()]
+    made.config["listeners"].append(proxied)
+    atexit.register(made.close)
+    return made.start()
+
+
+def others(of: NodeProcess) -> list[int]:
+    """The processes of the workers beside the first."""
+    return [int(each) for each in Path(f"/proc/{of.pid}/task/{of.pid}/children").read_text().split()]
+
+
+class Values(list[Any]):
+    """What a subscription got."""
+
+    def __call__(self, event: Any) -> None:
+        self.append(event.value)
+
+
+async def until(condition: Callable[[], Any]) -> None:
+    """Wait for it; an ``AssertionError`` when it does not come."""
+    end = time.monotonic() + WAIT_S
+    while not condition():
+        assert time.monotonic() < end, node().log
+        await asyncio.sleep(0.01)
+
+
+def lost(clients: list[Client]) -> bool:
+    """Whether none of them is connected."""
+    return all(each.state != "ready" for each in clients)
+
+
+async def say(channel: str, number: int) -> None:
+    """Publish from any worker."""
+    async with await connect(node().tcp) as client:
+        await client.publish(channel, str(number))
+
+
+def first_worker() -> str:
+    """Of the sessions of worker 0, what ``worker_of`` gives: its number is 0."""
+    own = (node().folder / "data" / "node.id").read_text().strip()
+    return base64.urlsafe_b64encode(bytes.fromhex(own) + b"\0").decode()
+
+
+def worker_of(client: Client) -> str:
+    """What of the session's id tells its worker."""
+    return client.welcome.session[:PREFIX_LETTERS]
+
+
+async def apart(stack: AsyncExitStack, *urls: str, **options: Any) -> list[Client]:
+    """A client at each worker."""
+    found: dict[str, Client] = {}
+    end = time.monotonic() + WAIT_S
+    while len(found) < WORKERS:
+        assert time.monotonic() < end
+        client = await connect(urls[len(found) % len(urls)] if urls else node().tcp, **options)
+        if worker_of(client) in found:
+            await client.close()
+        else:
+            found[worker_of(client)] = await stack.enter_async_context(client)
+    return list(found.values())
+
+
+async def asked(ask: Callable[[], Awaitable[T]], condition: Callable[[T], Any]) -> None:
+    """The same of something that has to be asked for."""
+    end = time.monotonic() + WAIT_S
+    while not condition(await ask()):
+        assert time.monotonic() < end, node().log
+        await asyncio.sleep(0.01)
+
+
+async def settled() -> None:
+    """Until the workers have had some turns and told each other what they know, however long one of them stalls."""
+    for _ in range(4):
+        await asked(partial(asyncio.to_thread, node().metrics), lambda found: found["relay_workers"] == WORKERS)
+        await asyncio.sleep(STEP_S)
+
+
+def tried(body: Callable[[AsyncExitStack], Awaitable[None]]) -> None:
+    """Run it, and close what it has opened."""
+
+    async def run() -> None:
+        async with AsyncExitStack() as stack:
+            await body(stack)
+
+    asyncio.run(run())
+
+
+class WorkerTests(SynchronousTestCase):
+    """Whoever is at one worker reaches everybody."""
+
+    def test_messages(self):
+        """Channels, users and procedures, over TCP and WebSocket."""
+
+        async def body(stack: AsyncExitStack) -> None:
+            one, two = await apart(stack, node().tcp, node().websocket)
+            got: list[Any] = []
+            await two.subscribe("room.a", lambda event: got.append(event.value))
+            await settled()  # the reply waits 0.2 s at most for the other worker
+            published = await one.publish("room.a", "to the channel")
+            self.assertEqual(published and published.reached, 1)
+            two.on_push("note", lambda push: got.append(push.value))
+            pushed = await one.push("note", "to the session", session=two.welcome.session)
+            self.assertEqual((pushed.addressed, pushed.reached), (1, 1))
+            await until(lambda: len(got) == 2)
+            self.assertEqual(got, ["to the channel", "to the session"])
+
+            async def double(call: Any) -> int:
+                return 2 * int(call.value)
+
+            await two.register("double", double)
+            await settled()
+            self.assertEqual((await one.pull("double", 21)).value, 42)
+
+        tried(body)
+
+    def test_pages(self):
+        """HTTP is the same at every worker: the first answers."""
+        answers = set()
+        for _ in range(8):
+            with urllib.request.urlopen(node().page + "readyz", timeout=WAIT_S) as answer:
+                answers.add(answer.read())
+        self.assertEqual(len(answers), 1, answers)
+
+    def test_mqtt(self):
+        """A session that outlives its connections is found again, whichever worker its client meets."""
+        for way, port in (("tcp", node().stream), ("websockets", node().web)):
+            for number in range(6):
+                client = mqtt.Client(VERSION2, f"lasting-{way}", clean_session=False, transport=way)  # type: ignore[arg-type]
+                client.ws_set_options(path="/mqtt")
+                client.manual_ack_set(True)  # or the goodbye may overtake the acknowledgement
+                present: Queue[bool] = Queue()
+                got: Queue[mqtt.MQTTMessage] = Queue()
+                client.on_connect = lambda *given, to=present: to.put(given[2].session_present)
+                client.on_subscribe = lambda *given, to=present: to.put(True)
+                client.on_message = lambda *given, to=got: to.put(given[2])
+                client.connect("127.0.0.1", port)
+                client.loop_start()
+                self.assertEqual(present.get(timeout=WAIT_S), number > 0, (way, number))
+                if number:
+                    message = got.get(timeout=WAIT_S)
+                    client.ack(message.mid, message.qos)
+                    self.assertEqual(message.payload, b"%d" % number)
+                else:
+                    client.subscribe(f"lasting/{way}", 1)
+                    present.get(timeout=WAIT_S)
+                client.disconnect()
+                client.loop_stop()
+                asyncio.run(say(f"lasting.{way}", number + 1))
+
+    def test_webhooks(self):
+        """Worker 0 tells them what happens anywhere."""
+
+        async def body(stack: AsyncExitStack) -> None:
+            told = b""
+
+            async def take(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+                nonlocal told
+                with contextlib.suppress(asyncio.CancelledError):  # of one that is open at the end
+                    while data := await reader.read(65536):
+                        told += data
+                        if data.endswith(b"]}"):
+                            writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+
+            server = await asyncio.start_server(take, "127.0.0.1", PORTS["hook"])
+            stack.callback(server.close)
+            clients = await apart(stack)
+            await until(lambda: all(each.welcome.session.encode() in told for each in clients))
+
+        tried(body)
+
+    def test_metrics(self):
+        """They are those of all workers."""
+
+        def counts() -> list[float | None]:
+            found = own.metrics()
+            return [found.get(each) for each in (SESSIONS, CHANNELS, "relay_workers")]
+
+        async def body(stack: AsyncExitStack) -> None:
+            clients = [*await apart(stack, own.tcp), *await apart(stack, own.tcp)]
+            for each in clients:
+                await each.subscribe("counted")
+                await each.subscribe(f"counted.{worker_of(each)}")
+            await asked(partial(asyncio.to_thread, counts), lambda found: found == [len(clients), 3, WORKERS])
+
+        with running({"workers": WORKERS}) as own:  # at the shared one, sessions of other tests end at any time
+            tried(body)
+
+    def test_operators(self):
+        """Lists, levels of the log, listeners and a drain are about all workers, whichever is asked."""
+        operate = ClientOptions(operates=True)
+
+        async def body(stack: AsyncExitStack) -> None:
+            clients = await apart(stack)
+            for each in await apart(stack, options=operate):
+                sessions = (await each.pull("$admin.session.list", {})).value["sessions"]
+                found = {one["session"] for one in sessions}
+                self.assertLessEqual({one.welcome.session for one in clients}, found)
+                shown = (await each.pull("$admin.node.show", {})).value
+                self.assertGreaterEqual(shown["sessions"], len(sessions))
+                await each.pull("$admin.logger.set", {"logger": "relay.core", "level": "warn"})
+                await each.pull("$admin.logger.reset", {"logger": "relay.core"})
+                name = f"late by {worker_of(each)}"
+                settings = {"address": f"unix:{node().folder}/{name}", "protocols": ["relay"]}
+                await each.pull("$admin.listener.start", {"listener": name, "settings": settings})
+                late = await apart(stack, f"unix:{node().folder}/{name}")
+                await each.pull("$admin.listener.stop", {"listener": name, "over_s": 0})
+                await until(partial(lost, late))
+                count = len([*await apart(stack), *await apart(stack)])
+                drain = (await each.pull("$admin.drain.start", {"over_s": 3600})).value
+                self.assertEqual(drain["state"], "draining")
+                self.assertGreaterEqual(drain["total"], count)
+                with self.assertRaises(RelayError):
+                    await connect(node().tcp, options=ClientOptions(connect_timeout_s=1))
+                self.assertEqual((await each.pull("$admin.drain.cancel", {})).value["state"], "open")
+
+        tried(body)
+
+    def test_limit_of_an_address(self):
+        """Connections are counted over all workers."""
+
+        async def connected() -> bool:
+            reader, writer = await asyncio.open_connection("127.0.0.1", PORTS["proxied"])
+            writers.append(writer)
+            writer.write(b"PROXY TCP4 192.0.2.1 192.0.2.2 1000 2000\r\n")
+            await settled()
+            return not reader.at_eof()
+
+        async def body(stack: AsyncExitStack) -> None:
+            self.assertEqual([await connected() for _ in range(10)], [number < PER_ADDRESS_MAX for number in range(10)])
+            for each in writers:
+                each.close()
+            writers.clear()
+            await settled()
+            self.assertTrue(await connected())
+            writers[0].close()
+
+        writers: list[asyncio.StreamWriter] = []
+        node()
+        tried(body)
+
+    def test_histories(self):
+        """One for all workers, on the disk and in memory: each event once and in order, and what was missed."""
+
+        async def body(stack: AsyncExitStack, channel: str) -> None:
+            clients = await apart(stack)
+            got = [Values(), Values()]
+            for each, values in zip(clients, got, strict=True):
+                await each.subscribe(channel, values)
+            places = [await clients[number % 2].publish(channel, number) for number in range(20)]
+            self.assertEqual([each and each.offset for each in places], list(range(1, 21)))
+            await until(lambda: len(got[0]) == len(got[1]) == 20)
+            self.assertEqual(got, [list(range(20))] * 2)
+            for each in await apart(stack):
+                found = await each.history(channel, limit=5)
+                self.assertEqual([event.value for event in found.events], [0, 1, 2, 3, 4])
+                late = Values()
+                await each.subscribe(channel, late, last=3)
+                await until(lambda late=late: len(late) == 3)  # type: ignore[misc]  # mypy finds no type for it
+                self.assertEqual(late, [17, 18, 19])
+
+        for channel in ("kept.a", "lobby.a"):
+            tried(partial(body, channel=channel))
+
+    def test_queues(self):
+        """Put at any worker, taken at any other, also from an inbox."""
+
+        async def body(stack: AsyncExitStack) -> None:
+            one, two = await apart(stack)
+            for putting, taking, queue in ((one, two, "jobs.a"), (two, one, "jobs.b")):
+                got = Values()
+                await taking.consume(queue, got)
+                stored = [await putting.enqueue(queue, number) for number in range(5)]
+                self.assertEqual([each.offset for each in stored], [1, 2, 3, 4, 5])
+                await until(lambda got=got: len(got) == 5)  # type: ignore[misc]  # mypy finds no type for it
+                self.assertEqual(got, [0, 1, 2, 3, 4])
+                await asked(partial(putting.queue, queue, "info"), lambda info: not info["waiting"])
+
+        tried(body)
+
+    def test_last_values(self):
+        """Each worker knows the last value of every channel."""
+
+        async def body(stack: AsyncExitStack) -> None:
+            one, two = await apart(stack)
+            await one.publish("state.a", "on", flags=("retained",))
+            got: list[Any] = []
+            await two.subscribe("state.*", lambda event: got.append(event.value), retained=True)
+            await until(lambda: got == ["on"])
+
+        tried(body)
+
+    def test_killed(self):
+        """A worker that dies costs its clients a reconnect, the others nothing, and there is another one."""
+
+        async def body(stack: AsyncExitStack) -> None:
+            clients = await apart(stack)
+            before = [each.welcome.session for each in clients]
+            got: list[Any] = []
+            for each in clients:
+                await each.subscribe("room.b", lambda event: got.append(event.value))
+            (killed,) = others(node())
+            os.kill(killed, signal.SIGKILL)
+            await until(lambda: others(node()) not in ([], [killed]))
+            await until(lambda: sum(each.welcome.session in before for each in clients) == 1)
+            await asked(lambda: clients[0].publish("room.b", "here"), lambda found: found and found.reached == WORKERS)
+            self.assertIn("ended (signal 9); its clients reconnect", node().log)
+            await apart(stack)
+
+        tried(body)
+
+    def test_killed_without_gap(self):
+        """Whoever follows a history misses nothing when its worker dies, whatever is published meanwhile."""
+
+        async def body(stack: AsyncExitStack) -> None:
+            clients = await apart(stack)
+            (victim,) = others(node())
+            got = [Values(), Values()]
+            for each, values in zip(clients, got, strict=True):
+                await each.subscribe("kept.b", values)
+            publisher = next(each for each in await apart(stack) if worker_of(each) == first_worker())
+            for number in range(60):
+                if number == 20:
+                    os.kill(victim, signal.SIGKILL)
+                await publisher.publish("kept.b", number)
+            await until(lambda: len(got[0]) >= 60 and len(got[1]) >= 60)
+            self.assertEqual(got, [list(range(60))] * 2)
+
+        tried(body)
+
+    def test_reload(self):
+        """SIGHUP is for all of them."""
+
+        async def body(stack: AsyncExitStack) -> None:
+            clients = await apart(stack)
+            node().config["limits"]["subscriptions_max"] = 4321
+            node().write_config()
+            node().signal(signal.SIGHUP)
+            del clients
+            end = time.monotonic() + WAIT_S
+            while True:
+                found = await apart(stack)
+                if {each.welcome.limits.subscriptions_max for each in found} == {4321}:
+                    return
+                self.assertLess(time.monotonic(), end, node().log)
+
+        tried(body)
+
+
+class MovingTests(Moving):
+    """Sessions whose clients come back at another worker."""
+
+    def test_moves(self):
+        """They go on there."""
+
+        async def body(stack: AsyncExitStack) -> None:
+            port = node().stream
+            balancer = BadNetwork(("127.0.0.1", port))
+            await balancer.start()
+            stack.push_async_callback(balancer.stop)
+            ann = await stack.enter_async_context(await connect(f"tcp://127.0.0.1:{balancer.port}", user="ann"))
+            bob = await stack.enter_async_context(await connect(node().tcp, user="bob"))
+
+            async def moved() -> float:
+                return (await asyncio.to_thread(node().metrics))['relay_cluster_sessions_moved_total{way="in"}']
+
+            async def until_moved(traffic: object) -> str:
+                for _ in range(12):  # she may have come back to the same worker each time
+                    await ann.pull("double", 0)  # she is back
+                    if await moved():
+                        break
+                    for link in list(balancer.links):
+                        link.reset()
+                return "until one was to another worker"
+
+            await self.moves(balancer, [port] * 12, ann, bob, until_moved)  # the system draws the worker
+            self.assertGreater(await moved(), 0)
+
+        tried(body)
+
+
+class Nat(asyncio.DatagramProtocol):
+    """Stands between a client and ``port``, and can give the client another address there."""
+
+    def __init__(self, port: int) -> None:
+        self._port = port
+        self._client: Any = None  # Any: an address
+        self._near: Any = None  # Any: a datagram transport
+        self._far: Any = None  # Any: as above
+
+    async def open(self) -> int:
+        """The port for the client."""
+        self._near, _ = await asyncio.get_running_loop().create_datagram_endpoint(lambda: self, ("127.0.0.1", 0))
+        await self.move()
+        return int(self._near.get_extra_info("sockname")[1])
+
+    async def move(self) -> None:
+        """The client's datagrams come from another port from now on."""
+        if self._far is not None:
+            self._far.close()
+        far = Far(self.back)
+        server = ("127.0.0.1", self._port)
+        self._far, _ = await asyncio.get_running_loop().create_datagram_endpoint(lambda: far, None, server)
+
+    def back(self, data: bytes) -> None:
+        """For the client."""
+        self._near.sendto(data, self._client)
+
+    def datagram_received(self, data: bytes, addr: Any) -> None:
+        """Of the client."""
+        self._client = addr
+        self._far.sendto(data)
+
+    def close(self) -> None:
+        """Carry nothing more."""
+        self._near.close()
+        self._far.close()
+
+
+class Far(asyncio.DatagramProtocol):
+    """The side of the server."""
+
+    def __init__(self, back: Callable[[bytes], None]) -> None:
+        self._back = back
+
+    def datagram_received(self, data: bytes, addr: Any) -> None:
+        """For the client."""
+        self._back(data)
+
+
+class DatagramTests(SynchronousTestCase):
+    """UDP, KCP and QUIC."""
+
+    def check(self, name: str, rest: str = "", **options: Any) -> None:
+        """A connection goes on when its client's address changes, whichever worker gets its datagrams then."""
+
+        node()
+
+        async def body(stack: AsyncExitStack) -> None:
+            nat = Nat(PORTS[name])
+            stack.callback(nat.close)
+            url = f"{name}://127.0.0.1:{await nat.open()}{rest}"
+            client = await stack.enter_async_context(await connect(url, **options))
+            session = client.welcome.session
+            for number in range(8):
+                await nat.move()
+                self.assertIsNotNone(await client.publish("room.moved", number, timeout_s=WAIT_S))
+            self.assertEqual(client.welcome.session, session)
+
+        tried(body)
+
+    def test_udp(self):
+        """By the id that the server gave the connection."""
+        self.check("udp")
+
+    def test_kcp(self):
+        """By asking everybody."""
+        self.check("kcp", f"?cipher=aes-256-gcm&key={KCP_KEY}")
+
+    def test_quic(self):
+        """By the id that the server gave the connection."""
+        tls = TlsFiles(ca=str(node().folder / "certificate.pem"))
+        self.check("quic", options=ClientOptions(tls=tls))
+
+    def test_unix(self):
+        """All workers serve a Unix socket."""
+
+        async def body(stack: AsyncExitStack) -> None:
+            self.assertEqual(len(await apart(stack, f"unix:{node().folder}/socket")), WORKERS)
+
+        tried(body)
+
+
+class StopTests(SynchronousTestCase):
+    """The end of all."""
+
+    def test_stop(self):
+        """SIGTERM ends all processes in order, and leaves nothing."""
+        made = NodeProcess({"workers": WORKERS})
+        self.addCleanup(made.close)
+        made.start()
+        (other,) = others(made)
+        self.assertEqual(made.stop(), 0, made.log)
+        self.assertFalse(Path(f"/proc/{other}").exists())
+        self.assertNotIn("Traceback", made.log)
+
+    def test_alone(self):
+        """When the first is killed, the others end."""
+        made = NodeProcess({"workers": WORKERS})
+        self.addCleanup(made.close)
+        made.start()
+        (other,) = others(made)
+        made.signal(signal.SIGKILL)
+        asyncio.run(until(lambda: not Path(f"/proc/{other}").exists()))
+
+
+class ConfigTests(SynchronousTestCase):
+    """The setting."""
+
+    def test_number(self):
+        """A number, or one for each core; in the environment, too."""
+        self.assertEqual(count_of(Config()), 1)
+        self.assertEqual(count_of(load(None, {"RELAY_WORKERS": "3"})), 3)
+        self.assertEqual(count_of(load(None, {"RELAY_WORKERS": "auto"})), len(os.sched_getaffinity(0)))
+        for wrong in ("0", "many", "65"):
+            with self.assertRaisesRegex(ConfigError, "workers: expected a whole number"):
+                load(None, {"RELAY_WORKERS": wrong})
+
+    def test_system(self):
+        """Where the system cannot share ports, a sentence says so."""
+        self.patch(identity, "can_share", lambda: False)
+        self.assertEqual((problems(Config()), problems(Config(workers="auto"))), ([], []))
+        (problem,) = problems(Config(workers=2))
+        self.assertIn("this system does not spread", problem)
+
+    def test_nodes(self):
+        """Several nodes have one process each."""
+        (problem,) = problems(Config(workers=2, mesh=Mesh(secret="s" * 16)))
+        self.assertIn("does not go with the section mesh", problem)

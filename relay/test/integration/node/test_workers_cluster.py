@@ -1,0 +1,155 @@
+"""A cluster of real nodes, two of them with workers: clients of every process have all of it."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import os
+import signal
+import socket
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import Any, TypeVar
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.client.aio import connect
+from relay.client.api import Client
+from relay.errors import Unavailable
+from relay.test.integration.cluster.test_slot_nodes import until, until_async
+from relay.test.integration.node.test_workers import Values, apart, others, worker_of
+from relay.test.support.fixtures import mqtt
+from relay.test.support.servers.cluster_processes import ClusterProcesses, cluster
+
+CHANNELS = [{"pattern": "kept.**", "history": {"kind": "durable"}}, {"pattern": "lobby.**", "history": {}}]
+T = TypeVar("T")
+
+
+def with_workers(nodes: ClusterProcesses) -> None:
+    """The third has none."""
+    for number, each in nodes.nodes.items():
+        each.config["workers"] = 1 if number == 3 else 2
+
+
+async def surely(ask: Callable[[], Awaitable[T]]) -> T:
+    """What ``ask`` gives, whoever is elected meanwhile; it has to bear being done twice."""
+    found: list[T] = []
+
+    async def once() -> list[T]:
+        try:
+            found.append(await ask())
+        except Unavailable:
+            await asyncio.sleep(0.05)
+        return found
+
+    await until_async(once, bool)
+    return found[0]
+
+
+class WorkerNodes(SynchronousTestCase):
+    """One cluster for all of it, as five processes take a while to start."""
+
+    def test_nodes(self):
+        """Messages, histories, queues, keys, operators and wills."""
+        with cluster(before=with_workers, channels=CHANNELS, cluster={"profile": "wan"}) as self.nodes:
+            asyncio.run(self.all())
+
+    async def all(self) -> None:
+        async with AsyncExitStack() as stack:
+            clients = [each for node in (1, 2) for each in await apart(stack, self.nodes.url(node))]
+            clients.append(await stack.enter_async_context(await connect(self.nodes.url(3))))
+            await self.linked(clients)
+            await self.histories(clients)
+            await self.queues(clients)
+            await self.keys(clients)
+            await self.operators(clients)
+            await self.will(clients[-1])
+
+    async def linked(self, clients: list[Client]) -> None:
+        """Each reaches all, and calls the next."""
+        heard = [Values() for _ in clients]
+        for number, each in enumerate(clients):
+            await each.subscribe("plain", heard[number])
+            await each.register(f"who.{number}", partial(lambda number, call: number, number))
+        for number, each in enumerate(clients):
+            await until_async(partial(each.publish, "plain", number), lambda found: found and found.reached == 5)
+        await until(lambda: all(set(each) == set(range(len(clients))) for each in heard))
+        for each in clients:
+            self.assertEqual([(await each.pull(f"who.{at}")).value for at in range(5)], list(range(5)))
+
+    async def histories(self, clients: list[Client]) -> None:
+        """One order and the same places for all."""
+        for name in ("kept.a", "lobby.a"):
+            heard: list[list[Any]] = [[] for _ in clients]
+            for number, each in enumerate(clients):
+                await surely(partial(each.publish, f"{name}.first", 0))
+                await surely(partial(each.subscribe, name, heard[number].append))
+            await asyncio.gather(*(
+                surely(partial(each.publish, name, at, idempotency_key=f"k{at}")) for at, each in enumerate(clients)
+            ))  # fmt: skip
+            await until(partial(_all_have, heard))
+
+    async def queues(self, clients: list[Client]) -> None:
+        """What all put is taken at a worker."""
+        for number, each in enumerate(clients):
+            await surely(partial(each.enqueue, "jobs", number, idempotency_key=f"k{number}"))
+        taken: set[int] = set()
+        further = next(each for each in clients if not _is_first(each))
+        async for job in further.consume("jobs", ack="explicit"):
+            taken.add(job.value)
+            await job.ack()
+            if len(taken) == len(clients):
+                break
+
+    async def keys(self, clients: list[Client]) -> None:
+        """They are written and read at every process."""
+        for number, each in enumerate(clients):
+            await surely(partial(each.pull, "$raft.put", {"key": "k", "value": str(number)}))
+            found = await surely(partial(clients[number - 1].pull, "$raft.get", {"key": "k"}))
+            self.assertEqual(found.value["value"], str(number))
+            await surely(partial(each.pull, "$config.put", {"name": "app", "text": f"[{number}]", "format": "json"}))
+            found = await surely(partial(clients[number - 1].pull, "$config.get", {"name": "app"}))
+            self.assertEqual(found.value["value"], [number])
+
+    async def operators(self, clients: list[Client]) -> None:
+        """They see three nodes, whichever process they ask."""
+        for each in clients:
+            shown = (await each.pull("$admin.cluster.show", {})).value
+            self.assertEqual(sorted(node["node"] for node in shown["nodes"]), ["1", "2", "3"])
+            for wanted, nodes in (({}, ["1", "1", "2", "2", "3"]), ({"node": "2"}, ["2", "2"])):
+                ask = partial(each.pull, "$admin.session.list", wanted)
+                await until_async(ask, partial(_has, nodes))
+        figures = await asyncio.to_thread(self.nodes.nodes[1].metrics)
+        peers = {name: value for name, value in figures.items() if name.startswith("relay_cluster_messages_up")}
+        self.assertEqual(peers, {f'relay_cluster_messages_up{{peer="{peer}"}}': 1 for peer in (2, 3)})
+
+    async def will(self, hearer: Client) -> None:
+        """That of a worker's client is published when the worker dies."""
+        heard = Values()
+        await hearer.subscribe("status", heard)
+        address = "127.0.0.1", int(self.nodes.url(1).rpartition(":")[2])
+        async with AsyncExitStack() as stack:
+            for number in range(40):  # the kernel chooses the worker
+                device = stack.enter_context(socket.create_connection(address))
+                device.sendall(mqtt.connect(f"d{number}", will=("status", b"%d" % number, 0, False)))
+                self.assertEqual(device.recv(4), b"\x20\x02\x00\x00")
+            further = next(each for each in await apart(stack, self.nodes.url(1)) if not _is_first(each))
+            for name in range(24):  # behind the wills on their way, in all groups
+                await surely(partial(further.publish, f"kept.behind.{name}", 0))
+            os.kill(others(self.nodes.nodes[1])[0], signal.SIGKILL)
+            await until(lambda: heard)
+
+
+def _is_first(client: Client) -> bool:
+    return base64.urlsafe_b64decode(worker_of(client))[-1] == 0
+
+
+def _all_have(heard: list[list[Any]]) -> bool:
+    places = [[(each.epoch, each.offset, each.value) for each in events] for events in heard]
+    return {value for *_, value in places[0]} == set(range(len(heard))) and places == [places[0]] * len(heard)
+
+
+def _has(nodes: list[str], answer: Any) -> bool:
+    found = answer.value
+    return sorted(each["node"] for each in found["sessions"]) == nodes and found["answered"] == len(set(nodes))

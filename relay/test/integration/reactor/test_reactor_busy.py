@@ -1,0 +1,140 @@
+"""A peer that sends without a pause: the other sockets of the uvloop reactor have their turns all the same."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import threading
+import time
+import zlib
+from collections.abc import Callable
+from typing import Any
+
+from relay.test.integration.reactor.test_reactor_flow import make_certificate
+from relay.test.support.fixtures.reactor import ReactorTestCase, Recorder, Recorders
+
+SENT = b"".join(number.to_bytes(4) for number in range(6_000_000))
+
+#: What a protocol gets in one turn; TLS may complete a record of the turn before.
+TURN_BYTES_MAX = 64 * 1024
+TLS_TURN_BYTES_MAX = TURN_BYTES_MAX + 16 * 1024
+
+Listen = Callable[[Recorders], Any]  # Any: a port
+Connect = Callable[[Any], socket.socket]  # Any: the port's address
+
+
+class Slow(Recorder):
+    """Takes time for what it reads, so that the peer can always send more meanwhile; counts the bytes of each turn."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.turns: list[int] = []
+        self.sum = 0
+        self._counting = False
+
+    def dataReceived(self, data: bytes) -> None:
+        """Count ``data``."""
+        if not self._counting:
+            self._counting = True
+            self.turns.append(0)
+            self.wire.reactor.turn.loop.call_soon(self._next)
+        self.turns[-1] += len(data)
+        self.sum = zlib.crc32(data, self.sum)
+        time.sleep(len(data) / 100e6)
+
+    def _next(self) -> None:
+        self._counting = False
+
+
+class Pausing(Slow):
+    """Pauses at the end of each turn that brought something, and reads on a little later."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.early = 0  # reads while it was paused
+        self._paused = False
+
+    def dataReceived(self, data: bytes) -> None:
+        """Pause soon."""
+        super().dataReceived(data)
+        self.early += self._paused
+        self.wire.reactor.callAtTurnEnd(self._pause)
+
+    def _pause(self) -> None:
+        self._paused = True
+        self.wire.pauseProducing()
+        self.wire.reactor.callLater(0.001, self._resume)
+
+    def _resume(self) -> None:
+        self._paused = False
+        self.wire.resumeProducing()
+
+
+class BusyPeerTests(ReactorTestCase):
+    """One peer sends as fast as it can, from a thread."""
+
+    def flood(self, protocol: Slow, listen: Listen, connect: Connect) -> None:
+        """Let ``protocol`` read what a peer sends to the port of ``listen``."""
+
+        def send(address: Any) -> None:  # Any: of several families
+            with connect(address) as peer:
+                peer.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 * 1024 * 1024)
+                peer.sendall(SENT)
+
+        async def body() -> None:
+            port = listen(Recorders(lambda: protocol))
+            sender = threading.Thread(target=send, args=(port.getHost(),))
+            sender.start()
+            await protocol.lost
+            sender.join()
+            await port.stopListening()
+
+        self.drive(body)
+        self.assertEqual((sum(protocol.turns), protocol.sum), (len(SENT), zlib.crc32(SENT)))
+
+    def listen_tcp(self, servers: Recorders) -> Any:  # Any: a port
+        """Listen on a free port of loopback."""
+        return self.reactor.listenTCP(0, servers, interface="127.0.0.1")
+
+    def test_tcp(self) -> None:
+        """The others have a turn after each portion."""
+        protocol = Slow()
+        self.flood(protocol, self.listen_tcp, _connect)
+        self.assertLessEqual(max(protocol.turns), TURN_BYTES_MAX)
+
+    def test_tls(self) -> None:
+        """So it does over TLS."""
+        options = make_certificate().options()
+        protocol = Slow()
+        self.flood(
+            protocol, lambda servers: self.reactor.listenSSL(0, servers, options, interface="127.0.0.1"), _connect_tls
+        )
+        self.assertLessEqual(max(protocol.turns), TLS_TURN_BYTES_MAX)
+
+    def test_unix(self) -> None:
+        """And over a UNIX socket."""
+        protocol = Slow()
+        self.flood(protocol, lambda servers: self.reactor.listenUNIX("busy", servers), _connect_unix)
+        self.assertLessEqual(max(protocol.turns), TURN_BYTES_MAX)
+
+    def test_paused(self) -> None:
+        """A protocol that paused hears nothing until it resumes, and then all."""
+        protocol = Pausing()
+        self.flood(protocol, self.listen_tcp, _connect)
+        self.assertEqual(protocol.early, 0)
+
+
+def _connect(address: Any) -> socket.socket:  # Any: as Twisted types it
+    return socket.create_connection(("127.0.0.1", address.port))
+
+
+def _connect_tls(address: Any) -> socket.socket:  # Any: as above
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return context.wrap_socket(_connect(address))
+
+
+def _connect_unix(address: Any) -> socket.socket:  # Any: as above
+    peer = socket.socket(socket.AF_UNIX)
+    peer.connect(address.name)
+    return peer

@@ -1,0 +1,100 @@
+"""A store without room where SQLite does not say "full": errors of the kernel, put in by strace."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config.store import Store
+from relay.interfaces.records import HistoryQuery
+from relay.store.sqlite.store import SqliteStore
+
+CHILD = """
+import os, sys
+from relay.config.store import Store
+from relay.interfaces.records import Append, Retention
+from relay.store.sqlite.store import SqliteStore
+store = SqliteStore(sys.argv[1], Store(), lambda: 1, os.urandom)
+store.open()
+for size in sys.stdin:
+    batch = [Append("r", "c", bytes(int(size)), 1, Retention())]
+    store.history.append(batch, lambda _: None)
+    store.run_once()
+    print(batch[0].offset, type(batch[0].error).__name__, batch[0].error, flush=True)
+"""
+SHARED_MEMORY_BYTES = 20_000_000
+"""A publication whose pages in the log need more shared memory than the file begins with."""
+
+
+class RoomTests(SynchronousTestCase):
+    """One process with a store, to which sizes of publications are told."""
+
+    def setUp(self) -> None:
+        if shutil.which("strace") is None:
+            self.skipTest("strace is not installed")
+        os.mkdir(directory := self.mktemp())
+        self.path = os.path.join(os.path.realpath(directory), "relay.db")
+        self.child = subprocess.Popen(
+            [sys.executable, "-c", CHILD, self.path],
+            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
+        )  # fmt: skip
+        self.addCleanup(self.end)
+
+    def end(self) -> None:
+        """As a crash does."""
+        self.child.kill()
+        self.child.communicate()
+
+    def publish(self, size: int) -> str:
+        """What became of a publication of so many bytes: its offset, and the error."""
+        assert self.child.stdin is not None and self.child.stdout is not None
+        self.child.stdin.write(f"{size}\n")
+        self.child.stdin.flush()
+        return self.child.stdout.readline().strip()
+
+    @contextmanager
+    def failing(self, error: str, *suffixes: str) -> Iterator[None]:
+        """Meanwhile nothing can be written to these files beside the store."""
+        paths = [word for suffix in suffixes for word in ("-P", self.path + suffix)]
+        command = ["strace", "-f", "-o", os.devnull, *paths, "-e", f"inject=pwrite64:error={error}"]
+        strace = subprocess.Popen([*command, "-p", str(self.child.pid)], stderr=subprocess.PIPE, text=True)
+        assert strace.stderr is not None
+        self.assertIn("attached", strace.stderr.readline())
+        try:
+            yield
+        finally:
+            strace.terminate()
+            strace.communicate()
+
+    def test_quota(self) -> None:
+        """A quota that is reached refuses what is new, as a full disk does; the node goes on when there is room."""
+        self.assertEqual(self.publish(10), "1 NoneType None")
+        with self.failing("EDQUOT", "-wal", ".room"):
+            self.assertRegex(self.publish(10), "^0 Full the store has no room: the disk of .* is full$")
+        self.assertEqual(self.publish(10), "2 NoneType None")
+        self.assertNotIn("relay.db.room", os.listdir(os.path.dirname(self.path)))
+
+    def test_broken_disk(self) -> None:
+        """An error of the disk is none of room: the process ends."""
+        self.assertEqual(self.publish(10), "1 NoneType None")
+        with self.failing("EIO", "-wal"):
+            self.assertEqual(self.publish(10), "")
+        self.assertRegex(self.child.communicate()[1], "StoreFailed: .*disk I/O error\n$")
+
+    def test_shared_memory(self) -> None:
+        """Neither does want of room for the log's index end the process; what was refused then is not there after a
+        crash, though all of it was in the log."""
+        self.assertEqual(self.publish(10), "1 NoneType None")
+        with self.failing("ENOSPC", "-shm", ".room"):
+            self.assertRegex(self.publish(SHARED_MEMORY_BYTES), "^0 Full ")
+        self.end()
+        store = SqliteStore(self.path, Store(), lambda: 1, os.urandom)
+        store.open()
+        self.addCleanup(store.stop)
+        self.assertEqual(store.reader.read(HistoryQuery("r", "c", limit=10)).last, 1)

@@ -1,0 +1,412 @@
+"""What only a store in a file can do: come back after a restart, be full, be damaged, be of an earlier version."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import subprocess
+import sys
+from collections.abc import Callable
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+from twisted.internet import reactor
+from twisted.internet.defer import Deferred
+from twisted.trial.unittest import TestCase
+
+from relay.config.store import Store
+from relay.errors import Full, InternalError, Unavailable
+from relay.interfaces.records import ACKED, DEAD, RETRY, HistoryAppend, QueuePut, QueueSettlement, Retention
+from relay.store.quota import OVERHEAD_BYTES
+from relay.store.sqlite.bulk_statements import INSERT, ROWS_MAX, BulkStatement
+from relay.store.sqlite.file import EXIT_STATUS_FATAL
+from relay.store.sqlite.retention import SHARE_MIN
+from relay.store.sqlite.store import SqliteStore
+from relay.store.sqlite.tools.check import mistakes
+from relay.test.support.models.store_contract import Contract
+from relay.test.unit.store.test_store import InFile
+
+CHILD = """
+import os, sqlite3, sys
+from twisted.internet import reactor
+from relay.config.store import Store
+from relay.interfaces.records import Append, Retention
+from relay.store.sqlite.store import SqliteStore
+from relay.test.integration.store.test_store_sqlite import Faulty, io_error
+sqlite3.connect, real = (lambda *a, **k: real(*a, factory=Faulty, **k)), sqlite3.connect
+store = SqliteStore(sys.argv[1], Store(), lambda: 1, os.urandom)
+store.open()
+store.start(reactor.callFromThread)
+def told(batch):
+    print("told", batch[0].error, flush=True)
+def go():
+    Faulty.fault = io_error
+    store.history.append([Append("r", "c", b"x", 1, Retention())], told)
+reactor.callWhenRunning(go)
+reactor.run()
+"""
+
+
+class Faulty(sqlite3.Connection):
+    """A connection of which ``fault`` sees every statement first, and may raise."""
+
+    fault: Callable[[str], None] | None = None
+
+    def execute(self, sql: str, *parameters: Any) -> sqlite3.Cursor:
+        """As sqlite3's."""
+        fault = Faulty.fault
+        if fault is not None:
+            fault(sql)
+        return super().execute(sql, *parameters)
+
+
+def error_with(code: int, message: str) -> sqlite3.OperationalError:
+    """An error as sqlite3 raises it."""
+    error = sqlite3.OperationalError(message)
+    error.sqlite_errorcode = code
+    return error
+
+
+def io_error(sql: str) -> None:
+    """A commit whose sync fails."""
+    if sql == "COMMIT":
+        raise error_with(sqlite3.SQLITE_IOERR_FSYNC, "disk I/O error")
+
+
+class FileCase(Contract, InFile):
+    """Stores in files, opened again and again."""
+
+    def restarted(self, store: SqliteStore, **settings: Any) -> SqliteStore:
+        """The same file in another store."""
+        store.stop()
+        return self.opened(**settings)
+
+    def write(self, data: bytes) -> None:
+        """Make this the file."""
+        Path(self.path).write_bytes(data)
+
+    def faulty(self) -> None:
+        """From now on connections have faults."""
+        real = sqlite3.connect
+        self.patch(sqlite3, "connect", lambda *args, **named: real(*args, factory=Faulty, **named))
+        self.addCleanup(setattr, Faulty, "fault", None)
+
+
+class RestartTests(FileCase):
+    """What was acknowledged is there again."""
+
+    async def test_history(self) -> None:
+        """Publications, epoch, last value and keys survive, and offsets go on."""
+        store = self.store()
+        fields: dict[str, Any] = {"key": "k", "key_until_ms": self.now_ms + 1000, "retained": True}
+        await self.append(store, *[self.publication(b"%d" % n) for n in range(5)], self.publication(**fields))
+        before = await self.page(store)
+        store = self.restarted(store)
+        self.assertEqual(await self.page(store), before)
+        self.assertEqual(await self.append(store, self.publication(**fields), self.publication()), [6, 7])
+
+    async def test_offsets_after_trimming(self) -> None:
+        """Offsets go on after a restart when everything was trimmed, or has expired, before it."""
+        store = self.store()
+        await self.append(store, self.publication(retention=Retention(age_ms_max=5)))
+        await self.append(store, self.publication(channel="d", expires_ms=self.now_ms + 5))
+        await self.append(store, self.publication(bytes(9), channel="e", retention=Retention(bytes_max=2)))
+        self.now_ms += 1000
+        await self.trimmed(store)
+        count = "SELECT count(*) FROM publications"
+        self.assertEqual(store.writer._connection.execute(count).fetchone(), (0,))
+        store = self.restarted(store)
+        for channel in "cde":
+            self.assertEqual(await self.append(store, self.publication(channel=channel)), [2])
+
+    async def test_queues(self) -> None:
+        """Messages, the dead, pauses and numbers survive; settled ones do not come back."""
+        store = self.store()
+        await self.put(store, *[self.message(b"%d" % n) for n in range(4)])
+        await self.settle(store, 4, ACKED)
+        await self.settle(store, 2, DEAD, reason="why")
+        await self.settle(store, 1, RETRY, deliveries=2, due_ms=5)
+        await self.ask(store, store.queues.pause, "r", "q", True)
+        before = await self.load(store), await self.load(store, dead=True), await self.states(store)
+        store = self.restarted(store)
+        self.assertEqual((await self.load(store), await self.load(store, dead=True), await self.states(store)), before)
+        self.assertEqual(await self.put(store, self.message()), [5])
+
+    async def test_budget(self) -> None:
+        """What a realm holds is counted again at the start."""
+        store = self.store()
+        await self.append(store, *[self.publication(bytes(10), retained=True) for _ in range(3)])
+        await self.put(store, *[self.message(bytes(10)) for _ in range(3)], self.message(realm="s"))
+        await self.settle(store, 2, DEAD)
+        held = dict(store.writer.budget.realms)
+        self.assertEqual(held, {"r": 7 * (OVERHEAD_BYTES + 10), "s": OVERHEAD_BYTES + 1})
+        store = self.restarted(store)
+        self.assertEqual(store.writer.budget.realms, held)
+
+    async def test_purge_of_much(self) -> None:
+        """What a purge left for trimming does not come back after a restart, and goes in steps."""
+        store = self.store(trim_rows=10)
+        await self.append(store, *[self.publication() for _ in range(35)])
+        await self.put(store, *[self.message() for _ in range(35)])
+        await self.ask(store, store.history.purge, "r", "c")
+        await self.ask(store, store.queues.purge, "r", "q", False)
+        store = self.restarted(store, trim_rows=10)
+        self.assertEqual((await self.page(store)).last, 0)
+        self.assertEqual(await self.numbers(store), [])
+        rows = "SELECT (SELECT count(*) FROM publications) + (SELECT count(*) FROM messages)"
+        execute = store.writer._connection.execute
+        left = [execute(rows).fetchone()[0]]
+        store.tick()
+        while store.has_work():
+            store.writer.run(store.take())
+            left.append(execute(rows).fetchone()[0])
+        self.assertEqual((left[0], left[-1]), (70, 0))
+        self.assertTrue(all(0 <= before - after <= 10 for before, after in pairwise(left)), left)
+
+
+class FullTests(FileCase):
+    """No room."""
+
+    async def test_file_limit(self) -> None:
+        """At the limit of the file what is new is refused; settling makes room, without a restart."""
+        store = self.store(file_bytes_max=1_048_576)
+        numbers: list[int] = []
+        refused: list[QueuePut] = []
+        while not refused:
+            batch = [self.message(bytes(5000)) for _ in range(20)]
+            await self.ask(store, store.queues.put, batch)
+            refused = [each for each in batch if each.error is not None]
+            numbers += [each.number for each in batch if each.error is None]
+        self.assertEqual(numbers, list(range(1, len(numbers) + 1)))
+        self.assertIsInstance(refused[0].error, Full)
+        self.assertTrue(0.9 < store.writer.room.used_bytes / 1_048_576 < 1.1, store.writer.room.used_bytes)
+        publication = self.publication(bytes(5000))
+        await self.ask(store, store.history.append, [publication])
+        self.assertIsInstance(publication.error, Full)
+        settled = [QueueSettlement("r", "q", number, ACKED) for number in numbers[:50]]
+        await self.ask(store, store.queues.settle, settled)
+        self.assertEqual({each.error for each in settled}, {None})
+        self.assertEqual(await self.put(store, self.message(bytes(5000))), [len(numbers) + 1])
+
+    async def test_disk_full(self) -> None:
+        """A transaction that the disk has no room for gives no offsets; what makes room is done all the same."""
+        self.faulty()
+        store = self.store()
+        await self.append(store, self.publication())
+        await self.put(store, self.message())
+
+        def full(sql: str) -> None:
+            if sql.startswith(f"{INSERT} publications"):
+                raise error_with(sqlite3.SQLITE_FULL, "database or disk is full")
+
+        Faulty.fault = full
+        batch = [self.publication(), self.publication(channel="new", key="k", key_until_ms=self.now_ms + 99)]
+        answers: list[Any] = []
+        store.history.append(batch, answers.append)
+        store.queues.settle([QueueSettlement("r", "q", 1, ACKED)], answers.append)
+        store.run_once()
+        self.assertEqual([type(each.error) for each in batch], [Full, Full])
+        told = [(each.error.temporary, each.error.outcome) for each in batch if each.error is not None]
+        self.assertEqual(told, [(True, "not_done")] * 2)
+        self.assertEqual([each.offset for each in batch], [0, 0])
+        self.assertEqual(answers[1][0].error, None)
+        self.assertEqual(await self.numbers(store), [])
+        self.assertEqual([store.figures()[name] for name in ("refusals", "full", "waiting_bytes")], [1, 1, 0])
+        self.assertEqual(len(self.flushLoggedErrors()), 0)
+        Faulty.fault = None
+        again = [self.publication(), self.publication(channel="new", key="k", key_until_ms=self.now_ms + 99)]
+        self.assertEqual(await self.append(store, *again), [2, 1])
+        self.assertEqual([each.repeated for each in again], [False, False])
+        self.assertEqual([store.figures()[name] for name in ("full", "messages")], [0, 7])
+        held = dict(store.writer.budget.realms)
+        self.assertEqual(self.restarted(store).writer.budget.realms, held)
+
+    async def test_disk_full_at_commit(self) -> None:
+        """Also when only the commit finds it, and when nothing at all can be written."""
+        self.faulty()
+        store = self.store()
+        await self.append(store, self.publication())
+
+        def full(sql: str) -> None:
+            if sql == "COMMIT":
+                raise error_with(sqlite3.SQLITE_FULL, "database or disk is full")
+
+        Faulty.fault = full
+        append, put, settle = self.publication(), self.message(), QueueSettlement("r", "q", 1, ACKED)
+        store.history.append([append], lambda _: None)
+        store.queues.put([put], lambda _: None)
+        store.queues.settle([settle], None)
+        purged: list[Any] = []
+        store.history.purge("r", "c", purged.append)
+        store.run_once()
+        self.assertEqual([type(each) for each in (append.error, put.error, settle.error, *purged)], [Full] * 4)
+        Faulty.fault = None
+        self.assertEqual(await self.append(store, self.publication()), [2])
+
+    async def test_busy(self) -> None:
+        """While another program holds the file, nothing is stored, temporarily."""
+        self.faulty()
+        store = self.store()
+
+        def busy(sql: str) -> None:
+            if sql == "BEGIN IMMEDIATE":
+                raise error_with(sqlite3.SQLITE_BUSY, "database is locked")
+
+        Faulty.fault = busy
+        append = self.publication()
+        await self.ask(store, store.history.append, [append])
+        self.assertIsInstance(append.error, Unavailable)
+        Faulty.fault = None
+        self.assertEqual(await self.append(store, self.publication()), [1])
+
+    async def test_unfit(self) -> None:
+        """A number that no file takes costs its own batch and no other."""
+        store = self.store()
+        batches = [
+            [self.publication()],
+            [self.publication(), self.publication(expires_ms=2**64)],
+            [self.publication()],
+        ]
+        for batch in batches:
+            store.history.append(batch, lambda _: None)
+        settle = QueueSettlement("r", "q", 2**64, ACKED)
+        await self.put(store, self.message())
+        await self.ask(store, store.queues.settle, [settle])
+        self.assertEqual([each.offset for batch in batches for each in batch], [1, 0, 0, 2])
+        error = batches[1][0].error
+        self.assertIsInstance(error, InternalError)
+        assert error is not None
+        self.assertEqual(error.outcome, "not_done")
+        self.assertIsInstance(settle.error, InternalError)
+        self.assertEqual(await self.numbers(store, after=2**64), [])
+
+    async def test_waiting_bytes(self) -> None:
+        """What is over ``waiting_bytes_max`` is refused in its turn, as long as not too much of that waits, too."""
+        store = self.store(waiting_bytes_max=1000)
+        order: list[int] = []
+        batches = [[self.publication(bytes(400), context=n)] for n in range(5)]
+        for batch in batches:
+            store.history.append(batch, lambda batch: order.append(batch[0].context))
+        self.assertEqual(order, [2, 3, 4])
+        store.run_once()
+        self.assertEqual(order, [2, 3, 4, 0, 1])
+        self.assertEqual([type(batch[0].error) for batch in batches], [type(None), Full, Full, Full, Full])
+        self.assertEqual(await self.append(store, self.publication(bytes(2000))), [2])
+
+
+class FatalTests(FileCase):
+    """What cannot be trusted any more."""
+
+    def test_end_of_process(self) -> None:
+        """After a sync that failed the process is gone, with status 70 and one line; nobody was told anything."""
+        path = os.path.join(self.mktemp(), "relay.db")
+        found = subprocess.run(
+            [sys.executable, "-c", CHILD, path], capture_output=True, text=True, timeout=60, check=False
+        )  # fmt: skip
+        self.assertEqual((found.returncode, found.stdout), (EXIT_STATUS_FATAL, ""))
+        self.assertRegex(found.stderr, r"\Arelay: fatal: store: .*disk I/O error\n\Z")
+
+    def test_on_fatal(self) -> None:
+        """Whoever chose not to end the process: what was under way is unknown, what comes later is refused."""
+        self.faulty()
+        path = os.path.join(self.mktemp(), "relay.db")
+        errors: list[BaseException] = []
+        store = SqliteStore(path, Store(), lambda: self.now_ms, os.urandom, on_fatal=errors.append)
+        store.open()
+        store.start(reactor.callFromThread)  # type: ignore[attr-defined]  # the reactor is a module to mypy
+        Faulty.fault = io_error
+        told: Deferred[Any] = Deferred()
+        store.history.append([self.publication()], told.callback)
+
+        def check(batch: list[HistoryAppend]) -> Deferred[None]:
+            error = batch[0].error
+            self.assertIsInstance(error, Unavailable)
+            assert error is not None
+            self.assertEqual((error.outcome, len(errors)), ("unknown", 1))
+            later = self.publication()
+            store.history.append([later], lambda _: None)
+            self.assertIsInstance(later.error, Unavailable)
+            assert later.error is not None
+            self.assertEqual(later.error.outcome, "not_done")
+            return store.stop()
+
+        return told.addCallback(check)  # type: ignore[return-value]  # trial waits for it
+
+
+class TrimmingTests(FileCase):
+    """Channels that are over their retention are trimmed side by side."""
+
+    def kept(self, store: SqliteStore) -> list[int]:
+        """Rows of each channel, the first channel first; what the store has counted must be right."""
+        connection = store.writer.connection
+        self.assertEqual(mistakes(connection), [])
+        return [count for (count,) in connection.execute("SELECT count(*) FROM publications GROUP BY realm, channel")]
+
+    def filled(self, channel: str, count: int, most: int = 800) -> list[HistoryAppend]:
+        """Publications of different sizes; the slack of 800 is 100."""
+        retention = Retention(messages_max=most)
+        return [self.publication(bytes(n % 7), channel, retention=retention) for n in range(count)]
+
+    async def test_shares(self) -> None:
+        """When one is beyond its slack they share ``trim_rows`` by their surplus; a small surplus waits for a tick."""
+        store = self.store(trim_rows=200)
+        await self.append(store, *self.filled("a", 900), *self.filled("b", 890), *self.filled("c", 810))
+        self.assertEqual(self.kept(store), [900, 890, 810])
+        await self.append(store, *self.filled("a", 200))
+        self.assertEqual(self.kept(store), [950, 840, 810])
+        await self.trimmed(store)
+        self.assertEqual(self.kept(store), [800] * 3)
+        self.assertEqual([await self.offsets(store, name, limit=1) for name in "abc"], [[301], [91], [11]])
+
+    async def test_in_turn(self) -> None:
+        """Channels for which no rows were left come first the next time, also those that are over in bytes."""
+        store = self.store(trim_rows=SHARE_MIN)
+        large = [self.publication(bytes(1000), "c", retention=Retention(bytes_max=1000)) for _ in range(60)]
+        await self.append(store, *self.filled("a", 500, 1), *self.filled("b", 500, 1), *large)
+        for expected in ([450, 500, 60], [450, 450, 60], [450, 450, 10], [400, 450, 10]):
+            self.assertEqual(self.kept(store), expected)
+            store.writer.run([])
+
+    async def test_gaps(self) -> None:
+        """Publications that have expired and are gone do not count as trimmed."""
+        store = self.store()
+        batch = self.filled("c", 800)
+        for each in batch[1:400]:
+            each.expires_ms = self.now_ms + 5
+        await self.append(store, *batch)
+        self.now_ms += 1000
+        await self.trimmed(store)
+        await self.append(store, *self.filled("c", 500))
+        self.assertEqual((self.kept(store), await self.offsets(store, limit=1)), ([800], [501]))
+
+    async def test_few_statements(self) -> None:
+        """Many channels take no more statements than one: the writer waits for the loop after each."""
+        self.faulty()
+        store = self.store()
+        statements: list[str] = []
+        Faulty.fault = statements.append
+        await self.append(store, *[each for n in range(20) for each in self.filled(f"c{n}", 21, 1)])
+        self.assertEqual(sum("FROM publications" in sql for sql in statements), 2)
+        self.assertEqual(self.kept(store), [1] * 20)
+
+
+class RowsTests(TestCase):
+    """Many rows with few steps."""
+
+    def test_any_number(self) -> None:
+        """Any number of rows goes in, in their order."""
+        connection = sqlite3.connect(":memory:")
+        connection.execute("CREATE TABLE t (a INTEGER PRIMARY KEY, b)")
+        self.addCleanup(connection.close)
+        write = BulkStatement("INSERT INTO t VALUES {rows}", 2)
+        read = BulkStatement(
+            "WITH w (a) AS (VALUES {rows}) SELECT group_concat((SELECT b FROM t WHERE t.a = w.a)) FROM w", 1
+        )
+        for count in (0, 1, 2, 3, 7, 64, ROWS_MAX - 1, ROWS_MAX, ROWS_MAX + 1, 3 * ROWS_MAX + 5):
+            connection.execute("DELETE FROM t")
+            rows = [(n, n * n) for n in range(count)]
+            write.run(connection, rows)
+            self.assertEqual(connection.execute("SELECT a, b FROM t ORDER BY a").fetchall(), rows)
+            backwards = [(n,) for n in reversed(range(count))]
+            self.assertEqual(read.texts(connection, backwards), [str(n * n) for (n,) in backwards])

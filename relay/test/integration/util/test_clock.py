@@ -1,0 +1,135 @@
+"""Timers when somebody sets the machine's clock: they are due when they were."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from twisted.internet.epollreactor import EPollReactor
+from twisted.internet.task import Clock
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.test.support.faults.settable_clock import SteppedClock
+from relay.util.monotonic_clock import asleep, make_steady, steady_clock
+
+HOUR_S = 3600
+
+TIMERS = """
+import sys, time
+from twisted.application.reactors import installReactor
+reactor = installReactor(sys.argv[1])
+if sys.argv[1] != "uv":
+    from relay.util.monotonic_clock import make_steady
+    make_steady(reactor)
+fired = []
+began = time.monotonic()
+reactor.callLater(0.3, lambda: (fired.append(time.monotonic() - began), reactor.stop()))
+reactor.callLater(0.9 * 3600, lambda: (fired.append("early"), reactor.stop()))
+reactor.callWhenRunning(lambda: print("runs", flush=True))
+reactor.callWhenRunning(sys.stdin.readline)
+reactor.run()
+print(*fired, time.time() - reactor.seconds())
+"""
+
+
+CLIENT = """
+import socket, sys, time
+from twisted.application.reactors import installReactor
+reactor = installReactor(sys.argv[1])
+from twisted.internet.defer import Deferred
+from relay.client.tx import ClientOptions, connect
+silent = socket.create_server(("127.0.0.1", 0))
+async def main():
+    began = time.monotonic()
+    options = ClientOptions(connect_timeout_s=0.3)
+    url = f"tcp://127.0.0.1:{silent.getsockname()[1]}"
+    connecting = Deferred.fromCoroutine(connect(reactor, url, options=options))
+    print("runs", flush=True)
+    sys.stdin.readline()
+    try:
+        await connecting
+    except Exception as error:
+        print(time.monotonic() - began, time.time() - reactor.seconds())
+    reactor.stop()
+reactor.callWhenRunning(lambda: Deferred.fromCoroutine(main()))
+reactor.run()
+"""
+
+
+class TimerTests(SynchronousTestCase):
+    """A reactor in a process of its own, whose clock is set while it waits."""
+
+    def check(self, reactor: str, ahead_s: float, program: str = TIMERS) -> None:
+        """Let ``program`` wait for 0.3 s while its clock is set by ``ahead_s``."""
+        folder = self.mktemp()
+        os.mkdir(folder)
+        clock = SteppedClock(folder)
+        with subprocess.Popen(
+            [sys.executable, "-c", program, reactor], text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+            env={**os.environ, "PYTHONPATH": str(Path(folder).absolute())},
+        ) as process:  # fmt: skip
+            assert process.stdin is not None and process.stdout is not None
+            self.assertEqual(process.stdout.readline(), "runs\n")
+            clock.set(ahead_s)
+            try:
+                said, _ = process.communicate("\n", timeout=20)
+            except subprocess.TimeoutExpired:
+                process.kill()
+                self.fail("the timer did not fire")
+        waited, difference = said.split()
+        self.assertGreaterEqual(float(waited), 0.299)
+        self.assertApproximates(float(difference), ahead_s, 1)
+
+    def test_uv_back(self) -> None:
+        """The uvloop reactor, an hour back."""
+        self.check("uv", -HOUR_S)
+
+    def test_uv_forward(self) -> None:
+        """And an hour forward."""
+        self.check("uv", HOUR_S)
+
+    def test_epoll_back(self) -> None:
+        """Twisted's own reactor, an hour back."""
+        self.check("epoll", -HOUR_S)
+
+    def test_epoll_forward(self) -> None:
+        """And an hour forward."""
+        self.check("epoll", HOUR_S)
+
+    def test_client(self) -> None:
+        """A client on Twisted's own reactor gives up when it should, though the clock is an hour back."""
+        self.check("epoll", -HOUR_S, CLIENT)
+
+
+class ClockTests(SynchronousTestCase):
+    """The parts."""
+
+    def test_steady(self) -> None:
+        """It begins where it is told, and goes on."""
+        clock = steady_clock(1000.0)
+        first = clock()
+        self.assertTrue(1000.0 <= first <= clock() < 1010.0)
+
+    def test_pending(self) -> None:
+        """What a reactor waits for already stays due; a clock that is nobody's wall clock stays as it is."""
+        reactor = EPollReactor()
+        self.addCleanup(reactor.disconnectAll)
+        call = reactor.callLater(5, int)
+        make_steady(reactor)
+        steady = reactor.seconds
+        make_steady(reactor)
+        self.assertIs(reactor.seconds, steady)
+        self.assertApproximates(call.getTime() - reactor.seconds(), 5, 1)
+        self.assertApproximates(reactor.seconds(), time.time(), 1)
+        clock = Clock()
+        make_steady(clock)
+        self.assertEqual(clock.seconds(), 0.0)
+
+    def test_asleep(self) -> None:
+        """A machine that runs was not suspended meanwhile."""
+        before = asleep()
+        self.assertGreaterEqual(before, -0.001)
+        self.assertApproximates(asleep(), before, 0.01)

@@ -1,0 +1,1 @@
+"""Tests that need third-party software, such as browsers, brokers, Redis or Go."""

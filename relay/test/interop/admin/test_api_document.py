@@ -1,0 +1,34 @@
+"""The OpenAPI document against the API: a program that knows nothing but the document asks what it describes."""
+
+from __future__ import annotations
+
+import subprocess
+import tempfile
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.test.support.servers.node_process import running
+from relay.test.support.servers.python_tools import SCHEMATHESIS, program
+from relay.test.tools.console_world import BOSS, CONFIG
+
+SHARE = "^/(channel|publish)"
+"""Of the paths; all of them take two minutes: see docs/http-api.md."""
+
+
+class DocumentTests(SynchronousTestCase):
+    """All checks of schemathesis."""
+
+    def test_agrees(self):
+        """Good requests are answered as described, bad ones refused; nothing makes the node fail."""
+        command = program(SCHEMATHESIS)
+        with running(CONFIG) as node, tempfile.TemporaryDirectory() as folder:
+            found = subprocess.run(
+                [
+                    str(command), "run", f"{node.page}api/v1/openapi.json", "--header", f"Authorization: Bearer {BOSS}",
+                    "--include-path-regex", SHARE, "--phases", "coverage", "--generation-deterministic", "--no-color",
+                ],
+                cwd=folder, capture_output=True, text=True, check=False,
+            )  # fmt: skip
+            self.assertEqual(found.returncode, 0, found.stdout[-5000:] + found.stderr)
+            self.assertIn(" passed", found.stdout)
+            self.assertNotIn("Traceback", node.log)

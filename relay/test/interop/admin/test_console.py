@@ -1,0 +1,277 @@
+"""The console as an operator uses it, in Chromium: signing in, finding a session among many, looking after queues,
+following messages."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+import tempfile
+from importlib.resources import files
+from pathlib import Path
+
+from selenium.webdriver.common.keys import Keys
+from twisted.trial.unittest import SkipTest, SynchronousTestCase
+
+from relay.test.support.servers import browsers, npm
+from relay.test.support.servers.node_process import NodeProcess
+from relay.test.tools.console_types import declarations
+from relay.test.tools.console_world import BOSS, CONFIG, PAGES, VIEWER, Talker, operate, sign_in
+
+CONSOLE = Path(str(files("relay") / "admin" / "console"))
+BYTES_MAX = 200_000
+TYPESCRIPT = {"typescript": "5.9.3"}
+CHECKED = (
+    "--allowJs", "--checkJs", "--strict", "--noEmit", "--target", "es2022", "--module", "es2022",
+    "--moduleResolution", "bundler", "--lib", "es2023,dom,dom.iterable",
+)  # fmt: skip
+SESSIONS = int(os.environ.get("RELAY_TEST_SESSIONS", "800"))
+"""Among which one is looked for; the limit of open files has to allow them."""
+PLACES = {"settings": "Configuration", "api": "API"}
+STRANGE = "<img src=x onerror=alert(1)> שרה"
+
+
+class Files(SynchronousTestCase):
+    """What the console is made of."""
+
+    def test_small(self):
+        """All of it is small, and names no other server."""
+        written = [each.read_text("utf-8") for each in CONSOLE.iterdir()]
+        self.assertLess(sum(len(each.encode()) for each in written), BYTES_MAX)
+        links = {link for each in written for link in re.findall(r"https?://[^\s\"']+", each)}
+        self.assertEqual(links, {"http://www.w3.org/2000/svg"})
+
+    def test_types(self):
+        """They fit together, and to the table of operations."""
+        if npm.missing():
+            raise SkipTest(f"not installed: {npm.missing()}")
+        compiler = npm.packages(TYPESCRIPT) / "typescript" / "bin" / "tsc"
+        with tempfile.TemporaryDirectory() as folder:
+            shutil.copytree(CONSOLE, folder, dirs_exist_ok=True)
+            (Path(folder) / "operations.d.ts").write_text(declarations())
+            command = ["node", str(compiler), *CHECKED, *map(str, Path(folder).glob("*.js"))]
+            found = subprocess.run(command, capture_output=True, text=True, check=False)
+        self.assertEqual(found.stdout + found.stderr, "")
+
+
+class Console(SynchronousTestCase):
+    """One node with many sessions, and one tab."""
+
+    def setUp(self):
+        if browsers.missing():
+            raise SkipTest(f"not installed: {browsers.missing()}")
+        self.node = NodeProcess(CONFIG).on_terminal()
+        self.addCleanup(self.node.close)
+        self.node.start()
+        self.tab = browsers.Tab()
+        self.addCleanup(self.tab.close)
+
+    def client(self, user: str, device: str) -> socket.socket:
+        """A session of the JSON protocol."""
+        client = socket.create_connection(("127.0.0.1", self.node.stream))
+        self.addCleanup(client.close)
+        hello = {"kind": "hello", "body": {"user": user, "device": device}}
+        client.sendall(json.dumps(hello).encode() + b"\n")
+        client.settimeout(browsers.WAIT_S)
+        return client
+
+    def wait_for(self, css: str, text: str) -> None:
+        """Until this alone is there."""
+        self.tab.wait(lambda: self.tab.texts(css) == [text])
+
+    def type(self, *keys: str) -> None:
+        """Press keys where the focus is."""
+        self.tab.driver.switch_to.active_element.send_keys(*keys)
+
+    def test_find_and_disconnect(self):
+        """By the link of the terminal, with the keyboard alone; a name is text, whatever stands in it."""
+        tab = self.tab
+        users = [f"user{number}" for number in range(SESSIONS)]
+        for user in users:
+            self.client(user, "scanner")
+        strange = self.client(STRANGE, "phone")
+        self.node.wait_until(lambda: "console#relay_" in self.node.log)
+        (link,) = re.findall(r"http://\S+/console#relay_[\w-]+", self.node.log)
+        tab.driver.get(link)
+        tab.wait(lambda: tab.texts("h1") == ["Overview"])
+        self.assertNotIn("relay_", tab.driver.current_url)
+        tab.wait(lambda: len(tab.texts(".plot .stroke")) == 7)
+        tab.wait(lambda: any(text.startswith(f"Sessions{SESSIONS + 1:,}") for text in tab.texts(".chart")))
+
+        tab.driver.get(self.node.page + "console#/sessions")
+        tab.wait(lambda: tab.texts(".sheet .who > bdi")[:1] == [STRANGE])
+        self.type("/")
+        wanted = users[SESSIONS // 10 - 3]  # ten others begin with this name
+        self.type(wanted)
+        tab.wait(lambda: len(tab.texts(".sheet tbody tr")) == 11)
+        self.assertEqual(tab.texts(".sheet .who > bdi")[0], wanted)
+        self.type(Keys.CONTROL + "a")
+        self.type("שרה")
+        tab.wait(lambda: tab.texts(".sheet .who > bdi") == [STRANGE])
+        tab.one(".sheet tbody a").send_keys(Keys.ENTER)
+        tab.wait(lambda: tab.texts(".detail h2 bdi") == [STRANGE])
+        linked = tab.driver.current_url
+
+        tab.wait(lambda: tab.one(".actions .bad").is_enabled())
+        tab.one(".actions .bad").send_keys(Keys.ENTER)
+        tab.wait(lambda: "does not come back by itself" in tab.one("dialog").text)
+        tab.one("dialog input").send_keys("closing time", Keys.ENTER)
+        tab.wait(lambda: "has ended" in tab.one(".detail").text)
+        self.assertEqual(tab.texts(".sheet tbody tr"), [])
+        heard = b""
+        while data := strange.recv(65536):
+            heard += data
+        self.assertIn(b"closing time", heard)
+        self.assertEqual(tab.complaints(), [])
+
+        tab.driver.get("about:blank")
+        tab.driver.get(linked)
+        tab.wait(lambda: "has ended" in tab.one(".detail").text)
+
+        sign_in(tab, self.node, "sessions", VIEWER)
+        tab.wait(lambda: tab.texts(".sheet .who > bdi")[:2] == [users[-1], users[-2]])
+        tab.one("[name=user]").send_keys(Keys.ENTER)
+        tab.wait(lambda: tab.texts(".sheet .who > bdi")[:2] == ["user0", "user1"])
+        tab.one(".pages button:last-child").send_keys(Keys.ENTER)
+        tab.wait(lambda: tab.texts(".sheet .who > bdi")[:2] == ["user100", "user101"])
+        tab.one(".sheet tbody a").click()
+        tab.wait(lambda: "may look only" in tab.one(".detail").text)
+        self.assertFalse(tab.one(".actions .bad").is_enabled())
+
+    def test_drain(self):
+        """Clients are sent away after a confirmation that says how many; then others are let in again."""
+        tab, client = self.tab, self.client("ann", "phone")
+        sign_in(tab, self.node, "maintenance")
+        tab.wait(lambda: "1 client connected" in tab.one(".progress").text)
+        tab.one("form button.main").click()
+        tab.wait(lambda: "1 client is asked" in tab.one("dialog").text and "503" in tab.one("dialog").text)
+        tab.one("dialog button.main").click()
+        tab.wait(lambda: "All clients have left" in tab.one(".progress").text)
+        heard = b""
+        while data := client.recv(65536):
+            heard += data
+        self.assertIn(b'"drain"', heard)
+        next(each for each in tab.driver.find_elements("css selector", "main button") if "again" in each.text).click()
+        tab.wait(lambda: "connected" in tab.one(".progress").text)
+        self.client("bob", "phone").recv(1024)
+        cells = tab.driver.execute_async_script(
+            "const done = arguments[1]; import('./console/list.js').then(({cell}) => done(arguments[0].map(cell)))",
+            ["=1+1", "@me", "-3", 'a "b"', 7, " +1", "ann"],
+        )
+        wanted = ['"\'=1+1"', '"\'@me"', '"\'-3"', '"a ""b"""', "7", '"\' +1"', '"ann"']
+        self.assertEqual(cells, wanted, "no name may become a formula")
+        self.assertEqual(tab.complaints(), [])
+
+    def test_key(self):
+        """A wrong key is told so; who signs out leaves nothing behind."""
+        tab = self.tab
+        tab.driver.get(self.node.page + "console#/sessions")
+        tab.wait(lambda: tab.texts("h1") == ["relay console"])
+        tab.one("#key").send_keys("relay_wrong", Keys.ENTER)
+        tab.wait(lambda: "unknown API key" in tab.one(".failed").text)
+        tab.one("#key").send_keys(VIEWER, Keys.ENTER)
+        tab.wait(lambda: tab.texts("h1") == ["Sessions"])
+        tab.one("#sign-out").click()
+        tab.wait(lambda: tab.texts("h1") == ["relay console"])
+        self.assertIsNone(tab.driver.execute_script("return localStorage.getItem('relay-console')"))
+
+    def test_configuration(self):
+        """One that is not saved yet is checked: all mistakes with their lines, in what somebody pastes, without its
+        secrets."""
+        tab = self.tab
+        sign_in(tab, self.node, "settings")
+        tab.wait(lambda: bool(tab.texts("details summary")))
+        tab.one("details summary").click()
+        tab.one("#config-text").send_keys("limits:\n  frame_byte_max: 1\nauth:\n  jwt: {secret: hunter2}\n")
+        tab.one("details .main").click()
+        tab.wait(lambda: bool(tab.texts("[role=status] .failed")))
+        unknown, secret = tab.one("[role=status] .failed").text.splitlines()
+        self.assertIn(":2: limits.frame_byte_max", unknown)
+        self.assertIn(":4: auth.jwt", secret)
+        self.assertNotIn("hunter2", secret)
+        tab.one("#config-text").clear()
+        tab.one("#config-text").send_keys("[limits]\nframe_bytes_max = 100000\n")
+        tab.one("details .main").click()
+        tab.wait(lambda: "limits.frame_bytes_max" in "".join(tab.texts("[role=status] code")))
+
+    def test_work(self):
+        """A dead letter is requeued; a message that another page publishes is followed; a token is made; every page has
+        something to show and nothing to complain of."""
+        tab, node = self.tab, self.node
+        courier = Talker(node.stream, "courier", "van")
+        self.addCleanup(courier.close)
+        courier.ask(kind="consume", name="parcels")
+        operate(node, "push", {"name": "deliver", "queue": "parcels", "text": STRANGE})
+        parcel = courier.hear("push")
+        why = {"dead": True, "reason": "no such street"}
+        courier.ask(kind="nack", name="parcels", offset=parcel["offset"], body=why)
+
+        sign_in(tab, node, "queues")
+        tab.wait(lambda: tab.texts(".sheet tbody a") == ["parcels"])
+        tab.one(".sheet tbody a").send_keys(Keys.ENTER)
+        tab.wait(lambda: tab.texts(".detail .reason") == ["no such street"])
+        self.assertEqual(tab.texts(".detail .line"), [STRANGE])
+        tab.one(".said .actions button").send_keys(Keys.ENTER)
+        tab.wait(lambda: not tab.texts(".detail .reason"))
+        self.assertEqual(courier.hear("push")["offset"], parcel["offset"])
+
+        tab.driver.get(node.page + "console#/trace?channel=orders.*")
+        tab.wait(lambda: tab.texts(".trace .tools .main") == [] and "Waiting" in tab.one(".trace .under").text)
+        courier.ask(kind="subscribe", name="orders.1")
+        tab.driver.switch_to.new_window("tab")
+        tab.driver.get(node.page + "console#/channels/orders.1")
+        tab.wait(lambda: tab.texts("#say") == [""])
+        tab.one("#say").send_keys('{"order": 17}')
+        tab.one(".say button").click()
+        tab.wait(lambda: tab.texts(".detail .line") == ['{"order":17}'])
+        tab.driver.switch_to.window(tab.driver.window_handles[0])
+        tab.wait(lambda: "publish" in tab.texts(".ways .kind"))
+        self.assertEqual(tab.texts(".ways .kind")[0], "publish")
+        tab.one(".ways summary").send_keys(Keys.ENTER)
+        tab.wait(lambda: bool(tab.texts(".way th")))
+        steps = ["accepted", "stored as number 1", "delivered to 1 session", "answered: number 1"]
+        self.assertEqual(tab.texts(".way th"), steps)
+
+        tab.driver.get(node.page + "console#/tokens")
+        tab.wait(lambda: bool(tab.texts("#token-user")))
+        tab.one("#token-user").send_keys("שרה", Keys.ENTER)
+        tab.wait(lambda: "שרה" in tab.texts("dd bdi"))
+
+        courier.tell(kind="register", name="price.of")
+        tab.driver.get(node.page + "console#/try?what=call&name=price.of")
+        tab.wait(lambda: bool(tab.texts("#try-value")))
+        tab.one("#try-value").clear()
+        tab.one("#try-value").send_keys("the \\'blue\\' \"שרה\" one")
+        tab.one(".form .main").click()
+        asked = courier.hear("pull")
+        courier.tell(kind="reply", seq=asked["seq"], body={"cents": 250})
+        tab.wait(lambda: '"cents": 250' in tab.one(".answer").text)
+        for number, command in enumerate((["bash", "-c"], ["python3", "-c"], ["node", "--input-type=module", "-e"])):
+            tab.driver.execute_script("document.getElementsByName('language')[arguments[0]].click()", number)
+            code = tab.one(".code").text
+            environment = {"PATH": os.environ["PATH"], "RELAY_KEY": BOSS}
+            program = subprocess.Popen(
+                [*command, code], env=environment, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
+            )
+            again = courier.hear("pull")
+            self.assertEqual(again["text"], asked["text"])
+            courier.tell(kind="reply", seq=again["seq"], body={"cents": 250})
+            self.assertIn("250", program.communicate()[0])
+
+        ticket = operate(node, "ticket", {})["ticket"]
+        heard = tab.driver.execute_async_script(
+            "const source = new EventSource(arguments[0]); source.onopen = () => arguments[1]('open');"
+            "source.onerror = () => { source.close(); arguments[1]('refused'); };",
+            f"./api/v1/trace?channel=a&ticket={ticket}",
+        )
+        self.assertEqual(heard, "open")
+
+        for page in PAGES:
+            tab.driver.get(f"{node.page}console#/{page}")
+            place = page.partition("?")[0]
+            self.wait_for(".places [aria-current]", PLACES.get(place, place.title()))
+            tab.wait(lambda: tab.texts(".failed:not([hidden])") == [] and "\u00a0" not in tab.texts(".under"))
+        self.assertEqual(tab.complaints(), [])

@@ -1,0 +1,494 @@
+"""grpcio's own client against real nodes, on relay's reactor and epoll: with what grpcio-tools make of the ``.proto``
+file, and without it by reflection."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import functools
+import importlib
+import os
+import queue
+import shutil
+import socket
+import ssl
+import subprocess
+import sys
+import tempfile
+import threading
+from pathlib import Path
+from typing import Any
+
+import grpc
+import jwt
+from google.protobuf import descriptor_pool, message_factory
+from google.rpc import error_details_pb2, status_pb2
+from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
+from grpc_tools import protoc
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.events import SettingsAcknowledged
+from twisted.trial.unittest import SkipTest, SynchronousTestCase
+
+from relay.admin.auth import hash_of
+from relay.admin.grpc import schema
+from relay.bench.ports import free_port
+from relay.test.interop.protocols.test_front_proxies import Proxy
+from relay.test.project.test_doc_samples import samples as samples_of
+from relay.test.support.fixtures.token import SECRET
+from relay.test.support.servers.node_process import NodeProcess
+from relay.test.tools.console_world import Talker
+from relay.test.tools.make_proto import PROTO
+from relay.test.unit.protocols.test_tls import Authority
+from relay.wire.protobuf import text
+
+WAIT_S = 20
+KEY = "relay_of-somebody-who-may-look-only"
+CONFIG = {
+    "api": {
+        "this_machine": "publish", "request_bytes_max": 1_000_000,
+        "keys": [{"name": "viewer", "role": "read", "hash": hash_of(KEY)}],
+    },
+    "auth": {
+        "allow_anonymous": True, "order": ["jwt", "anonymous"], "jwt": [{"algorithms": ["HS256"], "secret": SECRET}],
+    },
+    "slow": {"queue_bytes_max": 200_000, "stalled_s_max": 2},
+}  # fmt: skip
+HIDDEN = """
+import sys
+
+class Hidden:
+    def find_spec(name, path=None, target=None):
+        if name.partition(".")[0] in ("h2", "google"):
+            raise ModuleNotFoundError(name)
+
+sys.meta_path.insert(0, Hidden)
+"""
+READER = (("authorization", f"Bearer {KEY}"),)
+
+
+@functools.cache
+def modules() -> str:
+    """The folder where they are."""
+    folder = tempfile.mkdtemp(prefix="relay-grpc-")
+    atexit.register(shutil.rmtree, folder)
+    (Path(folder) / "relay.proto").write_text(text(schema.file()))
+    out = (f"--python_out={folder}", f"--grpc_python_out={folder}")
+    assert protoc.main(["", f"-I{folder}", *out, "relay.proto"]) == 0
+    return folder
+
+
+@functools.cache
+def generated() -> tuple[Any, Any]:  # Any: modules that mypy does not know
+    """Messages and services, as users generate them."""
+    folder = modules()
+    sys.path.insert(0, folder)
+    try:
+        return importlib.import_module("relay_pb2"), importlib.import_module("relay_pb2_grpc")
+    finally:
+        sys.path.remove(folder)
+
+
+class World:
+    """A node with gRPC beside HTTP, in the clear and over TLS."""
+
+    def __init__(self, reactor: str) -> None:
+        authority = Authority("test")
+        self.trusted = authority.certificate
+        self.secure = free_port()
+        node = self.node = NodeProcess(CONFIG, reactor)
+        atexit.register(node.close)
+        files = {}
+        for name, content in zip(("certificate", "key"), authority.issue("localhost"), strict=True):
+            files[name] = str(node.folder / f"{name}.pem")
+            Path(files[name]).write_bytes(content)
+        node.config["listeners"][0]["protocols"].append("grpc")
+        address = f"tcp:{self.secure}:interface=127.0.0.1"
+        node.config["listeners"].append(
+            {"name": "secure", "address": address, "protocols": ["http", "grpc"], "tls": files}
+        )
+        node.start()
+
+
+world = functools.cache(World)
+"""One for all tests of a reactor."""
+
+
+class Clients(SynchronousTestCase):
+    """What clients do; each reactor has it below."""
+
+    reactor = "auto"
+
+    def setUp(self) -> None:
+        self.messages, self.services = generated()
+        self.world = world(self.reactor)
+        self.node = self.world.node
+        self.channel = grpc.insecure_channel(f"127.0.0.1:{self.node.web}")
+        self.addCleanup(self.channel.close)
+        self.stub = self.services.RelayStub(self.channel)
+
+    def failed(self, code: Any, method: Any, request: Any, **more: Any) -> Any:  # Any: grpcio's and generated things
+        """The error of a call."""
+        error = self.assertRaises(grpc.RpcError, method, request, timeout=WAIT_S, **more)
+        self.assertEqual(error.code(), code, error.details())
+        return error
+
+    def publish(self, channel: str, said: str = "hi") -> int:
+        """How many sessions got it."""
+        found = self.stub.Publish(self.messages.Publish(channel=channel, text=said), timeout=WAIT_S)
+        return int(found.reached)
+
+    def test_operations(self):
+        """Publish without a key from this machine; look with one; a batch."""
+        self.assertEqual(self.publish("nobody"), 0)
+        seen = self.stub.NodeShow(self.messages.ShowNode(), metadata=READER, timeout=WAIT_S)
+        self.assertIn("web", [each.name for each in seen.listeners])
+        steps = [{"publish": {"channel": "a", "body": "[1]"}}, {"push": {"name": "b", "user": "nobody", "text": ""}}]
+        replies = self.stub.Batch(self.messages.Batch(steps=steps), timeout=WAIT_S).replies
+        self.assertEqual([each.HasField("publish") for each in replies], [True, False])
+
+    def test_errors(self):
+        """Codes, sentences and what programs need to decide."""
+        ask, messages = self.stub, self.messages
+        error = self.failed(grpc.StatusCode.INVALID_ARGUMENT, ask.Publish, messages.Publish(channel="a.**", text="x"))
+        said = dict(error.trailing_metadata())
+        found = [said[f"relay-{each}"] for each in ("error", "code", "outcome", "at")]
+        self.assertEqual(found, ["bad_body", "14", "not_done", "$.channel"])
+        whole = status_pb2.Status.FromString(said["grpc-status-details-bin"])
+        info = error_details_pb2.ErrorInfo()
+        self.assertTrue(whole.details[0].Unpack(info))
+        self.assertEqual((whole.code, whole.message), (error.code().value[0], error.details()))
+        self.assertEqual((info.reason, info.domain, info.metadata["at"]), ("BAD_BODY", "relay", "$.channel"))
+        error = self.failed(grpc.StatusCode.NOT_FOUND, ask.Call, messages.Call(name="nowhere", text=""))
+        self.assertEqual(dict(error.trailing_metadata())["relay-temporary"], "true")
+        self.failed(grpc.StatusCode.PERMISSION_DENIED, ask.NodeShow, messages.ShowNode())
+        wrong = (("authorization", "Bearer relay_wrong"),)
+        self.failed(grpc.StatusCode.UNAUTHENTICATED, ask.Publish, messages.Publish(channel="a"), metadata=wrong)
+        huge = messages.Publish(channel="a", data=bytes(1_000_001))
+        error = self.failed(grpc.StatusCode.RESOURCE_EXHAUSTED, ask.Publish, huge)
+        self.assertIn("api.request_bytes_max", error.details())
+        self.assertEqual(self.publish("a"), 0, "the connection goes on")
+
+    def test_idempotency_key(self):
+        """The same as over HTTP: what is repeated is stored once."""
+        request = self.messages.Push(name="job", queue="mail", text="x", idempotency_key="k1")
+        first, again = (self.stub.Push(request, timeout=WAIT_S) for _ in range(2))
+        self.assertEqual((first.repeated, again.repeated, again.offset), (False, True, first.offset))
+
+    def test_reflection(self):
+        """A client that knows the address alone finds the method and its messages."""
+        database = ProtoReflectionDescriptorDatabase(self.channel)
+        self.assertIn("relay.v1.Relay", database.get_services())
+        pool = descriptor_pool.DescriptorPool(database)
+        method = pool.FindServiceByName("relay.v1.Relay").FindMethodByName("Publish")
+        asked, answered = (message_factory.GetMessageClass(each) for each in (method.input_type, method.output_type))
+        kinds = {"request_serializer": asked.SerializeToString, "response_deserializer": answered.FromString}
+        call = self.channel.unary_unary("/relay.v1.Relay/Publish", **kinds)
+        self.assertEqual(call(asked(channel="a", text="x"), timeout=WAIT_S).reached, 0)
+
+    def test_health(self):
+        """As load balancers ask for it."""
+        pool = descriptor_pool.DescriptorPool(ProtoReflectionDescriptorDatabase(self.channel))
+        asked, answered = (
+            message_factory.GetMessageClass(pool.FindMessageTypeByName(f"grpc.health.v1.HealthCheck{each}"))
+            for each in ("Request", "Response")
+        )
+        kinds = {"request_serializer": asked.SerializeToString, "response_deserializer": answered.FromString}
+        check = self.channel.unary_unary("/grpc.health.v1.Health/Check", **kinds)
+        self.assertEqual(check(asked(service="relay.v1.Relay"), timeout=WAIT_S).status, 1)
+        self.failed(grpc.StatusCode.NOT_FOUND, check, asked(service="x"))
+        watch = self.channel.unary_stream("/grpc.health.v1.Health/Watch", **kinds)(asked(), timeout=WAIT_S)
+        self.assertEqual(next(watch).status, 1)
+        watch.cancel()
+
+    def test_follow(self):
+        """An operation that goes on: messages as they pass; cancelling ends it in the node."""
+        following = self.stub.Trace(self.messages.Follow(channel="seen.*"), metadata=READER, timeout=WAIT_S)
+        found: queue.SimpleQueue[Any] = queue.SimpleQueue()
+
+        def read() -> None:
+            with contextlib.suppress(grpc.RpcError):
+                for each in following:
+                    found.put(each)
+
+        thread = threading.Thread(target=read)
+        thread.start()
+        while found.empty():
+            self.publish("seen.1")
+        self.assertEqual(found.get(timeout=WAIT_S).name, "seen.1")
+        following.cancel()
+        thread.join()
+
+    def test_deadline(self):
+        """The provider hears how long the caller waits; the caller hears in time, and the call is taken back."""
+        provider = Talker(self.node.stream)
+        provider.ask(kind="register", name="slow")
+        error = self.assertRaises(
+            grpc.RpcError, self.stub.Call, self.messages.Call(name="slow", text="x"), timeout=0.5
+        )
+        self.assertEqual(error.code(), grpc.StatusCode.DEADLINE_EXCEEDED)
+        provider.close()
+
+    def test_tls(self):
+        """ALPN chooses h2 for who speaks nothing else; pages go on over HTTP/1.1 for who offers both."""
+        credentials = grpc.ssl_channel_credentials(self.world.trusted)
+        name = (("grpc.ssl_target_name_override", "localhost"),)
+        with grpc.secure_channel(f"127.0.0.1:{self.world.secure}", credentials, name) as channel:
+            stub = self.services.RelayStub(channel)
+            self.assertEqual(stub.Publish(self.messages.Publish(channel="a"), timeout=WAIT_S).reached, 0)
+        context = ssl.create_default_context(cadata=self.world.trusted.decode())
+        context.check_hostname = False
+        for offered, chosen in ((["h2", "http/1.1"], "http/1.1"), (["h2"], "h2")):
+            context.set_alpn_protocols(offered)
+            with socket.create_connection(("127.0.0.1", self.world.secure), WAIT_S) as plain:
+                self.assertEqual(context.wrap_socket(plain).selected_alpn_protocol(), chosen)
+
+    def test_no_grpc(self):
+        """A port that does not speak it says so, and how to change that; one that needs TLS says that."""
+        for port, words in ((self.node.stream, "add grpc to the protocols"), (self.world.secure, "needs TLS")):
+            with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
+                stub = self.services.RelayStub(channel)
+                error = self.failed(grpc.StatusCode.UNIMPLEMENTED, stub.Publish, self.messages.Publish(channel="a"))
+                self.assertIn(words, error.details())
+
+    def test_garbage(self):
+        """What is no HTTP/2 after all is cut off; others go on."""
+        with socket.create_connection(("127.0.0.1", self.node.web), WAIT_S) as client:
+            client.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\xff" * 100_000)
+            with contextlib.suppress(ConnectionError):
+                while client.recv(65_536):
+                    pass
+        self.assertEqual(self.publish("a"), 0)
+
+
+    # --- sessions -------------------------------------------------------------------------------------------------
+
+    def session(self, *frames: Any) -> tuple[Any, queue.SimpleQueue[Any]]:  # Any: generated
+        """A client that says hello and ``frames``; what comes, and where more is put."""
+        out: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        for each in (self.messages.Frame(kind="HELLO"), *frames):
+            out.put(each)
+        call = self.stub.Session(iter(out.get, None), timeout=60)
+        self.addCleanup(out.put, None)
+        self.addCleanup(call.cancel)
+        self.expect(call, "WELCOME")
+        return call, out
+
+    def expect(self, call: Any, kind: str) -> Any:  # Any: as above
+        """The next frame, which is of this kind."""
+        found = next(call)
+        self.assertEqual(self.messages.Frame.Kind.Name(found.kind), kind, found)
+        return found
+
+    def test_session(self):
+        """Subscribe, hear from a client of another kind, provide a procedure, ask one, say goodbye."""
+        frame = self.messages.Frame
+        call, out = self.session(frame(kind="SUBSCRIBE", seq=1, name="room.1"))
+        self.assertEqual(self.expect(call, "REPLY").seq, 1)
+        other = Talker(self.node.stream)
+        self.addCleanup(other.close)
+        other.ask(kind="publish", name="room.1", body={"n": 1}, metadata={"a": "b"})
+        event = self.expect(call, "EVENT")
+        self.assertEqual((event.name, event.body, dict(event.metadata)), ("room.1", '{"n": 1}', {"a": "b"}))
+        self.assertEqual(self.publish("room.1", "from the API"), 1)
+        self.assertEqual(self.expect(call, "EVENT").text, "from the API")
+        out.put(frame(kind="REGISTER", seq=2, name="double"))
+        self.expect(call, "REPLY")
+        other.tell(kind="pull", seq=9, name="double", text="ab")
+        asked = self.expect(call, "PULL")
+        out.put(frame(kind="REPLY", seq=asked.seq, text=asked.text * 2))
+        self.assertEqual(other.hear("reply")["text"], "abab")
+        out.put(frame(kind="PULL", seq=3, name="nowhere"))
+        self.assertEqual(self.expect(call, "ERROR").error_name, "no_provider")
+        out.put(frame(kind="GOODBYE", body='{"reason": 1}'))
+        self.assertEqual([each for each in call if each.kind != frame.GOODBYE], [])
+        self.assertEqual(call.code(), grpc.StatusCode.OK)
+
+    def test_token(self):
+        """A client's token in the call's metadata, as libraries send it; the hello's own one counts before it."""
+        token, other = (jwt.encode({"sub": user}, SECRET, "HS256") for user in ("ann", "bob"))
+        for body, user in ((None, "ann"), ('{"device": "till"}', "ann"), (f'{{"token": "{other}"}}', "bob")):
+            hello = self.messages.Frame(kind="HELLO", body=body)
+            call = self.stub.Session(iter([hello]), timeout=WAIT_S, metadata=(("authorization", f"Bearer {token}"),))
+            self.assertIn(f'"user":"{user}"', self.expect(call, "WELCOME").body)
+            call.cancel()
+        call = self.stub.Session(iter([self.messages.Frame(kind="HELLO")]), timeout=WAIT_S, metadata=READER)
+        self.assertNotIn('"user"', self.expect(call, "WELCOME").body, "a key of the API is none")
+        call.cancel()
+
+    def test_only_listening(self):
+        """Who has said everything still hears."""
+        frames = [self.messages.Frame(kind="HELLO"), self.messages.Frame(kind="SUBSCRIBE", seq=1, name="news")]
+        call = self.stub.Session(iter(frames), timeout=WAIT_S)
+        self.expect(call, "WELCOME")
+        self.expect(call, "REPLY")
+        self.assertEqual(self.publish("news"), 1)
+        self.assertEqual(self.expect(call, "EVENT").text, "hi")
+        call.cancel()
+
+    def test_broken_session(self):
+        """A frame that is none ends the session with a reason, and nothing else."""
+        call, _ = self.session(self.messages.Frame(body="1", text="1"))
+        self.assertIn("protocol", self.expect(call, "GOODBYE").body)
+        self.assertEqual(list(call), [])
+        self.assertEqual(self.publish("a"), 0)
+
+    def test_slow_reader(self):
+        """Who does not read is disconnected by the policy of the listener; who does, on the same connection, is not."""
+        frame = self.messages.Frame
+        slow, _ = self.session(frame(kind="SUBSCRIBE", seq=1, name="much"))
+        good, _ = self.session(frame(kind="SUBSCRIBE", seq=1, name="much"))
+        for each in (slow, good):
+            self.expect(each, "REPLY")
+        reached = 2
+        for number in range(2000):
+            reached = self.publish("much", f"{number} {'x' * 50_000}")
+            self.assertTrue(self.expect(good, "EVENT").text.startswith(f"{number} "))
+            if reached < 2:
+                break
+        self.assertEqual(reached, 1)
+        self.assertGreaterEqual(self.node.metrics()['relay_closes_total{reason="slow_consumer"}'], 1)
+
+
+class DocsTests(SynchronousTestCase):
+    """The programs of docs/grpc.md, as they stand there."""
+
+    def test_samples(self):
+        """One publishes, one subscribes and hears it."""
+        page = PROTO.with_name("grpc.md")
+        if not page.exists():
+            raise SkipTest("an installed package has no docs")
+        node = world("uv").node
+        samples = [each for each in samples_of(page) if each.language == "python"]
+        publish, listen = (
+            each.code.replace("localhost:8080", f"127.0.0.1:{node.web}").replace('{"token": "…"}', "{}")
+            for each in samples
+        )
+        publish = publish.replace(", metadata=key", "")
+        environment = {**os.environ, "PYTHONPATH": modules(), "PYTHONUNBUFFERED": "1"}
+
+        def start(code: str) -> subprocess.Popen[str]:
+            return subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True, env=environment)
+
+        with start(listen) as listening:
+            self.addCleanup(listening.kill)
+            assert listening.stdout is not None
+            said = ""
+            while said != "1":
+                with start(publish) as publishing:
+                    said = publishing.communicate(timeout=WAIT_S)[0].strip()
+                self.assertIn(said, ("0", "1"))
+            self.assertEqual(listening.stdout.readline(), 'room.1 {"text": "hi"}\n')
+            listening.kill()
+
+
+class ProxyTests(SynchronousTestCase):
+    """docs/examples/proxies/nginx-grpc.conf, with nginx itself."""
+
+    def test_nginx(self):
+        """A session and the API through it: the client keeps its address, and is not taken to be on this machine."""
+        messages, services = generated()
+        node, port = NodeProcess(CONFIG), free_port()
+        self.addCleanup(node.close)
+        node.config["listeners"][0]["protocols"].append("grpc")
+        node.config["listeners"][0]["proxies"] = {"trusted": ["127.0.0.1"]}
+        node.start()
+        ports = {"listen 80 ": f"listen 127.0.0.1:{port} ", "127.0.0.1:8080": f"127.0.0.1:{node.web}"}
+        proxy = Proxy("nginx", "nginx-grpc.conf", ports, "-c {file}")
+        self.addCleanup(proxy.stop)
+        proxy.wait(port)
+        with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
+            stub = services.RelayStub(channel)
+            error = self.assertRaises(grpc.RpcError, stub.Publish, messages.Publish(channel="a"), timeout=WAIT_S)
+            self.assertEqual(error.code(), grpc.StatusCode.UNAUTHENTICATED, "without a key only this machine may")
+            self.assertTrue(stub.NodeShow(messages.ShowNode(), timeout=WAIT_S, metadata=READER).node)
+            token = jwt.encode({"sub": "ann"}, SECRET, "HS256")
+            call = stub.Session(iter([messages.Frame(kind="HELLO", body=f'{{"token":"{token}"}}')]), timeout=WAIT_S)
+            self.assertEqual(next(call).kind, messages.Frame.WELCOME)
+            call.cancel()
+
+
+class WithoutTests(SynchronousTestCase):
+    """A node without the extra."""
+
+    def test_not_installed(self):
+        """It runs, tells clients what is missing, and says so of a configuration that names gRPC."""
+        node = NodeProcess(CONFIG)
+        self.addCleanup(node.close)
+        (node.folder / "sitecustomize.py").write_text(HIDDEN)
+        node.start()
+        messages, services = generated()
+        with grpc.insecure_channel(f"127.0.0.1:{node.web}") as channel:
+            error = self.assertRaises(
+                grpc.RpcError, services.RelayStub(channel).Publish, messages.Publish(channel="a"), timeout=WAIT_S
+            )
+            self.assertIn("install relay-messaging[grpc]", error.details())
+        node.stop()
+        node.config["listeners"][0]["protocols"].append("grpc")
+        error = self.assertRaises(RuntimeError, node.start)
+        self.assertIn("pip install 'relay-messaging[grpc]'", str(error))
+
+
+class StopTests(SynchronousTestCase):
+    """A node that stops."""
+
+    def test_goodbye(self):
+        """Clients hear that they are to go elsewhere, and calls are answered before the end."""
+        messages, services = generated()
+        node = NodeProcess(CONFIG | {"timing": {"unready_s": 0, "drain_s": 1}})
+        self.addCleanup(node.close)
+        node.config["listeners"][0]["protocols"].append("grpc")
+        node.start()
+        provider = Talker(node.stream)
+        self.addCleanup(provider.close)
+        provider.ask(kind="register", name="slow")
+        with grpc.insecure_channel(f"127.0.0.1:{node.web}") as channel:
+            answer = services.RelayStub(channel).Call.future(messages.Call(name="slow"), timeout=WAIT_S)
+            provider.hear("pull")
+            idle = H2Connection(H2Configuration(client_side=True))
+            idle.initiate_connection()
+            with socket.create_connection(("127.0.0.1", node.web), WAIT_S) as other:
+                other.sendall(idle.data_to_send())
+                while not any(isinstance(each, SettingsAcknowledged) for each in idle.receive_data(other.recv(65_536))):
+                    pass
+                node.signal()
+                found = idle.receive_data(other.recv(65_536))
+            self.assertEqual([vars(each)["error_code"] for each in found], [0], found)
+            # The provider is sent away, too: that is an answer, where a broken connection would be "unavailable".
+            self.assertEqual(answer.exception().code(), grpc.StatusCode.ABORTED)
+
+
+class WorkersTests(SynchronousTestCase):
+    """A node of several processes."""
+
+    def test_any_worker(self):
+        """Whichever takes the connection, the API answers for all of them."""
+        messages, services = generated()
+        node = NodeProcess(CONFIG | {"workers": 2})
+        self.addCleanup(node.close)
+        node.config["listeners"][0]["protocols"].append("grpc")
+        node.start()
+        listeners = [Talker(node.stream) for _ in range(4)]
+        for each in listeners:
+            self.addCleanup(each.close)
+            each.ask(kind="subscribe", name="all")
+        for number in range(8):
+            options = (("grpc.use_local_subchannel_pool", 1), ("test", number))  # a connection of its own
+            with grpc.insecure_channel(f"127.0.0.1:{node.web}", options) as channel:
+                stub = services.RelayStub(channel)
+                self.assertEqual(stub.Publish(messages.Publish(channel="all"), timeout=WAIT_S).reached, 4)
+
+
+class RelayReactorTests(Clients):
+    """On relay's own reactor."""
+
+    reactor = "uv"
+
+
+class EpollTests(Clients):
+    """On Twisted's."""
+
+    reactor = "epoll"
+
+
+del Clients  # it is no test itself

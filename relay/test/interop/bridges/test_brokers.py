@@ -1,0 +1,346 @@
+"""Nodes with the real Kafka, NATS, RabbitMQ and Mosquitto, and those brokers' usual clients at the other side.
+
+A broker is started once, so each has one test, which goes through all steps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import signal
+import socket
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.client.aio import Client, connect
+from relay.client.events import Event
+from relay.test.campaigns.broker_faults import routes_up
+from relay.test.interop.bridges.test_redis_nodes import WAIT_S, until
+from relay.test.interop.peers.broker_clients import OUTSIDES, Outside, Sent
+from relay.test.support.servers.broker_process import BROKERS, BrokerProcess
+from relay.test.support.servers.node_process import NodeProcess, running
+from relay.test.support.servers.redis_process import linked
+
+SOON = {"retry_s_max": 0.3}
+LARGE = b"x" * 1_040_000
+"""A client may send it; only RabbitMQ takes it with headers. It is several packets on a bus."""
+
+
+def once(texts: Iterable[Any]) -> list[Any]:
+    """By their first arrival: on a busy machine a sink may connect anew, and write again."""
+    return list(dict.fromkeys(texts))
+
+
+async def until_by(condition: Callable[[], object], step: Callable[[], Awaitable[object]]) -> None:
+    """Do ``step`` again and again until ``condition`` holds."""
+    end = time.monotonic() + WAIT_S
+    while not condition():
+        assert time.monotonic() < end
+        await step()
+        await asyncio.sleep(0.02)
+
+
+class Scene:
+    """A broker, a node with bridges to it, and the steps."""
+
+    def __init__(self, case: SynchronousTestCase, kind: str, **more: list[dict[str, Any]]) -> None:
+        self.case = case
+        self.kind = kind
+        self.broker: BrokerProcess = BROKERS[kind]()
+        case.addCleanup(self.broker.close)
+        self.broker.start()
+        self.outside: Outside = OUTSIDES[kind](self.broker)
+        case.addCleanup(self.outside.close)
+        self.outside.make("orders", "mail", "loop", read=False)
+        self.outside.make("dead", "chat", "jobs", "user-up", "group-down")
+        self.node = NodeProcess(self._config(more))
+        case.addCleanup(self.node.close)
+        self.client: Client
+
+    def _config(self, more: dict[str, list[dict[str, Any]]]) -> dict[str, Any]:
+        patient = {"timeout_s": 30}
+        sources = [
+            {"name": "orders", "topic": "orders", "channel": "orders.{json.shop}", "dead_topic": "dead"},
+            {"name": "mail", "topic": "mail", "user": "{header.to}", "route": "mail"},
+            *more.get("sources", ()),
+        ]
+        sinks = [
+            {"name": "chat", "channel": "chat.*", "topic": "chat"},
+            {"name": "jobs", "queue": "jobs", "transactions": self.kind == "kafka"},
+            {"name": "sessions", "events": {"user_online": "user-up", "left": "group-down"}},
+            *more.get("sinks", ()),
+        ]
+        loop = {
+            "sources": [{"name": "back", "topic": "loop", "channel": "back", "own": True}],
+            "sinks": [{"name": "forth", "channel": "forth", "topic": "loop"}],
+        }
+        wrong = {"password": "wrong", "sinks": [{"name": "wrong", "channel": "forth", "topic": "loop"}]}
+        stranger = {"tls": {}, "sinks": [{"name": "stranger", "channel": "forth", "topic": "loop"}]}
+        plain = {"sources": [each | SOON for each in sources], "sinks": [each | SOON for each in sinks]}
+        secure = self.broker.secure_section | patient
+        self.routes = {each["name"] for each in (*sources, *sinks)} | {"back", "forth"}
+        self.bus = {} if self.kind == "mqtt" else {"bus": secure | {"silent_s": 300}}
+        return self.bus | {
+            "bridges": [self.broker.section | patient | plain, secure | loop, secure | wrong, secure | stranger],
+            "channels": [{"pattern": "orders.*", "history": {"kind": "durable"}}],
+        }
+
+    def run(self, *more: Callable[[Scene], Any]) -> None:
+        """All steps, and ``more``."""
+
+        async def steps() -> None:
+            self.client = await connect(self.node.tcp, user="ann")
+            each: Callable[[Scene], Any]
+            for each in (Scene.inwards, Scene.outwards, Scene.secure, Scene.bus_step, *more, Scene.restart):
+                await each(self)
+            await self.client.close()
+
+        self.node.start().wait_until(lambda: routes_up(self.node) == self.routes)
+        try:
+            asyncio.run(steps())
+        except AssertionError as error:
+            raise AssertionError(f"{error}\n{self.node.log}") from error
+        self.case.assertEqual(self.node.stop(), 0)
+        self.case.assertNotIn("Traceback", self.node.log)
+
+    async def put(self, topic: str, *messages: Sent) -> None:
+        """As another program."""
+        await asyncio.to_thread(self.outside.put, topic, messages)
+
+    async def taken(self, topic: str, last: bytes) -> list[Sent]:
+        """What another program has read, when there is one that ends with ``last``."""
+        await until(lambda: any(each.value.endswith(last) for each in self.outside.taken(topic)))
+        return self.outside.taken(topic)
+
+    async def inwards(self) -> None:
+        """Records become publications and pushes by their content; one that cannot is a dead letter."""
+        got: list[Event] = []
+        await self.client.subscribe("orders.*", got.append)
+        first = Sent(b'{"shop":"a.b","n":1}', "k", {"colour": "red"}, "1")
+        await self.put("orders", first, Sent(b"poison", "k", id="2"), Sent(b'{"shop":7,"n":2}', "k", id="3"))
+        await until(lambda: len(got) == 2)
+        self.case.assertEqual([(each.name, each.value["n"]) for each in got], [("orders.a%2Eb", 1), ("orders.7", 2)])
+        self.case.assertEqual(got[0].metadata["colour"], "red")
+        letter = (await self.taken("dead", b"poison"))[0]
+        self.case.assertIn("no JSON", letter.headers["relay-error"])
+        self.case.assertEqual(letter.headers["relay-topic"], "orders")
+
+        await self.put("mail", Sent(b"hello", headers={"to": "bob"}))
+        async with await connect(self.node.tcp, user="bob") as bob:
+            await bob.subscribe("room", lambda event: None)
+            await bob.consume("$inbox", got.append)
+            await until(lambda: len(got) == 3)
+        self.case.assertEqual((got[2].name, got[2].value), ("mail", "hello"))
+
+    async def outwards(self) -> None:
+        """Publications, a queue and events reach the broker, also when it has stood still; one too large does not
+        hold up the others."""
+        self.broker.send(signal.SIGSTOP)
+        try:
+            for number in range(50):
+                await self.client.publish("chat.1", str(number), metadata={"mood": "good", "relay-user": "eve"})
+            await self.client.enqueue("jobs", LARGE + b"y" * 8500)
+            await self.client.enqueue("jobs", {"job": 1})
+        finally:
+            self.broker.send(signal.SIGCONT)
+        chat = await self.taken("chat", b"49")
+        self.case.assertEqual(once(each.value for each in chat), [b"%d" % each for each in range(50)])
+        self.case.assertEqual(chat[0].key, "" if self.kind == "mqtt" else "chat.1")
+        told = {name: chat[0].headers[name] for name in ("mood", "relay-user", "relay-name")}
+        self.case.assertEqual(told, {"mood": "good", "relay-user": "ann", "relay-name": "chat.1"})
+        await self.taken("jobs", b'{"job":1}')
+        if self.kind != "rabbitmq":
+            await until(lambda: self.node.metrics().get(self.metric("dropped", "jobs", 'reason="refused",')) == 1)
+        taken = self.outside.taken
+        await until(lambda: {"ann", "bob"} <= {json.loads(each.value)["user"] for each in taken("user-up")})
+        left = json.loads((await self.taken("group-down", b"}"))[0].value)
+        self.case.assertEqual((left["event"], left["channel"], left["user"]), ("left", "room", "bob"))
+
+    def metric(self, what: str, route: str, more: str = "") -> str:
+        """The name of a counter."""
+        return f'relay_bridge_{what}_total{{kind="{self.kind}",{more}route="{route}"}}'
+
+    async def secure(self) -> None:
+        """With TLS and the password it works; with another password, or a certificate that nobody has signed, not."""
+        got: list[Event] = []
+        await self.client.subscribe("back", got.append)
+        await self.client.publish("forth", "round")
+        await until(lambda: got)
+        await until(lambda: "sink wrong: " in self.node.log and "sink stranger: " in self.node.log)
+        for each in ("wrong", "stranger"):
+            self.case.assertEqual(self.node.metrics()[self.metric("delivered", each)], 0)
+
+    async def bus_step(self) -> None:
+        """A node on the same bus gets events, also large ones, and answers calls; its goodbye is heard."""
+        if not self.bus:
+            return
+        with contextlib.closing(NodeProcess(self.bus)) as other:
+            await asyncio.to_thread(other.start)
+            await until(lambda: linked(self.node) == linked(other) == 1)
+            async with await connect(other.tcp, user="cat") as cat:
+                self.case.assertIn("nodes-by-bus", cat.welcome.features)
+                got: list[Event] = []
+                await cat.subscribe("news", got.append)
+                await cat.register("double", lambda pull: pull.value * 2)
+                await self.heard_of(cat, got)
+                await self.client.publish("news", LARGE)
+                await until(lambda: got[-1].value == LARGE)
+                self.case.assertEqual((await self.client.pull("double", 21, timeout_s=60)).value, 42)
+        await until(lambda: linked(self.node) == 0)
+
+    async def heard_of(self, other: Client, got: list[Event]) -> None:
+        """Until this node knows what ``other`` has subscribed to and registered: its next event comes behind that."""
+        back: list[Event] = []
+        await self.client.subscribe("echo", back.append)
+        await until_by(lambda: back, lambda: other.publish("echo", ""))
+        await until_by(lambda: got, lambda: self.client.publish("news", ""))
+
+    async def restart(self) -> None:
+        """What waits for the broker at a stop is sent after the next start, and a source goes on where it was."""
+        self.broker.send(signal.SIGSTOP)
+        try:
+            await self.client.publish("chat.1", "kept")
+            await self.client.close()
+            self.case.assertEqual(await asyncio.to_thread(self.node.stop), 0)
+        finally:
+            self.broker.send(signal.SIGCONT)
+        await self.put("orders", Sent(b'{"shop":7,"n":3}', "k", id="4"))
+        self.node.config["bridges"] = self.node.config["bridges"][:1]
+        await asyncio.to_thread(self.node.start)
+        self.client = await connect(self.node.tcp)
+        await self.taken("chat", b"kept")
+        await until(lambda: self.node.metrics()[self.metric("delivered", "orders")] >= 1)
+        for _ in range(6000):
+            stored = [each.value["n"] for each in (await self.client.history("orders.7")).events]
+            if 3 in stored:
+                break
+            await asyncio.sleep(0.01)
+        self.case.assertEqual(stored, [2, 3])
+
+
+async def rebalance(scene: Scene) -> None:
+    """Another member of the source's group takes partitions and leaves without having committed: relay gets all."""
+    import confluent_kafka
+
+    got: list[Event] = []
+    await scene.client.subscribe("orders.many", got.append)
+    settings = {"group.id": "relay-orders", "enable.auto.commit": False, "auto.offset.reset": "earliest"}
+    rival = confluent_kafka.Consumer(scene.outside.settings | settings)  # type: ignore[attr-defined]  # Kafka's
+    with contextlib.closing(rival):
+        rival.subscribe(["orders"])
+        await until(lambda: [rival.poll(0), rival.assignment()][1])
+        await scene.put("orders", *(Sent(b'{"shop":"many","n":%d}' % each, str(each)) for each in range(30)))
+    await until(lambda: len(got) >= 30)
+    scene.case.assertEqual(sorted(each.value["n"] for each in got), list(range(30)))
+
+
+async def late_topic(scene: Scene) -> None:
+    """A message for a topic that is not there waits until it is, and those for other topics pass it."""
+    await scene.client.publish("to.late", "first", metadata={"to": "late"})
+    await scene.client.publish("to.chat", "second", metadata={"to": "chat"})
+    await scene.taken("chat", b"second")
+    await until(lambda: "a message for 'late' waits" in scene.node.log)
+    await asyncio.to_thread(scene.outside.make, "late")
+    await scene.taken("late", b"first")
+
+
+async def exchanges(scene: Scene) -> None:
+    """Channels go to an exchange by their names, and come from it by its wildcards."""
+    got: list[Event] = []
+    await scene.client.subscribe("from.**", got.append)
+    await scene.client.publish("news.sport", "goal")
+    await until(lambda: got)
+    scene.case.assertEqual((got[0].name, got[0].value), ("from.news.sport", "goal"))
+
+
+async def denied(scene: Scene) -> None:
+    """A subject that the user may not publish to holds up no other."""
+    await scene.client.publish("denied.x", "no")
+    await until(lambda: "may not publish there" in scene.node.log)
+    scene.case.assertIn("denied", routes_up(scene.node))
+
+
+async def both_ways(scene: Scene) -> None:
+    """The same topics in both directions: nothing comes twice to either side."""
+    got: list[Event] = []
+    await asyncio.to_thread(scene.outside.make, "home/lamp")
+    await scene.client.subscribe("home.**", got.append)
+    await scene.put("home/lamp", Sent(b"on", id="a"))
+    await until(lambda: got)
+    await scene.client.publish("home.lamp", "off")
+    await scene.taken("home/lamp", b"off")
+    await scene.put("home/lamp", Sent(b"end", id="b"))
+    await until(lambda: got[-1].value == "end")
+    scene.case.assertEqual([(each.name, each.value) for each in got], [("home.lamp", v) for v in ("on", "off", "end")])
+    scene.case.assertEqual([each.value for each in await scene.taken("home/lamp", b"end")], [b"on", b"off", b"end"])
+
+
+BY_HEADER = {"name": "routed", "channel": "to.*", "topic": "{header.to}"}
+THROUGH: dict[str, list[dict[str, Any]]] = {
+    "sources": [{"name": "from", "topic": "news.*", "channel": "from.{topic}", "own": True}],
+    "sinks": [{"name": "news", "channel": "news.*"}],
+}
+
+
+def through(**more: object) -> dict[str, list[dict[str, Any]]]:
+    """The routes of ``exchanges``, each with ``more``, and that of ``late_topic``."""
+    found = {name: [each | more for each in routes] for name, routes in THROUGH.items()}
+    found["sinks"].append(dict(BY_HEADER))
+    return found
+
+
+class BrokerTests(SynchronousTestCase):
+    """See the steps."""
+
+    def test_kafka(self):
+        Scene(self, "kafka", sinks=[BY_HEADER]).run(late_topic, rebalance)
+
+    def test_nats(self):
+        routes = through(jetstream=False)
+        routes["sinks"].append({"name": "denied", "channel": "denied.*"})
+        Scene(self, "nats", **routes).run(late_topic, exchanges, denied)
+
+    def test_rabbitmq(self):
+        Scene(self, "rabbitmq", **through(exchange="amq.topic")).run(late_topic, exchanges)
+
+    def test_mosquitto(self):
+        sources = [{"name": "home-in", "topic": "home/#", "channel": "{topic}"}]
+        Scene(self, "mqtt", sources=sources, sinks=[{"name": "home-out", "channel": "home.**"}]).run(both_ways)
+
+    def test_workers(self):
+        """What is published on any worker goes out, and what comes in reaches the clients of all."""
+        with contextlib.closing(BROKERS["nats"]()) as broker:
+            routes = {name: [each | {"jetstream": False} for each in found] for name, found in THROUGH.items()}
+            config = {"workers": 2, "bridges": [broker.start().section | {"timeout_s": 60} | routes]}
+
+            async def steps() -> None:
+                got: list[list[Event]] = [[] for _ in range(12)]
+                clients = [await connect(node.tcp) for _ in got]
+                for client, events in zip(clients, got, strict=True):
+                    await client.subscribe("from.**", events.append)
+                # Until the source is subscribed, and the first worker knows of everybody.
+                await until_by(lambda: all(got), lambda: clients[0].publish("news.a", ""))
+                for number, client in enumerate(clients):
+                    await client.publish("news.a", str(number))
+                await until(lambda: all(len({each.value for each in events if each.value}) == 12 for events in got))
+                for client in clients:
+                    await client.close()
+
+            with running(config) as node:
+                asyncio.run(steps())
+
+    def test_kafka_away(self):
+        """Attempts that fail leave none of librdkafka's threads behind."""
+        with socket.socket() as deaf:
+            deaf.bind(("127.0.0.1", 0))
+            section = {"kind": "kafka", "servers": [f"127.0.0.1:{deaf.getsockname()[1]}"]}
+            sink = {"name": "out", "channel": "out", "retry_s_min": 0.01, "retry_s_max": 0.01}
+            with running({"bridges": [section | {"sinks": [sink]}]}) as node:
+                node.wait_until(lambda: node.metrics()['relay_bridge_failures_total{kind="kafka",route="out"}'] >= 10)
+                self.assertLess(len(os.listdir(f"/proc/{node.pid}/task")), 25)  # 3 for each attempt would be more
+                self.assertIn("Connection refused", node.log)

@@ -1,0 +1,176 @@
+"""Links by a real Redis in this process: order, loss, limits, logins, nodes that come and go."""
+
+from __future__ import annotations
+
+import os
+import signal
+from functools import partial
+from typing import Any
+
+from twisted.internet import reactor
+from twisted.internet.defer import Deferred, inlineCallbacks
+from twisted.internet.endpoints import clientFromString
+from twisted.internet.task import deferLater
+from twisted.trial.unittest import TestCase
+from zope.interface import implementer
+from zope.interface.verify import verifyObject
+
+from relay.bridges.redis.connection import OutageLog, RedisConnection, RedisCredentials
+from relay.bridges.redis.transport import RedisTransport
+from relay.interfaces import IRaftReceiver, IRaftTransport
+from relay.test.support.servers.redis_process import RedisProcess
+
+ROOM = 100_000
+
+
+@implementer(IRaftReceiver)
+class Listening:
+    """Writes down what a node is told."""
+
+    def __init__(self) -> None:
+        self.up: set[int] = set()
+        self.ups = 0
+        self.got: list[tuple[int, bytes]] = []
+
+    def linked(self, node: int) -> None:
+        self.up.add(node)
+        self.ups += 1
+
+    def unlinked(self, node: int) -> None:
+        self.up.remove(node)
+
+    def unreachable(self, node: int) -> None:
+        raise AssertionError("a link by redis does not know that")
+
+    def received(self, node: int, frame: bytes) -> None:
+        self.got.append((node, frame))
+
+
+class LinksTestCase(TestCase):
+    """Two or more nodes' links in one process."""
+
+    timeout = 60
+
+    def setUp(self) -> None:
+        self.redis = RedisProcess().start()
+        self.addCleanup(self.redis.close)
+
+    def node(
+        self,
+        number: int,
+        login: RedisCredentials | None = None,
+        silent_s: float = 5.0,
+        endpoint: Any = None,
+        nodes_max: int = 64,
+    ) -> tuple[RedisTransport, Listening]:
+        """A node's links, begun."""
+        endpoint = endpoint or clientFromString(reactor, self.redis.address)
+        connect = partial(RedisConnection, endpoint, login or RedisCredentials(), OutageLog("test"), reactor)
+        links = RedisTransport(number, connect, "test:0", reactor, os.urandom, ROOM, silent_s, nodes_max)
+        heard = Listening()
+        links.use(heard)
+        links.start()
+        self.addCleanup(links.stop)
+        return links, heard
+
+    @inlineCallbacks
+    def until(self, condition: Any) -> Any:
+        """Wait for it; trial's time-out ends what does not come."""
+        while not condition():
+            yield self.later(0.005)
+
+    def later(self, seconds: float) -> Deferred[None]:
+        return deferLater(reactor, seconds)
+
+
+class RedisLinkTests(LinksTestCase):
+    """What links promise, and what they cost when they fail."""
+
+    @inlineCallbacks
+    def test_frames(self):
+        """Nodes find each other; frames arrive whole, in order, at the one that they are for."""
+        (a, at_a), (b, at_b), (_, at_c) = (self.node(number) for number in (1, 2, 3))
+        verifyObject(IRaftTransport, a)
+        yield self.until(lambda: at_a.up == {2, 3} and at_b.up == {1, 3} and at_c.up == {1, 2})
+        frames = [bytes([number]) * number * 10 for number in range(1, 100)]
+        self.assertTrue(all(a.send(2, 0, frame) for frame in frames))
+        self.assertGreater(a.waiting_bytes(2, 0), 0)
+        b.send(1, 0, b"12")
+        b.send(1, 0, b"")
+        yield self.until(lambda: len(at_b.got) == 99 and at_a.got)
+        self.assertEqual((at_b.got, at_c.got), ([(1, frame) for frame in frames], []))
+        self.assertEqual(at_a.got, [(2, b"12")])  # bytes, whatever they look like
+        yield self.until(lambda: a.waiting_bytes(2, 0) == 0)
+        self.assertFalse(a.send(4, 0, b"nobody"))
+
+    @inlineCallbacks
+    def test_stopped_redis(self):
+        """What waits is bounded; a Redis that is silent is given up, and found again."""
+        (a, at_a), (_, at_b) = (self.node(number, silent_s=1.0) for number in (1, 2))
+        yield self.until(lambda: at_a.up and at_b.up)
+        self.redis.send(signal.SIGSTOP)
+        sent = 0
+        while a.send(2, 0, b"x" * 1000):
+            sent += 1
+        self.assertEqual(sent, ROOM // 1000)
+        yield self.until(lambda: not at_a.up and not at_b.up and a.waiting == 0)
+        self.assertFalse(a.send(2, 0, b"x"))
+        self.redis.send(signal.SIGCONT)
+        yield self.until(lambda: a.send(2, 0, b"again") and at_b.got and at_b.got[-1] == (1, b"again"))
+
+    @inlineCallbacks
+    def test_silent_from_the_beginning(self):
+        """A Redis that takes connections and never answers is given up, too, with and without a password."""
+        self.redis.send(signal.SIGSTOP)
+        links = [
+            self.node(1, silent_s=0.5)[0],
+            self.node(2, RedisCredentials(password="x", timeout_s=0.5), silent_s=0.5)[0],
+        ]
+        told = [links[0]._ear.connection, links[1]._ear.connection, links[1]._mouth]
+        yield self.until(lambda: all(each in each._outages._failed for each in told))
+        self.redis.send(signal.SIGCONT)
+
+    @inlineCallbacks
+    def test_lost_connections(self):
+        """A node that loses either connection is linked anew, so that nobody goes on behind a gap."""
+        (a, at_a), (b, at_b) = (self.node(number) for number in (1, 2))
+        yield self.until(lambda: at_a.up and at_b.up)
+        for connection, who in ((b._ear.connection, at_a), (a._mouth, at_a)):
+            before = who.ups
+            connection.abort()
+            yield self.until(lambda who=who, before=before: who.ups > before and at_a.up and at_b.up)
+            behind = b"behind %d" % before
+            yield self.until(lambda behind=behind: a.send(2, 0, behind) and at_b.got and at_b.got[-1] == (1, behind))
+
+    @inlineCallbacks
+    def test_too_many(self):
+        """Who is one too many is left out, until somebody goes."""
+        (_, at_a), (b, _) = self.node(1, nodes_max=1), self.node(2)
+        yield self.until(lambda: at_a.up == {2})
+        (_, at_c) = self.node(3)
+        yield self.until(lambda: at_c.up == {1, 2})
+        self.assertEqual(at_a.up, {2})
+        b.stop()
+        yield self.until(lambda: at_a.up == {3})
+
+    @inlineCallbacks
+    def test_goodbye(self):
+        """Who stops is not linked any more, at once."""
+        (_, at_a), (b, _) = (self.node(number) for number in (1, 2))
+        yield self.until(lambda: at_a.up)
+        b.stop()
+        yield self.until(lambda: not at_a.up)
+
+    @inlineCallbacks
+    def test_login(self):
+        """An ACL user with no more than the documentation says; a password that is corrected later."""
+        self.redis.ask(
+            "ACL", "SETUSER", "relay", "on", ">secret", "resetchannels", "&test:*", "+publish", "+subscribe", "+auth",
+            "+select", "+ping",
+        )  # fmt: skip
+        login = RedisCredentials(username="relay", password="secret", database=1)
+        (_, at_a), (_, at_b) = self.node(1, login), self.node(2, RedisCredentials(username="relay", password="later"))
+        yield self.later(0.2)
+        self.assertFalse(at_a.up or at_b.up)
+        self.redis.ask("ACL", "SETUSER", "relay", ">later")
+        yield self.until(lambda: at_a.up and at_b.up)

@@ -1,0 +1,92 @@
+"""Users whose channels and passwords a back end keeps in a real Redis, and a Redis that Sentinels watch."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import time
+from typing import Any
+
+from twisted.internet import reactor
+from twisted.internet.defer import inlineCallbacks
+from twisted.internet.endpoints import clientFromString
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.bridges.redis.sentinel import SentinelEndpoint
+from relay.client.aio import connect
+from relay.client.protocol.connection import CannotConnect
+from relay.errors import Unauthenticated
+from relay.test.interop.bridges.test_redis_links import LinksTestCase
+from relay.test.support.servers.redis_process import RedisProcess, sharing
+
+
+class UserTests(SynchronousTestCase):
+    """One node, one start."""
+
+    def test_users(self):
+        """The back end decides who is let in, and who is where; also while the user is here."""
+        users = {"auth_prefix": "cable-user-auth:", "follow_s": 0.1}
+        config = {"redis": {"users": users, "silent_s": 3.0}, "auth": {"order": ["anonymous"]}}
+        with sharing(1, config) as (self.redis, (self.node,)):
+            asyncio.run(self.scenario())
+
+    async def scenario(self) -> None:
+        """Everything, in turn."""
+        ask, url = self.redis.ask, self.node.tcp
+        ask("SET", "cable-user-auth:ann", "secret")
+        ask("HSET", "cable-user-join::ann", "room.1", "owner", "räume", "")
+        for password in ("wrong", ""):
+            with self.assertRaises(Unauthenticated):
+                await connect(url, user="ann", password=password)
+        with self.assertRaises(Unauthenticated):
+            await connect(url, user="bob", password="secret")
+        async with await connect(url, user="ann", password="secret") as ann, await connect(url) as other:
+            self.assertEqual(sorted(ann.welcome.subscriptions), ["room.1", "räume"])
+            (member,) = (await other.presence("room.1")).members
+            self.assertEqual((member.user, member.role), ("ann", "owner"))
+            ask("HDEL", "cable-user-join::ann", "room.1")
+            ask("HSET", "cable-user-join::ann", "room.2", "guest", "$bad", "x")
+            await self.wait_for(other, "room.2", 1)
+            await self.wait_for(other, "room.1", 0)
+            # It dies with everything: who is connected stays where he is, and nobody new gets in.
+            self.redis.end(signal.SIGKILL)
+            await self.wait_for(other, "room.2", 1)
+            with self.assertRaisesRegex(CannotConnect, "unavailable"):
+                await connect(url, user="ann", password="secret")
+            await asyncio.to_thread(self.redis.start)
+            await self.wait_for(other, "room.2", 0)  # the back end has nothing any more
+
+    async def wait_for(self, client: Any, channel: str, members: int) -> None:
+        """Until so many are in ``channel``."""
+        end = time.monotonic() + 30
+        while (await client.presence(channel)).count != members:
+            assert time.monotonic() < end, channel
+            await asyncio.sleep(0.02)
+
+
+class SentinelTests(LinksTestCase):
+    """A primary with a replica, and a Sentinel."""
+
+    @inlineCallbacks
+    def test_failover(self):
+        """The primary dies: links are there again on the replica that was promoted."""
+        replica = RedisProcess("--replicaof", "127.0.0.1", str(self.redis.port)).start()
+        self.addCleanup(replica.close)
+        sentinel = RedisProcess(sentinel=True)
+        self.addCleanup(sentinel.close)
+        sentinel.start()
+        sentinel.ask("SENTINEL", "MONITOR", "main", "127.0.0.1", str(self.redis.port), "1")
+        for name, value in (("down-after-milliseconds", "300"), ("failover-timeout", "2000")):
+            sentinel.ask("SENTINEL", "SET", "main", name, value)
+
+        def endpoint(host: str, port: int) -> Any:
+            return clientFromString(reactor, f"tcp:{host}:{port}")
+
+        primary = SentinelEndpoint([("127.0.0.1", sentinel.port)], "main", endpoint)
+        self.addCleanup(primary.stop)
+        (a, at_a), (_, at_b) = (self.node(number, endpoint=primary, silent_s=1.0) for number in (1, 2))
+        yield self.until(lambda: at_a.up and at_b.up)
+        yield self.until(lambda: b"slaves=1" in (sentinel.ask("INFO", "sentinel") or b""))
+        self.redis.end(signal.SIGKILL)
+        yield self.until(lambda: a.send(2, 0, b"again") and at_b.got)
+        self.assertIn(b"role:master", replica.ask("INFO", "replication"))

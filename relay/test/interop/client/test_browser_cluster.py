@@ -1,0 +1,72 @@
+"""A chat on three nodes behind a balancer: a page on each, and one of the nodes is killed."""
+
+from __future__ import annotations
+
+import signal
+
+from twisted.trial.unittest import SkipTest, SynchronousTestCase
+
+from relay.test.support.faults.lossy_tcp_proxy import Balancer
+from relay.test.support.servers import browsers
+from relay.test.support.servers.browsers import Loop, Tab
+from relay.test.support.servers.cluster_processes import ClusterProcesses, cluster
+
+USERS = {1: "ann", 2: "bob", 3: "eve"}
+LOBBY = {"pattern": "lobby", "history": {"kind": "durable"}}
+
+
+class Chat(SynchronousTestCase):
+    """The node's own page, as people use it."""
+
+    def setUp(self):
+        if browsers.missing():
+            raise SkipTest(f"not installed: {browsers.missing()}")
+
+    def test_three_pages_on_three_nodes(self):
+        """Everybody reads everybody, sees who is there, and goes on when a node dies, also who was on that one:
+        nobody misses a message."""
+        with cluster(channels=[LOBBY]) as nodes:
+            self.balancers: dict[int, Balancer] = {}
+            self.loop = Loop()
+            self.addCleanup(self.loop.close)
+            self.loop.run(nodes.founded("lobby"))
+            tabs = {user: self.page(nodes, node, user) for node, user in USERS.items()}
+            for user, tab in tabs.items():
+                self.wait_for_people(tab, set(USERS.values()) - {user})
+                tab.say(f"hello from {user}")
+            expected = {f"hello from {user}" for user in tabs}
+            for tab in tabs.values():
+                for text in expected:
+                    self.wait_for(tab, text)
+                self.assertEqual((set(tab.said()), len(tab.said())), (expected, len(expected)))
+
+            ann, bob, eve = tabs.values()
+            self.balancers[2].down = True  # so bob is away while it is said
+            nodes.nodes[2].signal(signal.SIGKILL)
+            ann.say("who is still there?")
+            self.wait_for(eve, "who is still there?")
+            self.balancers[2].down = False
+            self.wait_for(bob, "who is still there?")
+            bob.say("on another node")
+            for tab in tabs.values():
+                self.wait_for(tab, "on another node")
+            self.assertEqual((bob.said(), eve.said(), len(ann.said())), (ann.said(), ann.said(), len(tabs) + 2))
+
+    def page(self, nodes: ClusterProcesses, node: int, user: str) -> Tab:
+        """A page that a balancer leads to ``node``, and to the others when that is gone."""
+        order = [node, *(each for each in nodes.nodes if each != node)]
+        balancer = self.balancers[node] = Balancer(lambda: [nodes.nodes[each].web for each in order])
+        self.loop.run(balancer.start())
+        self.addCleanup(self.loop.run, balancer.stop())
+        tab = Tab()
+        self.addCleanup(tab.close)
+        tab.sign_in(f"http://127.0.0.1:{balancer.port}/", user)
+        return tab
+
+    def wait_for(self, tab: Tab, text: str) -> None:
+        """The page shows that somebody said ``text``."""
+        tab.wait(lambda: text in tab.said())
+
+    def wait_for_people(self, tab: Tab, users: set[str]) -> None:
+        """The page shows that these are there, beside its own user."""
+        tab.wait(lambda: set(tab.texts("#people li:not(.self) span:first-child")) == users)

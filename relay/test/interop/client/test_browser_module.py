@@ -1,0 +1,82 @@
+"""The browser module, run by node.js against a node over a real WebSocket; a script says "ok", or what is wrong."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import tempfile
+from typing import Any
+
+from twisted.internet import reactor
+from twisted.internet.utils import getProcessOutputAndValue
+from twisted.trial.unittest import SkipTest, SynchronousTestCase, TestCase
+
+from relay.config import ChannelRule, Timing
+from relay.test.support.paths import JS, PACKAGE
+from relay.test.support.servers.client_node import ClientNode
+from relay.test.tools.check_vectors import BROWSER_MODULE
+
+
+class Places(SynchronousTestCase):
+    """Where the modules are found."""
+
+    def test_where_programs_copy_them_from(self) -> None:
+        """They are in ``admin/static``, too, as in the first release: each file has a link there."""
+        static = PACKAGE / "admin" / "static"
+        for path in BROWSER_MODULE.parent.iterdir():
+            self.assertEqual((static / path.name).read_bytes(), path.read_bytes(), path.name)
+
+
+class BrowserModule(TestCase):
+    """What a page does with it."""
+
+    timeout = 60
+
+    def setUp(self) -> None:
+        """The program."""
+        self.program = shutil.which("node")
+        if self.program is None:
+            raise SkipTest("node is not installed")
+        version = subprocess.run([self.program, "--version"], capture_output=True, text=True, check=True).stdout.strip()
+        if [int(part) for part in version.lstrip("v").split(".")[:2]] < [20, 10]:
+            raise SkipTest(f"node {version} has no WebSocket; 20.10 has")
+
+    async def check(self, script: str, **settings: Any) -> None:  # Any: of the node's configuration
+        """Run a script."""
+        folder = tempfile.mkdtemp(prefix="relay")
+        self.addCleanup(shutil.rmtree, folder)
+        node = ClientNode(reactor, folder, **settings)
+        await node.start()
+        path, url = str(JS / script), node.url("ws", "json")
+        try:
+            # node 20 has WebSocket behind the option, later ones take it, too.
+            arguments = ["--experimental-websocket", path, str(BROWSER_MODULE.parent), url]
+            out, err, status = await getProcessOutputAndValue(self.program, arguments, env=os.environ)
+        finally:
+            await node.stop()
+        self.assertEqual((out.strip(), status), (b"ok", 0), err.decode())
+
+    async def test_queues(self) -> None:
+        """Handlers, keys, the inbox, a lost connection and a lost session."""
+        await self.check("queues.mjs", timing=Timing(resume_window_s=1.5))
+
+    async def test_clock(self) -> None:
+        """The machine's clock is set: a connection that lives stays, one that is dead is given up."""
+        await self.check("clock.mjs", timing=Timing(heartbeat_s=0.1, heartbeat_s_min=0.1))
+
+    async def test_positions(self) -> None:
+        """A position counts what callbacks are done with."""
+        await self.check("positions.mjs")
+
+    async def test_fresh(self) -> None:
+        """Messages without an answer, what is worth nothing after a break, and subscriptions that the server made."""
+        await self.check("fresh.mjs", channels=(ChannelRule(pattern="news", subscribe_for=("ann",)),))
+
+    async def test_comebacks(self) -> None:
+        """Wrong arguments, failing token services, silent servers and lost networks end no client."""
+        await self.check("comebacks.mjs")
+
+    async def test_channels(self) -> None:
+        """Last values, groups, wills, and who is there after a new session."""
+        await self.check("channels.mjs", timing=Timing(resume_window_s=1.0))

@@ -1,0 +1,27 @@
+"""The browser's numbering of frames above two paths, run by node."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+
+from twisted.trial.unittest import SkipTest, SynchronousTestCase
+
+from relay.test.support.paths import JS
+from relay.test.tools.check_vectors import BROWSER_MODULE
+
+SEEDS = 200
+
+
+class CountedTests(SynchronousTestCase):
+    """``counted.mjs`` says what must hold."""
+
+    def test_two_paths(self):
+        """Ways that lose, delay and change: every frame once and in order, for each seed."""
+        program = shutil.which("node")
+        if program is None:
+            raise SkipTest("node is not installed")
+        script = JS / "counted.mjs"
+        argv = [program, str(script), str(BROWSER_MODULE.parent), str(SEEDS)]
+        done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
+        self.assertEqual((done.stdout.strip(), done.returncode), ("ok", 0), done.stderr)

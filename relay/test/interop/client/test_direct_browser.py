@@ -1,0 +1,179 @@
+"""Browsers behind NATs talk directly, through TURN, and with Python; nothing is lost, doubled or reordered."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from twisted.trial.unittest import SkipTest, SynchronousTestCase
+
+from relay.client.aio import Client, connect
+from relay.client.direct.conversation import Direct
+from relay.errors import RelayError
+from relay.test.campaigns import faults_network
+from relay.test.campaigns.nat_matrix import until
+from relay.test.support.faults.nat_lab import CUT, Lab
+from relay.test.support.paths import EXAMPLES, JS
+from relay.test.support.servers import browsers
+
+PAGE = JS / "direct.html"
+WAIT_S = 90.0
+EXAMPLE = EXAMPLES / "video_call.html"
+
+
+class BrowserCase(SynchronousTestCase):
+    """Ann and Bob have a browser each, in homes of the kinds ``homes``."""
+
+    homes = "port", "port"
+
+    def setUp(self):
+        why = browsers.missing() or faults_network.missing()
+        if why:
+            raise SkipTest(why)
+        self.stack = ExitStack()
+        self.addCleanup(self.stack.close)
+        self.lab = lab = Lab()
+        self.stack.callback(lab.close)
+        for number, kind in enumerate(self.homes, 2):
+            lab.home(number, kind)
+        self.folder = Path(tempfile.mkdtemp(prefix="relay-direct-"))
+        self.stack.callback(shutil.rmtree, self.folder, ignore_errors=True)
+        for page in (PAGE, EXAMPLE):
+            shutil.copy(page, self.folder)
+        self.pages = f"http://{lab.address}:8081"
+        self.run_at(lab.at_node([sys.executable, "-m", "http.server", "8081", "--directory", str(self.folder)]))
+        web = {"address": "tcp:8080", "protocols": ["http", "websocket"], "websocket": {"origins": [self.pages]}}
+        self.node = lab.start_node(self.stack, web)
+        self.loop = browsers.Loop()
+        self.addCleanup(self.loop.close)
+        self.client: Client = self.loop.run(connect(f"unix:{self.node.socket}", user="test"))
+        self.addCleanup(lambda: self.loop.run(self.client.close()))
+        for number, user in ((2, "ann"), (3, "bob")):
+            self.browse(number, user)
+        self.until("both pages are there", lambda: [self.ask(user, "state") for user in ("ann", "bob")])
+
+    def run_at(self, argv: list[str]) -> None:
+        """A process until the end of the test."""
+        process = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        self.addCleanup(process.wait)
+        self.addCleanup(process.kill)
+
+    def browse(self, home: int, user: str) -> None:
+        """A browser in that home, on the page of this test."""
+        url = f"{self.pages}/{PAGE.name}?{self.lab.address}:8080#{user}"
+        options = [
+            "--headless", "--disable-gpu", "--no-first-run", "--disable-background-networking", "--disable-quic",
+            "--disable-component-update", "--disable-sync", f"--user-data-dir={self.folder}/{user}",
+            "--use-fake-device-for-media-stream=fps=5", "--use-fake-ui-for-media-stream", "--mute-audio",
+            f"--unsafely-treat-insecure-origin-as-secure={self.pages}",
+            *(["--no-sandbox"] if os.geteuid() == 0 else []),
+        ]  # fmt: skip
+        browser = shutil.which("chromium") or "chromium"
+        self.run_at(self.lab.at_home(home, [browser, *options, "--remote-debugging-port=0", url]))
+
+    def ask(self, user: str, *what: Any) -> Any:
+        """Let a page do something."""
+        return self.loop.run(self.client.pull(f"page.{user}", list(what))).value
+
+    def until(self, what: str, condition: Callable[[], Any]) -> None:
+        """Wait; fails after ``WAIT_S`` with the node's log."""
+        deadline = time.monotonic() + WAIT_S
+        while True:
+            try:
+                if condition():
+                    return
+            except RelayError as error:
+                what = f"{what} ({error})"[:400]
+            time.sleep(0.05)
+            if time.monotonic() > deadline:
+                states = [self.ask(user, "state") for user in ("ann", "bob")]
+                self.fail(f"not in time: {what}; {states}\n{self.node.log[-3000:]}")
+
+    def paths(self) -> list[str]:
+        """By which way the pages send."""
+        return [self.ask(user, "state")["path"] for user in ("ann", "bob")]
+
+
+class DirectBrowsers(BrowserCase):
+    """Both NATs keep ports, as in most homes."""
+
+    def test_path_comes_and_goes(self):
+        """At once through the node, then directly; cut off, back through the node; mended, directly again."""
+        self.ask("ann", "call", "bob")
+        self.ask("ann", "burst", 1, 2000, 10)
+        self.ask("bob", "burst", 1, 2000, 10)
+        self.assertEqual(self.ask("ann", "ask", 21), 42)
+        self.until("both send directly", lambda: self.paths() == ["direct", "direct"])
+        self.lab.nft(2, CUT)
+        self.until("both are back on the node", lambda: self.paths() == ["node", "node"])
+        self.assertEqual(self.ask("bob", "ask", 4), 8)
+        self.ask("ann", "burst", 2001, 4000, 10)
+        self.lab.nft(2, "delete table ip cut")
+        self.until("both send directly again", lambda: self.paths() == ["direct", "direct"])
+        self.until("bob has all", lambda: self.ask("bob", "state")["got"] == 4000)
+        self.until("ann has all", lambda: self.ask("ann", "state")["got"] == 2000)
+        for user in ("ann", "bob"):
+            state = self.ask(user, "state")
+            self.assertEqual((state["wrong"], state["failed"]), (-1, ""))
+        self.ask("ann", "close")
+        self.until("bob hears of the end", lambda: self.ask("bob", "state")["paths"][-1].startswith("closed"))
+
+
+class ThroughTurn(BrowserCase):
+    """Ann's NAT takes random ports: her browser reaches Bob's only by TURN."""
+
+    homes = "sym", "port"
+
+    def test_python_then_a_video_call(self):
+        """A client in Python calls a browser and is called by one; then the example shows each the other's picture."""
+        self.lab.home(4, "port")
+        host = self.stack.enter_context(self.lab.host(4))
+        for calling in (True, False):
+            host.run(self.python_talks("bob" if calling else "ann", calling))
+        for user in ("ann", "bob"):
+            self.ask(user, "example", f"{user}-video")
+        self.until("ready", lambda: all(self.ask(user, "seen").get("said") == "Ready" for user in ("ann", "bob")))
+        self.ask("bob", "ring")
+        self.ask("ann", "ring", "bob-video")
+        self.until("both see a picture", lambda: all(self.ask(user, "seen")["width"] for user in ("ann", "bob")))
+
+    async def python_talks(self, user: str, calling: bool) -> None:
+        """Numbers go both ways while the data channel opens; one message is too long for it."""
+        got: list[int] = []
+        talks: list[Direct] = []
+
+        def take(direct: Direct) -> None:
+            direct.on_push("n", lambda event: got.append(event.value))
+            direct.register("double", lambda pull: 2 * pull.value)
+            talks.append(direct)
+
+        async with await connect(self.lab.url, user="python") as client:
+            client.on_direct(take)
+            if calling:
+                take(await client.direct(user))
+            else:
+                await client.pull(f"page.{user}", ["call", "python"])
+            await until(lambda: talks, "the call")
+            direct, sent = talks[0], 0
+            await client.pull(f"page.{user}", ["burst", 1, 300, 1])
+            deadline = time.monotonic() + WAIT_S
+            while direct.path != "direct" and time.monotonic() < deadline:
+                await direct.push("n", sent := sent + 1)
+                await asyncio.sleep(0.02)
+            self.assertEqual([each.method for each in direct.attempts if each.opened][:1], ["webrtc"])
+            direct.tell("other", bytes(range(256)) * 400)
+            await direct.push("n", sent + 1)
+            self.assertEqual((await direct.pull("double", 4)).value, 8)
+            self.assertEqual((await client.pull(f"page.{user}", ["ask", "21"])).value, "2121")
+            await until(lambda: len(got) == 300, "all of the browser's")
+            state = (await client.pull(f"page.{user}", ["state"])).value
+            self.assertEqual((got, state["got"], state["wrong"]), (list(range(1, 301)), sent + 1, -1))

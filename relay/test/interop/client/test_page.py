@@ -1,0 +1,208 @@
+"""The page at / in Chromium, as somebody sees it who has just written a configuration."""
+
+from __future__ import annotations
+
+import os
+import signal
+from typing import Any
+
+from click.testing import CliRunner
+from selenium.webdriver.common.keys import Keys
+from twisted.trial.unittest import SkipTest, SynchronousTestCase
+
+from relay.cli.main import cli
+from relay.config.loader.load import load
+from relay.test.support.paths import EXAMPLES
+from relay.test.support.servers import browsers
+from relay.test.support.servers.node_process import NodeProcess
+
+EXAMPLE = EXAMPLES / "relay.yaml"
+PASSWORD = "correct horse"
+PHONE = {"width": 390, "height": 780, "deviceScaleFactor": 1, "mobile": True}
+WIDE = {"width": 1440, "height": 900, "deviceScaleFactor": 1, "mobile": False}
+CONTRAST = """
+const number = (text) => text.match(/[\\d.]+/g).map(Number);
+const light = (rgb) => {
+  const [r, g, b] = rgb.map((c) => (c /= 255) <= 0.04045 ? c / 12.92 : ((c + 0.055) / 1.055) ** 2.4);
+  return 0.2126 * r + 0.7152 * g + 0.0722 * b;
+};
+const ground = (element) => {
+  for (; element; element = element.parentElement) {
+    const [r, g, b, a = 1] = number(getComputedStyle(element).backgroundColor);
+    if (a > 0) return [r, g, b];
+  }
+  return [255, 255, 255];
+};
+const found = [];
+for (const each of document.querySelectorAll("body *")) {
+  const said = [...each.childNodes].some((node) => node.nodeType === 3 && node.data.trim());
+  if (!said || !each.checkVisibility() || each.tagName === "OPTION") continue;
+  const [one, other] = [light(number(getComputedStyle(each).color).slice(0, 3)), light(ground(each))];
+  const ratio = (Math.max(one, other) + 0.05) / (Math.min(one, other) + 0.05);
+  if (ratio < 4.5) found.push(`${each.tagName} ${each.textContent.slice(0, 30)}: ${ratio.toFixed(2)}`);
+}
+return found;
+"""
+
+
+class PageTests(SynchronousTestCase):
+    """Each with a browser of its own."""
+
+    def setUp(self) -> None:
+        if browsers.missing():
+            raise SkipTest(f"not installed: {browsers.missing()}")
+        self.tab = browsers.Tab()
+        self.addCleanup(self.tab.close)
+
+    def node(self, config: dict[str, Any]) -> NodeProcess:  # Any: a configuration as JSON
+        """A node that runs until the test ends."""
+        node = NodeProcess(config)
+        self.addCleanup(node.close)
+        return node.start()
+
+    def screen(self, size: dict[str, Any], dark: bool = False) -> None:  # Any: as Chromium's protocol has it
+        """Another size and colour scheme."""
+        self.tab.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
+        scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
+        self.tab.driver.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": [scheme]})
+
+    def picture(self, name: str) -> None:
+        """A screenshot for who wants to look."""
+        if folder := os.environ.get("RELAY_SCREENSHOTS"):
+            self.tab.driver.save_screenshot(os.path.join(folder, f"{name}.png"))
+
+    def press(self, *keys: str) -> None:
+        """Press keys where the focus is."""
+        for key in keys:
+            self.tab.driver.switch_to.active_element.send_keys(key)
+
+    def reach(self, css: str) -> None:
+        """Go to an element by the Tab key alone."""
+        for _ in range(40):
+            if self.tab.driver.execute_script("return document.activeElement.matches(arguments[0])", css):
+                return
+            self.press(Keys.TAB)
+        self.fail(f"the Tab key does not lead to {css}")
+
+    def test_the_example_by_keyboard(self) -> None:
+        """With docs/examples/relay.yaml: a list of origins, passwords, no lobby. By keyboard alone; then on a phone."""
+        example = load(str(EXAMPLE), {"RELAY_EXAMPLE_TOKEN_KEY": "k" * 32})
+        (ann,) = example.auth.static
+        actions = ("publish", "subscribe", "presence", "push")
+        permissions = {name: list(getattr(ann.permissions, name)) for name in actions}
+        user = {"name": "ann", "password_scrypt": ann.password_scrypt, "permissions": permissions}
+        node = NodeProcess()
+        self.addCleanup(node.close)
+        web = node.config["listeners"][0]
+        web["websocket"] = {"path": "/live/socket", "origins": list(example.listeners[0].websocket.origins)}
+        node.config["auth"] = {"order": ["static"], "anonymous": {"enabled": False}, "static": [user]}
+        node.start()
+        tab = self.tab
+        self.screen(WIDE)
+        tab.driver.get(node.page)
+        self.press("ann", Keys.ENTER)
+        tab.wait(lambda: tab.one("#sign-in-error").text != "")
+        self.picture("refused")
+        self.press(PASSWORD, Keys.ENTER)  # the focus is where the password goes
+        told = "You may not join lobby; join one of room.*, news."
+        tab.wait(lambda: tab.texts("#messages .note .text") == [told])
+        self.picture("no-lobby")
+        self.assertFalse(tab.one("#compose").is_displayed())
+        self.press("room.1", Keys.ENTER)
+        tab.wait(lambda: tab.texts("#title") == ["# room.1"])
+        self.press("hello", Keys.ENTER)
+        tab.wait(lambda: tab.said() == ["hello"])
+        # Through the lists with the Tab key, and out of them again.
+        tab.driver.execute_script("document.activeElement.blur()")
+        self.reach("#join-name")
+        self.press("news", Keys.ENTER)
+        tab.wait(lambda: tab.texts("#title") == ["# news"])
+        self.reach('[data-talk="channel:room.1"]')
+        self.press(Keys.TAB)
+        self.reach("#text")
+        self.reach('[data-talk="channel:room.1"]')
+        self.press(Keys.ENTER)
+        tab.wait(lambda: tab.said() == ["hello"])
+        self.screen(PHONE)
+        self.picture("phone")
+        self.assertGreater(tab.one("#messages").size["width"], 350)
+        self.assertFalse(tab.one("#lists").is_displayed())
+        self.reach("#show-lists")
+        self.press(Keys.ENTER)
+        self.picture("phone-lists")
+        self.assertTrue(tab.one("#lists").is_displayed())
+        self.assertLessEqual(tab.driver.execute_script("return document.documentElement.scrollWidth"), 390)
+
+    def test_two_tabs_of_one_user(self) -> None:
+        """Own messages are own in both; who left is not here; texts keep their direction; contrast is WCAG's AA."""
+        node = self.node({})
+        tab, other = self.tab, browsers.Tab()
+        self.addCleanup(other.close)
+        self.screen(WIDE)
+        tab.sign_in(node.page, "ann")
+        other.sign_in(node.page, "bob")
+        tab.wait(lambda: tab.texts("#people li span:first-child") == ["ann (you)", "bob"])
+        other.say("hello")
+        other.one("#sign-out").click()
+        tab.wait(lambda: tab.texts("#people li span:first-child") == ["ann (you)"])
+        self.assertEqual(tab.texts("#count"), ["1"])
+        other.sign_in(node.page, "ann")
+        other.say("שלום, ann")
+        tab.wait(lambda: tab.texts("#messages .own .text") == ["שלום, ann"])
+        direction = "return getComputedStyle(document.querySelector('#messages .own .text')).direction"
+        self.assertEqual(tab.driver.execute_script(direction), "rtl")
+        tab.one("#show-frames").click()
+        for number in range(30):
+            other.say(f"message {number}")
+        tab.wait(lambda: "message 29" in tab.said())
+        end = "const f = document.querySelector('#frames'); return f.scrollHeight - f.scrollTop - f.clientHeight"
+        self.assertLess(tab.driver.execute_script(end), 2)
+        for dark in (False, True):
+            self.screen(WIDE, dark)
+            self.picture("dark" if dark else "light")
+            self.assertEqual(tab.driver.execute_script(CONTRAST), [])
+
+    def test_turning_back(self) -> None:
+        """Who leaves the page is not there any more, also where the browser keeps it; who turns back is there again."""
+        node = self.node({})
+        tab, other = self.tab, browsers.Tab()
+        self.addCleanup(other.close)
+        tab.sign_in(node.page, "ann")
+        other.sign_in(node.page, "bob")
+        tab.wait(lambda: tab.texts("#people li span:first-child") == ["ann (you)", "bob"])
+        other.driver.get("about:blank")
+        tab.wait(lambda: tab.texts("#people li span:first-child") == ["ann (you)"], 5)
+        tab.say("meanwhile")
+        other.driver.back()
+        if other.one("#welcome").is_displayed():
+            return  # this browser has not kept it
+        other.wait(lambda: other.said() == ["meanwhile"])
+        tab.wait(lambda: tab.texts("#people li span:first-child") == ["ann (you)", "bob"])
+
+    def test_tokens_only(self) -> None:
+        """A server that takes tokens alone leads to the field for them, and the channel's field has an example."""
+        issuer = {"name": "own", "algorithms": ["HS256"], "secret": "s" * 32, "permissions": {"subscribe": ["room.**"]}}
+        node = self.node({"auth": {"jwt": [issuer]}})
+        tab = self.tab
+        tab.driver.get(node.page)
+        self.press("ann", Keys.ENTER)
+        tab.wait(lambda: "signed tokens" in tab.one("#sign-in-error").text)
+        self.press(CliRunner().invoke(cli, ["token", "--user", "ann", "--config", str(node.file)]).stdout.strip())
+        self.press(Keys.ENTER)
+        tab.wait(lambda: tab.texts("#messages .note .text") == ["You may not join lobby; join one of room.**."])
+        self.assertEqual(tab.one("#join-name").get_attribute("placeholder"), "such as room.1")
+
+    def test_silence(self) -> None:
+        """A node that is silent is noticed within seconds, and what may have been sent is not called unsent."""
+        node = self.node({})
+        tab = self.tab
+        tab.sign_in(node.page, "ann")
+        node.signal(signal.SIGSTOP)
+        self.addCleanup(node.signal, signal.SIGCONT)
+        tab.say("into the silence")
+        tab.wait(lambda: tab.one("#status").text == "no answer, waiting …", 5)
+        node.signal(signal.SIGCONT)
+        tab.wait(lambda: tab.said() == ["into the silence"])
+        tab.wait(lambda: "connected" in tab.one("#status").text)
+        node.stop()
+        tab.wait(lambda: "lost" in tab.one("#status").text)

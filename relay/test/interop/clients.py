@@ -1,0 +1,154 @@
+"""Other people's clients against a node, each meeting relay's own: what is tried with them, and whether it is right.
+
+    python -m relay.test.interop clients                prints a table; exit status 1 when something was not right
+
+A further client is a row: a program that does all of it and prints "ok" as its last line.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from typing import Final
+
+import attrs
+import jwt
+
+from relay.test.interop.run import build
+from relay.test.support.fixtures.token import SECRET
+from relay.test.support.paths import JS
+from relay.test.support.servers import npm
+from relay.test.support.servers.node_process import NodeProcess
+from relay.test.tools.check_vectors import BROWSER_MODULE
+
+AUTH: Final = {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}], "order": ["static", "jwt", "anonymous"]}
+PROGRAM_S: Final = 120
+LINES_SHOWN: Final = 12
+
+Command = list[str]
+
+
+@attrs.frozen
+class Row:
+    """One client over one transport; ``needs``: programs without which it is left out."""
+
+    client: str
+    transport: str
+    behaviours: str
+    command: Callable[[NodeProcess], Command]
+    needs: tuple[str, ...] = ()
+
+
+def ticket() -> str:
+    """What joe logs in with."""
+    return jwt.encode({"sub": "joe"}, SECRET, "HS256")
+
+
+def script(
+    name: str, packages: dict[str, str], *more: Callable[[NodeProcess], str]
+) -> Callable[[NodeProcess], Command]:
+    """A program of node's, with packages of npm."""
+    return lambda node: [
+        "node", "--experimental-websocket", str(JS / name), str(npm.packages(packages)), str(BROWSER_MODULE.parent),
+        node.websocket, ticket(), *(each(node) for each in more),
+    ]  # fmt: skip
+
+
+def centrifuge_js(transport: str) -> Callable[[NodeProcess], Command]:
+    """centrifuge-js over ``transport``."""
+    return script("centrifuge_node.mjs", npm.CENTRIFUGE, lambda node: SECRET, lambda node: transport)
+
+
+def paho(place: Callable[[NodeProcess], str]) -> Callable[[NodeProcess], Command]:
+    """paho-mqtt at ``place``."""
+    return lambda node: [sys.executable, "-m", "relay.test.interop.peers.mqtt_paho", node.tcp, ticket(), place(node)]
+
+
+def autobahn(place: Callable[[NodeProcess], str]) -> Callable[[NodeProcess], Command]:
+    """autobahn-python at ``place``."""
+    return lambda node: [sys.executable, "-m", "relay.test.interop.peers.wamp_python", node.tcp, ticket(), place(node)]
+
+
+def centrifuge_python(node: NodeProcess) -> Command:
+    """centrifuge-python in both forms."""
+    module = "relay.test.interop.peers.centrifuge_python"
+    return [sys.executable, "-m", module, node.tcp, centrifuge(node), ticket(), "json", "protobuf"]
+
+
+def centrifuge_go(node: NodeProcess) -> Command:
+    """centrifuge-go in both forms."""
+    program = build(shutil.which("go") or "go", "centrifuge")
+    return [str(program), centrifuge(node), f"127.0.0.1:{node.stream}", ticket()]
+
+
+def centrifuge(node: NodeProcess) -> str:
+    """Where its clients connect."""
+    return f"ws://127.0.0.1:{node.web}/connection/websocket"
+
+
+def mosquitto(node: NodeProcess) -> Command:
+    """The two commands."""
+    return [sys.executable, "-m", "relay.test.interop.peers.mqtt_mosquitto", str(node.stream)]
+
+
+NODE: Final = ("node", "npm")
+EVENTS: Final = "events, calls, errors, progress, cancel, tickets"
+RECOVERY: Final = "events, recovery, history, presence, calls"
+MESSAGES: Final = "QoS 0, 1, 2; bursts, sessions, wills, tokens, properties; 3.1.1 and 5"
+ROWS: Final = (
+    Row("autobahn-js", "WebSocket", EVENTS, script("wamp_node.mjs", npm.AUTOBAHN, lambda node: str(node.stream)), NODE),
+    Row("wampy.js", "WebSocket", "events, calls, tickets; each form", script("wamp_wampy.mjs", npm.WAMPY), NODE),
+    Row("autobahn-python", "WebSocket", EVENTS, autobahn(lambda node: node.websocket)),
+    Row("autobahn-python", "RawSocket", EVENTS, autobahn(lambda node: f"{node.tcp.replace('tcp:', 'rs:')}#cbor")),
+    Row("paho-mqtt", "TCP", MESSAGES, paho(lambda node: f"tcp:{node.stream}")),
+    Row("paho-mqtt", "WebSocket", "likewise, 5", paho(lambda node: f"ws:{node.web}")),
+    Row("mqtt.js", "TCP", "QoS 0, 1, 2; tokens, aliases, identifiers; 3.1.1 and 5",
+        script("mqtt_node.mjs", npm.MQTT, lambda node: f"mqtt://127.0.0.1:{node.stream}"), NODE),
+    Row("mqtt.js", "WebSocket", "likewise",
+        script("mqtt_node.mjs", npm.MQTT, lambda node: f"ws://127.0.0.1:{node.web}/mqtt"), NODE),
+    Row("mosquitto_pub, _sub", "TCP", "QoS 0, 1, 2; 3.1, 3.1.1 and 5", mosquitto, ("mosquitto_pub", "mosquitto_sub")),
+    Row("centrifuge-js", "WebSocket", f"{RECOVERY}, tokens", centrifuge_js("websocket"), NODE),
+    Row("centrifuge-js", "HTTP streaming", "likewise", centrifuge_js("http_stream"), NODE),
+    Row("centrifuge-js", "server-sent events", "likewise", centrifuge_js("sse"), NODE),
+    Row("centrifuge-python", "WebSocket", f"{RECOVERY}; JSON and protobuf", centrifuge_python),
+    Row("centrifuge-go", "WebSocket", f"{RECOVERY}; JSON and protobuf", centrifuge_go, ("go",)),
+)  # fmt: skip
+
+
+def said(row: Row, node: NodeProcess) -> str:
+    """'' when all was right, else what the program said last."""
+    try:
+        done = subprocess.run(row.command(node), capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)
+    except subprocess.TimeoutExpired:
+        return f"not done after {PROGRAM_S} s"
+    lines = done.stdout.strip().splitlines()
+    return "" if lines[-1:] == ["ok"] else "\n".join([*lines, *done.stderr.strip().splitlines()][-LINES_SHOWN:])
+
+
+def outcomes() -> Iterator[tuple[Row, str]]:
+    """Each row, with what was wrong or is missing."""
+    node = NodeProcess({"auth": AUTH, "channels": [{"pattern": "kept.**", "history": {}}]})
+    node.config["listeners"][0]["centrifuge"] = {"delta": ["delta.**"]}
+    try:
+        node.start()
+        for row in ROWS:
+            missing = [each for each in row.needs if shutil.which(each) is None]
+            yield row, f"not run: {', '.join(missing)} not installed" if missing else said(row, node)
+    finally:
+        node.close()
+
+
+def table() -> int:
+    """Print it."""
+    wrong = 0
+    print(f"{'client':20} {'transport':10} {'tried':72} right")
+    for row, problem in outcomes():
+        print(f"{row.client:20} {row.transport:10} {row.behaviours:72} {'NO' if problem else 'yes'}", flush=True)
+        if problem:
+            print(problem)
+            wrong += 1
+    print(f"{len(ROWS)} rows, {wrong} not right")
+    return 1 if wrong else 0

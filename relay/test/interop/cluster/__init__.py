@@ -1,0 +1,1 @@
+"""Interop tests of ``relay.cluster``."""

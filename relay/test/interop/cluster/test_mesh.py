@@ -1,0 +1,121 @@
+"""Nodes that find each other by themselves: real ones, by names on loopback, by multicast in network namespaces."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import signal
+from functools import partial
+from typing import Any
+
+from twisted.trial.unittest import SkipTest, SynchronousTestCase
+
+from relay.bench.ports import free_port
+from relay.client.aio import connect
+from relay.client.api import Client
+from relay.test.campaigns import faults_network
+from relay.test.support.servers.node_process import WAIT_S, NodeProcess
+from relay.test.support.servers.redis_process import linked
+
+SECRET = "a secret of the test's nodes"
+
+
+async def known(ann: Client, bob: Client) -> None:
+    """Until bob's node knows all that ann has asked for: her answers wait for that no longer than 0.2 s."""
+    heard = asyncio.Event()
+    await ann.subscribe("probe", lambda event: heard.set())
+    async with asyncio.timeout(WAIT_S):
+        while not heard.is_set():
+            await bob.publish("probe", "anybody?")
+            await asyncio.sleep(0.02)
+
+
+class MeshTests(SynchronousTestCase):
+    """Two or three nodes with one section, the same in all."""
+
+    def node(self, mesh: dict[str, Any], **more: Any) -> NodeProcess:  # Any: configuration as JSON
+        """One that has not started."""
+        own = {"secret": SECRET, "look_s": 0.2, "forget_s": 1.0, "messages": {"answer_timeout_s": 4.0}}
+        node = NodeProcess({"mesh": own | mesh, **more})
+        self.addCleanup(node.close)
+        return node
+
+    def wait(self, node: NodeProcess, others: int) -> None:
+        """Until it is linked to so many."""
+        node.wait_until(lambda: linked(node) == others)
+
+    def test_names(self) -> None:
+        """By a list in which each finds itself, too. One that dies is forgotten, one that comes is found; who has
+        another secret, or one node too many, stays outside and is told in the log."""
+        nodes = [self.node({}) for _ in range(3)]
+        taken = {port for node in nodes for port in (node.web, node.stream)}
+        ports = list(itertools.islice((port for port in iter(free_port, 0) if port not in taken), 3))
+        find = [f"localhost:{port}" for port in ports]
+        for node, port in zip(nodes, ports, strict=True):
+            node.config["mesh"] |= {"find": find, "listen": f"tcp:{port}:interface=127.0.0.1"}
+            node.start()
+        for node in nodes:
+            self.wait(node, 2)
+        asyncio.run(self.talk(nodes[0], nodes[2]))
+
+        nodes[1].signal(signal.SIGKILL)
+        self.wait(nodes[0], 1)
+        nodes[1].start()
+        for node in nodes:
+            self.wait(node, 2)
+        asyncio.run(self.talk(nodes[1], nodes[0]))
+
+        nodes[1].stop()
+        stranger = self.node({"find": find, "listen": "tcp:0:interface=127.0.0.1", "secret": "some other secret"})
+        stranger.start()
+        stranger.wait_until(lambda: "different secrets" in stranger.log)
+        self.assertEqual(linked(stranger), 0)
+
+    async def talk(self, first: NodeProcess, second: NodeProcess) -> None:
+        """A channel, a push and a procedure from one node to the other."""
+        async with await connect(first.tcp, user="ann") as ann, await connect(second.tcp, user="bob") as bob:
+            events: asyncio.Queue[Any] = asyncio.Queue()  # Any: values
+            pushes: asyncio.Queue[Any] = asyncio.Queue()  # Any: as above
+            await ann.subscribe("room", lambda event: events.put_nowait(event.value))
+            ann.on_push("note", lambda push: pushes.put_nowait(push.value))
+            await ann.register("add", lambda pull: sum(pull.value))
+            await known(ann, bob)
+            published = await bob.publish("room", "hello")
+            assert published is not None
+            self.assertEqual(published.reached, 1)
+            await bob.push("note", "see you", user="ann")
+            self.assertEqual((await bob.pull("add", [1, 2])).value, 3)
+            self.assertEqual([await events.get(), await pushes.get()], ["hello", "see you"])
+
+    def test_multicast(self) -> None:
+        """With nothing but a secret; on one machine, in one network."""
+        if why := faults_network.missing():
+            raise SkipTest(why)
+        network = faults_network.Network()
+        self.addCleanup(network.close)
+        nodes = []
+        for number in (1, 2):
+            network.add(number)
+            faults_network.run("ip", "-n", network.space(number), "route", "add", "default", "dev", "eth0")
+            node = self.node({}, log={"level": "debug"})
+            node.inside = partial(network.inside, number)
+            node.socket = str(node.folder / "relay.sock")
+            node.config["listeners"] = [{"name": "local", "address": f"unix:{node.socket}"}]
+            nodes.append(node.start())
+        for node in nodes:
+            node.wait_until(partial(self.is_linked, node))
+        asyncio.run(self.find(nodes))
+
+    def is_linked(self, node: NodeProcess) -> bool:
+        """By its log: nobody here reaches its metrics."""
+        return "linked to node" in node.log
+
+    async def find(self, nodes: list[NodeProcess]) -> None:
+        """A message from one network to the other."""
+        first, second = (f"unix:{node.socket}" for node in nodes)
+        async with await connect(first, user="ann") as ann, await connect(second, user="bob") as bob:
+            events: asyncio.Queue[Any] = asyncio.Queue()  # Any: values
+            await ann.subscribe("room", lambda event: events.put_nowait(event.value))
+            await known(ann, bob)
+            await bob.publish("room", "hello")
+            self.assertEqual(await events.get(), "hello")

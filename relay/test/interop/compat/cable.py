@@ -1,0 +1,103 @@
+"""A client of Cable.
+
+::
+
+    type: 4 bits | further bytes of the length: 2 bits | length of the body: 10 bits, and those bytes | body
+
+Each body is a head that depends on the type, properties (u8 count, then u8 key and text), and a payload. Text has its
+length as a varint. Over UDP each packet names its client in property 3.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import attrs
+
+from relay.test.interop.compat.fields import Cursor, varint
+from relay.test.interop.compat.pipes import Datagrams, Pipe
+
+CONNECT, CONNACK, MESSAGE, REQUEST, RESPONSE, PING, PONG, CLOSE = range(8)
+USER, CHANNEL, CLIENT = 1, 2, 3
+OK: Final = 200
+HEADS: Final = {
+    CONNECT: (1, 0, 0, 0), CONNACK: (1,), MESSAGE: (1,), REQUEST: (2, 0), RESPONSE: (2, 1), PING: (), PONG: (),
+    CLOSE: (1,),
+}  # fmt: skip
+"""The bytes of each number before the properties; 0 is a text."""
+
+
+@attrs.frozen
+class Packet:
+    """``head``: version, user, client and password; a code; the kind; id and method; id and status."""
+
+    type: int
+    head: tuple[int | str, ...] = ()
+    properties: dict[int, str] = attrs.Factory(dict)
+    payload: bytes = b""
+
+
+def pack(packet: Packet) -> bytes:
+    """Its bytes."""
+    parts = zip(HEADS[packet.type], packet.head, strict=True)
+    body = b"".join(_text(each) if isinstance(each, str) else each.to_bytes(width) for width, each in parts)
+    body += bytes([len(packet.properties)])
+    body += b"".join(bytes([key]) + _text(value) for key, value in packet.properties.items()) + packet.payload
+    more = next(count for count in range(4) if len(body) < 1 << 10 + 8 * count)
+    return ((packet.type << 2 | more) << 10 + 8 * more | len(body)).to_bytes(2 + more) + body
+
+
+def size(data: bytes) -> int | None:
+    """Of the first packet."""
+    if not data or len(data) < (header := 2 + (data[0] >> 2 & 3)):
+        return None
+    return header + int.from_bytes(bytes([data[0] & 3]) + data[1:header])
+
+
+def unpack(data: bytes) -> Packet:
+    """One whole packet."""
+    cursor = Cursor(data[2 + (data[0] >> 2 & 3) :])
+
+    def text() -> str:
+        return cursor.take(cursor.varint()).decode()
+
+    head = tuple(cursor.number(width) if width else text() for width in HEADS[data[0] >> 4])
+    properties = {cursor.number(1): text() for _ in range(cursor.number(1))}
+    return Packet(data[0] >> 4, head, properties, cursor.rest)
+
+
+class Cable:
+    """On a connection."""
+
+    def __init__(self, pipe: Pipe, user: str, client: str) -> None:
+        self.pipe = pipe
+        self.user = user
+        self.client = client
+
+    async def send(self, packet: Packet) -> None:
+        """One packet."""
+        if isinstance(self.pipe, Datagrams):
+            packet = attrs.evolve(packet, properties={**packet.properties, CLIENT: self.client})
+        await self.pipe.send(pack(packet))
+
+    async def receive(self) -> Packet:
+        """The next packet."""
+        return unpack(await self.pipe.frame(size))
+
+    async def connect(self, password: str) -> int | str:
+        """The code of CONNACK."""
+        await self.send(Packet(CONNECT, (1, self.user, self.client, password)))
+        answer = await self.receive()
+        assert answer.type == CONNACK, answer
+        return answer.head[0]
+
+    async def request(self, method: str, body: bytes, number: int = 0) -> tuple[int | str, bytes]:
+        """Status and body of the response, which has to be next."""
+        await self.send(Packet(REQUEST, (number, method), payload=body))
+        answer = await self.receive()
+        assert (answer.type, answer.head[0]) == (RESPONSE, number), answer
+        return answer.head[1], answer.payload
+
+
+def _text(text: str) -> bytes:
+    return varint(len(text.encode())) + text.encode()

@@ -1,0 +1,148 @@
+"""A node of Majula on one link, and a client of its WebSocket API.
+
+::
+
+    u8 2 for the last fragment, else 4 | u24 length | fragment
+
+The fragments together are one object of JSON, with all of ``BLANK``'s keys.
+"""
+
+from __future__ import annotations
+
+import hmac
+import itertools
+import json
+import secrets
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+from relay.test.interop.compat.fields import counted
+from relay.test.interop.compat.pipes import Pipe
+
+HEARTBEAT, COST_REQUEST, COST_ACK, QUIT, HELLO, REGISTER, OTHER, TOPIC_INIT, TOPIC_EXIT, PUBLISH = range(10)
+TOPICS, RPC_REQUEST, RPC_RESPONSE, SERVICES, P2P, FRP_DATA, FRP_ACK, FRP_CLOSE, FRP_RESEND = range(10, 19)
+BLANK: Final = {
+    "Type": 0, "Data": "", "BundleTo": None, "Entity": "", "From": "", "To": "", "Route": "", "TTL": 0, "Lost": False,
+    "VersionSeq": 0, "LastSender": "", "InvokeId": 0,
+}  # fmt: skip
+FRAGMENT_BYTES_MAX: Final = 4092
+LAST, MORE = b"\2", b"\4"
+
+Message = dict[str, Any]
+
+
+def pack(message: Message) -> bytes:
+    """Its frames."""
+    text = json.dumps(BLANK | message, separators=(",", ":")).encode()
+    pieces = [text[at : at + FRAGMENT_BYTES_MAX] for at in range(0, len(text), FRAGMENT_BYTES_MAX)]
+    return b"".join(MORE + counted(3, each) for each in pieces[:-1]) + LAST + counted(3, pieces[-1])
+
+
+def register(node: str, token: str, now: int | str, nonce: int | str) -> Message:
+    """The first message of each side."""
+    signed = f"{node}|{now}|{nonce}"
+    signature = hmac.new(token.encode(), signed.encode(), "md5").hexdigest()
+    return {"Type": REGISTER, "Data": f"{signed}|{signature}", "From": node}
+
+
+class Node:
+    """``neighbour``: the node at the other end."""
+
+    def __init__(self, pipe: Pipe, name: str, token: str) -> None:
+        self.pipe = pipe
+        self.name = name
+        self.token = token
+        self.neighbour = ""
+        self._numbers = itertools.count(1)
+        self._unclaimed: list[Message] = []
+
+    async def send_register(self) -> None:
+        """Begin."""
+        await self.pipe.send(pack(register(self.name, self.token, int(time.time()), secrets.randbits(63))))
+
+    async def join(self) -> None:
+        """Register, and have the link measured from both sides."""
+        await self.send_register()
+        theirs = await self._read()
+        self.neighbour, now, nonce, _ = theirs["Data"].split("|")
+        assert theirs == BLANK | register(self.neighbour, self.token, now, nonce), theirs
+        await self.flood(HELLO, self.name)
+        began = time.time_ns()
+        await self.send(COST_REQUEST, str(began))
+        assert (await self.next(COST_ACK))["Data"] == str(began)
+        link = {
+            "source": self.name, "target": self.neighbour, "cost": time.time_ns() - began, "version": 1,
+            "Channel": f"{self.name}-1", "LastUpdateTime": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
+        }  # fmt: skip
+        await self.flood(HEARTBEAT, {self.name: {self.neighbour: link}})
+        await self.next(COST_REQUEST)
+
+    async def send(self, kind: int, data: Any, to: str = "", **more: Any) -> None:
+        """To one node; ``data`` that is no text goes as JSON."""
+        await self.flood(kind, data, **{"To": to or self.neighbour, "Route": self.neighbour, "TTL": 100, **more})
+
+    async def flood(self, kind: int, data: Any, **more: Any) -> None:
+        """To all."""
+        message = {
+            "Type": kind, "Data": data if isinstance(data, str) else json.dumps(data), "From": self.name, "TTL": 1,
+            "VersionSeq": next(self._numbers), "LastSender": self.name,
+        }  # fmt: skip
+        await self.pipe.send(pack(message | more))
+
+    async def next(self, kind: int, wanted: Callable[[Message], bool] = lambda message: True) -> Message:
+        """The oldest such message that was not returned yet. Requests for the cost are answered meanwhile."""
+        for at in itertools.count():
+            if at == len(self._unclaimed):
+                self._unclaimed.append(message := await self._read())
+                assert message["LastSender"] == self.neighbour, message
+                if message["Type"] == COST_REQUEST:
+                    await self.send(COST_ACK, message["Data"])
+            if self._unclaimed[at]["Type"] == kind and wanted(self._unclaimed[at]):
+                break
+        return self._unclaimed.pop(at)
+
+    async def call(self, provider: str, fun: str, params: Any, to: str = "") -> Any:
+        """The data of the response."""
+        number = next(self._numbers)
+        await self.send(RPC_REQUEST, {"Fun": fun, "Params": params}, to, Entity=provider, InvokeId=number)
+        response = await self.next(RPC_RESPONSE)
+        assert (response["To"], response["Route"], response["InvokeId"]) == (self.name, self.name, number), response
+        return json.loads(response["Data"])
+
+    async def answer(self, provider: str, fun: str, params: Any, result: Any) -> Message:
+        """The next request has to be this one."""
+        request = await self.next(RPC_REQUEST)
+        assert (request["Entity"], json.loads(request["Data"])) == (provider, {"Fun": fun, "Params": params}), request
+        assert request["To"] == request["Route"] == self.name, request
+        data = {"Fun": fun, "Result": result, "Error": ""}
+        await self.send(RPC_RESPONSE, data, request["From"], InvokeId=request["InvokeId"])
+        return request
+
+    async def _read(self) -> Message:
+        text = b""
+        while (frame := await self.pipe.frame(_size))[:1] == MORE:
+            text += frame[4:]
+        assert frame[:1] == LAST, frame[:40]
+        message: Message = json.loads(text + frame[4:])
+        assert list(message) == list(BLANK), message
+        return message
+
+
+class Json:
+    """One object a message: the WebSocket API, and signaling."""
+
+    def __init__(self, pipe: Pipe) -> None:
+        self.pipe = pipe
+
+    async def send(self, **fields: Any) -> None:
+        """One object."""
+        await self.pipe.send(json.dumps(fields).encode())
+
+    async def receive(self) -> Any:
+        """The next one."""
+        return json.loads(await self.pipe.piece())
+
+
+def _size(data: bytes) -> int | None:
+    return 4 + int.from_bytes(data[1:4]) if len(data) >= 4 else None

@@ -1,0 +1,134 @@
+"""One node with the listeners of all scenarios, and whether each is right.
+
+python -m relay.test.interop five [--only WORD]     prints a table; exit status 1 when something was not right
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import itertools
+import os
+import ssl
+import traceback
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from relay.bench.certificates import make_certificate
+from relay.bench.ports import free_port
+from relay.core.auth.passwords import hash_password
+from relay.test.interop.compat import (
+    with_cable,
+    with_due,
+    with_due_cluster,
+    with_fabrica,
+    with_go,
+    with_majula,
+    with_majula_api,
+    with_teleport,
+)
+from relay.test.interop.compat.pipes import HOST
+from relay.test.interop.compat.stage import API_KEY, PATIENCE_S, SCENARIO_S, Row, Stage
+from relay.test.interop.run import build, go, go_version
+from relay.test.support.fixtures.token import SECRET
+from relay.test.support.servers.node_process import NodeProcess
+
+ROWS: Final = [
+    *with_due.ROWS, *with_due_cluster.ROWS, *with_teleport.ROWS, *with_cable.ROWS, *with_fabrica.ROWS,
+    *with_majula.ROWS, *with_majula_api.ROWS,
+]  # fmt: skip
+"""Those of the one node that need no Go."""
+SECOND_ROWS: Final = [*with_due_cluster.GATE_ROWS, *with_majula_api.CLUSTER_ROWS]
+"""Those of a second node: it is a gate among those of due where the first is a node, and a cluster of one."""
+GO_MIN: Final = (1, 25)
+
+
+@contextlib.contextmanager
+def serving(second: bool = False) -> Iterator[NodeProcess]:
+    """The node of ``ROWS``, or that of ``SECOND_ROWS``."""
+    user, password = with_teleport.PASSWORD
+    auth = {
+        "order": ["static", "jwt", "anonymous"],
+        "allow_anonymous": True,  # the clients of a gate count as on other machines
+        "static": [{"name": user, "password_scrypt": hash_password(password, os.urandom(16), n=1024).line()}],
+        "jwt": [{"algorithms": ["HS256"], "secret": SECRET}],
+        "janus": {"key": with_fabrica.ACCOUNT_KEY.decode()},
+    }
+    key = {"name": "back end", "hash": f"sha256${hashlib.sha256(API_KEY.encode()).hexdigest()}", "role": "operate"}
+    node = NodeProcess(
+        {"auth": auth, "api": {"keys": [key]}, "handlers": {"plugins": ["relay.test.interop.compat.plugin:Five"]}}
+    )
+    node.config["timing"] |= {"handshake_timeout_s": PATIENCE_S, "heartbeat_s": PATIENCE_S}
+    node.config["limits"] = {"deadline_s_default": PATIENCE_S}
+    try:
+        tls = dict(zip(("certificate", "key"), make_certificate(str(node.folder)), strict=True))
+        if second:
+            port = free_port()
+            peers = [{"node": 1, "address": f"tcp:{HOST}:{port}"}]
+            node.config["cluster"] = {"node": 1, "listen": f"tcp:{port}:interface={HOST}", "peers": peers}
+            ways = [with_due.TCP, with_majula_api.HTTP, with_majula_api.SOCKETS[0]]
+        else:
+            ways = [*(row.way for row in ROWS), with_teleport.FOR_OTHERS]
+        node.config["listeners"] += [way.listener(tls) for way in dict.fromkeys(ways) if way.listens]
+        node.config["majula"] = with_majula.SECTION
+        role = with_due_cluster.AS_GATE if second else with_due_cluster.AS_NODE
+        node.config["due_cluster"] = with_due_cluster.section(role)
+        yield node.start()
+    finally:
+        node.close()
+
+
+def outcomes(node: NodeProcess, rows: list[Row]) -> Iterator[tuple[Row, str]]:
+    """Each row, with what was wrong. One after the other, as some send to all."""
+    certificate = str(node.folder / "certificate.pem")
+    tls = ssl.create_default_context(cafile=certificate)
+
+    async def play(row: Row) -> None:
+        async with Stage(node.tcp, certificate, tls) as stage, asyncio.timeout(SCENARIO_S):
+            await row.scenario(stage, row.way)
+
+    with asyncio.Runner() as runner:
+        for row in rows:
+            try:
+                runner.run(play(row))
+            except Exception as error:  # noqa: BLE001  # whatever it is, it is this row's result
+                yield row, _told(error)
+            else:
+                yield row, ""
+
+
+def _told(error: BaseException) -> str:
+    """The error, and the lines of ours at which it came; for a time-out those that were waiting."""
+    source = (error.__cause__ or error) if isinstance(error, TimeoutError) else error
+    frames = traceback.extract_tb(source.__traceback__)
+    places = [f"{Path(each.filename).name}:{each.lineno}: {each.line}" for each in frames]
+    return "\n".join(f"    {each}" for each in (*(each for each in places if each.startswith("with_")), repr(error)))
+
+
+def line(row: Row) -> str:
+    """Its first columns."""
+    return f"{row.way.dialect:9} {row.way.transport:14} {row.way.variant:24} {row.feature:80}"
+
+
+def table(only: str = "") -> int:
+    """Print the rows that have ``only`` in their line."""
+    compiler = go()
+    with_compiler = compiler is not None and go_version(compiler) >= GO_MIN
+    every = *ROWS, *(with_go.ROWS if with_compiler else ()), *SECOND_ROWS
+    rows, wrong = [each for each in every if only in line(each)], 0
+    if compiler is not None and any(each in with_go.ROWS for each in rows):
+        build(compiler, "five")
+    print(f"{'dialect':9} {'transport':14} {'variant':24} {'feature':80} right")
+    for second, its in itertools.groupby(rows, lambda row: row in SECOND_ROWS):
+        with serving(second) as node:
+            for row, problem in outcomes(node, list(its)):
+                print(line(row), f"NO\n{problem}" if problem else "yes", flush=True)
+                wrong += bool(problem)
+    for dialect, reason in with_go.NOT_TRIED.items():
+        print(f"{dialect}: its Go client is not run: {reason}")
+    if not with_compiler:
+        print(f"no rows with Go: version {GO_MIN[0]}.{GO_MIN[1]} or newer is not installed")
+    print(f"{len(rows)} rows, {wrong} not right")
+    return 1 if wrong or not rows else 0

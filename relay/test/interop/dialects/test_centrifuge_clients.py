@@ -1,0 +1,76 @@
+"""Real Centrifuge clients against a real node, meeting relay's own in the same channels."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+
+import jwt
+from twisted.trial.unittest import SkipTest, SynchronousTestCase
+
+from relay.test.interop.run import build
+from relay.test.support.fixtures.centrifuge import PATH
+from relay.test.support.fixtures.token import SECRET
+from relay.test.support.paths import JS
+from relay.test.support.servers import npm
+from relay.test.support.servers.node_process import NodeProcess
+from relay.test.tools.check_vectors import BROWSER_MODULE
+
+ALL = ["**"]
+OPEN = ["news.**", "kept.**", "room.**", "delta.**"]
+PERMISSIONS = {"publish": ALL, "subscribe": OPEN, "call": ALL, "register": ALL, "presence": ALL}
+CONFIG = {
+    "auth": {
+        "jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": PERMISSIONS}],
+        "anonymous": {"permissions": PERMISSIONS},
+        "order": ["static", "jwt", "anonymous"],
+    },
+    "channels": [{"pattern": "kept.**", "history": {}}],
+}
+PROGRAM_S = 60
+
+
+class CentrifugeClients(SynchronousTestCase):
+    """With a node of their own."""
+
+    def setUp(self) -> None:
+        self.node = NodeProcess(CONFIG)
+        self.node.config["listeners"][0]["centrifuge"] = {"delta": ["delta.**"]}
+        self.addCleanup(self.node.close)
+        self.node.start()
+        self.ticket = jwt.encode({"sub": "joe"}, SECRET, "HS256")
+
+    def program(self, *command: str) -> None:
+        """One that says "ok"."""
+        done = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)
+        self.assertEqual(done.stdout.strip().splitlines()[-1:], ["ok"], done.stdout + done.stderr)
+
+    def test_centrifuge_js(self) -> None:
+        """Events, recovery, presence, calls, the server's subscriptions, and tokens; over WebSocket, HTTP streaming and
+        server-sent events."""
+        if npm.missing():
+            raise SkipTest(f"not installed: {npm.missing()}")
+        for transport in ("websocket", "http_stream", "sse"):
+            self.program(
+                "node", "--experimental-websocket", str(JS / "centrifuge_node.mjs"),
+                str(npm.packages(npm.CENTRIFUGE)), str(BROWSER_MODULE.parent), self.node.websocket, self.ticket, SECRET,
+                transport, "restricted",
+            )  # fmt: skip
+
+    def test_centrifuge_python(self) -> None:
+        """Events, recovery, history, presence and calls."""
+        place = self.node.websocket.replace("/ws", PATH)
+        self.program(
+            sys.executable, "-m", "relay.test.interop.peers.centrifuge_python", self.node.tcp, place, self.ticket,
+            "json", "protobuf",
+        )  # fmt: skip
+
+    def test_centrifuge_go(self) -> None:
+        """Likewise."""
+        compiler = shutil.which("go")
+        if compiler is None:
+            raise SkipTest("not installed: go")
+        place = self.node.websocket.replace("/ws", PATH)
+        self.program(str(build(compiler, "centrifuge")), place, f"127.0.0.1:{self.node.stream}", self.ticket)

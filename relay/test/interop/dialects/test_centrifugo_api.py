@@ -1,0 +1,276 @@
+"""The HTTP API of Centrifugo, with the libraries that back ends have for it, against a real node."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import functools
+import json
+import os
+import random
+import subprocess
+import urllib.error
+import urllib.request
+from http.client import HTTPResponse
+from pathlib import Path
+from typing import Any
+
+import cent
+import jwt
+from hypothesis import given
+from hypothesis import strategies as st
+from twisted.internet.defer import maybeDeferred
+from twisted.trial.unittest import SkipTest, SynchronousTestCase
+
+from relay.admin.auth import ApiKeyAuthenticator, hash_of
+from relay.admin.handlers.sessions import SessionOperations
+from relay.admin.schema.catalog import OPERATIONS
+from relay.config.api import Api
+from relay.core.auth.revocations import Revocations
+from relay.errors import Unsupported
+from relay.node.compat.centrifuge import api
+from relay.node.compat.centrifuge.api import METHODS, CentrifugoApi
+from relay.test.campaigns.garbage_inputs import mutated
+from relay.test.support.fixtures.api import HERE, ApiCase
+from relay.test.support.fixtures.http import Talk, answers
+from relay.test.support.fixtures.token import SECRET
+from relay.test.support.paths import JS
+from relay.test.support.servers import npm
+from relay.test.support.servers.node_process import NodeProcess
+from relay.test.support.strategies import runs
+
+KEY, READER = "5c6c1e2b-e4ad-4b1a-a1f0-3a4a0d8f8b55", "only-reads"
+ALL = ["**"]
+CONFIG = {
+    "auth": {
+        "jwt": [{
+            "algorithms": ["HS256"], "secret": SECRET,
+            "permissions": {"publish": ALL, "subscribe": ["news.**"], "call": ALL, "register": ALL, "presence": ALL},
+        }],
+        "anonymous": {"permissions": {"publish": ALL, "subscribe": ALL, "register": ALL}},
+        "order": ["jwt", "anonymous"],
+    },
+    "api": {"keys": [
+        {"name": "shop", "role": "operate", "hash": hash_of(KEY)},
+        {"name": "reader", "role": "read", "hash": hash_of(READER)},
+    ]},
+    "channels": [{"pattern": "kept.**", "history": {}}, {"pattern": "news.**", "presence": True}],
+}  # fmt: skip
+Json = dict[str, Any]
+"""Any: as JSON has it."""
+SEEDS: tuple[Json, ...] = (
+    {"channel": "kept:a", "data": {"a": 1}, "tags": {"a": "b"}, "idempotency_key": "k"},
+    {"channel": "kept:a", "b64data": "AP8=", "limit": -1, "since": {"offset": 1, "epoch": "x"}, "reverse": True},
+    {"channels": ["a", "kept:b"], "data": 1}, {"user": "ann", "channel": "a", "client": "s-1", "whitelist": ["s-2"]},
+    {"user": "ann", "expired": True, "expire_at": 1}, {"pattern": "a*"}, {"method": "m", "params": [1]},
+    {"commands": [{"publish": {"channel": "a", "data": 1}}, {"info": {}}, {"batch": {}}]},
+)
+
+
+@functools.cache
+def node() -> NodeProcess:
+    """One for all of them."""
+    found = NodeProcess(CONFIG)
+    atexit.register(found.close)
+    return found.start()
+
+
+class BackEnds(SynchronousTestCase):
+    """What each library does."""
+
+    def setUp(self) -> None:
+        self.node = node()
+        self.back = cent.Client(f"{self.node.page}api", KEY)
+        self.addCleanup(self.back.close)
+
+    def history(self, channel: str, **more: Any) -> cent.HistoryResult:  # Any: of the request
+        """What was published there."""
+        return self.back.history(cent.HistoryRequest(channel=channel, **more))
+
+    def publish(self, channel: str, data: Any, **more: Any) -> cent.PublishResult:  # Any: JSON, and of the request
+        """Publish."""
+        return self.back.publish(cent.PublishRequest(channel=channel, data=data, **more))
+
+    def listen(self, user: str) -> HTTPResponse:
+        """A client that was let in, and hears by lines."""
+        token = jwt.encode({"sub": user, "info": {"n": 1}}, SECRET, "HS256")
+        body = json.dumps({"token": token, "subs": {"news:mine": {}}}).encode()
+        stream = urllib.request.urlopen(f"{self.node.page}connection/uni_http_stream", body, 20)
+        assert isinstance(stream, HTTPResponse)
+        self.addCleanup(stream.close)
+        return stream
+
+    def next(self, stream: HTTPResponse) -> Json:
+        """The next thing it hears, but for pings."""
+        while True:
+            found: Json = json.loads(stream.readline())
+            if found:
+                return found
+
+    def raw(self, path: str, body: object, **headers: str) -> tuple[int, Json]:
+        """Status and answer of a request."""
+        named = {name.replace("_", "-"): value for name, value in headers.items()}
+        data = body if isinstance(body, bytes) else json.dumps(body).encode()
+        request = urllib.request.Request(f"{self.node.page}{path}", data, named)
+        try:
+            with urllib.request.urlopen(request, timeout=20) as response:
+                return response.status, json.load(response)
+        except urllib.error.HTTPError as error:
+            with error:
+                text = error.read()
+                return error.code, json.loads(text) if text.startswith(b"{") else {}
+
+    def test_messages(self) -> None:
+        """Publish and broadcast; what is kept is found again, by pages."""
+        first = self.publish("kept:cent", {"text": "é"}, tags={"a": "b"})
+        self.assertEqual(first.offset, 1)
+        both = self.back.broadcast(cent.BroadcastRequest(channels=["kept:cent", "news:cent", "long" * 1000], data=2))
+        self.assertEqual([each.result.offset if each.result else None for each in both.responses], [2, 0, None])
+        self.assertEqual(both.responses[2].error and both.responses[2].error.code, 107)
+        found = self.history("kept:cent", limit=10)
+        self.assertEqual([(each.offset, each.data) for each in found.publications], [(1, {"text": "é"}), (2, 2)])
+        place = cent.StreamPosition(offset=2, epoch=found.epoch)
+        after = self.history("kept:cent", limit=1, since=place, reverse=True)
+        self.assertEqual([each.data for each in after.publications], [{"text": "é"}])
+        self.assertEqual((self.history("kept:cent").publications, found.offset), ([], 2))
+        self.publish("kept:gone", 1)
+        self.back.history_remove(cent.HistoryRemoveRequest(channel="kept:gone"))
+        self.assertEqual(self.history("kept:gone", limit=10).publications, [])
+        with self.assertRaises(cent.CentApiResponseError) as caught:
+            self.history("kept:cent", limit=1, since=cent.StreamPosition(offset=1, epoch="another"))
+        self.assertEqual(caught.exception.code, 112)
+
+    def test_users(self) -> None:
+        """Subscribed, seen, told to bring a new token, and sent away."""
+        stream = self.listen("joe")
+        client = self.next(stream)["connect"]["client"]
+        ((name, info),) = self.back.presence(cent.PresenceRequest(channel="news:mine")).presence.items()
+        self.assertEqual((name, info.user, info.conn_info), (client, "joe", {"n": 1}))
+        stats = self.back.presence_stats(cent.PresenceStatsRequest(channel="news:mine"))
+        self.assertEqual((stats.num_clients, stats.num_users), (1, 1))
+        # Its token alone would not allow it.
+        self.back.subscribe(cent.SubscribeRequest(user="joe", channel="private:joe"))
+        self.assertEqual(self.next(stream), {"channel": "private:joe", "subscribe": {}})
+        self.publish("private:joe", "for you")
+        self.assertEqual(self.next(stream)["pub"]["data"], "for you")
+        self.assertIn("private:joe", self.back.channels(cent.ChannelsRequest(pattern="private:*")).channels)
+        self.back.unsubscribe(cent.UnsubscribeRequest(user="joe", channel="private:joe"))
+        self.assertEqual(self.next(stream)["unsubscribe"]["code"], 2000)
+        self.back.unsubscribe(cent.UnsubscribeRequest(user="joe", channel="news:mine", client="another"))
+        self.back.unsubscribe(cent.UnsubscribeRequest(user="joe", channel="news:mine", client=client))
+        ended = self.next(stream)  # what it had subscribed to itself
+        self.assertEqual((ended["channel"], ended["unsubscribe"]["code"]), ("news:mine", 2000))
+        self.assertEqual(self.back.presence(cent.PresenceRequest(channel="news:mine")).presence, {})
+        self.back.disconnect(cent.DisconnectRequest(user="joe", whitelist=[client]))
+        self.back.refresh(cent.RefreshRequest(user="joe", expired=True))
+        self.assertEqual(self.next(stream)["disconnect"]["code"], 3005)
+        stream = self.listen("joe")
+        self.next(stream)
+        self.back.disconnect(cent.DisconnectRequest(user="joe", disconnect=cent.Disconnect(code=4000, reason="enough")))
+        self.assertEqual(self.next(stream), {"disconnect": {"code": 4000, "reason": "enough"}})
+        with self.assertRaises(cent.CentApiResponseError) as caught:
+            self.back.disconnect(cent.DisconnectRequest(user="joe", disconnect=cent.Disconnect(code=1, reason="")))
+        self.assertEqual(caught.exception.code, 107)
+
+    def test_others(self) -> None:
+        """Batches, the node, and what is refused."""
+        batch = self.back.batch(cent.BatchRequest(requests=[
+            cent.PublishRequest(channel="news:batch", data=1), cent.HistoryRequest(channel="kept:batch", limit=1),
+        ]))  # fmt: skip
+        self.assertEqual(len(batch.replies), 2)
+        self.assertGreaterEqual(self.back.info(cent.InfoRequest()).nodes[0].uptime, 0)
+        for attempt, code in (
+            (lambda: self.history("news:none", limit=1), 108), (lambda: self.publish("long" * 1000, 1), 107),
+            (lambda: self.back.history_remove(cent.HistoryRemoveRequest(channel="news:none")), 108),
+        ):  # fmt: skip
+            with self.assertRaises(cent.CentApiResponseError) as caught:
+                attempt()
+            self.assertEqual(caught.exception.code, code, str(caught.exception))
+        wrong = cent.Client(f"{self.node.page}api", "wrong")
+        self.addCleanup(wrong.close)
+        self.assertRaises(cent.CentUnauthorizedError, wrong.info, cent.InfoRequest())
+
+    def test_by_hand(self) -> None:
+        """As older libraries write it, with each way to say the key; HTTP's errors for who wants them."""
+        command = {"method": "publish", "params": {"channel": "news:old", "data": 1}}
+        for headers, path in (
+            ({"Authorization": f"apikey {KEY}"}, "api"), ({"X_API_Key": KEY}, "api"), ({}, f"api?api_key={KEY}"),
+        ):  # fmt: skip
+            self.assertEqual(self.raw(path, command, **headers), (200, {"result": {}}))
+        self.assertEqual(self.raw("api/publish", command["params"])[0], 401)
+        by = {"X_API_Key": KEY}
+        self.assertEqual(self.raw("api/nothing", {}, **by)[0], 404)
+        for body in (b"{", b"[]", b"\xff"):
+            self.assertEqual(self.raw("api/publish", body, **by)[0], 400)
+        self.assertEqual(self.raw("api/publish", {"channel": 1}, **by)[1]["error"]["code"], 107)
+        self.assertEqual(self.raw("api/publish", {"channel": "a"}, **by)[1]["error"]["code"], 107)
+        status, error = self.raw("api/rpc", {"method": "nobody"}, X_Centrifugo_Error_Mode="transport", **by)
+        self.assertEqual((status, error["code"]), (404, 104))
+        denied = self.raw("api/publish", {"channel": "a", "data": 1}, X_API_Key=READER)
+        self.assertEqual(denied[1]["error"]["code"], 103)
+
+    def test_npm(self) -> None:
+        """The library for Node."""
+        if npm.missing():
+            raise SkipTest(f"not installed: {npm.missing()}")
+        program = str(JS / "centrifugo_back_end.mjs")
+        command = ("node", program, str(npm.packages(npm.CENT)), self.node.page, KEY)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=60, env=os.environ)
+        self.assertEqual(done.stdout.strip(), "ok", done.stdout + done.stderr)
+
+
+class Garbage(ApiCase):
+    """Requests that no library sends, to a core without sockets."""
+
+    @given(st.sampled_from(tuple(METHODS)), st.integers(0, 2**32))
+    @runs(300)
+    def test_mutated(self, method: str, seed: int) -> None:
+        """Each has a result or an error, and none of our own."""
+        rng = random.Random(seed)
+        body = mutated(json.dumps(rng.choice(SEEDS)).encode(), rng)
+        talk = Talk(*self.paths.routes(), client=HERE, wheel=self.core.hub.wheel)
+        for path, data in (
+            (f"/api/{method}", body), ("/api", b'{"method":"%b","params":%b}' % (method.encode(), body)),
+        ):  # fmt: skip
+            talk.transport.feed(b"POST %b HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%b" % (
+                path.encode(), len(data), data
+            ))  # fmt: skip
+            self.core.pass_time(0.1)
+            (answer,) = answers(talk.transport.take())
+            self.assertIn(answer.status, (200, 400))
+        self.assertEqual(self.flushLoggedErrors(), [])
+
+    def setUp(self) -> None:
+        super().setUp()
+        keys = ApiKeyAuthenticator(Api(this_machine="admin"), self.core.hub.wheel)
+        self.paths = CentrifugoApi(self.desk, keys, 100_000, self.core.hub.wall)
+        for operation in OPERATIONS.values():
+            with contextlib.suppress(AssertionError):
+                self.desk.take(operation, _refuse)
+
+
+class Crowds(ApiCase):
+    """A user with more sessions than a list has."""
+
+    def test_all_but_some(self) -> None:
+        """Each ends that is not to stay, also on later pages."""
+        self.patch(api, "PAGE_MAX", 2)
+        core = self.core
+        SessionOperations(self.desk, core.hub, core.sessions, Revocations(Path(), core.hub.wall, maybeDeferred))
+        names = [core.guest("joe").connection.session.id for _ in range(7)]
+        other = core.guest("ann").connection.session.id
+        keys = ApiKeyAuthenticator(Api(this_machine="admin"), core.hub.wheel)
+        paths = CentrifugoApi(self.desk, keys, 100_000, core.hub.wall)
+        talk = Talk(*paths.routes(), client=HERE, wheel=core.hub.wheel)
+        body = json.dumps({"user": "joe", "whitelist": [names[1], names[4]]}).encode()
+        talk.transport.feed(
+            b"POST /api/disconnect HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
+        )
+        core.pass_time(0.1)
+        (answer,) = answers(talk.transport.take())
+        self.assertEqual(json.loads(answer.body), {"result": {}})
+        self.assertEqual(set(core.hub.sessions), {names[1], names[4], other})
+
+
+def _refuse(wanted: object, caller: object) -> Any:  # Any: raises
+    raise Unsupported("the operation is not in this test")

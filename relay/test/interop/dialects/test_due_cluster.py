@@ -1,0 +1,497 @@
+"""relay as a gate and as a node among those of due; the other side is written out in bytes."""
+
+from __future__ import annotations
+
+from base64 import b64decode, b64encode
+from itertools import pairwise
+from types import SimpleNamespace
+from typing import Any, Literal
+
+import msgspec
+from hypothesis import given
+from hypothesis import strategies as st
+from twisted.internet.address import IPv4Address
+from twisted.internet.defer import Deferred, fail, succeed
+from twisted.internet.endpoints import HostnameEndpoint
+from twisted.internet.error import ConnectionRefusedError as Refused
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay import errors
+from relay.bench.ports import free_port
+from relay.config import Config, Limits
+from relay.config.due import Due, DueCluster, DueLocator, DuePeer, DueRoute
+from relay.dialects.due import link
+from relay.dialects.due.instances import Instance, Route, RouteTable, instance_in
+from relay.dialects.due.link import Request
+from relay.node.checks.config import problems
+from relay.node.compat.due import service
+from relay.node.compat.due.links import DueLinkFactory
+from relay.node.compat.due.locator import Locator
+from relay.test.support.fakes import WireTransport
+from relay.test.support.fixtures.core import Core
+from relay.test.support.fixtures.length_prefixed import FramedCase
+from relay.test.support.fixtures.registry import WithServers
+from relay.test.support.servers.redis_process import RedisProcess
+from relay.test.support.servers.registry_servers import EtcdServer
+from relay.test.support.strategies import runs
+from relay.wire import kinds
+
+HI = bytes.fromhex("00000007 00 0001 0005 6869")
+"""A client's frame: route 1, seq 5."""
+SEVEN = "0000000000000007"
+THREE = "0000000000000003"
+BODIES = (
+    (Request(link.HANDSHAKE, 1, link.NODE, text="n1"), "02 6e31"),
+    (Request(link.BIND, 2, target=3, uid=7), THREE + SEVEN),
+    (Request(link.UNBIND, uid=7), SEVEN),
+    (Request(link.GET_IP, 1, link.USER, 7), "02" + SEVEN),
+    (Request(link.STAT, 1, link.CONNECTION), "01"),
+    (Request(link.IS_ONLINE, 1, link.USER, 7), "02" + SEVEN),
+    (Request(link.DISCONNECT, 1, link.CONNECTION, 3, force=1), f"01 {THREE} 01"),
+    (Request(link.PUSH, 0, link.USER, 7, frame=HI, last=True), "02" + SEVEN + HI.hex()),
+    (Request(link.MULTICAST, 1, link.USER, targets=(7, 3), frame=HI), "02 0002" + SEVEN + THREE + HI.hex()),
+    (Request(link.BROADCAST, 1, link.USER, frame=HI), "02" + HI.hex()),
+    (Request(link.PUBLISH, 1, text="ab", frame=HI), "02 6162" + HI.hex()),
+    (Request(link.SUBSCRIBE, 1, link.USER, targets=(7,), text="ab"), f"02 0001 {SEVEN} 6162"),
+    (Request(link.UNSUBSCRIBE, 1, link.USER, text="ab"), "02 0000 6162"),
+    (Request(link.TRIGGER, 0, link.CONNECTED, 3), "01" + THREE),
+    (Request(link.TRIGGER, 0, link.DISCONNECTED, 3, 7), "03" + THREE + SEVEN),
+    (Request(link.DELIVER, target=3, uid=7, frame=HI), THREE + SEVEN + HI.hex()),
+    (Request(link.GET_STATE, 1), ""),
+    (Request(link.SET_STATE, 1, 2), "02"),
+)
+REGISTERED = (
+    b'{"id":"node-1","name":"node","kind":"node","alias":"game","state":"work","events":[1,2,3],'
+    b'"routes":[{},{"i":2,"a":true}],"endpoint":"drpc://127.0.0.1:4001?is_secure=false","weight":1}'
+)
+"""As a node of due v2.5.8 describes itself."""
+HERE = IPv4Address("TCP", "127.0.0.1", 40_000)
+
+
+def on_route(route: int) -> bytes:
+    """As ``HI``."""
+    return HI[:5] + route.to_bytes(2) + HI[7:]
+
+
+def member_of(core: Core, config: Config, reactor: Any) -> service.DueService:  # Any: with what is used of it
+    """On that core."""
+    parts = SimpleNamespace(hub=core.hub, access=core.node, flusher=core.flusher, gate=core.gate, node_id="relay")
+    node = type("Node", (), {"config": config, "reactor": reactor, "__getitem__": lambda *_: parts})
+    return service.DueService(node())
+
+
+class FrameTests(SynchronousTestCase):
+    """Of the links."""
+
+    def test_layouts(self) -> None:
+        """Each route has its bytes, in both directions."""
+        self.assertEqual({each.route for each, _ in BODIES}, set(link.LAYOUTS))
+        for request, body in BODIES:
+            rest = bytes((request.last << 6, request.route)) + request.seq.to_bytes(8) + bytes.fromhex(body)
+            frame = len(rest).to_bytes(4) + rest
+            self.assertEqual((link.write(request), link.read(frame)), (frame, request))
+
+    @given(st.lists(st.integers(0, 600)))
+    @runs(100)
+    def test_any_pieces(self, cuts: list[int]) -> None:
+        """However frames are cut they are the same; heartbeats and empty frames are left out."""
+        frames = [link.write(each) for each, _ in BODIES]
+        data, reader = (bytes.fromhex("00000001 80") + bytes(4)).join(frames), link.LinkFrameDecoder(100)
+        pieces = [data[start:end] for start, end in pairwise(sorted({0, *cuts, len(data)}))]
+        self.assertEqual([each for piece in pieces for each in reader.receive(piece)], frames)
+
+    @given(st.integers(1, 17), st.binary(max_size=30))
+    @runs(500)
+    def test_garbage(self, route: int, body: bytes) -> None:
+        """A body is refused, or means what is written as one that means the same."""
+        try:
+            request = link.read(link.HEAD.pack(10 + len(body), 0, route, 1) + body)
+        except errors.RemoteProtocolError:
+            return
+        self.assertEqual(link.read(link.write(request)), request)
+
+    def test_bounds(self) -> None:
+        """A frame is refused by its size alone; so is one without room for its head."""
+        self.assertRaises(errors.FrameTooLarge, list, link.LinkFrameDecoder(100).receive(bytes.fromhex("00000061")))
+        self.assertRaises(
+            errors.RemoteProtocolError, list, link.LinkFrameDecoder(100).receive(bytes.fromhex("00000002 0001"))
+        )
+
+
+class ChoiceTests(SynchronousTestCase):
+    """Which node gets a frame."""
+
+    def test_weights_and_states(self) -> None:
+        """Those that work, by weight; busy ones when none does; never one that hangs."""
+
+        def chosen(*states: str) -> str:
+            nodes = RouteTable(
+                Instance(f"{n}", "", state=s, routes=[Route(1)], weight=n) for n, s in enumerate(states, 1)
+            )
+            return "".join(nodes.choose(1, 0, None).id for _ in range(6))
+
+        self.assertEqual((chosen("work", "work", "busy"), chosen("hang", "busy")), ("212212", "222222"))
+        self.assertRaises(errors.NoProvider, chosen, "hang")
+
+    def test_kinds_of_routes(self) -> None:
+        """Internal ones are for no client, authorized ones for users, stateful ones for the user's node."""
+        routes = [Route(1, internal=True), Route(2, authorized=True), Route(3, stateful=True)]
+        nodes = RouteTable(Instance(each, "", alias="game", state="work", routes=routes) for each in "ab")
+        for route, uid in ((1, 7), (2, 0), (3, 0)):
+            self.assertRaises(errors.Denied, nodes.choose, route, uid, {"game": "b"})
+        self.assertEqual(nodes.choose(3, 7, {"game": "b"}).id, "b")
+        for bound in (None, {}, {"game": "c"}):
+            self.assertRaises(errors.NoProvider, nodes.choose, 3, 7, bound)
+
+    def test_registered(self) -> None:
+        """What cannot be connected to is left out."""
+        found = instance_in(REGISTERED)
+        assert found is not None
+        self.assertEqual((found.address, found.routes), (("127.0.0.1", 4001), [Route(0), Route(2, authorized=True)]))
+        for broken in (b"[", REGISTERED.replace(b":4001", b""), REGISTERED.replace(b"4001", b"x")):
+            self.assertIsNone(instance_in(broken))
+
+
+class LinkedCase(FramedCase):
+    """With the instance ``other``. ``theirs``: its link to relay. ``ours``: those that relay has opened."""
+
+    protocol = "due"
+    role: Literal["gate", "node"]
+    links: DueLinkFactory
+
+    def join(self, limits: Limits | None = None, **section: Any) -> None:  # Any: of DueCluster
+        """A new node."""
+        self.use(config=Config(limits=limits or Limits()))
+        self.ours: list[WireTransport] = []
+        self.reachable = True
+        self.patch(service, "HostnameEndpoint", lambda *_: self)
+        self.core.clock.listenTCP = lambda port, links, *_: setattr(self, "links", links)  # type: ignore[attr-defined]
+        peer = DuePeer(id="other", address="127.0.0.1:4001", routes=(1,), stateful=(2,))
+        config = msgspec.structs.replace(
+            self.core.config, listeners=(self.door.entrance.listener,),
+            due_cluster=DueCluster(role=self.role, address="127.0.0.1:4000", peers=(peer,), **section),
+        )  # fmt: skip
+        self.member = member_of(self.core, config, self.core.clock)
+        self.member.startService()
+        self.theirs = self.linked()
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.join()
+
+    def connect(self, factory: Any) -> Deferred[Any]:  # Any: as an endpoint
+        """relay opens a link."""
+        if not self.reachable:
+            return fail(Refused())
+        self.ours.append(self.attached(factory))
+        return succeed(self.ours[-1].protocol)
+
+    def attached(self, factory: Any) -> WireTransport:  # Any: of links
+        """A connection of it."""
+        transport = WireTransport(HERE)
+        transport.protocol = factory.buildProtocol(HERE)
+        transport.protocol.makeConnection(transport)
+        return transport
+
+    def linked(self) -> WireTransport:
+        """A further link of ``other``, behind its handshake."""
+        transport = self.attached(self.links)
+        kind = link.NODE if self.role == "gate" else link.GATE
+        transport.feed(link.write(Request(link.HANDSHAKE, 1, kind, text="other")))
+        self.assertEqual(transport.take(), bytes.fromhex("0000000c 00 01 0000000000000001 0000"))
+        return transport
+
+    def heard(self) -> list[Request]:
+        """What relay has asked since the last time; a handshake is answered."""
+        found: list[Request] = []
+        while self.ours and (data := self.ours[-1].take()):
+            for request in map(link.read, link.LinkFrameDecoder(1000).receive(data)):
+                if request.route == link.HANDSHAKE:
+                    self.assertEqual((request.kind, request.text), (1 if self.role == "gate" else 2, "relay"))
+                    self.ours[-1].feed(link.reply(request, link.OK))
+                else:
+                    found.append(request)
+        return found
+
+    def ask(self, route: int, *parts: Any, **more: Any) -> str:  # Any: of Request
+        """Code and result, in hexadecimal."""
+        self.theirs.feed(link.write(Request(route, 9, *parts, **more)))
+        answer = self.theirs.take()
+        self.assertEqual(link.HEAD.unpack_from(answer), (len(answer) - 4, 0, route, 9))
+        return answer[link.HEAD.size :].hex()
+
+
+class GateTests(LinkedCase):
+    """Nodes of due behind relay."""
+
+    role = "gate"
+
+    def test_frames_and_events(self) -> None:
+        """A node hears that a client comes, is bound and goes, and gets its frames; only its pushes are answers."""
+        client = self.door.connect()
+        self.assertEqual(self.said(client, HI), b"")
+        self.assertEqual(self.ask(link.BIND, target=1, uid=7), "0000")
+        client.feed(on_route(2))
+        self.theirs.feed(link.write(Request(link.PUSH, 0, link.CONNECTION, 1, frame=HI)))
+        self.assertEqual((self.said(client), self.theirs.take()), (HI, b""))
+        client.lose()
+        self.assertEqual(self.heard(), [
+            Request(link.TRIGGER, 0, link.CONNECTED, 1), Request(link.DELIVER, target=1, frame=HI),
+            Request(link.TRIGGER, 0, link.BOUND, 1, 7), Request(link.DELIVER, target=1, uid=7, frame=on_route(2)),
+            Request(link.TRIGGER, 0, link.DISCONNECTED, 1, 7),
+        ])  # fmt: skip
+
+    def test_beside_relay(self) -> None:
+        """Other routes are relay's, users are the same for both, and other protocols do not reach the nodes."""
+        self.provide("due.3")
+        client = self.door.connect()
+        client.feed(on_route(2) + on_route(3))
+        self.assert_logged("route 2 is for clients that are bound")
+        self.reply(b"hi")
+        self.core.node.bind(self.core.hub.sessions[self.session()], "7")
+        client.feed(HI)
+        self.assertEqual(self.heard()[-1].uid, 7)
+        self.native.send(kinds.PUSH, "due.1", b"hi", user="7", metadata={"due.seq": "5"})
+        self.assertEqual(self.said(client), on_route(3) + HI)
+        refusal = self.native.answer(self.native.send(kinds.PULL, "due.1"))
+        self.assertEqual(refusal.get(kinds.ERROR_CODE), errors.Unsupported.code)
+
+    def test_questions(self) -> None:
+        """About clients that are there, and others; a total of none is left out."""
+        self.door.connect()
+        self.assertEqual((self.ask(link.STAT, link.USER), self.ask(link.IS_ONLINE, link.USER, 7)), ("0000", "000000"))
+        self.ask(link.BIND, target=1, uid=7)
+        self.assertEqual(self.ask(link.STAT, link.USER), "0000" + "01".zfill(16))
+        self.assertEqual(self.ask(link.IS_ONLINE, link.USER, 7), "000001")
+        self.assertEqual(self.ask(link.GET_IP, link.USER, 7), "0000c0000207")
+        self.assertEqual([self.ask(link.UNBIND, uid=7) for _ in range(2)], ["0000", "0001"])
+        self.assertEqual(self.ask(link.BIND, target=2, uid=7), "0001")
+        self.assertEqual([self.ask(link.SET_STATE, each) for each in (2, 4)], ["0000", "0002"])
+        self.assertEqual(self.ask(link.GET_STATE), "000002")
+        for route, wrong in ((link.BIND, {"target": 1}), (link.STAT, {"kind": 3}), (link.DELIVER, {})):
+            self.assertEqual(self.ask(route, **wrong), "0002")
+        self.assertEqual(self.ask(link.PUSH, link.CONNECTION, 1, frame=HI[:-1]), "0002")
+
+    def test_many(self) -> None:
+        """Some, all, users, the members of a channel; each with how many it reached."""
+        clients = [self.door.connect() for _ in range(3)]
+        self.ask(link.BIND, target=3, uid=7)
+        self.ask(link.SUBSCRIBE, link.CONNECTION, targets=(1, 2, 9), text="hall/1")
+        self.ask(link.UNSUBSCRIBE, link.CONNECTION, targets=(1,), text="hall/1")
+        for route, whom, reached in (
+            (link.MULTICAST, {"kind": link.CONNECTION, "targets": (1, 3, 9)}, [1, 0, 1]),
+            (link.BROADCAST, {"kind": link.CONNECTION}, [1, 1, 1]), (link.BROADCAST, {"kind": link.USER}, [0, 0, 1]),
+            (link.PUBLISH, {"text": "hall/1"}, [0, 1, 0]),
+        ):  # fmt: skip
+            self.assertEqual(int(self.ask(route, frame=HI, **whom), 16), sum(reached))
+            self.assertEqual([self.said(each) for each in clients], [HI * each for each in reached])
+        self.assertEqual(self.ask(link.PUBLISH, text="empty", frame=HI), "0000")
+
+    def test_ends(self) -> None:
+        """By a request, behind a push, and when the user connects again: then the nodes hear of nobody's end."""
+        clients = [self.door.connect() for _ in range(4)]
+        self.ask(link.DISCONNECT, link.CONNECTION, 1)
+        self.ask(link.PUSH, link.CONNECTION, 2, frame=HI, last=True)
+        self.ask(link.BIND, target=3, uid=7)
+        self.ask(link.BIND, target=4, uid=7)
+        found = [(self.said(each), bool(each.ended)) for each in clients]
+        self.assertEqual(found, [(b"", True), (HI, True), (b"", True), (b"", False)])
+        self.assertIn(Request(link.TRIGGER, 0, link.DISCONNECTED, 3), self.heard())
+        self.assertEqual(self.ask(link.IS_ONLINE, link.USER, 7), "000001")
+
+    def test_node_away(self) -> None:
+        """Frames for it are lost, and the log says so; a second later relay connects again, as after a lost link."""
+        self.reachable = False
+        client = self.door.connect()
+        self.reachable = True
+        client.feed(HI)
+        self.assert_logged("other cannot be reached")
+        self.pass_time(1.1)
+        for _ in range(2):
+            client.feed(HI)
+            self.assertEqual([each.frame for each in self.heard()], [HI])
+            self.ours[-1].lose()
+
+    def test_node_mute(self) -> None:
+        """One that does not answer the handshake is given up."""
+        self.door.connect()
+        self.pass_time(3.1)
+        self.assertEqual(self.ours[0].ended, "aborted")
+        self.assert_logged("for other are lost")
+
+    def test_node_slow(self) -> None:
+        """What waits for it is bounded, before its handshake and after; so are the answers that it does not read."""
+        self.join(waiting_bytes_max=100)
+        client = self.door.connect()
+        client.feed(HI * 5)
+        self.assertEqual(len(self.heard()), 2)
+        self.ours[0].producer.pauseProducing()
+        client.feed(HI * 5)
+        self.assertEqual((len(self.heard()), client.ended), (2, ""))
+        self.assert_logged("due_cluster.waiting_bytes_max")
+        self.theirs.producer.pauseProducing()
+        self.theirs.feed(link.write(Request(link.STAT, 1, link.USER)) * 7)
+        self.assertEqual(self.theirs.ended, "aborted")
+
+    def test_heartbeats(self) -> None:
+        """relay sends them on its links, and closes those of others that are silent or never say who they are."""
+        self.join(heartbeat_s=2)
+        self.door.connect()
+        self.heard()
+        silent, unknown = self.linked(), self.attached(self.links)
+        for _ in range(3):
+            self.theirs.feed(link.HEARTBEAT)
+            self.pass_time(2.05)
+        self.assertEqual(self.ours[0].take(), bytes.fromhex("00000001 80") * 3)
+        self.assertEqual([each.ended for each in (self.theirs, silent, unknown)], ["", "aborted", "aborted"])
+
+    def test_who_may_link(self) -> None:
+        """Those of the allowed networks, so many of them, with a handshake, in the protocol."""
+        self.join(allow=("127.0.0.0/8",), links_max=2)
+        self.assertIsNone(self.links.buildProtocol(IPv4Address("TCP", "192.0.2.7", 1)))
+        long_id = link.write(Request(link.HANDSHAKE, 1, link.NODE, text="n" * 256))
+        for wrong in (link.write(Request(link.STAT, 1, link.USER)), b"GET / HTTP/1.1\r\n", long_id):
+            other = self.attached(self.links)
+            self.assertIsNone(self.links.buildProtocol(HERE))
+            other.feed(wrong)
+            self.assertEqual((other.ended, other.take()), ("aborted", b""))
+            other.settle()
+
+
+class NodeTests(LinkedCase):
+    """Gates of due before relay."""
+
+    role = "node"
+
+    def deliver(self, cid: int, uid: int = 0, frame: bytes = HI) -> str:
+        """A frame of that client."""
+        return self.ask(link.DELIVER, target=cid, uid=uid, frame=frame)
+
+    def test_calls(self) -> None:
+        """Each client is a session from elsewhere, which needs no heartbeats; each answer is a push of its own."""
+        self.join(heartbeat_s=100, clients=Due(routes=(DueRoute(route=1, name="shop.buy"),), heartbeat_s=1))
+        self.provide("shop.buy")
+        self.ask(link.TRIGGER, link.CONNECTED, 3)
+        session = self.core.hub.sessions[self.session()]
+        self.pass_time(4)
+        for _ in range(2):
+            self.deliver(3)
+            self.assertEqual(self.reply(b"hi").body, b"hi")
+        self.assertEqual(self.heard(), [Request(link.PUSH, 0, link.CONNECTION, 3, frame=HI)] * 2)
+        self.assertEqual((session.peer and session.peer.local, session.ended), (False, False))
+        self.ask(link.TRIGGER, link.DISCONNECTED, 3)
+        self.assertEqual((session.ended, self.heard()), (True, []))
+
+    def test_users(self) -> None:
+        """Whoever binds a client, both know; a frame that was under way does not undo it."""
+        self.deliver(3, 7)
+        session = self.core.hub.sessions[self.session()]
+        self.assertEqual((session.user, self.heard()), ("7", []))
+        self.core.node.bind(session, "8")
+        self.deliver(3, 7)
+        self.assertEqual((session.user, self.heard()), ("8", [Request(link.BIND, target=3, uid=8)]))
+        self.deliver(3, 8)
+        self.core.node.bind(session, "")
+        self.assertEqual(self.heard(), [Request(link.UNBIND, uid=8)])
+        self.deliver(3, 9)
+        self.deliver(3)
+        self.assertEqual((session.user, self.heard()), ("", []))
+
+    def test_ends(self) -> None:
+        """A client that is sent away leaves its gate too, unless this node drains; those of a lost gate end."""
+        for cid, reason, told in ((3, kinds.KICKED, [link.DISCONNECT]), (4, kinds.DRAIN, [])):
+            self.deliver(cid)
+            self.core.hub.sessions[self.session()].close(reason)
+            self.pass_time(0.1)
+            self.deliver(cid)
+            self.assertEqual([each.route for each in self.heard()], told)
+            self.assertEqual(len(self.core.hub.sessions), 2 - len(told))
+        second = self.linked()
+        self.theirs.lose()
+        self.assertEqual(len(self.core.hub.sessions), 2)
+        second.lose()
+        self.assertEqual((len(self.core.hub.sessions), self.core.gate.addresses.total), (1, 1))
+
+    def test_refused(self) -> None:
+        """Half a frame costs no later one; clients count as connections."""
+        self.join(Limits(connections_max=2))
+        self.provide("due.1")
+        self.assertEqual([self.deliver(3, frame=HI[:-1]), self.deliver(3), self.deliver(4)], ["0002", "0000", "0002"])
+        self.assertEqual(self.reply().body, b"hi")
+        self.assert_logged("limits.connections_max")
+
+    def test_configuration(self) -> None:
+        """What would be unsafe or have no effect is a mistake."""
+        section = DueCluster(role="node", address="10.0.0.5:4000", locator=DueLocator(address="redis"))
+        found = "\n".join(problems(Config(due_cluster=section, workers=2)))
+        for words in (".allow: who", ".peers: name", ".locator: has", ".locator.address", ".role: the", ": a gate or"):
+            self.assertIn(f"due_cluster{words}", found)
+
+
+class ServerTests(WithServers):
+    """With the servers by which due's instances find each other and their users."""
+
+    def test_locator(self) -> None:
+        """Nodes find the gate of a user, unless another has taken over; the gate follows the user's nodes."""
+        redis = RedisProcess()
+        self.addCleanup(redis.close)
+        redis.start().ask("HSET", "due:locate:user:7:node", "game", "a")
+        endpoint = HostnameEndpoint(self.reactor, "127.0.0.1", redis.port)
+        locator = Locator(DueLocator(timeout_s=600), "relay", endpoint, self.reactor, lambda *_: None)
+        event = '{"uid":7,"type":%d,"insID":"b","insKind":"node","insName":"game"}'
+
+        async def run() -> None:
+            self.assertFalse(await locator.bind(7))
+            locator.start()
+            await self.until(lambda: locator.nodes[7] and b":1" in (redis.ask("PUBSUB", "NUMSUB", channel) or b""))
+            self.assertTrue(await locator.bind(7) and await locator.bind(8))
+            self.assertEqual(locator.nodes, {7: {"game": "a"}, 8: {}})
+            self.assertIn(b"relay", redis.ask("GET", "due:locate:user:7:gate"))
+            redis.ask("HSET", "due:locate:user:7:node", "game", "b")
+            redis.ask("PUBLISH", channel, event % 2)
+            await self.until(lambda: locator.nodes[7] == {"game": "b"})
+            redis.ask("PUBLISH", channel, event % 4)
+            await self.until(lambda: not locator.nodes[7])
+            redis.ask("SET", "due:locate:user:8:gate", "another")
+            locator.unbind(7)
+            locator.unbind(8)
+            await locator.bind(9)
+            found = redis.ask("MGET", "due:locate:user:7:gate", "due:locate:user:8:gate") or b""
+            self.assertEqual(found.split(), [b"*2", b"$-1", b"$7", b"another"])
+            await locator.stop()
+
+        channel = "due:locate:cluster:node:event"
+        self.drive(run)
+
+    def test_registry(self) -> None:
+        """A gate provides the routes of registered nodes, and is registered with its state until it stops."""
+        etcd = EtcdServer()
+        self.addCleanup(etcd.close)
+        etcd.start()
+        etcd.put("/services/node/node-1", REGISTERED)
+        address = f"127.0.0.1:{free_port()}"
+        config = msgspec.convert({
+            "listeners": [{"address": "tcp:0", "protocols": ["due"]}],
+            "registry": {"kind": "etcd", "servers": [etcd.address], "look_s": 0.05, "timeout_s": 60, "ttl_s": 600},
+            "due_cluster": {"role": "gate", "address": address},
+        }, Config)  # fmt: skip
+        core = Core()
+        member = member_of(core, config, self.reactor)
+
+        def registered() -> list[tuple[str, str]]:
+            found = etcd.ask("POST", "/v3/kv/range", {"key": b64encode(b"/services/gate/relay").decode()})
+            gates = [instance_in(b64decode(each["value"])) for each in found.get("kvs", ())]
+            return [(each.endpoint, each.state) for each in gates if each]
+
+        async def run() -> None:
+            member.startService()
+            endpoint = f"drpc://{address}?is_secure=false"
+            await self.until(lambda: registered() == [(endpoint, "work")])
+            self.assertEqual([each for each in core.hub.local if each.startswith("due.")], ["due.0", "due.2"])
+            member.drain()
+            etcd.put("/services/node/node-1", b"")
+            await self.until(lambda: registered() == [(endpoint, "hang")] and "due.2" not in core.hub.local)
+            await member.stopService()
+            self.assertEqual(registered(), [])
+
+        self.drive(run)

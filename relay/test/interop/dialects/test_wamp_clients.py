@@ -1,0 +1,118 @@
+"""Real WAMP clients against a real node, meeting relay's own: autobahn-js in node and Chromium, autobahn-python."""
+
+from __future__ import annotations
+
+import http.server
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import jwt
+from twisted.trial.unittest import SkipTest, SynchronousTestCase
+
+from relay.test.support.fixtures.token import SECRET
+from relay.test.support.paths import EXAMPLES, JS
+from relay.test.support.servers import browsers, npm
+from relay.test.support.servers.node_process import NodeProcess
+from relay.test.tools.check_vectors import BROWSER_MODULE
+
+EXAMPLE = EXAMPLES / "wamp"
+AUTH = {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}], "order": ["static", "jwt", "anonymous"]}
+PROGRAM_S = 60
+
+
+class WampClients(SynchronousTestCase):
+    """Each with a node of its own."""
+
+    def setUp(self) -> None:
+        if npm.missing():
+            raise SkipTest(f"not installed: {npm.missing()}")
+        self.node = NodeProcess({"auth": AUTH})
+        self.addCleanup(self.node.close)
+        self.node.start()
+        self.ticket = jwt.encode({"sub": "joe"}, SECRET, "HS256")
+
+    def program(self, *command: str) -> None:
+        """One that says "ok"."""
+        done = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)
+        self.assertEqual(done.stdout.strip().splitlines()[-1:], ["ok"], done.stdout + done.stderr)
+
+    def node_program(self, script: str, packages: dict[str, str], *more: str) -> None:
+        """Likewise, with packages of npm."""
+        self.program(
+            "node", "--experimental-websocket", str(JS / script), str(npm.packages(packages)),
+            str(BROWSER_MODULE.parent), self.node.websocket, self.ticket, *more,
+        )  # fmt: skip
+
+    def test_autobahn_js_in_node(self) -> None:
+        """Events, calls, errors, progress, cancel and tickets."""
+        self.node_program("wamp_node.mjs", npm.AUTOBAHN, str(self.node.stream))
+
+    def test_wampy(self) -> None:
+        """Events, calls and tickets, in each form."""
+        self.node_program("wamp_wampy.mjs", npm.WAMPY)
+
+    def test_autobahn_python(self) -> None:
+        """As autobahn-js, with bytes and time-outs, in each form over both transports."""
+        raw = self.node.tcp.replace("tcp:", "rs:")
+        urls = [self.node.websocket, f"{self.node.websocket}#msgpack", f"{self.node.websocket}#json.batched"]
+        urls += [f"{self.node.websocket}#cbor.batched", f"{raw}#json", f"{raw}#cbor", f"{raw}#msgpack"]
+        self.program(sys.executable, "-m", "relay.test.interop.peers.wamp_python", self.node.tcp, self.ticket, *urls)
+
+    def test_autobahn_js_in_a_browser(self) -> None:
+        """The same in a page."""
+        if browsers.missing():
+            raise SkipTest(f"not installed: {browsers.missing()}")
+        packages = npm.packages(npm.AUTOBAHN)
+        tab = browsers.Tab()
+        self.addCleanup(tab.close)
+        tab.driver.get(self.node.page)
+        tab.driver.set_script_timeout(PROGRAM_S)
+        library = (packages / "autobahn-browser" / "autobahn.min.js").read_text("utf-8")
+        tab.driver.execute_script(f"{library}\nwindow.autobahn = window.autobahn ?? autobahn;")
+        scenario = (JS / "wamp_scenario.mjs").read_text("utf-8").replace("export async", "async")
+        found: Any = tab.driver.execute_async_script(
+            f"""{scenario}
+            const [url, ticket, done] = arguments;
+            import("/relay.js").then(({{ connect }}) => scenario(window.autobahn, connect, url, ticket))
+              .then(done, (error) => done(String(error.stack || error)));""",
+            self.node.websocket, self.ticket,
+        )  # fmt: skip
+        self.assertEqual(found, "ok")
+
+    def test_the_example(self) -> None:
+        """docs/examples/wamp, with autobahn-js of npm beside the page: an event there and back, and a call."""
+        if browsers.missing():
+            raise SkipTest(f"not installed: {browsers.missing()}")
+        folder = Path(tempfile.mkdtemp())
+        self.addCleanup(shutil.rmtree, folder)
+        shutil.copy(EXAMPLE / "index.html", folder)
+        (folder / "node_modules").symlink_to(npm.packages(npm.AUTOBAHN))
+        pages = http.server.ThreadingHTTPServer(("127.0.0.1", 0), partial(Quiet, directory=str(folder)))
+        self.addCleanup(pages.server_close)
+        self.addCleanup(pages.shutdown)
+        threading.Thread(target=pages.serve_forever, daemon=True).start()
+        page = f"http://127.0.0.1:{pages.server_port}"
+        self.node.stop()
+        self.node.config["listeners"][0]["websocket"] = {"origins": [page]}
+        self.node.start()
+        tab = browsers.Tab()
+        self.addCleanup(tab.close)
+        tab.driver.get(f"{page}/?url={self.node.websocket}")
+        tab.wait(lambda: tab.one("#state").text.startswith("connected as "))
+        tab.one("#text").send_keys("hello\n")
+        tab.wait(lambda: tab.texts("#events li") == ["hello"])
+        self.assertEqual([each for each in tab.complaints() if "favicon" not in each], [])
+
+
+class Quiet(http.server.SimpleHTTPRequestHandler):
+    """Files, without a line for each."""
+
+    def log_message(self, *_: object) -> None:
+        """Nothing."""

@@ -1,0 +1,176 @@
+"""Files over HTTP, with tus's own client, and in a real browser."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import http.client
+import json
+import subprocess
+from typing import Any
+
+from twisted.trial.unittest import SkipTest
+
+from relay.client.files.sending import send
+from relay.test.integration.nat.test_file_transfers import CONTENT, Transfers, sha
+from relay.test.support.fixtures.tunnel import WAIT_S, scene, token
+from relay.test.support.paths import JS
+from relay.test.support.servers import browsers, npm
+from relay.wire.files import CHUNK_BYTES
+
+TUS = {"Tus-Resumable": "1.0.0"}
+PATCH = {**TUS, "Content-Type": "application/offset+octet-stream", "Upload-Offset": "0"}
+
+
+def token_of(user: str) -> str:
+    """One that may send files to users whose name is ``w…``."""
+    return token(user, permissions={"push": ["w1", "w2", "{user}"]})
+
+
+class Http(Transfers):
+    """tus and Range."""
+
+    def ask(self, method: str, path: str, user: str = "", body: bytes = b"", **headers: str) -> Any:  # Any: an answer
+        """A request; its answer has ``content``."""
+        connection = http.client.HTTPConnection("127.0.0.1", self.node.web, WAIT_S)
+        self.addCleanup(connection.close)
+        bearer = {"Authorization": f"Bearer {token_of(user)}"} if user else {}
+        connection.request(method, path, body, {**bearer, **headers})
+        answer: Any = connection.getresponse()
+        answer.content = answer.read()
+        return answer
+
+    def create(self, size: int, name: bytes = b"a.txt", to: bytes = b"w2", user: str = "ann") -> Any:  # Any: as above
+        """Begin an upload."""
+        metadata = f"filename {base64.b64encode(name).decode()},to {base64.b64encode(to).decode()}"
+        return self.ask("POST", "/files", user, b"", **TUS, **{"Upload-Length": str(size), "Upload-Metadata": metadata})
+
+    @scene
+    async def test_tus_js_client(self) -> None:
+        """It breaks off and goes on; a client receives the file."""
+        if npm.missing():
+            raise SkipTest(f"needs {npm.missing()}")
+        modules = await asyncio.to_thread(npm.packages, {"tus-js-client": "4.3.1"})
+        script = JS / "tus_upload.mjs"
+        argv = ["node", str(script), str(modules), f"{self.node.page}files", token_of("ann"), str(self.file()), "w1"]
+        said = json.loads(await asyncio.to_thread(subprocess.check_output, argv))
+        self.assertEqual(said["confirmed"], [1_500_000, 3_000_000, len(CONTENT)])
+        receiver = await self.receiver("w1")
+        [stored] = await receiver.waiting()
+        self.assertEqual((said["url"], stored.sender), (f"{self.node.page}files/{stored.id}", "ann"))
+        await receiver.fetch(stored)
+        self.has("größe.bin")
+
+    def test_uploads_that_are_refused(self) -> None:
+        """Each with the status that tus names."""
+        answers = [
+            self.create(5, user=""), self.create(5, to=b"other"), self.create(5, b"../a"), self.create(2**39),
+            self.ask("POST", "/files", "ann", b"", **TUS), self.ask("POST", "/files", "ann"),
+        ]  # fmt: skip
+        self.assertEqual([each.status for each in answers], [401, 403, 400, 413, 400, 412])
+        path = "/" + self.create(5).getheader("Location")
+        answers = [
+            self.ask("PATCH", path, "ann", b"12", **PATCH), self.ask("PATCH", path, "ann", b"12", **PATCH),
+            self.ask("PATCH", path, "eve", b"12", **PATCH), self.ask("PATCH", path, "ann", b"12", **TUS),
+            self.ask("GET", path, "w2"), self.ask("HEAD", path, "ann", b"", **TUS),
+            self.ask("PATCH", path, "ann", b"too much", **{**PATCH, "Upload-Offset": "2"}),
+            self.ask("DELETE", path, "eve", b"", **TUS), self.ask("DELETE", path, "ann", b"", **TUS),
+            self.ask("HEAD", path, "ann", b"", **TUS),
+        ]  # fmt: skip
+        self.assertEqual([each.status for each in answers], [204, 409, 404, 415, 404, 200, 400, 404, 204, 404])
+        self.assertEqual(answers[5].getheader("Upload-Offset"), "2")
+        self.assertEqual(self.ask("OPTIONS", "/files", Origin="https://other.example").status, 403)
+
+    def test_an_offset_that_is_told_is_kept(self) -> None:
+        """Also that of a request which has not ended: a node that starts again goes on there."""
+        path = "/" + self.create(5).getheader("Location")
+        stalled = http.client.HTTPConnection("127.0.0.1", self.node.web, WAIT_S)
+        self.addCleanup(stalled.close)
+        more = {"Authorization": f"Bearer {token_of('ann')}", "Content-Length": "5"}
+        stalled.request("PATCH", path, b"12", {**PATCH, **more})
+        self.node.wait_until(lambda: self.ask("HEAD", path, "ann", b"", **TUS).getheader("Upload-Offset") == "2")
+        self.assertEqual(json.loads((self.node.folder / f"data{path}.json").read_bytes())["offset"], 2)
+
+    @scene
+    async def test_downloads(self) -> None:
+        """For sender, receiver and who has the key; ranges as RFC 9110 has them; never as a page."""
+        stored = await send(await self.client("ann"), self.file("a b.html"), "w2", store="always")
+        assert stored is not None
+        path, size = stored.path.partition("?")[0], len(CONTENT)
+        answers = [self.ask("HEAD", path, user) for user in ("ann", "w2", "eve", "")]
+        self.assertEqual([each.status for each in answers], [200, 200, 404, 401])
+        self.assertEqual(self.ask("GET", f"{path}?key={'0' * 32}").status, 404)
+        whole = self.ask("GET", stored.path)
+        self.assertEqual((sha(whole.content), whole.getheader("ETag")), (sha(CONTENT), f'"{stored.root}"'))
+        self.assertEqual(whole.getheader("Content-Disposition"), "attachment; filename*=UTF-8''a%20b.html")
+        ranges = {"5-9": (5, 10), "3000000-": (3_000_000, size), "-3": (size - 3, size), "7-99999999": (7, size)}
+        for wanted, (first, stop) in ranges.items():
+            answer = self.ask("GET", stored.path, Range=f"bytes={wanted}")
+            self.assertEqual((answer.status, sha(answer.content)), (206, sha(CONTENT[first:stop])))
+            self.assertEqual(answer.getheader("Content-Range"), f"bytes {first}-{stop - 1}/{size}")
+        conditions = [
+            {"Range": f"bytes={size}-"}, {"Range": "bytes=0-1", "If-Range": '"other"'}, {"Range": "bytes=0-1,5-6"},
+            {"If-None-Match": f'"{stored.root}"'},
+        ]  # fmt: skip
+        statuses = [self.ask("HEAD", stored.path, "", b"", **each).status for each in conditions]
+        self.assertEqual(statuses, [416, 200, 200, 304])
+
+
+BEGIN = """
+const [{ connect }, files] = await Promise.all([import("/relay.js"), import("/relay-files.js")]);
+Object.assign(window, files, { got: {}, asked: [], relay: await connect({ user: "page" }) });
+window.receiver = await receiveFiles(relay, {
+  accept: (incoming) => asked.push(incoming), onFile: (file) => { got[file.name] = file; }, direct: false,
+});
+"""
+
+
+class Browser(Transfers):
+    """``relay-files.js`` in Chromium, with Python on the other side."""
+
+    async def run_in_page(self, code: str) -> Any:  # Any: JSON
+        """The result of ``code``, the body of an async function; or the error's words."""
+        script = f"(async () => {{ {code} }})().then(arguments[0], (error) => arguments[0](`${{error}}`))"
+        return await asyncio.to_thread(self.tab.driver.execute_async_script, script)
+
+    async def load(self) -> None:
+        """The page, anew."""
+        await asyncio.to_thread(self.tab.driver.get, f"{self.node.page}healthz")
+        self.assertIsNone(await self.run_in_page(BEGIN))
+
+    @scene
+    async def test_both_ways(self) -> None:
+        """To the page with a reload in the middle, back, into the store and out of it; a bad name is refused."""
+        if browsers.missing():
+            raise SkipTest(browsers.missing())
+        self.tab = await asyncio.to_thread(browsers.Tab)
+        self.addCleanup(self.tab.close)
+        self.tab.driver.set_script_timeout(2 * WAIT_S)
+        await self.load()
+        ann, seen = await self.client("ann"), list[int]()
+
+        def stop_early(progress: Any) -> None:  # Any: a Progress
+            if progress.done > CHUNK_BYTES:
+                raise InterruptedError
+
+        with self.assertRaises(InterruptedError):
+            await send(ann, self.file(), "page", direct=False, on_progress=stop_early)
+        await self.load()
+        await send(ann, self.file(), "page", direct=False, on_progress=lambda progress: seen.append(progress.done))
+        self.assertGreaterEqual(seen[0], CHUNK_BYTES)
+        asked = {"user": "ann", "name": "a.bin", "size": len(CONTENT), "resumed": True}
+        self.assertEqual(await self.run_in_page("return asked"), [asked])
+
+        await self.receiver("w3")
+        self.assertIsNone(await self.run_in_page('await sendFile(relay, got["a.bin"], "w3", { direct: false })'))
+        self.has()
+        kept = """
+        await sendFile(relay, got["a.bin"], "page", { store: "always", name: "kept.bin" });
+        await receiver.fetch((await receiver.waiting())[0]);
+        await sendFile(relay, got["kept.bin"], "w3", { direct: false });
+        return receiver.waiting();
+        """
+        self.assertEqual(await self.run_in_page(kept), [])
+        self.has("kept.bin")
+        bad = 'await sendFile(relay, got["a.bin"], "page", { name: "../a", direct: false })'
+        self.assertIn("name is refused", await self.run_in_page(bad))

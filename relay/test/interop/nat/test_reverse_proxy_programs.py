@@ -1,0 +1,108 @@
+"""Other programs of the reverse proxy: an nginx that somebody else runs, and how often the hook for ACME is."""
+
+from __future__ import annotations
+
+import subprocess
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from twisted.internet.error import ProcessDone
+from twisted.internet.task import Clock, deferLater
+from twisted.internet.testing import StringTransport
+from twisted.python.failure import Failure
+from twisted.trial.unittest import SynchronousTestCase, TestCase
+
+from relay.bench.ports import free_port
+from relay.config.proxy import Acme, Outside, Table
+from relay.config.proxy import Proxy as Options
+from relay.nat.proxy.acme import HOUR_S, AcmeRunner
+from relay.nat.proxy.child_process import found
+from relay.nat.proxy.connectors import SocketConnector
+from relay.nat.proxy.drivers.nginx import MAIN, Nginx
+from relay.nat.proxy.proxy import Proxy
+from relay.protocols.listener_context import pass_on
+from relay.util.timer_wheel import TimerWheel
+
+
+class IncludedTests(TestCase):
+    """``outside.include``."""
+
+    async def test_last_good_file(self):
+        """What nginx refuses does not stay in its configuration; a table that it takes is reloaded."""
+        from twisted.internet import reactor
+
+        clock: Any = reactor
+        folder, port = Path(self.enterContext(tempfile.TemporaryDirectory())), free_port()
+        file, arguments = folder / "nginx-table.conf", ("-p", f"{folder}/", "-c", "nginx.conf", "-e", "stderr")
+        (folder / "nginx.conf").write_text(MAIN)
+        file.write_text("")
+        nginx = self.enterContext(subprocess.Popen([str(found("nginx")), *arguments]))  # noqa: ASYNC220 - it is brief
+        self.addCleanup(nginx.terminate)
+        while not (folder / "nginx.pid").exists() or not (folder / "nginx.pid").read_text():
+            await deferLater(clock, 0.02)
+        outside = Outside(listen=f"127.0.0.1:{port}", include=str(file), arguments=arguments)
+        options = Options(driver="nginx", outside=outside)
+        proxy = Proxy(options, clock, TimerWheel(clock), lambda address: SocketConnector(clock, address), pass_on)
+        driver = Nginx(clock, proxy, folder, str)
+        table = {"routes": [{"host": "a.example", "pool": "p"}], "pools": [{"name": "p"}]}
+        proxy.use(msgspec.convert(table, Table))
+        driver.start()
+        await driver.settled()
+        good = file.read_text()
+        self.assertEqual((driver.error, "server_name a.example;" in good, "default_server" in good), ("", True, False))
+        proxy.options = Options(driver="nginx", outside=msgspec.structs.replace(outside, directives=("nonsense;",)))
+        proxy.use(proxy.table)
+        await driver.settled()
+        self.assertIn('unknown directive "nonsense"', driver.error)
+        await driver.stop()
+        self.assertEqual((file.read_text(), nginx.poll()), (good, None))
+        guarded = {**table, "routes": [{"pool": "p", "allow": ["10.0.0.0/8"]}]}
+        self.assertIn("add a listener", next(driver.problems(msgspec.convert(guarded, Table))))
+
+
+class Spawning(Clock):
+    """Starts nothing. ``runs``: the last argument of each program, and its protocol."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.runs: list[tuple[str, Any]] = []
+        self.signals: list[int] = []
+
+    def spawnProcess(self, protocol: Any, file: str, arguments: list[str], env: object) -> None:  # noqa: N802 - Twisted's
+        """As ``IReactorProcess``."""
+        protocol.transport = StringTransport()
+        protocol.transport.signalProcess = self.signals.append
+        self.runs.append((arguments[-1], protocol))
+
+
+class OrderTests(SynchronousTestCase):
+    """The limits of ``proxy.acme``."""
+
+    def test_limits(self):
+        """One at a time, for ``command_s``, each host once in ``again_s``, ``runs_per_hour_max`` of all."""
+        clock = Spawning()
+        acme = Acme(webroot=".", command=("true", "{host}"), command_s=5, again_s=2 * HOUR_S, runs_per_hour_max=2)
+        orders = AcmeRunner(clock, "has.example".__eq__, lambda: None)
+
+        def look(after_s: float) -> str:
+            clock.advance(after_s)
+            orders.look(acme, ("localhost", "10.0.0.1", "has.example", "a.example", "b.example", "c.example"))
+            return "".join(host[0] for host, _ in clock.runs)
+
+        self.assertEqual((look(0), look(1)), ("a", "a"))
+        clock.runs[0][1].processEnded(Failure(ProcessDone(0)))
+        self.assertEqual((look(0), look(10), len(clock.signals)), ("ab", "ab", 1))
+        self.assertEqual((look(HOUR_S), look(10), look(HOUR_S)), ("abc", "abc", "abca"))
+
+    def test_tunnels(self):
+        """Their hosts come last, and however many there are, they leave runs for the operator's."""
+        clock = Spawning()
+        acme = Acme(webroot=".", command=("true", "{host}"), command_s=5, runs_per_hour_max=4)
+        orders = AcmeRunner(clock, lambda host: False, lambda: None)
+        for own in (["a.example"], ["a.example", "b.example"]):
+            for _ in range(5):
+                orders.look(acme, own, [*(f"t{number}.example" for number in range(9)), *own])
+                clock.advance(10)
+        self.assertEqual("".join(host[0] for host, _ in clock.runs), "attb")

@@ -1,0 +1,179 @@
+"""Others' clients use the node's STUN and TURN: coturn's, aioice and libnice. On loopback, with the test's peers."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shutil
+import socket
+import ssl
+import subprocess
+import sys
+import tempfile
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from aioice import turn as aioice_turn
+from aioice.stun import TransactionFailed
+from twisted.trial.unittest import SkipTest, SynchronousTestCase
+
+from relay.bench.certificates import make_certificate
+from relay.bench.ports import free_port
+from relay.client.aio import connect
+from relay.client.options import ClientOptions, TlsFiles
+from relay.nat.ice.turn.accounts import credentials
+from relay.test.support.paths import DATA
+from relay.test.support.servers.node_process import NodeProcess
+
+HOST = "127.0.0.1"
+SECRET = "secret of the test"
+WAIT_S = 90
+NICE = DATA / "nice_agents.py.txt"
+SYSTEM_PYTHON = "/usr/bin/python3"
+
+
+class Echo(asyncio.DatagramProtocol):
+    """Keeps what comes; with ``back`` it sends it back, too."""
+
+    def __init__(self, back: bool) -> None:
+        self.back = back
+        self.got: asyncio.Queue[bytes] = asyncio.Queue()
+
+    def connection_made(self, transport: Any) -> None:
+        self.transport = transport
+
+    def datagram_received(self, data: bytes, addr: Any) -> None:
+        self.got.put_nowait(data)
+        if self.back:
+            self.transport.sendto(data, addr)
+
+
+class ForeignClients(SynchronousTestCase):
+    """A node with STUN and TURN on TCP and TLS, and on a UDP port that it shares with udp, kcp and quic."""
+
+    def setUp(self):
+        self.stack = ExitStack()
+        self.addCleanup(self.stack.close)
+        folder = self.stack.enter_context(tempfile.TemporaryDirectory())
+        self.certificate, key = make_certificate(folder)
+        tls = {"certificate": self.certificate, "key": key}
+        self.udp, self.tcp, self.tls = free_port(), free_port(), free_port()
+        turn = {"addresses": [HOST], "allow": [HOST], "secret": SECRET}
+        self.node = NodeProcess({"auth": {"allow_anonymous": True}, "direct": {"turn": turn}})
+        port = f"udp:{HOST}:{self.udp}"
+        shared = {"stun": {}, "udp": {}, "kcp": {"kcp": {"key": "a pass phrase for the test"}}, "quic": {"tls": tls}}
+        self.node.config["listeners"] += [
+            *({"name": name, "address": port, "transport": name, **more} for name, more in shared.items()),
+            {"address": f"tcp:{self.tcp}:interface={HOST}", "transport": "stun"},
+            {"address": f"tcp:{self.tls}:interface={HOST}", "transport": "stun", "tls": tls},
+        ]  # fmt: skip
+        self.stack.callback(self.node.close)
+        self.node.start()
+
+    def test_aioice_beside_all_transports(self):
+        """With the credentials of a session, over UDP, TCP and TLS; udp, kcp and quic work on that port meanwhile.
+        A connection with other bytes is closed."""
+        self.closes_for_garbage()
+        asyncio.run(asyncio.wait_for(self.relayed(), WAIT_S))
+
+    async def relayed(self) -> None:
+        options, at = ClientOptions(tls=TlsFiles(ca=self.certificate), connect_timeout_s=WAIT_S), f"{HOST}:{self.udp}"
+        urls = [f"udp://{at}", f"kcp://{at}?key=a pass phrase for the test", f"quic://{at}"]
+        clients = [await connect(url, user="ann", options=options) for url in urls]
+        given = (await clients[0].pull("$turn.credentials")).value
+        ways = [
+            f"turn::{self.udp}?transport=udp",
+            f"turn::{self.tcp}?transport=tcp",
+            f"turns::{self.tls}?transport=tcp",
+        ]
+        self.assertEqual(given["urls"], ways)
+        peer, _ = await asyncio.get_running_loop().create_datagram_endpoint(lambda: Echo(True), (HOST, 0))
+        trust = ssl.create_default_context(cafile=self.certificate)
+        for port, over, secure in ((self.udp, "udp", None), (self.tcp, "tcp", None), (self.tls, "tcp", trust)):
+            relayed, heard = await aioice_turn.create_turn_endpoint(
+                lambda: Echo(False), (HOST, port), given["username"], given["credential"], ssl=secure, transport=over
+            )
+            for size in (1, 2, 3, 1200, 9000):
+                relayed.sendto(b"x" * size, peer.get_extra_info("sockname"))
+                self.assertEqual(await heard.got.get(), b"x" * size)
+            for client in clients:
+                self.assertTrue((await client.online("ann")).online)
+            relayed.close()
+        peer.close()
+        for client in clients:
+            await client.close()
+
+    def test_coturn_and_libnice(self):
+        """``turnutils_uclient`` between its own allocations, by channels and by indications, over UDP, TCP and TLS; two
+        agents of libnice that may only use relayed candidates."""
+        nice = subprocess.run(
+            [SYSTEM_PYTHON, "-c", "import gi; gi.require_version('Nice', '0.1')"], capture_output=True
+        )
+        if shutil.which("turnutils_uclient") is None or nice.returncode:
+            raise SkipTest("needs coturn, python3-gi and gir1.2-nice-0.1")
+        common = ["turnutils_uclient", "-W", SECRET, "-u", "ann", "-y", "-c", "-X", "-n", "5", "-L", HOST]
+        ways = [(self.udp, ""), (self.udp, "-s"), (self.tcp, "-t"), (self.tls, "-t -S")]
+        commands = [[*common, "-p", str(port), *flags.split(), HOST] for port, flags in ways]
+        proof = credentials(SECRET.encode(), "default", "bob", 2**32)
+        commands.append([SYSTEM_PYTHON, str(NICE), HOST, str(self.udp), *proof])
+        running = [
+            subprocess.Popen(each, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) for each in commands
+        ]
+        for process in running:
+            self.stack.enter_context(process)
+            self.stack.callback(process.kill)
+        *outputs, agents = [process.communicate(timeout=WAIT_S)[0] for process in running]
+        for output in outputs:
+            sent, received = re.findall(r"tot_send_msgs=(\d+), tot_recv_msgs=(\d+)", output)[-1]
+            self.assertEqual((received, int(sent) >= 10), (sent, True), output)
+        self.assertEqual(sorted(agents.splitlines()), ["0 got from 1", "1 got from 0"])
+
+    def closes_for_garbage(self) -> None:
+        for data in (b"\x00\x01\x00\x00" + bytes(16), b"GET / HTTP/9\r\n"):
+            with socket.create_connection((HOST, self.tcp), WAIT_S) as connection:
+                connection.sendall(data)
+                while connection.recv(4096):
+                    pass
+
+
+class Descriptors(SynchronousTestCase):
+    """Each allocation takes one."""
+
+    def test_half_are_left(self):
+        """Allocations end at half of what the system allows, and the log says so; clients still come in."""
+        port = free_port()
+        turn = {"addresses": [HOST], "secret": SECRET, "allocations_per_user_max": 1000}
+        node = NodeProcess({"direct": {"turn": turn}})
+        self.addCleanup(node.close)
+        node.config["listeners"].append({"address": f"udp:{HOST}:{port}", "transport": "stun"})
+        node.inside = lambda command: ["sh", "-c", 'ulimit -n 100 && exec "$@"', "sh", *command]
+        node.start()
+
+        async def allocate_all() -> None:
+            async with await connect(node.tcp, user="ann") as client:
+                given = (await client.pull("$turn.credentials")).value
+            allocate = partial(
+                aioice_turn.create_turn_endpoint, lambda: Echo(False), (HOST, port), given["username"],
+                given["credential"],
+            )  # fmt: skip
+            made = [(await allocate())[0] for _ in range(50)]
+            with self.assertRaises(TransactionFailed) as refused:
+                await allocate()
+            self.assertIn("508", str(refused.exception))
+            self.assertEqual(node.metrics()["relay_turn_allocations"], len(made))
+
+        asyncio.run(asyncio.wait_for(allocate_all(), WAIT_S))
+        self.assertIn("direct.turn.allocations_max is 50 instead of 10000", node.log)
+
+
+class Benchmark(SynchronousTestCase):
+    """``relay bench turn`` works; its figures are not judged here."""
+
+    def test_runs(self):
+        """For relay, and coturn if it is there."""
+        command = [str(Path(sys.executable).with_name("relay")), "bench", "turn", "--seconds=1", "--connections=20"]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=4 * WAIT_S, check=False)
+        self.assertEqual((done.returncode, done.stderr), (0, ""))
+        self.assertIn("relay: an allocation", done.stdout)

@@ -1,0 +1,1 @@
+"""Third-party client programs that the interop tests run."""

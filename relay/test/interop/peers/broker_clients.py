@@ -1,0 +1,275 @@
+"""Other programs at a broker, each by the broker's usual Python client; blocking.
+
+A *topic* is what keeps messages for a reader: a topic of Kafka, a stream of JetStream with one subject, a queue of
+RabbitMQ, a session at Mosquitto.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import defaultdict
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Final, TypeVar
+
+import attrs
+
+from relay.test.support.servers.broker_process import BrokerProcess
+
+T = TypeVar("T")
+WAIT_S: Final = 60.0
+
+
+class Away(Exception):
+    """The broker has not confirmed it."""
+
+
+@attrs.frozen
+class Sent:
+    """A message. ``id``: for the brokers that make none themselves."""
+
+    value: bytes
+    key: str = ""
+    headers: dict[str, str] = attrs.Factory(dict)
+    id: str = ""
+
+
+class Outside:
+    """``put`` and ``taken`` may be called by one thread each."""
+
+    def __init__(self, broker: BrokerProcess) -> None:
+        self.port = broker.port
+        self._taken: defaultdict[str, list[Sent]] = defaultdict(list)
+
+    def make(self, *topics: str, read: bool = True) -> None:
+        """Make them; ``read``: ``taken`` will be asked."""
+        raise NotImplementedError
+
+    def put(self, topic: str, messages: Sequence[Sent]) -> None:
+        """Until the broker has confirmed all. Raises ``Away``."""
+        raise NotImplementedError
+
+    def _take(self, topic: str) -> list[Sent]:
+        raise NotImplementedError
+
+    def taken(self, topic: str) -> list[Sent]:
+        """All that has come to ``topic`` so far."""
+        more = self._take(topic)
+        self._taken[topic] += more
+        return self._taken[topic]
+
+    def close(self) -> None:
+        """The end."""
+
+
+class KafkaOutside(Outside):
+    """Topics have three partitions; what a transaction has given up is not taken."""
+
+    def __init__(self, broker: BrokerProcess) -> None:
+        import confluent_kafka.admin
+
+        super().__init__(broker)
+        self._kafka = confluent_kafka
+        self.settings = {"bootstrap.servers": f"127.0.0.1:{self.port}", "log_level": 0, "reconnect.backoff.max.ms": 500}
+        self._producer = confluent_kafka.Producer(self.settings | {"enable.idempotence": True})
+        self._consumers: dict[str, Any] = {}
+
+    def make(self, *topics: str, read: bool = True) -> None:
+        admin = self._kafka.admin.AdminClient(self.settings)
+        made = admin.create_topics([self._kafka.admin.NewTopic(each, 3) for each in topics], request_timeout=WAIT_S)
+        for each in made.values():
+            each.result()
+
+    def put(self, topic: str, messages: Sequence[Sent]) -> None:
+        errors: list[object] = []
+        for each in messages:
+            self._producer.produce(
+                topic, each.value, each.key or None, headers=each.headers, on_delivery=lambda e, _: errors.append(e)
+            )
+        if self._producer.flush(2 * WAIT_S) or any(errors):
+            raise Away(errors)
+
+    def _take(self, topic: str) -> list[Sent]:
+        if topic not in self._consumers:
+            own = {"group.id": "outside", "enable.auto.commit": False, "fetch.wait.max.ms": 100}
+            consumer = self._consumers[topic] = self._kafka.Consumer(self.settings | own)
+            consumer.assign([self._kafka.TopicPartition(topic, at, self._kafka.OFFSET_BEGINNING) for at in range(3)])
+        return [
+            Sent(each.value() or b"", (each.key() or b"").decode(), {k: v.decode() for k, v in each.headers() or ()})
+            for each in self._consumers[topic].consume(10_000, 0.05) if each.error() is None
+        ]  # fmt: skip
+
+    def close(self) -> None:
+        for each in self._consumers.values():
+            each.close()
+        self._producer.purge()
+
+
+class NatsOutside(Outside):
+    """A connection for each call."""
+
+    def _run(self, work: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
+        import nats
+
+        async def quiet(error: Exception) -> None:
+            """It is raised, too."""
+
+        async def run() -> T:
+            url = f"nats://127.0.0.1:{self.port}"
+            client = await nats.connect(
+                url, allow_reconnect=False, error_cb=quiet, connect_timeout=WAIT_S, max_reconnect_attempts=1,
+                reconnect_time_wait=0,
+            )  # fmt: skip
+            try:
+                return await work(client.jetstream(timeout=5))
+            finally:
+                await client.close()
+
+        try:
+            with ThreadPoolExecutor(1) as own_loop:
+                return own_loop.submit(asyncio.run, run()).result()
+        except (nats.errors.Error, OSError) as error:
+            raise Away(repr(error)) from error
+
+    def make(self, *topics: str, read: bool = True) -> None:
+        async def work(streams: Any) -> None:
+            for each in topics:
+                await streams.add_stream(name=each.replace(".", "-"), subjects=[each])
+
+        self._run(work)
+
+    def put(self, topic: str, messages: Sequence[Sent]) -> None:
+        async def work(streams: Any) -> None:
+            for each in messages:
+                headers = each.headers | ({"relay-key": each.key} if each.key else {})
+                await streams.publish(topic, each.value, headers=headers or None)
+
+        self._run(work)
+
+    def _take(self, topic: str) -> list[Sent]:
+        async def work(streams: Any) -> list[Sent]:
+            name = topic.replace(".", "-")
+            last = (await streams.stream_info(name)).state.last_seq
+            found = [await streams.get_msg(name, at) for at in range(len(self._taken[topic]) + 1, last + 1)]
+            return [Sent(each.data or b"", (each.headers or {}).get("relay-key", ""), each.headers) for each in found]
+
+        return self._run(work)
+
+
+class RabbitOutside(Outside):
+    """A connection for each call."""
+
+    @contextlib.contextmanager
+    def channel(self) -> Iterator[Any]:
+        """For the length of a block."""
+        import pika
+
+        where = pika.ConnectionParameters("127.0.0.1", self.port, socket_timeout=WAIT_S, stack_timeout=2 * WAIT_S)
+        try:
+            with pika.BlockingConnection(where) as connection:
+                yield connection.channel()
+        except (pika.exceptions.AMQPError, pika.adapters.utils.connection_workflow.AMQPConnectorException) as error:
+            raise Away(repr(error)) from error
+
+    def make(self, *topics: str, read: bool = True) -> None:
+        with self.channel() as channel:
+            for each in topics:
+                channel.queue_declare(each, durable=True)
+
+    def put(self, topic: str, messages: Sequence[Sent]) -> None:
+        import pika
+
+        with self.channel() as channel:
+            channel.confirm_delivery()
+            for each in messages:
+                headers = each.headers | ({"relay-key": each.key} if each.key else {})
+                properties = pika.BasicProperties(headers=headers, delivery_mode=2, message_id=each.id or None)
+                channel.basic_publish("", topic, each.value, properties, mandatory=True)
+
+    def _take(self, topic: str) -> list[Sent]:
+        found = self._taken[topic]  # at once: what is acknowledged stays when the connection breaks
+        with self.channel() as channel:
+            for method, properties, body in channel.consume(topic, inactivity_timeout=0.05):
+                if method is None:
+                    break
+                found.append(Sent(body, properties.headers.get("relay-key", ""), properties.headers))
+                channel.basic_ack(method.delivery_tag)
+        return []
+
+
+class MosquittoOutside(Outside):
+    """Readers stay connected; each ``put`` has a connection. MQTT has no keys."""
+
+    def __init__(self, broker: BrokerProcess) -> None:
+        super().__init__(broker)
+        self._readers: list[Any] = []
+
+    def _client(self, name: str) -> Any:
+        from paho.mqtt import client as paho
+        from paho.mqtt.enums import CallbackAPIVersion
+
+        client = paho.Client(CallbackAPIVersion.VERSION2, name, protocol=paho.MQTTv5)
+        wishes = _properties(1, SessionExpiryInterval=3600 if name else 0)
+        try:
+            client.connect("127.0.0.1", self.port, clean_start=not name, properties=wishes)
+        except OSError as error:
+            raise Away(repr(error)) from error
+        return client
+
+    def _until(self, client: Any, so: Callable[[], object]) -> None:
+        end = time.monotonic() + WAIT_S
+        while not so():
+            if client.loop(0.05) or time.monotonic() > end:
+                raise Away("connection lost")
+
+    def make(self, *topics: str, read: bool = True) -> None:
+        def came(client: object, data: object, message: Any) -> None:
+            self._taken[message.topic].append(Sent(message.payload, "", dict(message.properties.UserProperty)))
+
+        if read:
+            answers: list[object] = []
+            client = self._client(f"outside-{len(self._readers)}")
+            self._readers.append(client)
+            client.on_message = came
+            client.on_subscribe = lambda *answer: answers.append(answer)
+            client.on_connect = lambda *answer: client.subscribe([(each, 1) for each in topics])
+            self._until(client, lambda: answers)
+            client.reconnect_delay_set(0.1, 0.2)
+            client.loop_start()
+
+    def put(self, topic: str, messages: Sequence[Sent]) -> None:
+        client = self._client("")
+        try:
+            self._until(client, client.is_connected)
+            for each in messages:
+                pairs = [*each.headers.items(), *([("relay-id", each.id)] if each.id else ())]
+                properties = _properties(3, UserProperty=pairs) if pairs else None
+                self._until(client, client.publish(topic, each.value, 1, properties=properties).is_published)
+        except RuntimeError as error:
+            raise Away(repr(error)) from error
+        finally:
+            client.disconnect()
+
+    def taken(self, topic: str) -> list[Sent]:
+        return list(self._taken[topic])
+
+    def close(self) -> None:
+        for each in self._readers:
+            each.disconnect()
+            each.loop_stop()
+
+
+def _properties(packet: int, **values: object) -> Any:
+    from paho.mqtt.properties import Properties
+
+    properties = Properties(packet)
+    for name, value in values.items():
+        setattr(properties, name, value)
+    return properties
+
+
+OUTSIDES: Final[dict[str, type[Outside]]] = {
+    "kafka": KafkaOutside, "nats": NatsOutside, "rabbitmq": RabbitOutside, "mqtt": MosquittoOutside,
+}  # fmt: skip

@@ -1,0 +1,69 @@
+"""``/events`` of a real node, heard by curl and by an EventSource."""
+
+from __future__ import annotations
+
+import atexit
+import functools
+import json
+import os
+import shutil
+import subprocess
+import urllib.request
+
+import jwt
+from twisted.trial.unittest import SkipTest, SynchronousTestCase
+
+from relay.test.support.fixtures.token import SECRET
+from relay.test.support.paths import JS
+from relay.test.support.servers import npm
+from relay.test.support.servers.node_process import NodeProcess
+
+CONFIG = {
+    "auth": {
+        "jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": {"subscribe": ["room.**"]}}],
+        "anonymous": {}, "order": ["jwt", "anonymous"],
+    },
+    "api": {"this_machine": "operate"},
+    "channels": [{"pattern": "kept.**", "history": {}}],
+}  # fmt: skip
+
+
+@functools.cache
+def node() -> NodeProcess:
+    """One for all of them."""
+    found = NodeProcess(CONFIG)
+    atexit.register(found.close)
+    return found.start()
+
+
+class Clients(SynchronousTestCase):
+    """Programs that know nothing of relay."""
+
+    def test_curl(self) -> None:
+        """The second line of the README's tour; and one answer at a time."""
+        curl = shutil.which("curl")
+        if curl is None:
+            raise SkipTest("not installed: curl")
+        page = node().page
+        command = [curl, "-sN", "--max-time", "20", f"{page}events?channel=lobby"]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as heard:
+            assert heard.stdout is not None
+            self.assertEqual(heard.stdout.readline(), ":\n")
+            urllib.request.urlopen(f"{page}api/v1/publish/lobby", b'{"text":"hi"}', 20).close()
+            self.assertEqual(heard.stdout.readline(), "\n")
+            self.assertEqual(heard.stdout.readline(), 'data: {"channel":"lobby","body":{"text":"hi"}}\n')
+            heard.terminate()
+        urllib.request.urlopen(f"{page}api/v1/publish/kept.curl", b"1", 20).close()
+        poll = f"{page}events?channel=kept.curl&format=poll&last=1"
+        done = subprocess.run([curl, "-s", poll], capture_output=True, timeout=20)
+        self.assertEqual([each["body"] for each in json.loads(done.stdout)["events"]], [1])
+
+    def test_event_source(self) -> None:
+        """What a browser does: it comes back by itself, and misses nothing."""
+        if npm.missing():
+            raise SkipTest(f"not installed: {npm.missing()}")
+        program = str(JS / "events_node.mjs")
+        token = jwt.encode({"sub": "joe"}, SECRET, "HS256")
+        command = ("node", program, str(npm.packages(npm.CENTRIFUGE)), node().page, token)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=60, env=os.environ)
+        self.assertEqual(done.stdout.strip(), "ok", done.stdout + done.stderr)

@@ -1,0 +1,1 @@
+"""Checks on the project itself: layering, public API, stored data, documentation and packaging."""

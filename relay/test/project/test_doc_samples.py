@@ -1,0 +1,155 @@
+"""The samples of the documentation: those of clients.md run as they stand, the browser's pass ``tsc --strict``, and
+each name that a sample uses is defined or imported in it."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import attrs
+from twisted.trial.unittest import SkipTest, SynchronousTestCase
+
+from relay.test.interop.admin.test_console import TYPESCRIPT
+from relay.test.support.paths import ROOT
+from relay.test.support.servers import browsers, npm
+from relay.test.support.servers.node_process import NodeProcess
+
+BROWSER: Final = ROOT / "relay" / "client" / "browser"
+STRICT: Final = (
+    "--strict", "--noEmit", "--target", "es2022", "--module", "es2022", "--moduleResolution", "bundler",
+    "--lib", "es2023,dom,dom.iterable",
+)  # fmt: skip
+_SAMPLE: Final = re.compile(r"^```(python|js)\n(.*?)^```", re.MULTILINE | re.DOTALL)
+PROGRAMS: Final = {
+    "asyncio.run(main())": ("room.1 ann {'text': 'hello'}", "job 7"),
+    "react(lambda reactor": ("HELLO",),
+}
+"""What a sample of clients.md prints, by what it has in it; each prints one of the lines."""
+PAGES: Final = {
+    "onPush": ["1 here", "room.1", "a note: see you", "3"],
+    "Queues": ["task 7", "1 at work"],
+}
+
+
+@attrs.frozen
+class Sample:
+    """One block of code; ``place``: file and line."""
+
+    place: str
+    language: str
+    code: str
+
+
+def samples(*pages: Path) -> Iterator[Sample]:
+    """All of these pages."""
+    for page in pages:
+        text = page.read_text("utf-8")
+        for found in _SAMPLE.finditer(text):
+            line = text.count("\n", 0, found.start()) + 1
+            yield Sample(f"{page.name}:{line}", found[1], found[2])
+
+
+class SampleCase(SynchronousTestCase):
+    """Needs the documentation, which an installed package has not."""
+
+    def setUp(self) -> None:
+        if not (ROOT / "docs").exists():
+            raise SkipTest("the documentation is not installed")
+        self.all = list(samples(ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))))
+
+    def of(self, language: str, page: str = "") -> list[Sample]:
+        """The samples in a language, of one page or all."""
+        found = [each for each in self.all if each.language == language and each.place.startswith(page)]
+        self.assertGreater(len(found), 1)
+        return found
+
+
+class WordTests(SampleCase):
+    """What can be seen without running them."""
+
+    def test_python_names(self) -> None:
+        """Every name is built in, defined or imported."""
+        with tempfile.TemporaryDirectory() as folder:
+            for sample in self.of("python"):
+                (Path(folder) / f"{sample.place.replace(':', '_')}.py").write_text(sample.code)
+            command = [sys.executable, "-m", "ruff", "check", "--isolated", "--no-cache", "--select=E9,F821", folder]
+            found = subprocess.run(command, capture_output=True, text=True, check=False)
+        self.assertEqual(found.returncode, 0, found.stdout + found.stderr)
+
+    def test_python_imports(self) -> None:
+        """What is imported of relay is there, in lines within a sentence, too."""
+        pages = [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]
+        text = "\n".join(each.read_text("utf-8") for each in pages)
+        lines = sorted(set(re.findall(r"from relay\.[\w.]+ import [\w, ]*\w", text)))
+        self.assertGreater(len(lines), 5)
+        subprocess.run([sys.executable, "-c", "\n".join(lines)], check=True, capture_output=True)
+
+    def test_plugins(self) -> None:
+        """The modules of handlers.md can be imported."""
+        for sample in self.of("python", "handlers.md"):
+            exec(compile(sample.code, sample.place, "exec"), {"__name__": "sample"})
+
+    def test_types(self) -> None:
+        """``relay.d.ts`` and its like take the browser's samples, under TypeScript's strict rules."""
+        if npm.missing():
+            raise SkipTest(f"not installed: {npm.missing()}")
+        compiler = npm.packages(TYPESCRIPT) / "typescript" / "bin" / "tsc"
+        with tempfile.TemporaryDirectory() as folder:
+            for types in BROWSER.glob("*.d.ts"):
+                (Path(folder) / types.name).write_text(types.read_text("utf-8"))
+            for sample in self.of("js"):
+                if re.search(r'from "(?!/relay)', sample.code):
+                    continue  # a client that others make
+                code = sample.code.replace('from "/relay', 'from "./relay')
+                (Path(folder) / f"{sample.place.replace(':', '_').replace('.md', '')}.ts").write_text(code)
+            command = ["node", str(compiler), *STRICT, *map(str, sorted(Path(folder).glob("*.ts")))]
+            found = subprocess.run(command, capture_output=True, text=True, check=False)
+        self.assertEqual(found.stdout + found.stderr, "")
+
+
+class RunTests(SampleCase):
+    """Those of clients.md against a node; only the node's ports are others."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.node = NodeProcess()
+        self.addCleanup(self.node.close)
+        self.node.start()
+
+    def test_python(self) -> None:
+        """Each program ends by itself, and prints what it promises."""
+        for sample in self.of("python", "clients.md"):
+            code = sample.code.replace(":8000", f":{self.node.stream}").replace(":8080", f":{self.node.web}")
+            done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=False)
+            self.assertEqual((done.returncode, done.stderr), (0, ""), sample.place)
+            wanted = next(lines for part, lines in PROGRAMS.items() if part in code)
+            self.assertIn(done.stdout.strip(), wanted, sample.place)
+
+    def test_browser(self) -> None:
+        """Each module, on a page of the node."""
+        if browsers.missing():
+            raise SkipTest(f"not installed: {browsers.missing()}")
+        tab = browsers.Tab()
+        self.addCleanup(tab.close)
+        tab.driver.execute_cdp_cmd("Page.setBypassCSP", {"enabled": True})  # the page itself allows no such scripts
+        for sample in self.of("js", "clients.md"):
+            tab.driver.get(self.node.page)
+            tab.driver.execute_script(
+                "window.said = []; window.onerror = (error) => said.push(String(error));"
+                "console.log = (...words) => said.push(words.map((each) => each?.text ?? each).join(' '));"
+                "const made = document.createElement('script'); made.type = 'module'; made.textContent = arguments[0];"
+                "document.head.append(made);", sample.code,
+            )  # fmt: skip
+            wanted = next(lines for part, lines in PAGES.items() if part in sample.code)
+
+            def said() -> list[str]:
+                return list(tab.driver.execute_script("return window.said"))
+
+            tab.wait(lambda wanted=wanted: len(said()) >= len(wanted))  # type: ignore[misc]  # a default binds it
+            for line in wanted:
+                self.assertTrue(any(each.startswith(line) for each in said()), (sample.place, line, said()))

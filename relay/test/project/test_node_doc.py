@@ -1,0 +1,135 @@
+"""The samples of ``docs/node.md``, run as they stand in a node's core."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from types import ModuleType
+from typing import Any
+
+from twisted.internet.defer import Deferred
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.app import Application
+from relay.client.protocol.effects import Send
+from relay.config import ChannelRule, Config, Handlers
+from relay.config.history import ChannelHistory
+from relay.errors import Unsupported
+from relay.hooks import HOOKS, Hooks
+from relay.test.support.fixtures.client import Bench
+from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.paths import DOCS
+from relay.wire import kinds
+from relay.wire.message import Message
+
+PAGE = DOCS / "node.md"
+CHATS = ChannelRule(pattern="chat.*", history=ChannelHistory())
+
+
+class Page(SynchronousTestCase):
+    """All samples are one module, whose plugin is in the node."""
+
+    def setUp(self) -> None:
+        """Load it."""
+        self.module: Any = ModuleType("arena_of_the_page")  # Any: what the page defines
+        self.patch(sys, "modules", {**sys.modules, self.module.__name__: self.module})
+        for number, program in enumerate(re.findall(r"```python\n(.*?)```", PAGE.read_text("utf-8"), re.DOTALL)):
+            exec(compile(program, f"docs/node.md:{number + 1}", "exec"), self.module.__dict__)
+        self.arena = self.module.Arena()
+        self.core = Core(Config(channels=(CHATS,)))
+        self.hooks = Hooks(self.core.clock, 100, (self.arena,))
+        for name in HOOKS:
+            setattr(self.core.hooks, name, getattr(self.hooks, name))
+        application = Application(self.core.node, Handlers(), self.core.clock, self.core.hub.metrics)
+        application.use((self.arena,))
+        self.core.hub.local.update(application.providers())
+        self.successResultOf(Deferred.fromCoroutine(self.hooks.start(self.core.node)))
+        self.addCleanup(lambda: self.successResultOf(Deferred.fromCoroutine(self.hooks.stop())))
+
+    def state(self, guest: Guest) -> Any:  # Any: JSON
+        """The newest that somebody got."""
+        return json.loads(guest.take(kinds.EVENT)[-1].body)
+
+    def test_arena(self) -> None:
+        """Twenty states a second, input without an answer, and who is cut off is gone at once."""
+        ann, bob = self.core.guest("ann", features=["resume"]), self.core.guest("bob")
+        ann.send(kinds.SUBSCRIBE, "arena.state")
+        ann.take()
+        self.core.pass_time(1)
+        self.assertEqual(len(ann.take(kinds.EVENT)), 20)
+        bench = Bench().start()
+        playing = Deferred.fromCoroutine(self.module.play(Client(bench)))
+        self.successResultOf(playing)
+        (told,) = (each.message for each in bench.of(Send) if each.message.kind == kinds.PUSH)
+        bob.connection.receive(told)
+        self.core.pass_time(0.1)
+        id_ = bob.connection.session.id
+        self.assertEqual(self.state(ann)[id_], [1, 0])
+        self.assertEqual([each for each in bob.got if each.kind != kinds.WELCOME], [])
+        bob.vanish()
+        self.core.pass_time(0.1)
+        self.assertNotIn(id_, self.state(ann))
+
+    def test_lost_before_it_ends(self) -> None:
+        """A session that may be resumed is told of when its connection breaks, not when its window is over."""
+        told: list[str] = []
+        for name in ("session_lost", "session_resumed", "session_ended"):
+            setattr(self.core.hooks, name, lambda session, *_, name=name: told.append(name))
+        ann = self.core.guest("ann", features=["resume"])
+        ann.vanish()
+        self.assertEqual(told, ["session_lost"])
+        self.core.pass_time(31)
+        self.assertEqual(told, ["session_lost", "session_ended"])
+
+    def test_history(self) -> None:
+        """The newest lines, and what is published goes to everybody."""
+        ann = self.core.guest("ann")
+        ann.send(kinds.SUBSCRIBE, "chat.1")
+        for number in range(12):
+            ann.send(kinds.PUBLISH, "chat.1", b"%d" % number, codec=kinds.TEXT)
+        ann.take()
+        lines = self.successResultOf(Deferred.fromCoroutine(self.module.look_back(self.core.node)))
+        self.assertEqual(lines, [str(number) for number in range(11, 1, -1)])
+        self.assertEqual([each.body for each in ann.take(kinds.EVENT)], [b"12 lines so far"])
+        self.failureResultOf(self.core.node.history("arena.state"), Unsupported)
+
+    def test_messages(self) -> None:
+        """Told and asked by messages that are made of values."""
+        ann = self.core.guest("ann")
+        asking = Deferred.fromCoroutine(self.module.ask_name(self.core.node, ann.connection.session))
+        hint, asked = ann.take()
+        self.assertEqual((hint.kind, hint.body, hint.get(kinds.TTL_MS)), (kinds.PUSH, b"say your name", 5000))
+        ann.send(kinds.REPLY, "", b"Ann", seq=asked.seq, codec=kinds.TEXT)
+        self.assertEqual(self.successResultOf(asking), "Ann")
+
+    def test_both_forms_of_publish(self) -> None:
+        """A channel and a value, or as in the first release a realm and a message."""
+        ann = self.core.guest("ann")
+        ann.send(kinds.SUBSCRIBE, "c")
+        ann.take()
+        node, message = self.core.node, Message(kinds.PUBLISH, "c", b"1")
+        for reached in (
+            node.publish("default", message), node.publish(realm="default", message=message),
+            self.successResultOf(node.publish("c", b"1")),
+            self.successResultOf(node.publish("c", b"1", realm="default")),
+        ):  # fmt: skip
+            self.assertEqual(reached, 1)
+        self.assertEqual([each.body for each in ann.take()], [b"1"] * 4)
+
+
+class Client:
+    """As much of a client as the page's player uses, on a bench."""
+
+    def __init__(self, bench: Bench) -> None:
+        self._bench = bench
+
+    async def subscribe(self, channel: str, callback: Any) -> None:
+        """It is the other player that looks."""
+
+    async def push(self, name: str, value: Any, *, ack: bool, flags: tuple[str, ...], **extras: Any) -> None:
+        """By the client's core."""
+        from relay.client.events import compose
+
+        assert not ack
+        self._bench.core.requests.tell(compose(kinds.PUSH, name, value, extras, None, flags), self._bench.now)

@@ -1,0 +1,119 @@
+"""What docs/operating.md gives operators to copy, each by the program that it is for."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import yaml
+from click.testing import CliRunner
+from twisted.trial.unittest import SkipTest, SynchronousTestCase
+
+from relay.cli.config_check import examine
+from relay.cli.main import cli
+from relay.config.loader import load as config_load
+from relay.config.loader.env import override
+from relay.test.support.paths import DOCS
+
+PAGE = DOCS / "operating.md"
+
+
+class CopyCase(SynchronousTestCase):
+    """``folder`` is the test's own."""
+
+    def setUp(self) -> None:
+        if not PAGE.exists():
+            raise SkipTest("the documentation is not installed")
+        self.folder = Path(tempfile.mkdtemp(prefix="relay-operating-"))
+        self.addCleanup(shutil.rmtree, self.folder, True)
+
+    def block(self, begins: str) -> str:
+        """The block of the page that begins so."""
+        blocks = re.findall(r"^```\w*\n(.*?)^```", PAGE.read_text("utf-8"), re.MULTILINE | re.DOTALL)
+        (found,) = [each for each in blocks if each.startswith(begins)]
+        return str(found)
+
+    def program(self, name: str) -> str:
+        """Its path; skips the test where it is not installed."""
+        path = shutil.which(name, path=os.environ.get("PATH", "") + ":/usr/sbin")
+        if path is None:
+            raise SkipTest(f"{name} is not installed")
+        return path
+
+
+class CopiedTests(CopyCase):
+    """Unit, rotation, containers."""
+
+    def test_unit(self) -> None:
+        """systemd has nothing against it, once the programs are where they are installed."""
+        analyze = self.program("systemd-analyze")
+        text = self.block("[Unit]").replace("/opt/relay/bin", os.path.dirname(sys.executable))
+        unit = self.folder / "relay.service"
+        unit.write_text(text)
+        done = subprocess.run([analyze, "verify", "--man=no", str(unit)], capture_output=True, text=True, check=False)
+        said = [line for line in done.stderr.splitlines() if "relay.service" in line]
+        self.assertEqual((done.returncode, said), (0, []), done.stderr)
+
+    def test_rotation(self) -> None:
+        """logrotate takes the rules, and moves a log away that the node then begins anew."""
+        logrotate = self.program("logrotate")
+        log = self.folder / "relay.log"
+        log.write_text("a line\n")
+        rules = self.folder / "rules"
+        rules.write_text(self.block("/var/log/relay").replace("/var/log/relay", str(self.folder)))
+        rules.chmod(0o600)
+        command = [logrotate, "--force", "--state", str(self.folder / "state"), str(rules)]
+        subprocess.run(command, check=True, capture_output=True)
+        self.assertEqual((log.exists(), (self.folder / "relay.log.1").read_text()), (False, "a line\n"))
+
+    def test_containers(self) -> None:
+        """The compose file's variables make the configuration of ``relay init`` one that others reach; the Dockerfile
+        starts the node by options that there are."""
+        compose = yaml.safe_load(self.block("services:"))["services"]["relay"]
+        file = str(self.folder / "relay.yaml")
+        self.assertEqual(CliRunner().invoke(cli, ["init", file]).exit_code, 0)
+        tree: dict[str, object] = yaml.safe_load(Path(file).read_text())
+        override(tree, compose["environment"])
+        self.assertEqual([each["address"] for each in tree["listeners"]], ["tcp:8080", "tcp:8000"])  # type: ignore[attr-defined]
+        self.assertEqual(examine(file, compose["environment"])[0], [])
+        docker = self.block("FROM")
+        self.assertIn('ENTRYPOINT ["twistd", "--nodaemon", "--pidfile=", "relay"]', docker)
+        exposed = re.findall(r"^EXPOSE (.*)$", docker, re.MULTILINE)[0].split()
+        self.assertEqual([each.split(":")[1] for each in compose["ports"]], exposed)
+
+
+class InitTests(CopyCase):
+    """``relay init`` and the token that is made from it."""
+
+    def test_init(self) -> None:
+        """A configuration without a mistake, that nobody else may read, each time with another secret."""
+        runner = CliRunner()
+        secrets = set()
+        for name in ("one.yaml", "other.yaml"):
+            file = self.folder / name
+            done = runner.invoke(cli, ["init", str(file)])
+            self.assertIn(f"relay token --user ann --config={file}", done.stdout)
+            self.assertEqual((examine(str(file), {})[0], file.stat().st_mode & 0o777), ([], 0o600))
+            secrets.add(str(config_load.load(str(file), {}).auth.jwt[0].secret))
+        self.assertEqual(len(secrets), 2)
+        again = runner.invoke(cli, ["init", str(self.folder / "one.yaml")])
+        self.assertIn("is there already", str(again.exception))
+
+    def test_token(self) -> None:
+        """``relay token --user ann --publish 'room.*'`` prints a token with that permission alone."""
+        file = str(self.folder / "relay.yaml")
+        runner = CliRunner()
+        runner.invoke(cli, ["init", file])
+        done = runner.invoke(cli, ["token", "--user", "ann", "--publish", "room.*", "--config", file])
+        self.assertEqual(done.exit_code, 0, done.output)
+        import jwt
+
+        secret = str(config_load.load(file, {}).auth.jwt[0].secret)
+        claims = jwt.decode(done.stdout.strip(), secret, ["HS256"])
+        self.assertEqual((claims["sub"], claims["permissions"]), ("ann", {"publish": ["room.*"]}))
+        self.assertIn("--user is needed", runner.invoke(cli, ["token", "--call", "a"]).output)

@@ -1,0 +1,181 @@
+"""``docs/examples/production``: its files as they stand, but for ports and paths, with the programs that read them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import urllib.request
+from pathlib import Path
+from typing import Any
+
+import yaml
+from twisted.trial.unittest import SkipTest, SynchronousTestCase
+
+from relay.bench.certificates import make_certificate
+from relay.bench.ports import free_port
+from relay.client import aio
+from relay.client.options import ClientOptions, TlsFiles
+from relay.errors import Expired, Unauthenticated
+from relay.test.interop.protocols.test_front_proxies import Proxy
+from relay.test.support.paths import DATA, EXAMPLES
+from relay.test.support.servers.node_process import NodeProcess
+
+PRODUCTION = EXAMPLES / "production"
+
+
+def program(name: str) -> str:
+    """Where it is; skips the test when it is not installed."""
+    path = shutil.which(name, path=os.environ.get("PATH", "") + ":/usr/sbin")
+    if path is None:
+        raise SkipTest(f"{name} is not installed")
+    return path
+
+
+class Production(SynchronousTestCase):
+    """One node as the files describe it."""
+
+    def setUp(self) -> None:
+        self.folder = Path(tempfile.mkdtemp(prefix="relay-production-"))
+        self.addCleanup(shutil.rmtree, self.folder)
+        self.key = self.folder / "token-key"
+        self.key.write_text("s" * 44 + "\n")
+
+    def node(self) -> NodeProcess:
+        """With the example's configuration."""
+        config: dict[str, Any] = yaml.safe_load((PRODUCTION / "relay.yaml").read_text())
+        node = NodeProcess()
+        self.addCleanup(node.close)
+        web, local = config["listeners"]
+        web["address"] = web["address"].replace("8080", str(node.web))
+        local["address"] = local["address"].replace("8000", str(node.stream))
+        config["auth"]["jwt"][0]["secret"]["file"] = str(self.key)
+        config["log"]["file"] = str(self.folder / "relay.log")
+        config["data"] = str(self.folder / "data")
+        node.config = config
+        return node.start()
+
+    def token(self, *words: str) -> str:
+        """What the ten lines print."""
+        command = [sys.executable, str(PRODUCTION / "make_token.py"), str(self.key), *words]
+        return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
+
+    def test_node_behind_nginx(self) -> None:
+        """Who has a token comes in through nginx and TLS, may do what the file says, and nobody else."""
+        node = self.node()
+        port, plain = free_port(), free_port()
+        certificate, key = make_certificate(str(self.folder))
+        live = "/etc/letsencrypt/live/relay.example.org"
+        proxy = Proxy("nginx", "../production/nginx.conf", {
+            "listen 80;": f"listen 127.0.0.1:{plain};", "listen 443 ssl;": f"listen 127.0.0.1:{port} ssl;",
+            f"{live}/fullchain.pem": certificate, f"{live}/privkey.pem": key, "127.0.0.1:8080": f"127.0.0.1:{node.web}",
+        }, "-c {file}")  # fmt: skip
+        self.addCleanup(proxy.stop)
+        proxy.wait(port)
+        url = f"wss://127.0.0.1:{port}/ws"
+        options = ClientOptions(tls=TlsFiles(ca=certificate))
+
+        async def talk() -> None:
+            async with await aio.connect(url, token=self.token("ann"), options=options) as ann:
+                room = await ann.subscribe("room.1", presence=True)
+                done = await ann.publish("room.1", "hello")
+                assert done is not None
+                self.assertEqual((done.offset, (await anext(room)).value, room.members[0].user), (1, "hello", "ann"))
+            for token, error in (("", Unauthenticated), (self.token("ann", "-1"), Expired)):
+                with self.assertRaises(error):
+                    await aio.connect(url, token=token, options=options)
+
+        asyncio.run(asyncio.wait_for(talk(), 60))
+        self.assertIn('"ann"', (self.folder / "relay.log").read_text().replace("'", '"'))
+
+    def test_alerts(self) -> None:
+        """Every metric that an alert looks at is one of a node or of a cluster."""
+        node = self.node()
+        groups = yaml.safe_load((PRODUCTION / "alerts.yaml").read_text())["groups"]
+        there = {re.split(r"[{ ]", line)[2] if line.startswith("# TYPE") else "" for line in _page(node).splitlines()}
+        for group in groups[:2]:
+            for rule in group["rules"]:
+                names = set(re.findall(r"\b(?:relay|process)_\w+", rule["expr"]))
+                self.assertEqual({name for name in names if name not in there}, set(), rule["alert"])
+
+    def test_dashboard(self) -> None:
+        """Every metric and label that the dashboard of Grafana asks for is one of a node in a cluster, and Prometheus
+        understands what it asks."""
+        port = free_port()
+        address = f"tcp:127.0.0.1:{port}"
+        node = NodeProcess({
+            "cluster": {"name": "one", "node": 1, "listen": f"tcp:{port}:interface=127.0.0.1",
+                        "peers": [{"node": 1, "address": address}]},
+        })  # fmt: skip
+        self.addCleanup(node.close)
+        page = _page(node.start())
+        there = {line.split()[2] for line in page.splitlines() if line.startswith("# TYPE")}
+        labels: dict[str, set[str]] = {}
+        for name, found in re.findall(r"^(\w+)\{(.*)\}", page, re.MULTILINE):
+            labels.setdefault(name, set()).update(re.findall(r'(\w+)="', found))
+        board = json.loads((PRODUCTION / "grafana.json").read_text())
+        panels = [inner for each in board["panels"] for inner in (each, *each.get("panels", ()))]
+        self.assertEqual(len({each["id"] for each in panels}), len(panels))
+        asked = [(each["title"], target["expr"]) for each in panels for target in each.get("targets", ())]
+        self.assertGreater(len(asked), 30)
+        for title, expression in asked:
+            names = set(re.findall(r"\b(?:relay|process)_\w+", expression))
+            self.assertEqual({name for name in names if name.removesuffix("_bucket") not in there}, set(), title)
+            wanted = set(re.findall(r"(\w+)=", expression))
+            wanted.update(*(each.split(", ") for each in re.findall(r"by \((.*?)\)", expression)))
+            known = set().union(*(labels.get(name, wanted) for name in names)) | {"instance", "alertname", "alertstate"}
+            self.assertEqual(wanted - known, set(), title)
+        rules = [
+            {"record": f"panel:{number}", "expr": expression.replace("$__rate_interval", "1m")}
+            for number, (_, expression) in enumerate(asked)
+        ]
+        file = self.folder / "rules.yaml"
+        file.write_text(yaml.safe_dump({"groups": [{"name": "panels", "rules": rules}]}))
+        done = subprocess.run([program("promtool"), "check", "rules", str(file)], capture_output=True, text=True)
+        self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+
+    def test_promtool(self) -> None:
+        """Prometheus takes rules and configuration, and the alerts come and go as they should on one node."""
+        promtool = program("promtool")
+        for name in ("alerts.yaml", "prometheus.yaml"):
+            shutil.copy(PRODUCTION / name, self.folder)
+        shutil.copy(DATA / "alerts_test.yaml", self.folder)
+        for words in ("check rules alerts.yaml", "check config prometheus.yaml", "test rules alerts_test.yaml"):
+            done = subprocess.run([promtool, *words.split()], cwd=self.folder, capture_output=True, text=True)
+            self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+
+    def test_systemd(self) -> None:
+        """systemd takes the unit."""
+        analyze = program("systemd-analyze")
+        text = (PRODUCTION / "relay.service").read_text().replace("/opt/relay/bin", str(Path(sys.executable).parent))
+        unit = self.folder / "relay.service"
+        unit.write_text(text.replace("User=relay", "User=root"))
+        done = subprocess.run([analyze, "verify", str(unit)], capture_output=True, text=True)
+        about = [line for line in done.stderr.splitlines() if "relay.service" in line]
+        self.assertEqual((done.returncode, about), (0, []))
+
+    def test_logrotate(self) -> None:
+        """logrotate takes its file, and relay begins a new log with its next line."""
+        logrotate = program("logrotate")
+        log = self.folder / "relay.log"
+        node = self.node()
+        text = (PRODUCTION / "logrotate").read_text().replace("/var/log/relay/*.log", str(log))
+        rules = self.folder / "rules"
+        rules.write_text(text.replace("su relay relay", "su root root"))
+        command = [logrotate, "--force", "--state", str(self.folder / "state"), str(rules)]
+        subprocess.run(command, capture_output=True, text=True, check=True)
+        self.assertTrue(log.with_suffix(".log.1").exists())
+        node.signal(signal.SIGHUP)  # something to be written
+        node.wait_until(log.exists)
+
+
+def _page(node: NodeProcess) -> str:
+    with urllib.request.urlopen(f"{node.page}metrics", timeout=10) as answer:
+        text: str = answer.read().decode()
+    return text

@@ -1,0 +1,26 @@
+"""A share of the simulation of clients on several nodes (``relay.test.sim.messages``), and that it can fail."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.cluster.routing.peers import PeerNodes
+from relay.test.sim.messages import World
+
+SEEDS = range(1, 7)
+
+
+class MessageSimulation(SynchronousTestCase):
+    """Some seeds; ``python -m relay.test.sim.messages`` runs more."""
+
+    def test_seeds(self):
+        """Nothing is violated, whatever links and nodes do."""
+        found = {seed: violations for seed in SEEDS if (violations := World(seed).run())}
+        self.assertEqual(found, {})
+
+    def test_a_bug_is_found(self):
+        """Nodes that do not compare what they have, when one was away, are noticed soon."""
+        with mock.patch.object(PeerNodes, "_welcome", lambda *_: None):
+            self.assertTrue(any(World(seed).run() for seed in SEEDS))

@@ -1,0 +1,26 @@
+"""A share of the simulation of sessions that move (``relay.test.sim.moves``), and that it can fail."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.cluster.routing.startup_sync import StartupSync
+from relay.test.sim.moves import World
+
+SEEDS = range(1, 5)
+
+
+class MoveSimulation(SynchronousTestCase):
+    """Some seeds; ``python -m relay.test.sim.moves`` runs more."""
+
+    def test_seeds(self):
+        """Nothing is lost, doubled or out of order, whoever moves and whichever node is restarted."""
+        found = {seed: violations for seed in SEEDS if (violations := World(seed).run())}
+        self.assertEqual(found, {})
+
+    def test_a_bug_is_found(self):
+        """Nodes that serve clients before they have links are noticed soon."""
+        with mock.patch.object(StartupSync, "begin", lambda *_: None):
+            self.assertTrue(any(World(seed).run() for seed in SEEDS))

@@ -1,0 +1,26 @@
+"""A share of the simulation of a cluster's queues (``relay.test.sim.queues``), and that it can fail."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.core.queues.cluster.proxy import QueueProxy
+from relay.test.sim.queues import World
+
+SEEDS = range(1, 7)
+
+
+class QueueSimulation(SynchronousTestCase):
+    """Some seeds; ``python -m relay.test.sim.queues`` runs more."""
+
+    def test_seeds(self):
+        """Nothing is lost, left or done twice, whoever leads."""
+        found = {seed: violations for seed in SEEDS if (violations := World(seed).run())}
+        self.assertEqual(found, {})
+
+    def test_a_bug_is_found(self):
+        """Consumers that do not look for another leader are noticed."""
+        with mock.patch.object(QueueProxy, "_look", lambda self: None):
+            self.assertTrue(any(World(seed).run() for seed in SEEDS))

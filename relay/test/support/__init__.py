@@ -1,0 +1,1 @@
+"""Fakes, fixtures and models that tests share. There are no tests here."""

@@ -1,0 +1,94 @@
+"""What operators ask the nodes of a ``MessageCluster``."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable
+from contextlib import aclosing
+from pathlib import Path
+from typing import Any
+
+from twisted.internet.defer import CancelledError, Deferred, maybeDeferred
+from twisted.python.failure import Failure
+
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.fanout.coordinator import FanoutCoordinator
+from relay.admin.fanout.remote_requests import RemoteRequestHandler
+from relay.admin.handlers.channels import ChannelOperations
+from relay.admin.handlers.messages import MessageOperations
+from relay.admin.handlers.procedures import ProcedureOperations
+from relay.admin.handlers.router_requests import RouterRequester
+from relay.admin.handlers.sessions import SessionOperations
+from relay.admin.handlers.traces import TraceOperations
+from relay.admin.handlers.users import UserOperations
+from relay.admin.schema.catalog import OPERATIONS
+from relay.admin.schema.traces import TraceShown
+from relay.config.api import Api
+from relay.core.auth.revocations import Revocations
+from relay.test.support.clusters.message_cluster import MessageCluster
+
+OPERATOR = Caller(who="test", realm="default")
+
+
+def administer(cluster: MessageCluster, node: int, config: Api) -> AdminDispatcher:
+    """The desk of a node; others can have it do things."""
+    core = cluster.cores[node]
+    hub, desk = core.hub, AdminDispatcher(cluster.clock)
+    everywhere = FanoutCoordinator(hub, config, lambda: cluster.cores)
+    desk.join(everywhere)
+    hub.operators = RemoteRequestHandler(desk)
+    asking, memberships = RouterRequester(hub), core.sessions.memberships
+    revocations = Revocations(Path(tempfile.mkdtemp(prefix="relay")), hub.wall, maybeDeferred)
+    SessionOperations(desk, hub, core.sessions, revocations)
+    UserOperations(desk, hub, core.router, memberships)
+    ChannelOperations(desk, hub, core.router, memberships, asking)
+    ProcedureOperations(desk, hub)
+    MessageOperations(desk, hub, core.router, asking)
+    TraceOperations(desk, hub, config, everywhere, cluster.clock.seconds)
+    return desk
+
+
+class Desks:
+    """One a node of ``cluster``."""
+
+    def __init__(self, cluster: MessageCluster, config: Api | None = None) -> None:
+        self.cluster = cluster
+        self.config = config or Api(nodes_timeout_s=2)
+        self.by_node = {node: administer(cluster, node, self.config) for node in cluster.cores}
+
+    def begin(self, at: int, operation: str, /, caller: Caller = OPERATOR, **fields: Any) -> Deferred[Any]:
+        """Ask the node ``at`` for an operation. Any: of its request; the reply."""
+        row = OPERATIONS[operation]
+        return Deferred.fromCoroutine(self.by_node[at].carry_out(row, row.request(**fields), caller))
+
+    def ask(self, at: int, operation: str, /, caller: Caller = OPERATOR, wait_s: float = 0.0, **fields: Any) -> Any:
+        """Its reply. Any: as above."""
+        found: list[Any] = []  # Any: the reply, or a failure
+        self.begin(at, operation, caller, **fields).addBoth(found.append)
+        self.until(lambda: found, wait_s)
+        if isinstance(found[0], Failure):
+            found[0].raiseException()
+        return found[0]
+
+    def until(self, wanted: Callable[[], object], wait_s: float = 0.0) -> None:
+        """Let turns pass, and with ``wait_s`` time."""
+        self.cluster.settle(wait_s)
+        for _ in range(10_000):
+            if wanted():
+                return
+            self.cluster.clock.advance(0)
+        raise AssertionError("no answer")
+
+    def follow(self, at: int, /, **fields: str) -> tuple[list[TraceShown], Deferred[None]]:
+        """Traces that the node ``at`` shows, a list that grows; cancel what stands behind it to look no more."""
+        seen: list[TraceShown] = []
+        operation = OPERATIONS["trace"]
+
+        async def read() -> None:
+            async with aclosing(self.by_node[at].follow(operation, operation.request(**fields), OPERATOR)) as traces:
+                async for each in traces:
+                    seen.append(each)  # noqa: PERF401 - it is looked at meanwhile
+
+        following = Deferred.fromCoroutine(read())
+        self.cluster.settle()
+        return seen, following.addErrback(lambda failure: failure.trap(CancelledError))

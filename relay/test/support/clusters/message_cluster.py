@@ -1,0 +1,162 @@
+"""Some nodes' cores with messages between them, on one fake clock: links are lists, and are cut and counted by
+tests."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any
+
+from twisted.internet.task import Clock
+from zope.interface import implementer
+
+from relay.cluster.routing.codec import records_of
+from relay.cluster.routing.exchange import MessageExchange
+from relay.cluster.routing.peer import MessageOptions
+from relay.config import Config
+from relay.core.internode.inbound import LocalNode
+from relay.interfaces import IRaftTransport
+from relay.test.support.fixtures.core import Core, Guest
+from relay.wire import kinds
+
+
+@implementer(IRaftTransport)
+class MemoryTransport:
+    """Frames of one node to the others; they arrive in the next turn."""
+
+    def __init__(self, cluster: MessageCluster, node: int) -> None:
+        self.cluster = cluster
+        self.node = node
+        self.receiver: Any = None  # Any: Neighbours
+        self.links: dict[int, list[bytes]] = {}
+        """What is on its way, by the node it goes to."""
+        self.held: set[int] = set()
+        """Links that take frames and do not carry them."""
+        self.ops: Counter[tuple[int, int]] = Counter()
+        """Records sent, by node and op."""
+
+    def send(self, node: int, lane: int, frame: bytes) -> bool:
+        """Put it on its way."""
+        link = self.links.get(node)
+        if link is None:
+            return False
+        self.ops.update((node, op) for op, *_ in records_of(frame))
+        link.append(frame)
+        self.cluster.clock.callLater(0, self.carry, node)
+        return True
+
+    def carry(self, node: int) -> None:
+        """What is on its way arrives."""
+        link = self.links.get(node)
+        if link and node not in self.held:
+            frames = link[:]
+            link.clear()
+            for frame in frames:
+                self.cluster.transports[node].receiver.received(self.node, frame)
+
+    def waiting_bytes(self, node: int, lane: int) -> int:
+        """What a held link has taken."""
+        return sum(map(len, self.links.get(node, ()))) if node in self.held else 0
+
+    def drop(self, node: int) -> None:
+        """Not in these tests."""
+
+    # --- the test's -------------------------------------------------------------------------------------------------
+
+    def link(self, node: int) -> None:
+        """The link to ``node`` stands."""
+        if node not in self.links:
+            self.links[node] = []
+            self.receiver.linked(node)
+
+    def cut(self, node: int) -> None:
+        """It is gone, with what was on its way."""
+        if self.links.pop(node, None) is not None:
+            self.receiver.unlinked(node)
+
+
+class MessageCluster:
+    """``cores`` by node, from 1 on; all have ``config``, and one clock. ``seed``: of what nodes draw;
+    ``made``: the first cores, with prefixes ``s1`` and so on."""
+
+    new_clock: type[Clock] = Clock
+
+    def __init__(
+        self, nodes: int = 3, config: Config | None = None, seed: int = 7, made: Sequence[Core] = (), **options: Any
+    ) -> None:
+        self.seed = seed
+        self.made = list(made)
+        self.clock = made[0].clock if made else self.new_clock()
+        self.options = MessageOptions(**options)
+        self.cores: dict[int, Core] = {}
+        self.messages: dict[int, MessageExchange] = {}
+        self.transports: dict[int, MemoryTransport] = {}
+        self.config = config
+        self.boots = 0
+        for node in range(1, nodes + 1):
+            self.begin(node)
+        for node in self.cores:
+            self.join(node)
+        self.settle()
+
+    def begin(self, node: int) -> None:
+        """A new life of ``node``, without links."""
+        self.boots += 1
+        core = self.made.pop(0) if self.made else Core(self.config, clock=self.clock, prefix=f"s{self.boots}")
+        core.rng.seed(self.seed * 1000 + self.boots)
+        transport = self.transport(node)
+        here = LocalNode(core.hub, core.router, core.sessions, f"s{self.boots}")
+        messages = MessageExchange(
+            node, self.boots, f"s{self.boots}", here, transport, core.clock, core.hub.wheel,
+            lambda function: core.clock.callLater(0, function),
+            lambda: core.hub.on_occurrence is not None, core.rng.random, self.options,
+        )  # fmt: skip
+        transport.receiver = messages.neighbours
+        core.hub.join(messages.announcements, messages.delivery, moves=here.moves)
+        self.cores[node], self.messages[node], self.transports[node] = core, messages, transport
+        messages.start()
+
+    def transport(self, node: int) -> MemoryTransport:
+        """The links of a new life of ``node``."""
+        return MemoryTransport(self, node)
+
+    def kill(self, node: int) -> None:
+        """The process of ``node`` is gone: its links break, and it does nothing more."""
+        self.part(node)
+        self.messages[node].stop()
+        core = self.cores[node]
+        core.hub.wheel.stop()
+        core.hub.sessions.clear()
+
+    def join(self, *nodes: int) -> None:
+        """Links of ``nodes`` to and from all others."""
+        for node in nodes:
+            for other in self.cores:
+                if other != node:
+                    self.transports[node].link(other)
+                    self.transports[other].link(node)
+
+    def part(self, *nodes: int) -> None:
+        """No links between ``nodes`` and the others."""
+        for node in nodes:
+            for other in self.cores:
+                if other not in nodes:
+                    self.transports[node].cut(other)
+                    self.transports[other].cut(node)
+
+    def settle(self, seconds: float = 0.0) -> None:
+        """Let everything arrive; time passes in steps of 50 ms."""
+        for _ in range(12):
+            self.clock.advance(0)
+        for _ in range(round(seconds / 0.05)):
+            self.clock.advance(0.05)
+            for _ in range(4):
+                self.clock.advance(0)
+
+    def guest(self, node: int, user: str = "", **more: Any) -> Guest:
+        """A client that was welcomed on ``node``."""
+        guest = Guest(self.cores[node])
+        guest.send(kinds.HELLO, "", {"user": user, **more}, seq=0)
+        self.settle()
+        guest.got.clear()
+        return guest

@@ -1,0 +1,170 @@
+"""Queues of a cluster in one process: cores with one store, messages between them as bytes, and a leader that the test
+names."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from twisted.internet.task import Clock
+from zope.interface import implementer
+
+from relay.config.queues import QueueRule
+from relay.config.store import Store
+from relay.core.queues.cluster.failover import QueueFailover
+from relay.core.queues.cluster.leader import QueueLeader
+from relay.core.queues.cluster.proxy import QueueProxy
+from relay.interfaces import IQueueRouting
+from relay.store.memory.store import MemoryStore
+from relay.test.support.fixtures.queue import QueueCore
+from relay.wire.binary import decode_frame, encode_frame
+from relay.wire.internode import QueueRequest
+from relay.wire.message import Message
+
+
+@implementer(IQueueRouting)
+class Nodes:
+    """What node ``own`` sees of ``cluster``."""
+
+    def __init__(self, cluster: Cluster, own: int) -> None:
+        self.cluster = cluster
+        self.own = own
+
+    def leader(self, realm: str, queue: str) -> int:
+        """The same for all, but for those that believe otherwise."""
+        return self.cluster.believed.get(self.own, self.cluster.leader)
+
+    def leads(self, realm: str, queue: str) -> bool:
+        """Whether it is this one."""
+        return self.cluster.leader == self.own
+
+    def ask(self, node: int, realm: str, ask: QueueRequest, message: Message) -> bool:
+        """At once here, else in the next turn, as bytes."""
+
+        def take(there: Node, copy: Message) -> None:
+            there.host.asked(self.own, realm, ask, copy)
+
+        return self.cluster.carry(self.own, node, take, message)
+
+    def tell(self, node: int, session: str, message: Message) -> None:
+        """Likewise, unless nothing gets out of this node."""
+        own, cluster = self.own, self.cluster
+        send = partial(cluster.carry, own, node, lambda there, copy: there.clients.told(own, session, copy), message)
+        if own in cluster.slow and node != own:
+            cluster.slow[own].append(send)
+        elif own not in cluster.mute:
+            send()
+
+
+class Node:
+    """One of them."""
+
+    def __init__(self, cluster: Cluster, number: int, core: QueueCore) -> None:
+        self.core = core
+        nodes, life = Nodes(cluster, number), f"n{number}.{cluster.lives}"
+        self.clients = QueueProxy(core.hub, nodes, core.queues.hosted, core.router.behind, life)
+        self.host = QueueLeader(core.hub, nodes, core.queues)
+        self.leadership = QueueFailover(core.queues, self.clients, self.host)
+        core.queues.join(self.clients)
+
+
+class Cluster:
+    """``nodes`` by number; ``leader`` leads all queues, 0: nobody does. They have one store."""
+
+    new_clock: type[Clock] = Clock
+
+    def __init__(self, count: int = 3, *rules: QueueRule, leader: int = 1) -> None:
+        self.clock = self.new_clock()
+        self.leader = leader
+        self.dead: set[int] = set()
+        self.mute: set[int] = set()
+        self.slow: dict[int, list[Callable[[], object]]] = {}
+        """By node: what it has told others, until ``arrive``."""
+        self.believed: dict[int, int] = {}
+        """By node: who leads, in the eyes of one that has not heard of a change."""
+        store = MemoryStore(Store(), lambda: int((1e9 + self.clock.seconds()) * 1000), lambda size: bytes(size)).queues
+        self.store = store
+        self.rules = rules
+        self.lives = 0
+        self.nodes: dict[int, Node] = {}
+        for number in range(1, count + 1):
+            self.begin(number)
+
+    def begin(self, number: int) -> None:
+        """A new life of a node."""
+        self.lives += 1
+        core = QueueCore(*self.rules, store=self.store, clock=self.clock, prefix=f"s{self.lives}")
+        self.nodes[number] = Node(self, number, core)
+        self.dead.discard(number)
+        for other, each in self.nodes.items():
+            if other != number and other not in self.dead:
+                each.clients.look()
+
+    def carry(self, source: int, node: int, take: Callable[[Node, Message], object], message: Message) -> bool:
+        """To another node as bytes, in the next turn."""
+        if node == source:
+            take(self.nodes[node], message)
+            return True
+        if self.dead & {node, source}:
+            return False
+        frame = encode_frame(Message(*[getattr(message, each) for each in message.__struct_fields__[:7]]))
+        copy = decode_frame(frame)
+        copy.sender = message.sender
+        self.clock.callLater(0, lambda: self.dead & {node, source} or take(self.nodes[node], copy))
+        return True
+
+    def arrive(self, node: int) -> None:
+        """What a ``slow`` node has told is on its way again."""
+        for send in self.slow.pop(node):
+            send()
+
+    def delay_reads(self, delay_s: Callable[[], float]) -> None:
+        """The store answers reads later, with what it had when it was asked, as one with a reader's thread does."""
+        load = self.store.load
+
+        def later(realm: str, queue: str, after: int, limit: int, dead: bool, done: Callable[[Any], None]) -> None:
+            def loaded(found: object) -> None:
+                self.clock.callLater(delay_s(), done, found)
+
+            load(realm, queue, after, limit, dead, loaded)
+
+        self.store.load = later  # type: ignore[method-assign]  # all cores have the store already
+
+    def lead(self, node: int) -> None:
+        """Another node leads from now on."""
+        before, self.leader = self.leader, node
+        for number, each in self.nodes.items():
+            if number not in self.dead:
+                if number == before:
+                    each.leadership.hand_over(lambda realm, name: True)
+                if number == node:
+                    self.store.states(partial(take_over, each))
+                each.leadership.look()
+
+    def kill(self, node: int) -> None:
+        """It is gone, and nobody leads."""
+        self.dead.add(node)
+        gone = self.nodes[node]
+        gone.leadership.hand_over(lambda realm, name: True)  # it does nothing any more
+        gone.core.hub.wheel.stop()
+        gone.core.hub.sessions.clear()
+        if self.leader == node:
+            self.leader = 0
+        for number, each in self.nodes.items():
+            if number not in self.dead:
+                each.clients.lost(node)
+                each.host.lost(node)
+
+    def run(self, seconds: float = 0.0) -> None:
+        """Let everything arrive, and time pass."""
+        for _ in range(8):
+            self.clock.advance(0)
+        for _ in range(round(seconds / 0.05)):
+            self.clock.advance(0.05)
+            self.clock.advance(0)
+            self.clock.advance(0)
+
+
+def take_over(node: Node, states: Any) -> None:  # Any: or an error, which a store in memory has not
+    node.leadership.take_over(states)

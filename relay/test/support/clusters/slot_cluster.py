@@ -1,0 +1,181 @@
+"""Nodes with durable histories in one process: the production code over real SQLite files, with disks, links and a
+clock in memory."""
+
+from __future__ import annotations
+
+import os.path
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from relay.cluster.coordination.kv_client import KeyValueClient
+from relay.cluster.kv.machine import KeyValueMachine
+from relay.cluster.slots.history import SlotHistory
+from relay.cluster.slots.manager import SlotGroup, SlotManager, SlotOptions
+from relay.cluster.slots.queues import SlotQueues
+from relay.config.store import Store
+from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult, Publication, Retention
+from relay.store.sqlite.ops import Op
+from relay.store.sqlite.reader import ReadOp
+from relay.store.sqlite.replica.store import SqliteReplica
+from relay.test.support.clusters.group_cluster import STEP_S, GroupCluster
+
+NOW_MS = 1_700_000_000_000
+COMMAND_BYTES_MAX = 32_768
+SLOT_OPTIONS = SlotOptions(8.0, COMMAND_BYTES_MAX, 30.0, 1000, 4 << 20, 3600.0)
+
+
+class TimedView(SqliteReplica):
+    """Does its work in the cluster's time, instead of in threads."""
+
+    later: Callable[..., object]
+    held = False
+    """Its disk writes nothing now."""
+
+    def start(self, call_in_loop: Callable[..., object]) -> None:
+        self._started = True
+
+    def submit(self, op: Op) -> None:
+        super().submit(op)
+        if self._started:
+            self.later(STEP_S, self._work)
+
+    def ask(self, question: ReadOp) -> None:
+        super().ask(question)
+        self.later(STEP_S, self._work)
+
+    def _work(self) -> None:
+        if self._stopped is None and not self.held:
+            self.run_once()
+
+
+class SlotNode:
+    """What stands on the groups of one life of a node. ``told``: the frames that its clients would get, by channel."""
+
+    def __init__(self, cluster: SlotCluster, node: int) -> None:
+        member = cluster.groups[node]
+        clock = cluster.groups.clock_of(member)
+        machine: Any = member.machines[1]
+        self.node = node
+        self.views: list[TimedView] = []
+        self.told: defaultdict[str, list[tuple[int, bytes]]] = defaultdict(list)
+        self.refused: list[str] = []
+        self.keys = KeyValueClient(machine, member.group(), clock, write_timeout_s=8.0)
+
+        def open_view(number: int) -> TimedView:
+            path = os.path.join(cluster.directory, str(node), f"{number}.db")
+            view = TimedView(path, cluster.options, cluster.now_ms, on_fatal=member.fatal.append)
+            view.later = clock.callLater
+            view.open()
+            self.views.append(view)
+            return view
+
+        def told(realm: str, channel: str, epoch: str, publication: Publication) -> None:
+            self.told[channel].append((publication.offset, publication.frame))
+
+        dice = cluster.groups.dice
+        self.slots = SlotManager(
+            clock, open_view, _never, told, lambda: dice.getrandbits(63), cluster.slot_options,
+            self.refused.append, lambda: None, lambda: NOW_MS / 1000 + cluster.ahead_s,
+        )  # fmt: skip
+        self.history = SlotHistory(self.slots, COMMAND_BYTES_MAX)
+        self.queues = SlotQueues(self.slots, COMMAND_BYTES_MAX)
+        assert member.groups is not None
+        log = member.log
+        self.slots.start(
+            member.groups, member.stores, self.keys, lambda: log.counters.segments * log.options.segment_bytes
+        )  # fmt: skip
+
+    def close(self) -> None:
+        """The process is gone: what waits for the files never gets there."""
+        for each in self.views:
+            each.stop()
+
+
+class SlotCluster:
+    """``nodes`` by number; ``options`` are those of ``GroupCluster``."""
+
+    def __init__(
+        self, directory: str, nodes: int = 3, seed: int = 1, store: Store | None = None,
+        slot_options: SlotOptions = SLOT_OPTIONS, **options: Any,
+    ) -> None:  # fmt: skip
+        self.slot_options = slot_options
+        self.directory = directory
+        self.options = store or Store()
+        self.retention = Retention(1000)
+        self.ahead_s = 0.0
+        """By how much the nodes' clocks were set forward."""
+        self.groups = GroupCluster(nodes, seed=seed, machine=KeyValueMachine, **options)
+        self.nodes = {node: SlotNode(self, node) for node in self.groups.members}
+        self.until(lambda: all(self.ready(node) for node in self.groups.founders))
+
+    def close(self) -> None:
+        """Close all files."""
+        for each in self.nodes.values():
+            each.close()
+
+    def now_ms(self) -> int:
+        """What the nodes' clocks show."""
+        return NOW_MS + int(self.ahead_s * 1000)
+
+    def until(self, wanted: Callable[[], object], seconds: float = 20.0) -> Any:  # Any: what ``wanted`` gives
+        """Let time pass until ``wanted()`` is true; what it gave."""
+        return self.groups.until(wanted, seconds)
+
+    def ready(self, node: int) -> bool:
+        """Whether every group has a leader, as the node knows."""
+        slots = list(self.nodes[node].slots)
+        return bool(slots) and all(each.group.leader for each in slots)
+
+    def slot(self, node: int, channel: str) -> SlotGroup:
+        """What has a channel on a node."""
+        return self.nodes[node].slots.of("r", channel)
+
+    def leader(self, channel: str) -> int:
+        """The node that orders a channel's publications."""
+        found = self.until(lambda: [node for node in self.nodes if self.slot(node, channel).group.leading])
+        return int(found[0])
+
+    def kill(self, node: int) -> None:
+        """The process of ``node`` is gone."""
+        self.groups.kill(node)
+        self.nodes.pop(node).close()
+
+    def start(self, node: int) -> None:
+        """It comes back."""
+        self.groups.restart(node)
+        self.nodes[node] = SlotNode(self, node)
+
+    def restart(self, node: int) -> None:
+        """The same, and it takes part again."""
+        self.start(node)
+        self.until(lambda: self.ready(node))
+
+    # --- histories --------------------------------------------------------------------------------------------------
+
+    def begin(self, node: int, channel: str, *frames: bytes, **fields: Any) -> list[HistoryAppend]:
+        """Publications on their way, and all in one turn; each has an offset or an error when it is answered."""
+        batch = [HistoryAppend("r", channel, frame, NOW_MS, self.retention, context=[], **fields) for frame in frames]
+        self.nodes[node].history.append(batch, _answered)
+        return batch
+
+    def publish(self, node: int, channel: str, *frames: bytes, **fields: Any) -> list[HistoryAppend]:
+        """Publications that are answered."""
+        batch = self.begin(node, channel, *frames, **fields)
+        self.until(lambda: all(each.context for each in batch))
+        return batch
+
+    def read(self, node: int, channel: str, after: int = 0, limit: int = 1000) -> HistoryResult:
+        """What a node says of a channel."""
+        found: list[HistoryResult] = []
+        self.nodes[node].history.read(HistoryQuery("r", channel, after, limit=limit), found.append)
+        return self.until(lambda: found)[0]  # type: ignore[no-any-return]
+
+
+def _never(*arguments: object) -> None:
+    raise AssertionError("there are no threads")
+
+
+def _answered(batch: Sequence[HistoryAppend]) -> None:
+    for each in batch:
+        each.context.append(1)

@@ -1,0 +1,98 @@
+"""Nodes with cores, messages between them, and groups of slots, in one process and on one fake clock."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from relay.cluster.slots.memory_leader import MemoryLeader
+from relay.cluster.slots.memory_node import MemoryNode, SlotLeaders
+from relay.cluster.slots.orphaned_sessions import OrphanAdopter
+from relay.cluster.slots.sessions import SlotSessions
+from relay.config import Config
+from relay.core.sessions.replication import ReplicatedSessions
+from relay.store.factory import StoreFactory
+from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX, SlotCluster
+from relay.test.support.fixtures.core import Core
+
+
+class WholeCluster:
+    """``cores`` by node. ``own``: what a node has stored by itself, by node."""
+
+    def __init__(self, directory: str, config: Config, own: dict[int, Any] | None = None, seed: int = 1) -> None:
+        self.slots = SlotCluster(directory, seed=seed)
+        self.config = config
+        self.messages = MessageCluster(0, config)
+        self.messages.clock = self.slots.groups.clock
+        self.cores = self.messages.cores
+        self.orphans: dict[int, OrphanAdopter] = {}
+        self.stores: dict[int, StoreFactory] = {}
+        self.leaders: dict[int, MemoryLeader] = {}
+        self._own = own or {}
+        for node in self.slots.nodes:
+            self._begin(node)
+        self.run(0.1)
+
+    def _begin(self, node: int) -> None:
+        groups, slots = self.slots.groups, self.slots.nodes[node].slots
+        prefix = f"s{self.messages.boots + 1}"
+        clock = groups.clock_of(groups[node])
+        clock.advance = groups.clock.advance
+        core = Core(self.config, clock=clock, prefix=prefix, led=lambda: memory.history)
+        self.messages.made.append(core)
+        self.messages.begin(node)
+        exchange = self.messages.messages[node]
+        memory: MemoryNode = MemoryNode(SlotLeaders(slots), exchange, core.histories, core.hub.wheel, clock)
+        stores = self.stores[node] = StoreFactory(self.config.store, "", clock, core.hub.wall, groups.dice.randbytes)
+        self.leaders[node] = memory.lead(slots, stores.moving_history)
+        for each in slots:
+            slots.on_leader[-1](each.number)  # they have begun before
+        first = groups.dice.getrandbits(62)
+        store = SlotSessions(slots, exchange, core.clock, prefix, first, COMMAND_BYTES_MAX, self._own.get(node))
+        replicated = ReplicatedSessions(core.hub, core.sessions, store)
+        self.orphans[node] = store.serve(replicated)
+        replicated.start()
+        self.orphans[node].start()
+        self.messages.join(node)
+
+    def close(self) -> None:
+        """Close all files."""
+        self.slots.close()
+
+    def run(self, seconds: float) -> None:
+        """Let time pass."""
+        end_s = self.messages.clock.seconds() + seconds
+        self.until(lambda: self.messages.clock.seconds() >= end_s, seconds + 1)
+
+    def until(self, wanted: Callable[[], object], seconds: float = 20.0) -> Any:  # Any: what ``wanted`` gives
+        """Let time pass until ``wanted()`` is true; what it gave."""
+        return self.slots.until(wanted, seconds)
+
+    def kill(self, node: int) -> None:
+        """The process of ``node`` is gone."""
+        self.messages.kill(node)
+        del self.cores[node]
+        self.slots.kill(node)
+
+    def start(self, node: int) -> None:
+        """It comes back."""
+        self.slots.start(node)
+        self._begin(node)
+
+    def restart(self, node: int) -> None:
+        """The same, and it takes part again."""
+        self.start(node)
+        self.until(lambda: self.slots.ready(node))
+
+    def part(self, node: int) -> None:
+        """It is cut off from all others."""
+        self.messages.part(node)
+        for other in self.cores.keys() - {node}:
+            self.slots.groups.cut(node, other)
+
+    def join(self, node: int) -> None:
+        """The opposite."""
+        self.messages.join(node)
+        for other in self.cores.keys() - {node}:
+            self.slots.groups.mend(node, other)

@@ -1,0 +1,201 @@
+"""A proxy for datagrams that behaves like a bad network: loses, doubles, reorders, changes addresses, goes silent.
+
+Runs on an asyncio loop of the caller, with the methods of ``relay.test.support.faults.lossy_tcp_proxy.BadNetwork``.
+Each address that sends to it is a flow with a socket of its own towards the target, as behind a NAT; who has been
+silent for ``FORGET_S`` is forgotten. ``break_one`` does one of:
+
+- *rebind*: the flow gets another socket, so that the target sees another address;
+- *silence*: nothing passes for some seconds;
+- *gone*: nothing passes any more; whoever is there has to come again from another port.
+
+Sockets are read until they are empty, up to ``READS_MAX`` datagrams a turn: asyncio's own endpoints read one, and lose
+the rest as soon as there is much to do. ``dropped`` counts what the kernel lost all the same, which nobody ordered.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import socket
+import struct
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+LOSS: Final = 0.02
+TWICE: Final = 0.01
+LATE: Final = 0.05
+LATE_S_MAX: Final = 0.03
+SILENCE_S_MAX: Final = 3.0
+BUFFER_BYTES: Final = 4_194_304
+READS_MAX: Final = 256
+FORGET_S: Final = 60.0
+FORGET_FROM: Final = 256  # flows
+ENDS: Final = ("rebind", "silence", "gone")
+
+_DATAGRAM_BYTES_MAX: Final = 65_535
+_SO_RCVBUFFORCE: Final = 33
+_SO_MEMINFO: Final = 55
+_MEMINFO: Final = struct.Struct("9I")  # the last is what was dropped
+
+Place = tuple[str, int]
+
+
+class Socket:
+    """A UDP socket on the running loop; ``received(data, place)`` is called for each datagram."""
+
+    def __init__(self, received: Callable[[bytes, Place], object]) -> None:
+        self._received = received
+        self._loop = asyncio.get_running_loop()
+        made = self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        made.setblocking(False)
+        try:
+            made.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, BUFFER_BYTES)
+        except OSError:
+            made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_BYTES)
+        made.bind(("127.0.0.1", 0))
+        self.port: int = made.getsockname()[1]
+        self.unsent = 0
+        self._loop.add_reader(made, self._read)
+
+    def _read(self) -> None:
+        for _ in range(READS_MAX):
+            try:
+                data, place = self._socket.recvfrom(_DATAGRAM_BYTES_MAX)
+            except BlockingIOError:
+                return
+            except OSError:
+                continue  # nobody listened for an earlier one: silence, as on a real way
+            self._received(data, place)
+
+    def send(self, data: bytes, place: Place) -> None:
+        """Send, if there is room."""
+        try:
+            self._socket.sendto(data, place)
+        except BlockingIOError:
+            self.unsent += 1
+        except OSError:
+            pass  # as above
+
+    @property
+    def dropped(self) -> int:
+        """Datagrams that the kernel had no room for."""
+        with suppress(OSError):
+            return self.unsent + int(
+                _MEMINFO.unpack(self._socket.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMINFO.size))[-1]
+            )
+        return self.unsent
+
+    def close(self) -> None:
+        """Read no more."""
+        self._loop.remove_reader(self._socket)
+        self._socket.close()
+
+
+class Flow:
+    """One client through the proxy: the socket towards the target."""
+
+    def __init__(self, network: BadDatagrams, place: Place) -> None:
+        self.network = network
+        self.place = place
+        self.silent_until = 0.0
+        self.heard_at = 0.0
+        self.far = Socket(self._received)
+
+    def rebind(self) -> None:
+        """A new socket, from which the target hears us from now on."""
+        self.close()
+        self.far = Socket(self._received)
+
+    def close(self) -> None:
+        """Carry nothing any more."""
+        self.network.dropped += self.far.dropped
+        self.far.close()
+
+    def _received(self, data: bytes, _: Place) -> None:
+        self.network.carry(self, data, up=False)
+
+
+class BadDatagrams:
+    """Listens on ``port`` (of the system's choice) and sends to ``target``. ``lost_bytes``: swallowed so far."""
+
+    def __init__(self, target: Place, seed: int = 1) -> None:
+        self.target = target
+        self.port = 0
+        self.lost_bytes = 0
+        self.breaks = 0
+        self.dropped = 0
+        """By the kernel, known once a flow is closed."""
+        self.rng = random.Random(seed)
+        self._near: Socket | None = None
+        self._flows: dict[Place, Flow] = {}
+        self._forget_from = FORGET_FROM
+
+    @property
+    def links(self) -> set[Flow]:
+        """Those through which something passes, or will again."""
+        return {flow for flow in self._flows.values() if flow.silent_until != float("inf")}
+
+    async def start(self) -> None:
+        """Listen."""
+        self._near = Socket(self._from_client)
+        self.port = self._near.port
+
+    async def stop(self) -> None:
+        """Carry nothing any more."""
+        if self._near is not None:
+            self.dropped += self._near.dropped
+            self._near.close()
+            self._near = None
+        for flow in self._flows.values():
+            flow.close()
+        self._flows.clear()
+
+    def break_one(self, link: Flow, swallow: int) -> None:
+        """One of the three; ``swallow`` chooses."""
+        self.breaks += 1
+        what = ENDS[swallow % len(ENDS)]
+        if what == "rebind":
+            link.rebind()
+        elif what == "silence":
+            silence_s = self.rng.uniform(0.1, SILENCE_S_MAX)
+            link.silent_until = max(link.silent_until, asyncio.get_running_loop().time() + silence_s)
+        else:
+            link.silent_until = float("inf")
+
+    def carry(self, flow: Flow, data: bytes, up: bool) -> None:
+        """One datagram: on, twice, later, or never."""
+        loop, rng = asyncio.get_running_loop(), self.rng
+        if loop.time() < flow.silent_until or rng.random() < LOSS:
+            self.lost_bytes += len(data)
+            return
+        for _ in range(2 if rng.random() < TWICE else 1):
+            if rng.random() < LATE:
+                loop.call_later(rng.random() * LATE_S_MAX, self._deliver, flow, data, up)
+            else:
+                self._deliver(flow, data, up)
+
+    def _deliver(self, flow: Flow, data: bytes, up: bool) -> None:
+        if self._near is None:
+            return
+        if up:
+            flow.far.send(data, self.target)
+        else:
+            self._near.send(data, flow.place)
+
+    def _forget(self, now: float) -> None:
+        """Let go of who is gone. Looked at whenever there are twice as many flows as were left the last time."""
+        for flow in [each for each in self._flows.values() if now - each.heard_at > FORGET_S]:
+            del self._flows[flow.place]
+            flow.close()
+        self._forget_from = max(FORGET_FROM, 2 * len(self._flows))
+
+    def _from_client(self, data: bytes, place: Place) -> None:
+        now = asyncio.get_running_loop().time()
+        flow = self._flows.get(place)
+        if flow is None:
+            if len(self._flows) >= self._forget_from:
+                self._forget(now)
+            flow = self._flows[place] = Flow(self, place)
+        flow.heard_at = now
+        self.carry(flow, data, up=True)

@@ -1,0 +1,237 @@
+"""Homes behind NATs of seven kinds, in network namespaces: what a direct path has to get through.
+
+::
+
+    host ─ 192.168.N.2 ─┬─ 192.168.N.1  NAT  198.18.0.N ─┐
+                                                         ├─ bridge and router: they stand for the internet
+    node ─────────────────────── 198.18.0.1, 198.18.0.100 ─┘
+
+What leaves a NAT passes the router, as it would pass many: a datagram with a short life dies there.
+
+===========  =======================================================  ==================================================
+kind         a datagram from inside leaves from                       what comes in
+===========  =======================================================  ==================================================
+full         one port for each of the host's                          everything to that port
+addr         the same                                                 from addresses that the host has sent to
+port         the same                                                 from address and port that the host has sent to
+portnodrop   the same, but another when a stranger was there first    likewise
+sym          another, random port for each peer                       likewise
+symseq       the next port for each peer                              likewise
+blocked      not at all: no UDP                                       -
+===========  =======================================================  ==================================================
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import os
+import shutil
+import subprocess
+import tempfile
+import threading
+from collections.abc import Coroutine, Sequence
+from concurrent.futures import Future
+from contextlib import ExitStack
+from typing import Any, Final, Self, TypeVar
+
+from relay.test.campaigns.faults_network import NETWORK, Network, run
+from relay.test.support.servers.node_process import NodeProcess
+
+T = TypeVar("T")
+
+NODE: Final = 1
+SECOND: Final = f"{NETWORK}.100"
+"""The node's other address."""
+ROUTER: Final = f"{NETWORK}.254"
+CLONE_NEWNET: Final = 0x40000000
+KINDS: Final = ("full", "addr", "port", "portnodrop", "sym", "symseq", "blocked")
+PORTS: Final = 4000
+"""That a ``symseq`` goes through, from 40000 on."""
+
+FILTER: Final = """
+table ip filter {
+    chain arriving { type filter hook input priority 0; iifname "wan" meta l4proto udp drop; }
+    chain passing {
+        type filter hook forward priority 0; policy drop;
+        ct state established,related accept; iifname "lan" accept; ct status dnat accept;
+    }
+}
+"""
+MAPPED: Final = """
+table ip nat {
+    map inside { type inet_service : ipv4_addr; flags dynamic,timeout; timeout 300s; }
+    set seen { type ipv4_addr . inet_service; flags dynamic,timeout; timeout 300s; }
+    chain leaving {
+        type nat hook postrouting priority 100;
+        oifname "wan" meta l4proto udp update @inside { udp sport : ip saddr }
+        oifname "wan" meta l4proto udp update @seen { ip daddr . udp sport }
+        oifname "wan" masquerade
+    }
+    chain coming {
+        type nat hook prerouting priority -100;
+        iifname "wan" meta l4proto udp %s dnat to udp dport map @inside
+    }
+}
+"""
+LEAVING: Final = """
+table ip nat {
+    chain leaving { type nat hook postrouting priority 100; %s; }
+}
+"""
+CUT: Final = """
+table ip cut {
+    chain passing { type filter hook forward priority -5; meta l4proto udp drop; }
+}
+"""
+BLOCKED: Final = """
+table ip filter {
+    chain passing { type filter hook forward priority 0; meta l4proto udp drop; }
+}
+"""
+
+
+def rules(kind: str, address: str) -> str:
+    """What nftables is told for a NAT of that kind, whose outside address is ``address``."""
+    if kind == "full":
+        return FILTER + MAPPED % ""
+    if kind == "addr":
+        return FILTER + MAPPED % "ip saddr . udp dport @seen"
+    if kind == "sym":
+        return FILTER + LEAVING % 'oifname "wan" masquerade fully-random'
+    if kind == "symseq":
+        ports = ", ".join(f"{number}: {40_000 + number}" for number in range(PORTS))
+        rest = 'oifname "wan" masquerade'
+        mapped = f'oifname "wan" meta l4proto udp snat to {address} : numgen inc mod {PORTS} map {{ {ports} }}'
+        return FILTER + LEAVING % f"{mapped}; {rest}"
+    masquerade = LEAVING % 'oifname "wan" masquerade'
+    if kind == "blocked":
+        return masquerade + BLOCKED
+    return masquerade + (FILTER if kind == "port" else "")
+
+
+def _ip(space: str, *commands: str) -> None:
+    """Several commands of ``ip`` in one process. Raises ``OSError``."""
+    told = ["ip", "-n", space, "-batch", "-"]
+    done = subprocess.run(told, input="\n".join(commands), capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise OSError(f"ip: {done.stderr.strip()}")
+
+
+class Host:
+    """A thread with an event loop whose sockets are those of a namespace, as are those of threads that it starts."""
+
+    def __init__(self, space: str) -> None:
+        self._space = space
+        self._loop = asyncio.SelectorEventLoop()
+        self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        self.run(self._enter())
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join()
+        self._loop.close()
+
+    def begin(self, coroutine: Coroutine[Any, Any, T]) -> Future[T]:
+        """Run it there."""
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """The same, and wait for it."""
+        return self.begin(coroutine).result(300)
+
+    async def _enter(self) -> None:
+        descriptor = os.open(f"/run/netns/{self._space}", os.O_RDONLY)
+        try:
+            if ctypes.CDLL(None, use_errno=True).setns(descriptor, CLONE_NEWNET):
+                raise OSError(ctypes.get_errno(), f"cannot enter the namespace {self._space}")
+        finally:
+            os.close(descriptor)
+
+
+class Lab:
+    """A node's place, and homes that are added. Raises ``OSError`` where the kernel does not let us."""
+
+    def __init__(self) -> None:
+        self.network = Network()
+        self.network.add(NODE)
+        self.address = self.network.address(NODE)
+        self.url = f"tcp://{self.address}:8000"
+        self._homes: dict[int, str] = {}
+        switch = self.network.switch
+        _ip(self.network.space(NODE), f"address add {SECOND}/24 dev eth0")
+        _ip(switch, f"address add {ROUTER}/24 dev bridge")
+        settings = ["ip_forward=1", "conf.all.send_redirects=0", "conf.bridge.send_redirects=0"]
+        run("ip", "netns", "exec", switch, "sysctl", "-qw", *(f"net.ipv4.{each}" for each in settings))
+
+    def start_node(self, stack: ExitStack, *listeners: dict[str, Any], **turn: Any) -> NodeProcess:
+        """A node with STUN on two addresses and two ports, TURN, and further ``listeners``; ``stack`` ends it."""
+        folder = tempfile.mkdtemp(prefix="relay-nat-")
+        stack.callback(shutil.rmtree, folder, ignore_errors=True)
+        places = [f"udp:{host}:{port}" for host in (self.address, SECOND) for port in (3478, 3479)]
+        node = NodeProcess(
+            {
+                "listeners": [
+                    {"name": "clients", "address": "tcp:8000"},
+                    {"name": "test", "address": f"unix:{folder}/socket"},
+                    *({"address": place, "transport": "stun"} for place in places),
+                    *listeners,
+                ],
+                "auth": {"allow_anonymous": True},
+                "direct": {"turn": {"addresses": [self.address], "allow": [f"{NETWORK}.0/24"], **turn}},
+            }
+        )
+        node.inside, node.socket = self.at_node, f"{folder}/socket"
+        stack.callback(node.close)
+        return node.start()
+
+    def host(self, number: int) -> Host:
+        """An event loop on the host of a home."""
+        return Host(self._homes[number])
+
+    def home(self, number: int, kind: str) -> None:
+        """A NAT and a host behind it; ``number`` from 2 on."""
+        assert number > NODE and kind in KINDS
+        network = self.network
+        network.add(number)
+        nat, host = network.space(number), f"{network.space(number)}-host"
+        run("ip", "netns", "add", host)
+        self._homes[number] = host
+        inside = f"192.168.{number}"
+        _ip(
+            nat, "link set eth0 down", "link set eth0 name wan up", f"route add {NETWORK}.0/25 via {ROUTER}",
+            f"link add lan type veth peer name eth0 netns {host}", f"address add {inside}.1/24 dev lan",
+            "link set lan up",
+        )  # fmt: skip
+        _ip(
+            host, "link set lo up", "link set eth0 up", f"address add {inside}.2/24 dev eth0",
+            f"route add default via {inside}.1",
+        )  # fmt: skip
+        run("ip", "netns", "exec", nat, "sysctl", "-qw", "net.ipv4.ip_forward=1")
+        self.nft(number, rules(kind, network.address(number)))
+
+    def nft(self, number: int, text: str) -> None:
+        """Further rules for a NAT."""
+        told = ["ip", "netns", "exec", self.network.space(number), "nft", "-f", "-"]
+        done = subprocess.run(told, input=text, capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise OSError(f"nft: {done.stderr.strip()}")
+
+    def at_node(self, argv: Sequence[str]) -> list[str]:
+        """The command line that runs ``argv`` where the node is."""
+        return self.network.inside(NODE, argv)
+
+    def at_home(self, number: int, argv: Sequence[str]) -> list[str]:
+        """The command line that runs ``argv`` on the host of a home."""
+        return ["nsenter", f"--net=/run/netns/{self._homes[number]}", *argv]
+
+    def close(self) -> None:
+        """Remove all namespaces."""
+        for host in self._homes.values():
+            subprocess.run(["ip", "netns", "delete", host], capture_output=True, check=False)
+        self._homes.clear()
+        self.network.close()

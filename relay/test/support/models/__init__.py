@@ -1,0 +1,1 @@
+"""Reference models and contracts that implementations are compared with."""

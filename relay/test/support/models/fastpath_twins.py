@@ -1,0 +1,308 @@
+"""Two nodes without sockets that are sent the same bytes: one with the lane and all compiled code, one with none.
+
+``Twins.agree`` compares what their clients have got, every slot of their sessions and pulls, and all counters.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import msgspec
+from twisted.internet.defer import Deferred
+
+from relay.app import Application, Context, Reply
+from relay.config import ChannelRule, Config, Handlers, Listener
+from relay.config.auth import EVERYTHING
+from relay.config.history import ChannelHistory
+from relay.core import hub
+from relay.core.realm import Registration
+from relay.core.rpc.pending_calls import PendingCall
+from relay.core.sessions import session
+from relay.errors import ApplicationError
+from relay.protocols.detection import ProtocolDetectorFactory
+from relay.protocols.listener_context import ListenerContext
+from relay.protocols.websocket import AutobahnFactory, frames_of
+from relay.test.support.fakes import WireTransport
+from relay.test.support.fixtures.core import Core
+from relay.test.support.fixtures.listener import CLIENT, MASK, request_head
+from relay.wire import binary, kinds, websocket
+from relay.wire.binary import BinaryDecoder, decode_frame, encode_frame
+from relay.wire.message import Message, Sender
+from relay.wire.text import LineDecoder, encode_line
+
+FORMS = ("tcp", "joined", "ws", "json")
+"""``joined``: TCP on a reactor that joins the writes of a turn."""
+ANYTHING = msgspec.structs.replace(EVERYTHING, bind=("**",))
+RULES = (
+    ChannelRule(pattern="quiet", echo=False),
+    ChannelRule(pattern="stamped", timestamp=True),
+    ChannelRule(pattern="last", retained=True),
+    ChannelRule(pattern="lossy", slow="drop_oldest"),
+    ChannelRule(pattern="kept", history=ChannelHistory(kind="memory")),
+    ChannelRule(pattern="safe", history=ChannelHistory(kind="durable")),
+)
+COMPILED = (
+    (hub, "spread"), (session, "release"), (binary, "compiled_take"), (binary, "compiled_frame"),
+    (websocket, "compiled_mask"), (websocket, "compiled_messages"),
+)  # fmt: skip
+_COMPARED = frozenset(
+    (list, deque, session.EmptyResumeBuffer, int, bool, float, str, bytes, Message, Sender, type(None))
+)
+
+
+class Own:
+    """Handlers of each kind."""
+
+    def __init__(self, side: Side) -> None:
+        self._side = side
+
+    def echo(self, body: bytes) -> bytes:
+        return body
+
+    def large(self, body: bytes) -> bytes:
+        return body * 1000
+
+    def slow(self, body: bytes) -> bytes:
+        self._side.core.clock.rightNow += 1
+        return body
+
+    def upper(self, text: str) -> str:
+        return text.upper()
+
+    def tagged(self, body: bytes) -> Reply:
+        return Reply(body, metadata={"a": "b"})
+
+    def refuses(self, body: bytes) -> bytes:
+        raise ApplicationError("no")
+
+    def who(self, context: Context) -> str:
+        return context.user
+
+    async def later(self, body: bytes) -> bytes:
+        waiting: Deferred[None] = Deferred()
+        self._side.waiting.append(waiting)
+        await waiting
+        return body
+
+    async def parts(self, body: bytes) -> Any:
+        yield body
+
+    def tells(self, body: bytes) -> bytes:
+        self._side.core.node.publish("default", Message(kinds.PUBLISH, "room", body))
+        return body
+
+    def closes(self, body: bytes) -> bytes:
+        for each in list(self._side.core.hub.sessions.values()):
+            if each.user == "doomed":
+                each.close(kinds.NORMAL)
+        return body
+
+
+class Joining(WireTransport):
+    """As a stream of relay's reactor says of itself."""
+
+    joins_writes = True
+
+
+class Side:
+    """One of the nodes. ``routed``: how many session frames went the long way; ``waiting``: handlers."""
+
+    def __init__(self, config: Config, compiled: bool) -> None:
+        core = self.core = Core(config, ANYTHING)
+        self._compiled = compiled
+        if not compiled:
+            core.gate.lane = None
+        listener = Listener(address="tcp:0", protocols=("relay", "websocket"), name="test")
+        entrance = ListenerContext(
+            listener, core.gate, core.flusher, core.hub.wheel, core.clock, config.limits, config.timing, config.slow
+        )
+        entrance.websockets = AutobahnFactory(entrance)
+        self.factory = ProtocolDetectorFactory(entrance)
+        self.application = Application(core.node, Handlers(running_max=20), core.clock, core.hub.metrics)
+        self.application.add(Own(self))
+        core.hub.provide(self.application.providers())
+        self.transports: list[WireTransport] = []
+        self.waiting: list[Deferred[None]] = []
+        self.routed = 0
+        route = core.router.route
+
+        def counted(who: session.Session, message: Message, asked: bool = False) -> None:
+            self.routed += not asked
+            route(who, message, asked)
+
+        vars(core.router)["route"] = counted
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """Meanwhile compiled code is there, or not."""
+        gone = [] if self._compiled else [(module, name, getattr(module, name)) for module, name in COMPILED]
+        for module, name, _ in gone:
+            setattr(module, name, None)
+        try:
+            yield
+        finally:
+            for module, name, function in gone:
+                setattr(module, name, function)
+
+    def connect(self, form: str) -> None:
+        """One more transport, ready for a hello."""
+        protocol = self.factory.buildProtocol(CLIENT)
+        assert protocol is not None
+        transport = (Joining if form == "joined" else WireTransport)(CLIENT)
+        transport.protocol = protocol
+        protocol.makeConnection(transport)
+        self.transports.append(transport)
+        if form != "json":
+            transport.feed(request_head() if form == "ws" else kinds.PREFACE)
+        transport.take()
+
+    def state(self) -> dict[str, Any]:
+        """All that the lane touches, and all beside it."""
+        core = self.core
+        return {
+            "metrics": _slots(core.hub.metrics),
+            "sessions": {name: _slots(each) for name, each in core.hub.sessions.items()},
+            "heard": [each.heard for each in core.gate.connections],
+            "wheel": {
+                slot: sorted(
+                    (each.caller.id, each.seq) for each in bucket if isinstance(each, PendingCall) and each.caller
+                )
+                for slot, bucket in core.hub.wheel._buckets.items()
+            },
+            "storing": (core.histories.waiting_bytes, [each.under_way for each in core.router.behind.lines.values()]),
+            "stored": [(each.channel, each.frame, each.at_ms, each.offset) for each in core.durable.appended[-100:]],
+            "reading": [each.producerState for each in self.transports],
+            "ends": [each.ended for each in self.transports],
+        }
+
+
+@functools.cache
+def slots_of(kind: type) -> list[str]:
+    """All that its instances have."""
+    return [name for each in kind.__mro__ for name in vars(each).get("__slots__", ()) if name != "__weakref__"]
+
+
+def _slots(thing: object) -> dict[str, Any]:
+    kind: type = type(thing)
+    values = ((name, getattr(thing, name, "unset")) for name in slots_of(kind))
+    return {name: value if type(value) in _COMPARED else _shown(value) for name, value in values}
+
+
+def _shown(value: object) -> Any:
+    if type(value) in _COMPARED:
+        return value
+    if isinstance(value, PendingCall):
+        return _slots(value)
+    if isinstance(value, Registration):
+        return value.session.id, value.procedure.name, value.pending, value.procedure.cursor
+    if isinstance(value, session.Session):
+        return value.id
+    if isinstance(value, dict):
+        return {key: _shown(each) for key, each in value.items() if isinstance(key, int | str)}
+    return type(value).__name__
+
+
+class Client:
+    """A connection to both nodes. ``got``: what came; ``received``: how many session frames that were."""
+
+    def __init__(self, twins: Twins, form: str, number: int) -> None:
+        self.twins = twins
+        self.form = form
+        self.number = number
+        self.got: list[Message] = []
+        self.received = 0
+        self.welcome: dict[str, Any] = {}
+        self._decoder = LineDecoder(1 << 24) if form == "json" else BinaryDecoder(1 << 24)
+
+    def framed(self, frame: bytes) -> bytes:
+        """A frame of the binary form as this client's transport carries it."""
+        if self.form == "ws":
+            return websocket.client_frame(websocket.BINARY, frame, MASK)
+        return len(frame).to_bytes(4) + frame
+
+    def written(self, *messages: Message) -> bytes:
+        """What it would send."""
+        if self.form == "json":
+            return b"".join(map(encode_line, messages))
+        return b"".join(self.framed(encode_frame(each)) for each in messages)
+
+    def feed(self, data: bytes, step: int = 0) -> None:
+        """Send bytes."""
+        self.twins.both(lambda side: side.transports[self.number].feed(data, step))
+
+    def send(self, *messages: Message) -> int:
+        """Send them in one read; how many went the long way where there is a lane."""
+        before = self.twins.sides[0].routed
+        self.feed(self.written(*messages))
+        self.twins.agree()
+        return self.twins.sides[0].routed - before
+
+    def take(self) -> list[Message]:
+        """What came, which is forgotten."""
+        got, self.got = self.got, []
+        return got
+
+    def hear(self, data: bytes) -> None:
+        """Both nodes have written this."""
+        if self.form == "ws":
+            found = [decode_frame(payload) for opcode, payload in frames_of(data) if opcode == websocket.BINARY]
+        else:
+            found = self._decoder.receive(data)
+        for message in found:
+            if message.kind == kinds.WELCOME:
+                self.welcome = self.welcome | {k: v for k, v in msgspec.json.decode(message.body).items() if v}
+            self.received += (message.kind >= kinds.SESSION_KIND_MIN) + message.get(kinds.SKIPPED, 0)
+        self.got += found
+
+
+class Twins:
+    """``sides``: the node with compiled code, then the one without, unless the first is ``alone``."""
+
+    def __init__(self, config: Config | None = None, alone: bool = False) -> None:
+        self.config = msgspec.structs.replace(config or Config(), channels=RULES)
+        self.sides = [Side(self.config, compiled) for compiled in ((True,) if alone else (True, False))]
+        self.clients: list[Client] = []
+
+    def both(self, change: Callable[[Side], object]) -> None:
+        """Do the same to each."""
+        for side in self.sides:
+            with side.running():
+                change(side)
+
+    def client(self, form: str = "tcp", user: str = "", resume: bool = True, was: Client | None = None) -> Client:
+        """One that is welcomed; ``was``: whose session it asks for."""
+        self.both(lambda side: side.connect(form))
+        client = Client(self, form, len(self.clients))
+        self.clients.append(client)
+        hello: dict[str, Any] = {"user": user, "features": ["resume"] if resume else []}
+        if was is not None and "secret" in was.welcome:
+            hello["resume"] = {name: was.welcome[name] for name in ("session", "secret")} | {"received": was.received}
+        client.send(Message(kinds.HELLO, "", msgspec.json.encode(hello), kinds.JSON))
+        if was is not None and client.welcome.get("resumed"):
+            client.welcome = was.welcome | client.welcome
+            client.received += was.received
+        return client
+
+    def agree(self) -> None:
+        """End the turn, and compare. Raises ``AssertionError`` with the first difference."""
+        self.both(lambda side: side.core.clock.advance(0))
+        for client in self.clients:
+            written = [side.transports[client.number].take() for side in self.sides]
+            _same(written[0], written[-1], f"the bytes for client {client.number}")
+            if written[0]:
+                client.hear(written[0])
+        if len(self.sides) > 1:
+            _same(self.sides[0].state(), self.sides[1].state(), "state")
+
+
+def _same(ours: Any, theirs: Any, where: str) -> None:
+    if ours == theirs:
+        return
+    if isinstance(ours, dict) and isinstance(theirs, dict) and ours.keys() == theirs.keys():
+        for key in ours:
+            _same(ours[key], theirs[key], f"{where}.{key}")
+    raise AssertionError(f"{where}: {ours!r:.2000} in the lane, {theirs!r:.2000} without")

@@ -1,0 +1,1 @@
+"""Client scenarios that run on both asyncio and Twisted."""

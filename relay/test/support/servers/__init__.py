@@ -1,0 +1,1 @@
+"""Starts nodes and third-party servers as child processes."""

@@ -1,0 +1,228 @@
+"""Real brokers on free loopback ports, started by the test: Kafka, NATS, RabbitMQ, Mosquitto; blocking.
+
+Kafka's jars are fetched by Maven once, and kept in the user's cache; the others are Debian's packages.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import shutil
+import socket
+import subprocess
+from pathlib import Path
+from typing import Any, ClassVar, Final, Self
+
+from relay.bench.certificates import make_certificate
+from relay.bench.ports import free_port
+from relay.test.support.servers.server_process import ServerProcess
+
+START_S: Final = 400.0
+"""A JVM or Erlang on a machine that is busy with much else."""
+USER: Final = "guest"
+PASSWORD: Final = "guest"
+"""RabbitMQ has them from the start."""
+KAFKA: Final = "3.9.1"
+POM: Final = f"""<project xmlns="http://maven.apache.org/POM/4.0.0"><modelVersion>4.0.0</modelVersion>
+<groupId>relay</groupId><artifactId>kafka</artifactId><version>1</version><dependencies>
+<dependency><groupId>org.apache.kafka</groupId><artifactId>kafka_2.13</artifactId><version>{KAFKA}</version></dependency>
+<dependency><groupId>org.slf4j</groupId><artifactId>slf4j-simple</artifactId><version>1.7.36</version></dependency>
+</dependencies></project>"""
+
+
+class BrokerProcess(ServerProcess):
+    """``start`` begins it, after ``end`` anew on the same ports and data. On ``port`` it asks for nothing; on
+    ``secure_port`` it speaks TLS and checks the password."""
+
+    wait_s = START_S
+    kind: ClassVar[str]
+    greeting: ClassVar[bytes] = b""
+    """What it answers once it serves."""
+
+    def __init__(self, more: str = "") -> None:
+        super().__init__(self.kind)
+        self.port, self.secure_port = free_port(), free_port()
+        self.certificate, self.key = make_certificate(str(self.folder))
+        self.more = more
+        """More lines of its configuration."""
+
+    @property
+    def section(self) -> dict[str, Any]:  # Any: a configuration as JSON
+        """How a node's configuration names it."""
+        return {"kind": self.kind, "servers": [f"127.0.0.1:{self.port}"]}
+
+    @property
+    def secure_section(self) -> dict[str, Any]:  # Any: as above
+        """The same with TLS and a password."""
+        secure = {"tls": {"ca": self.certificate}, "username": USER, "password": PASSWORD}
+        return self.section | secure | {"servers": [f"127.0.0.1:{self.secure_port}"]}
+
+    def command(self) -> list[str]:
+        """Write its files; how it is started."""
+        raise NotImplementedError
+
+    def start(self) -> Self:
+        """Start it and wait until it answers."""
+        self.launch(self.command(), self._answers)
+        return self
+
+    def _file(self, name: str, text: str) -> str:
+        (self.folder / name).write_text(f"{text}\n{self.more}\n")
+        return str(self.folder / name)
+
+    def _answers(self) -> bool:
+        with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.port), 5) as connection:
+            connection.sendall(self.greeting)
+            return bool(connection.recv(1))
+        return False
+
+
+class NatsProcess(BrokerProcess):
+    """With JetStream."""
+
+    kind = "nats"
+
+    def command(self) -> list[str]:
+        self.secure_port = self.port
+        text = f"""listen: "127.0.0.1:{self.port}"
+            jetstream {{store_dir: "{self.folder}", max_file_store: 1G}}
+            tls {{cert_file: "{self.certificate}", key_file: "{self.key}", timeout: 60}}
+            allow_non_tls: true
+            no_auth_user: anybody
+            authorization {{timeout: 60, users: [
+                {{user: anybody, password: unknown, permissions: {{publish: {{deny: "denied.>"}}}}}},
+                {{user: {USER}, password: {PASSWORD}}}
+            ]}}"""
+        return [_program("nats-server"), "-c", self._file("nats.conf", text)]
+
+
+class MosquittoProcess(BrokerProcess):
+    """It saves sessions and their messages when it is told to end."""
+
+    kind = "mqtt"
+    greeting = b"\x10\x0c\x00\x04MQTT\x04\x02\x00\x00\x00\x00"
+
+    def command(self) -> list[str]:
+        passwords = str(self.folder / "passwords")
+        subprocess.run(["mosquitto_passwd", "-b", "-c", passwords, USER, PASSWORD], check=True)
+        lines = (
+            "user root",  # counts only when root starts it
+            "allow_anonymous true", f"password_file {passwords}", "max_queued_messages 100000", "persistence true",
+            f"persistence_location {self.folder}/", "set_tcp_nodelay true", "max_packet_size 1000000",
+            f"listener {self.port} 127.0.0.1", f"listener {self.secure_port} 127.0.0.1",
+            f"certfile {self.certificate}", f"keyfile {self.key}",
+        )  # fmt: skip
+        text = "\n".join(lines)
+        return [_program("mosquitto"), "-c", self._file("mosquitto.conf", text)]
+
+
+class RabbitProcess(BrokerProcess):
+    """With a port mapper of its own, so that no daemon stays behind."""
+
+    kind = "rabbitmq"
+    greeting = b"AMQP\x00\x00\x09\x01"
+
+    def __init__(self, more: str = "") -> None:
+        super().__init__(more)
+        self._mapper_port, self._nodes_port = free_port(), free_port()
+        self._mapper: subprocess.Popen[bytes] | None = None
+
+    def command(self) -> list[str]:
+        if self._mapper is None:
+            self._mapper = self._run(["epmd", "-port", str(self._mapper_port), "-address", "127.0.0.1"])
+        lines = (
+            f"listeners.tcp.1 = 127.0.0.1:{self.port}", f"listeners.ssl.1 = 127.0.0.1:{self.secure_port}",
+            f"ssl_options.certfile = {self.certificate}", f"ssl_options.keyfile = {self.key}",
+            "distribution.listener.interface = 127.0.0.1",
+        )  # fmt: skip
+        text = "\n".join(lines)
+        folder = self.folder
+        (folder / "plugins").write_text("[].")
+        settings = {
+            "CONFIG_FILE": self._file("rabbitmq.conf", text), "CONF_ENV_FILE": folder / "none", "LOGS": "-",
+            "MNESIA_BASE": folder / "data", "LOG_BASE": folder, "ENABLED_PLUGINS_FILE": folder / "plugins",
+            "NODENAME": "relay@localhost", "DIST_PORT": self._nodes_port,
+            "SERVER_ADDITIONAL_ERL_ARGS": "+S 1:1 +sbwt none +sbwtdcpu none +sbwtdio none -start_epmd false",
+        }  # fmt: skip
+        return [
+            "env", f"HOME={folder}", f"ERL_EPMD_PORT={self._mapper_port}", "ERL_EPMD_ADDRESS=127.0.0.1",
+            "RUNNING_UNDER_SYSTEMD=true",  # the script becomes the server, which gets the signals then
+            *(f"RABBITMQ_{name}={value}" for name, value in settings.items()), "/usr/lib/rabbitmq/bin/rabbitmq-server",
+        ]  # fmt: skip
+
+    def close(self) -> None:
+        super().close()
+        if self._mapper is not None:
+            self._mapper.kill()
+            self._mapper.wait()
+
+
+class KafkaProcess(BrokerProcess):
+    """Broker and controller in one process (KRaft). Topics are not made by being used."""
+
+    kind = "kafka"
+    greeting = b"\x00\x00\x00\x0a\x00\x12\x00\x00\x00\x00\x00\x01\xff\xff"  # ApiVersions
+
+    def __init__(self, more: str = "") -> None:
+        super().__init__(more)
+        self._controller = free_port()
+
+    def command(self) -> list[str]:
+        controller = f"127.0.0.1:{self._controller}"
+        listeners = f"PLAINTEXT://127.0.0.1:{self.port},SASL_SSL://127.0.0.1:{self.secure_port}"
+        both = self.folder / "both.pem"
+        both.write_bytes(Path(self.key).read_bytes() + Path(self.certificate).read_bytes())
+        login = f'org.apache.kafka.common.security.plain.PlainLoginModule required user_{USER}="{PASSWORD}";'
+        settings = {
+            "ssl.keystore.type": "PEM", "ssl.keystore.location": both, "sasl.enabled.mechanisms": "PLAIN",
+            "listener.name.sasl_ssl.plain.sasl.jaas.config": login,
+            "listener.security.protocol.map": "PLAINTEXT:PLAINTEXT,SASL_SSL:SASL_SSL,CONTROLLER:PLAINTEXT",
+            "process.roles": "broker,controller", "node.id": 1, "controller.quorum.voters": f"1@{controller}",
+            "listeners": f"{listeners},CONTROLLER://{controller}",
+            "advertised.listeners": listeners, "controller.listener.names": "CONTROLLER",
+            "log.dirs": self.folder / "data", "auto.create.topics.enable": "false", "log.cleaner.enable": "false",
+            "offsets.topic.replication.factor": 1, "offsets.topic.num.partitions": 1,
+            "transaction.state.log.replication.factor": 1, "transaction.state.log.min.isr": 1,
+            "transaction.state.log.num.partitions": 1, "group.initial.rebalance.delay.ms": 0,
+            "group.min.session.timeout.ms": 1000, "num.io.threads": 2, "num.network.threads": 1,
+            "broker.heartbeat.interval.ms": 500, "broker.session.timeout.ms": 4000,
+            "initial.broker.registration.timeout.ms": int(START_S * 1000),
+        }  # fmt: skip
+        file = self._file("kafka.properties", "\n".join(f"{name}={value}" for name, value in settings.items()))
+        java = [
+            "java", "-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-XX:-UsePerfData",
+            f"-Djava.io.tmpdir={self.folder}", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
+            "-cp", f"{_kafka_jars()}/*",
+        ]  # fmt: skip
+        if not (self.folder / "data").exists():
+            tool = [*java, "kafka.tools.StorageTool", "format", "-t", "cmVsYXktdGVzdC1rYWZrYQ", "-c", file]
+            if self._run(tool).wait(START_S):
+                raise RuntimeError(f"kafka's directory was not made:\n{(self.folder / 'output').read_text()[-4000:]}")
+        return [*java, "kafka.Kafka", file]
+
+
+BROKERS: Final = {each.kind: each for each in (KafkaProcess, NatsProcess, RabbitProcess, MosquittoProcess)}
+
+
+def _program(name: str) -> str:
+    """Debian has servers where only root looks."""
+    return shutil.which(name) or f"/usr/sbin/{name}"
+
+
+def _kafka_jars() -> Path:
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "relay-tests", f"kafka-{KAFKA}")
+    cache.mkdir(parents=True, exist_ok=True)
+    with (cache / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (cache / "jars").exists():
+            (cache / "pom.xml").write_text(POM)
+            goal = "org.apache.maven.plugins:maven-dependency-plugin:3.6.1:copy-dependencies"
+            done = subprocess.run(
+                ["mvn", "-q", "-B", goal, "-DoutputDirectory=coming", "-DincludeScope=runtime"],
+                cwd=cache, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False,
+            )  # fmt: skip
+            if done.returncode:
+                raise RuntimeError(f"Maven did not fetch Kafka:\n{done.stdout[-4000:]}{done.stderr[-1000:]}")
+            (cache / "coming").rename(cache / "jars")
+    return cache / "jars"

@@ -1,0 +1,28 @@
+"""Python programs for tests that would not fit beside relay's own packages: each in a folder of its own."""
+
+from __future__ import annotations
+
+import fcntl
+import subprocess
+import sys
+from pathlib import Path
+from typing import Final
+
+from relay.test.interop.run import BENCH
+
+SCHEMATHESIS: Final = "schemathesis==4.32.5"
+
+
+def program(package: str) -> Path:
+    """The command of ``package``, given as ``name==version``. Processes wait for one another."""
+    folder = BENCH / ".build" / "python" / package.replace("==", "-")
+    folder.mkdir(parents=True, exist_ok=True)
+    done = folder / "done"
+    with (folder / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not done.exists():
+            subprocess.run([sys.executable, "-m", "venv", str(folder)], check=True)
+            pip = [str(folder / "bin" / "python"), "-m", "pip", "install", "--quiet", package]
+            subprocess.run(pip, check=True, capture_output=True)
+            done.touch()
+    return folder / "bin" / package.partition("==")[0]

@@ -1,0 +1,79 @@
+"""A real ``redis-server`` (Debian's package) on a free loopback port, and nodes that share it; blocking."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+from relay.bench.ports import free_port
+from relay.test.support.servers.node_process import NodeProcess, merged
+from relay.test.support.servers.server_process import ServerProcess
+
+
+class RedisProcess(ServerProcess):
+    """``settings``: more of its command line. ``sentinel``: it is one."""
+
+    def __init__(self, *settings: str, sentinel: bool = False) -> None:
+        super().__init__("redis")
+        self.port = free_port()
+        self.settings = settings
+        self.sentinel = sentinel
+
+    @property
+    def address(self) -> str:
+        """For ``redis.address``."""
+        return f"tcp:127.0.0.1:{self.port}"
+
+    def start(self) -> RedisProcess:
+        """Start it and wait until it answers."""
+        command = ["redis-server"]
+        if self.sentinel:
+            file = self.folder / "sentinel.conf"
+            file.touch()
+            command += [str(file), "--sentinel"]
+        else:
+            command += ["--save", "", *self.settings]
+        command += ["--port", str(self.port), "--bind", "127.0.0.1", "--dir", str(self.folder)]
+        self.launch(command, lambda: self.ask("PING") is not None)
+        return self
+
+    def ask(self, *words: str) -> bytes | None:
+        """The beginning of the raw answer to a command; None: it does not listen."""
+        with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.port), 60) as connection:
+            parts = "".join(f"${len(word.encode())}\r\n{word}\r\n" for word in words)
+            connection.sendall(f"*{len(words)}\r\n{parts}".encode())
+            return connection.recv(65_536)
+        return None
+
+
+def linked(node: NodeProcess) -> int:
+    """How many others it exchanges messages with."""
+    return round(sum(value for name, value in node.metrics().items() if name.startswith("relay_cluster_messages_up{")))
+
+
+def _linked_to(node: NodeProcess, others: int) -> bool:
+    return linked(node) == others
+
+
+@contextlib.contextmanager
+def sharing(
+    nodes: int = 2, config: dict[str, Any] | None = None, *settings: str  # Any: a configuration as JSON
+) -> Iterator[tuple[RedisProcess, list[NodeProcess]]]:
+    """A Redis and nodes that share it, for the length of a ``with`` block."""
+    redis = RedisProcess(*settings)
+    found: list[NodeProcess] = []
+    try:
+        redis.start()
+        for _ in range(nodes):
+            found.append(NodeProcess(merged({"redis": {"address": redis.address}}, config or {})))
+            found[-1].start()
+        for each in found:
+            each.wait_until(partial(_linked_to, each, nodes - 1))
+        yield redis, found
+    finally:
+        for each in found:
+            each.close()
+        redis.close()

@@ -1,0 +1,177 @@
+"""Real registries on free loopback ports: Debian's etcd and ZooKeeper, conda-forge's Consul; blocking."""
+
+from __future__ import annotations
+
+import base64
+import fcntl
+import json
+import shutil
+import socket
+import subprocess
+import tempfile
+import time
+import urllib.request
+from pathlib import Path
+from typing import Any, Final
+
+from twisted.trial.unittest import SkipTest
+
+from relay.bench.ports import free_port
+from relay.test.interop.run import BENCH
+
+START_S: Final = 120.0
+CONSUL: Final = "consul=1.7.3"
+ZOOKEEPER: Final = "/usr/share/java/zookeeper.jar"
+
+
+class Server:
+    """After ``kill``, ``start`` begins it on the same port; only ZooKeeper keeps its data."""
+
+    kind = ""
+
+    def __init__(self) -> None:
+        ports: set[int] = set()
+        while len(ports) < 3:
+            ports.add(free_port())
+        self.port, self.second, self.third = ports
+        self.address = f"http://127.0.0.1:{self.port}"
+        self.folder = Path(tempfile.mkdtemp(prefix=f"relay-{self.kind}-"))
+        self.process: subprocess.Popen[bytes] | None = None
+
+    def command(self, data: Path) -> list[str]:
+        """Raises ``SkipTest`` when it is not installed."""
+        raise NotImplementedError
+
+    def answers(self) -> bool:
+        """Whether it works. May raise ``OSError``."""
+        raise NotImplementedError
+
+    def start(self) -> None:
+        """And wait until it works."""
+        command = self.command(Path(tempfile.mkdtemp(dir=self.folder)))
+        with (self.folder / "log").open("wb") as log:
+            self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        until = time.monotonic() + START_S
+        while self.process.poll() is None and time.monotonic() < until:
+            try:
+                if self.answers():
+                    return
+            except OSError:
+                pass  # not yet
+            time.sleep(0.05)
+        raise RuntimeError(f"{self.kind} did not start:\n{(self.folder / 'log').read_text()}")
+
+    def kill(self) -> None:
+        """At once."""
+        if self.process is not None:
+            self.process.kill()
+            self.process.wait()
+
+    def close(self) -> None:
+        """End it and remove what it left."""
+        self.kill()
+        shutil.rmtree(self.folder, ignore_errors=True)
+
+    def ask(self, method: str, path: str, body: Any = None) -> Any:  # Any: JSON, or bytes
+        """By HTTP. Raises ``OSError``."""
+        data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
+        request = urllib.request.Request(self.address + path, data, method=method)
+        with urllib.request.urlopen(request, timeout=30) as got:
+            return json.loads(got.read() or "null")
+
+    def put(self, key: str, value: bytes) -> None:
+        """Set a key, as another program would."""
+        raise NotImplementedError
+
+
+class EtcdServer(Server):
+    """Of one member."""
+
+    kind = "etcd"
+
+    def command(self, data: Path) -> list[str]:
+        """See ``Server``."""
+        if shutil.which("etcd") is None:
+            raise SkipTest("not installed: etcd-server")
+        peer = f"http://127.0.0.1:{self.second}"
+        return [
+            "etcd", f"--data-dir={data}", f"--listen-client-urls={self.address}", f"--listen-peer-urls={peer}",
+            f"--advertise-client-urls={self.address}", f"--initial-advertise-peer-urls={peer}", "--bcrypt-cost=4",
+            f"--initial-cluster=default={peer}", "--heartbeat-interval=20", "--election-timeout=200",
+        ]  # fmt: skip
+
+    def answers(self) -> bool:
+        """See ``Server``."""
+        return "header" in self.ask("POST", "/v3/kv/range", {"key": "AA=="})
+
+    def put(self, key: str, value: bytes) -> None:
+        """See ``Server``."""
+        pair = {"key": base64.b64encode(key.encode()).decode(), "value": base64.b64encode(value).decode()}
+        self.ask("POST", "/v3/kv/put", pair)
+
+
+class ConsulServer(Server):
+    """An agent that is its own server."""
+
+    kind = "consul"
+
+    def command(self, data: Path) -> list[str]:
+        """See ``Server``."""
+        ports = f"http={self.port} serf_lan={self.second} server={self.third} serf_wan=-1 dns=-1 grpc=-1"
+        return [
+            str(consul()), "agent", "-dev", "-bind=127.0.0.1", "-node=test", "-log-level=warn",
+            f"-hcl=ports {{ {ports} }}", "-hcl=disable_update_check=true", "-hcl=connect { enabled=false }",
+        ]  # fmt: skip
+
+    def answers(self) -> bool:
+        """See ``Server``."""
+        return bool(self.ask("GET", "/v1/health/service/consul?passing=true"))
+
+    def put(self, key: str, value: bytes) -> None:
+        """See ``Server``."""
+        self.ask("PUT", f"/v1/kv/{key}", value)
+
+
+class ZooKeeperServer(Server):
+    """One on its own."""
+
+    kind = "zookeeper"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.address = f"127.0.0.1:{self.port}"
+
+    def command(self, data: Path) -> list[str]:
+        """See ``Server``."""
+        if shutil.which("java") is None or not Path(ZOOKEEPER).exists():
+            raise SkipTest("not installed: libzookeeper-java, default-jre-headless")
+        file = self.folder / "zoo.cfg"
+        file.write_text(
+            f"dataDir={self.folder}\nclientPort={self.port}\nclientPortAddress=127.0.0.1\ntickTime=500\n"
+            "maxSessionTimeout=3600000\nadmin.enableServer=false\npreAllocSize=64\n"
+        )
+        java = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx64m", "-Dzookeeper.jmx.log4j.disable=true"]
+        return [*java, "-cp", ZOOKEEPER, "org.apache.zookeeper.server.ZooKeeperServerMain", str(file)]
+
+    def answers(self) -> bool:
+        """See ``Server``."""
+        with socket.create_connection(("127.0.0.1", self.port), 5) as connection:
+            connection.sendall(b"srvr")
+            return b"Zookeeper version" in connection.recv(100)
+
+
+def consul() -> Path:
+    """The program, fetched once. Processes wait for one another. Raises ``SkipTest`` without micromamba."""
+    folder = BENCH / ".build" / "conda"
+    folder.mkdir(parents=True, exist_ok=True)
+    place = folder / CONSUL.replace("=", "-")
+    with (folder / "consul.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (place / "done").exists():
+            if shutil.which("micromamba") is None:
+                raise SkipTest("not installed: micromamba, which fetches Consul")
+            shutil.rmtree(place, ignore_errors=True)
+            create = ["micromamba", "create", "--quiet", "--yes", "--prefix", str(place), "--channel", "conda-forge"]
+            subprocess.run([*create, CONSUL], check=True, capture_output=True)
+            (place / "done").touch()
+    return place / "bin" / "consul"

@@ -1,0 +1,1 @@
+"""The test runner, and generators of test data and documentation."""

@@ -1,0 +1,65 @@
+"""The operations as TypeScript declarations, for checking the console: made from the table, kept nowhere."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import msgspec
+
+from relay.admin.schema.catalog import OPERATIONS
+
+NAMES = {"string": "string", "integer": "number", "number": "number", "boolean": "boolean", "null": "null"}
+Schema = dict[str, Any]  # Any: JSON
+
+
+def declarations() -> str:
+    """``Requests`` and ``Replies`` by the name of the operation, and what they are made of."""
+    operations = OPERATIONS.values()
+    types = [each.request for each in operations] + [each.reply for each in operations]
+    found, components = msgspec.json.schema_components(types, ref_template="{name}")
+    half = len(operations)
+    parts = [f"export type {name} = {_type(schema, name in _replies(components, found[half:]))};"
+             for name, schema in components.items()]  # fmt: skip
+    for title, schemas in (("Requests", found[:half]), ("Replies", found[half:])):
+        rows = [f"  {json.dumps(name)}: {_type(schema)};" for name, schema in zip(OPERATIONS, schemas, strict=True)]
+        parts.append("\n".join([f"export interface {title} {{", *rows, "}"]))
+    return "\n".join(parts) + "\n"
+
+
+def _replies(components: dict[str, Schema], schemas: Any) -> set[str]:  # Any: a tuple of schemas
+    """Names of what replies are made of: the node sends all their fields."""
+    known: set[str] = set()
+    waiting = list(schemas)
+    while waiting:
+        schema = waiting.pop()
+        name = schema.get("$ref")
+        if name is not None and name not in known:
+            known.add(name)
+            waiting.append(components[name])
+        waiting += [each for each in schema.get("properties", {}).values() if isinstance(each, dict)]
+        waiting += [*schema.get("anyOf", ()), *([schema["items"]] if isinstance(schema.get("items"), dict) else [])]
+    return known
+
+
+def _type(schema: Schema, whole: bool = False) -> str:
+    """What a schema admits. ``whole``: fields with a default are there, too."""
+    if "$ref" in schema:
+        return str(schema["$ref"])
+    if "enum" in schema:
+        return " | ".join(map(json.dumps, schema["enum"]))
+    if "type" not in schema:
+        several = [each for each in schema.get("anyOf", ()) if "$ref" in each or "type" in each or "enum" in each]
+        return " | ".join(_type(each) for each in several) or "unknown"
+    if schema["type"] == "array":
+        return f"readonly ({_type(schema.get('items') or {})})[]"
+    if schema["type"] != "object":
+        return NAMES[schema["type"]]
+    if "properties" not in schema:
+        more = schema.get("additionalProperties")
+        return f"Record<string, {_type(more) if isinstance(more, dict) else 'unknown'}>"
+    required = schema.get("required", ())
+    return "{" + " ".join(
+        f"{json.dumps(name)}{'' if whole or name in required else '?'}: {_type(each)};"
+        for name, each in schema["properties"].items()
+    ) + "}"  # fmt: skip

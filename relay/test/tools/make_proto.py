@@ -1,0 +1,52 @@
+"""Writes ``docs/relay.proto`` as the table of operations has it now, and notes what is new in it: from then on that is
+what programs rely on (``relay.test.unit.admin.test_grpc_schema``).
+
+    python -m relay.test.tools.make_proto
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+
+from relay.admin.grpc import schema
+from relay.test.support.paths import DATA, DOCS
+from relay.wire.protobuf import File, declaration, text
+
+PROTO = DOCS / "relay.proto"
+RECORD = DATA / "grpc1.json"
+"""Every method, field and value of an enumeration that a program may know, with what it is."""
+
+
+def declared(file: File) -> Iterator[tuple[str, str]]:
+    """What programs rely on: a name or number, and what stands there."""
+    assert file.service is not None
+    for method in file.service.methods:
+        stream = ("stream " * method.asks, "stream " * method.answers)
+        yield f"rpc {method.name}", f"{stream[0]}{method.request} -> {stream[1]}{method.reply}"
+    for shape in file.shapes:
+        for field in shape.fields:
+            yield f"{shape.name} {field.number}", declaration(field)
+        for enumeration in shape.enumerations:
+            for name, number in enumeration.values.items():
+                yield f"{shape.name}.{enumeration.name} {number}", name
+
+
+def broken(recorded: dict[str, str], now: dict[str, str]) -> list[str]:
+    """What is not as it was; there may be more."""
+    return [f"{key} was {was!r} and is {now.get(key)!r}" for key, was in recorded.items() if now.get(key) != was]
+
+
+def main() -> None:
+    """Write both; what was recorded stays as it was."""
+    file = schema.file()
+    now = dict(declared(file))
+    recorded = json.loads(RECORD.read_text()) if RECORD.exists() else {}
+    if wrong := broken(recorded, now):
+        raise SystemExit("\n".join([*wrong, "give the field a new number instead"]))
+    PROTO.write_text(text(file))
+    RECORD.write_text(json.dumps(now, indent=0, sort_keys=True) + "\n")
+
+
+if __name__ == "__main__":
+    main()

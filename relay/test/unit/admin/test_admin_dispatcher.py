@@ -1,0 +1,350 @@
+"""The table of operations, the desk that carries them out, and those on sessions and tokens, on a node's core."""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from collections.abc import Awaitable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.logger import capturedLogs, formatEvent
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay import errors
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.handlers.sessions import LOOKED_AT_MAX, SessionOperations
+from relay.admin.rpc import add_procedures
+from relay.admin.schema import sessions as operations
+from relay.admin.schema.catalog import OPERATIONS, PREFIX
+from relay.admin.schema.sessions import EndSessions, ListSessions, RefreshSessions, RevokeToken, SessionPage
+from relay.app import Application
+from relay.cli.main import COMMANDS
+from relay.config import Config, Handlers
+from relay.config.loader.schema import bare, description
+from relay.config_auth import Auth, Permit
+from relay.core.auth.revocations import FILE, Revocation, Revocations
+from relay.core.identity import Identity
+from relay.core.node_api import NodeApi
+from relay.core.permissions import permissions_for
+from relay.core.rpc.system_access import SystemProcedureGuard
+from relay.errors import ConfigError, LimitExceeded, Unauthenticated, Unavailable
+from relay.test.support.fakes_app import FakeNode
+from relay.test.support.fixtures.core import Core, Guest
+from relay.wire import kinds
+from relay.wire.message import Message
+
+OPERATOR = Caller(who="test", realm="default")
+
+
+class TableTests(SynchronousTestCase):
+    """What every face relies on."""
+
+    def test_rows(self):
+        """Names are those of procedures; requests refuse what they do not know; both sides have words for all."""
+        for name, operation in OPERATIONS.items():
+            self.assertRegex(name, r"\A[a-z]+(\.[a-z]+)?\Z")
+            self.assertTrue(operation.about.endswith("."), name)
+            self.assertRaises(msgspec.ValidationError, msgspec.convert, {"nonsense": 1}, operation.request)
+            noun, dot, _ = name.partition(".")
+            if dot:
+                self.assertIn(noun, COMMANDS)
+
+    def test_fields(self):
+        """Each has a sentence, and a number that no other one has."""
+        seen = set()
+        structs = [each for operation in OPERATIONS.values() for each in (operation.request, operation.reply)]
+        while structs:
+            struct = structs.pop()
+            found: Any = msgspec.inspect.type_info(struct)  # Any: a StructType
+            numbers = [field.type.extra["number"] for field in found.fields]
+            self.assertEqual(len(set(numbers)), len(numbers), struct)
+            for field in found.fields:
+                self.assertTrue(description(field.type), (struct, field.name))
+                inner = getattr(bare(field.type), "item_type", None)
+                item: Any = getattr(inner, "cls", None)  # Any: a struct's class, or None
+                if item is not None and item not in seen:
+                    seen.add(item)
+                    structs.append(item)
+
+
+class OperationsCase(SynchronousTestCase):
+    """A core whose sessions come with what their hello says, and its desk."""
+
+    def setUp(self) -> None:
+        self.folder = Path(tempfile.mkdtemp(prefix="relay"))
+        self.addCleanup(shutil.rmtree, self.folder)
+        self.core = Core(Config(auth=Auth(revocations_max=3)))
+        self.core.identify = lambda hello, peer: self.checked(hello)
+        self.revocations = self.opened()
+        self.desk = AdminDispatcher(self.core.clock)
+        SessionOperations(self.desk, self.core.hub, self.core.sessions, self.revocations)
+
+    def opened(self) -> Revocations:
+        """The revocations of the folder; threads are not needed here."""
+        return Revocations(self.folder, self.core.hub.wall, maybeDeferred)
+
+    def checked(self, hello: Any) -> Identity:
+        """The token is the user's and has an id, issued now; ``info`` may say other things."""
+        identity = Identity(
+            hello.user, hello.realm or "default", permissions_for(self.core.permit, hello.user),
+            "jwt" if hello.token else "anonymous", token_id=hello.token, issued_at=self.core.hub.wall(),
+        )  # fmt: skip
+        self.revocations.check(identity)
+        return identity
+
+    def ask(self, operation: Any, request: Any, caller: Caller = OPERATOR) -> Any:  # Any: any of the table
+        """The reply; time passes while it takes several turns."""
+        return self.done(self.desk.carry_out(operation, request, caller))
+
+    def done(self, awaitable: Awaitable[Any]) -> Any:  # Any: as above
+        """The result of what may need some turns."""
+        deferred: Deferred[Any] = Deferred.fromCoroutine(awaitable)  # type: ignore[arg-type]  # all are coroutines
+        while not deferred.called:
+            self.core.clock.advance(0)
+        return self.successResultOf(deferred)
+
+    def refused(self, error: type[Exception], operation: Any, request: Any, caller: Caller = OPERATOR) -> str:
+        """What an operation is refused with."""
+        failure = self.failureResultOf(Deferred.fromCoroutine(self.desk.carry_out(operation, request, caller)), error)
+        return str(failure.value)
+
+    def guest(self, user: str, address: str = "", **hello: Any) -> Guest:
+        """A client from ``address``."""
+        guest = Guest(self.core, address)
+        guest.hello(user=user, **hello)
+        guest.got.clear()
+        return guest
+
+
+class SessionTests(OperationsCase):
+    """Listing, ending, refreshing."""
+
+    def users(self, caller: Caller = OPERATOR, **wanted: str) -> list[str]:
+        """The users of a list."""
+        page: SessionPage = self.ask(operations.LIST_SESSIONS, msgspec.convert(wanted, ListSessions), caller)
+        return [each.user for each in page.sessions]
+
+    def test_list(self):
+        """The newest first, by whatever is known of them; those of other realms are not there."""
+        self.guest("ann", "203.0.113.7", token="t1", device="phone")
+        self.guest("bob", "203.0.113.200", token="t2")
+        self.guest("ann", "198.51.100.1")
+        self.guest("eve", realm="elsewhere")
+        self.assertEqual(self.users(), ["ann", "bob", "ann"])
+        self.assertEqual(self.users(Caller(who="test")), ["eve", "ann", "bob", "ann"])
+        for wanted, users in (
+            ({"user": "ann"}, ["ann", "ann"]),
+            ({"user": "ann", "device": "phone"}, ["ann"]),
+            ({"user": "eve"}, []),
+            ({"token": "t2"}, ["bob"]),
+            ({"method": "jwt"}, ["bob", "ann"]),
+            ({"address": "203.0.113.0/24"}, ["bob", "ann"]),
+            ({"address": "198.51.100.1"}, ["ann"]),
+            ({"listener": "nowhere"}, []),
+            ({"session": "s-2"}, ["bob"]),
+            ({"session": "s-4"}, []),
+            ({"session": "nonsense"}, []),
+        ):
+            self.assertEqual(self.users(OPERATOR, **wanted), users, wanted)
+        self.assertIn(
+            "nonsense", self.refused(errors.BadBody, operations.LIST_SESSIONS, ListSessions(address="nonsense"))
+        )
+
+    def test_client(self):
+        """By what the client calls itself, what it speaks, and how long it has said nothing."""
+        guest = self.guest("ann", client="relay-js/2.1")
+        self.guest("bob", client="other/1")
+        for wanted, users in (
+            ({"client": "relay-js"}, ["ann"]), ({"client": "js"}, []), ({"dialect": "other"}, []),
+            ({"dialect": guest.peer.dialect}, ["bob", "ann"]),
+        ):  # fmt: skip
+            self.assertEqual(self.users(OPERATOR, **wanted), users, wanted)
+        heartbeat_s = self.core.hub.config.timing.heartbeat_s
+        for _ in range(4):
+            self.core.pass_time(heartbeat_s / 2)
+            guest.send(kinds.PUBLISH, "a", b"")
+            for connection in self.core.sessions.connections.values():
+                connection.receive(Message(kinds.PONG))
+        page = self.ask(operations.LIST_SESSIONS, ListSessions(idle_s=heartbeat_s))
+        self.assertEqual([(each.user, each.client) for each in page.sessions], [("bob", "other/1")])
+
+    def test_pages(self):
+        """A page goes on behind the one before, whoever came or went meanwhile."""
+        guests = [self.guest(f"u{number}") for number in range(5)]
+        page = self.ask(operations.LIST_SESSIONS, ListSessions(limit=2))
+        self.assertEqual([each.user for each in page.sessions], ["u4", "u3"])
+        self.core.sessions.end(guests[3].connection.session, "test")
+        self.guest("new")
+        page = self.ask(operations.LIST_SESSIONS, ListSessions(limit=2, after=page.next))
+        self.assertEqual([each.user for each in page.sessions], ["u2", "u1"])
+        page = self.ask(operations.LIST_SESSIONS, ListSessions(limit=2, after=page.next))
+        self.assertEqual(([each.user for each in page.sessions], page.next), (["u0"], ""))
+        self.refused(errors.BadBody, operations.LIST_SESSIONS, ListSessions(after="nonsense"))
+
+    def test_others_have_their_turn(self):
+        """A filter that looks at many sessions does so in steps."""
+        session = self.guest("ann").connection.session
+        self.core.hub.sessions.update({f"x-{number:x}": session for number in range(2 * LOOKED_AT_MAX)})
+        looking = Deferred.fromCoroutine(
+            self.desk.carry_out(operations.LIST_SESSIONS, ListSessions(device="none"), OPERATOR)
+        )
+        self.assertNoResult(looking)
+        self.core.clock.advance(0)
+        self.assertEqual(self.successResultOf(looking).sessions, ())
+
+    def test_end(self):
+        """Clients hear why, and the count is told; who says nothing means nobody."""
+        ann, bob = self.guest("ann"), self.guest("bob")
+        self.refused(errors.BadBody, operations.END_SESSIONS, EndSessions())
+        self.assertEqual(self.ask(operations.END_SESSIONS, EndSessions(user="ann", text="too loud")).sessions, 1)
+        self.assertEqual((ann.goodbye().reason, ann.goodbye().text), (kinds.KICKED, "too loud"))
+        self.assertIsNone(bob.peer.closed)
+        for number in range(50):
+            self.guest(f"u{number}")
+        self.assertEqual(self.ask(operations.END_SESSIONS, EndSessions(everybody=True)).sessions, 51)
+        self.assertEqual(self.core.hub.sessions, {})
+
+    def test_refresh(self):
+        """Clients are asked for a new token; who has none when the time is up is closed as expired."""
+        ann, bob = self.guest("ann", token="t1"), self.guest("bob", token="t2")
+        request = RefreshSessions(method="jwt", within_s=20)
+        self.assertEqual(self.ask(operations.REFRESH_SESSIONS, request).sessions, 2)
+        (wanted,) = ann.take(kinds.REFRESH)
+        self.assertEqual(msgspec.json.decode(wanted.body), {"expires_in_ms": 20_000})
+        ann.send(kinds.REFRESH, "", {"token": "t3"})
+        self.core.identify = lambda hello, peer: Identity("ann", "default", permissions_for(Permit(), "ann"), "jwt")
+        ann.send(kinds.REFRESH, "", {"token": "t3"})
+        self.core.pass_time(21)
+        self.assertIsNone(ann.peer.closed)
+        self.assertEqual(bob.goodbye().reason, kinds.EXPIRED)
+
+
+class RevocationTests(OperationsCase):
+    """A thief is thrown out, and stays out."""
+
+    def test_token(self):
+        """Its sessions are closed, it is let in no more, also by a node that was started again; other tokens are."""
+        thief, honest = self.guest("ann", token="stolen"), self.guest("ann", token="own")
+        self.assertEqual(self.ask(operations.REVOKE_TOKEN, RevokeToken(token="stolen")).sessions, 1)
+        self.assertEqual((thief.goodbye().reason, honest.peer.closed), (kinds.REVOKED, None))
+        for _ in range(2):
+            again = Guest(self.core)
+            again.send(kinds.HELLO, "", {"user": "ann", "token": "stolen"}, seq=0)
+            self.assertEqual(again.goodbye().reason, kinds.UNAUTHORIZED)
+            self.guest("ann", token="own")
+            self.revocations = self.opened()
+
+    def test_user(self):
+        """All tokens that a user has; one that is issued afterwards is good."""
+        thief = self.guest("ann", token="t1")
+        old = self.checked(msgspec.defstruct("H", [("user", str, "ann"), ("realm", str, ""), ("token", str, "t0")])())
+        self.core.pass_time(5)
+        self.assertEqual(self.ask(operations.REVOKE_TOKEN, RevokeToken(user="ann")).sessions, 1)
+        self.assertEqual(thief.goodbye().reason, kinds.REVOKED)
+        self.assertRaises(Unauthenticated, self.revocations.check, old)
+        self.assertRaises(Unauthenticated, self.opened().check, old)
+        self.guest("ann", token="t2")
+
+    def test_one_of_both(self):
+        """Neither is a mistake, and so are both."""
+        self.refused(errors.BadBody, operations.REVOKE_TOKEN, RevokeToken())
+        self.refused(errors.BadBody, operations.REVOKE_TOKEN, RevokeToken(token="a", user="b"))
+
+    def test_limit(self):
+        """So many are remembered; those that have run out make room."""
+        now = int(self.core.hub.wall())
+        for name in "abc":
+            self.ask(operations.REVOKE_TOKEN, RevokeToken(token=name, expires_at=now + 10))
+        sentence = self.refused(LimitExceeded, operations.REVOKE_TOKEN, RevokeToken(token="d"))
+        self.assertIn("auth.revocations_max", sentence)
+        self.core.pass_time(11)
+        self.ask(operations.REVOKE_TOKEN, RevokeToken(token="d"))
+        self.assertEqual((len(self.revocations), len(self.opened())), (1, 1))
+        self.assertEqual(len((self.folder / FILE).read_text().split()), 1)
+
+    def test_broken_file(self):
+        """What is no revocation is left out, with its line; the others count."""
+        good = msgspec.json.encode(Revocation(realm="default", token="t"))
+        (self.folder / FILE).write_bytes(good + b"\n\xff\n{}\n" + good[:9])
+        with capturedLogs() as events:
+            revocations = self.opened()
+        self.assertEqual(len(revocations), 1)
+        self.assertIn(f"{FILE}:2: ", formatEvent(events[0]))
+        self.assertEqual((self.folder / FILE).read_bytes().split(), [good])
+        (self.folder / FILE).unlink()
+        (self.folder / FILE).mkdir()
+        self.assertRaises(ConfigError, self.opened)
+        failed = Deferred.fromCoroutine(revocations.add(Revocation(realm="default", token="u"), 9))
+        self.assertIn("revoked until the node stops", self.failureResultOf(failed, Unavailable).getErrorMessage())
+
+
+class DeskTests(OperationsCase):
+    """What holds for all operations."""
+
+    def test_permission(self):
+        """A caller needs the operation's."""
+        reader = Caller(who="key", permissions=frozenset(("read",)))
+        self.ask(operations.LIST_SESSIONS, ListSessions(), reader)
+        said = self.refused(errors.Denied, operations.END_SESSIONS, EndSessions(user="a"), reader)
+        self.assertIn("relay key api NAME --role operate", said)
+
+    def test_log(self):
+        """Who changes something leaves a line, refused or not; who looks does not."""
+        with capturedLogs() as events:
+            self.ask(operations.LIST_SESSIONS, ListSessions())
+            self.ask(operations.END_SESSIONS, EndSessions(user="ann"), Caller(who="key ops", address="192.0.2.7"))
+            self.refused(errors.BadBody, operations.END_SESSIONS, EndSessions())
+        self.assertEqual(
+            [formatEvent(event) for event in events],
+            [
+                'key ops from 192.0.2.7: session.end {"user":"ann"}: done',
+                "test from this machine: session.end {}: bad_body: name the sessions, or set everybody",
+            ],
+        )
+
+    def test_code_in_the_node(self):
+        """By name, with plain values."""
+        self.guest("ann")
+        node = NodeApi(self.core.hub, self.core.router, self.core.sessions, self.desk.ask)
+        self.assertEqual(self.successResultOf(node.operate("session.end", {"user": "ann"})).sessions, 1)
+        self.assertEqual(self.core.hub.sessions, {}, "also when nobody waits for it")
+        for name, request, error in (("x.y", {}, errors.NotFound), ("session.end", {"user": 5}, errors.BadBody)):
+            self.failureResultOf(Deferred.fromCoroutine(self.desk.ask(name, request)), error)
+
+
+class ProcedureTests(OperationsCase):
+    """``$admin.NAME``, for sessions with the permission."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        application = Application(FakeNode(), Handlers(), self.core.clock, self.core.hub.metrics)
+        add_procedures(application, self.desk)
+        self.core.hub.local.update(application.providers())
+        self.door = self.core.hub.doors[PREFIX] = SystemProcedureGuard(PREFIX, False)
+
+    def ask_as(self, permit: Permit, name: str) -> Message:
+        """The answer to a session that may do this."""
+        self.core.permit = permit
+        guest = self.guest("ops")
+        guest.peer.transport = "tcp"
+        return guest.answer(guest.send(kinds.PULL, f"{PREFIX}.{name}", {}))
+
+    def test_permission(self):
+        """Everything is not enough, ``$admin.…`` is; a session acts in its own realm."""
+        self.guest("eve", realm="elsewhere")
+        for pattern, name in (("**", "session.list"), ("$admin.session.list", "session.end")):
+            answer = self.ask_as(Permit(call=(pattern,)), name)
+            self.assertEqual(answer.get(kinds.ERROR_CODE), errors.Denied.code)
+        for pattern in ("$admin.**", "$admin.session.list"):
+            answer = self.ask_as(Permit(call=(pattern,)), "session.list")
+            found = msgspec.json.decode(answer.body, type=SessionPage)
+            self.assertEqual({each.user for each in found.sessions}, {"ops"})
+
+    def test_this_machine(self):
+        """While anonymous sessions are let in, who is on this machine may, too."""
+        self.door.local = True
+        self.assertEqual(self.ask_as(Permit(call=("**",)), "session.list").kind, kinds.REPLY)
+        self.assertEqual(self.ask_as(Permit(call=("room.**",)), "session.list").kind, kinds.ERROR)

@@ -1,0 +1,433 @@
+"""Any node of a cluster answers for all: sums, lists and pages, whoever is asked, and who did not answer."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Mapping
+from functools import partial
+from typing import Any, Literal
+from unittest.mock import Mock
+
+import msgspec
+from hypothesis import given
+from hypothesis import strategies as st
+from twisted.internet.defer import Deferred, succeed
+from twisted.internet.task import Clock
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay import errors
+from relay.admin.dispatcher import Caller
+from relay.admin.fanout.coordinator import FanoutCoordinator
+from relay.admin.fanout.merge import merged
+from relay.admin.fanout.merge_pages import Answers, join
+from relay.admin.pagination import named, page
+from relay.admin.schema.base import FromNodes
+from relay.admin.schema.catalog import OPERATIONS
+from relay.admin.schema.channels import LIST_CHANNELS, ChannelPage, ChannelShown, ListChannels
+from relay.admin.schema.node import FiguresShown
+from relay.admin.schema.traces import TraceShown
+from relay.admin.schema.users import UserSeen
+from relay.config.auth import Permit
+from relay.core.permissions import permissions_for
+from relay.test.support.clusters.admin_requests import OPERATOR, Desks
+from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.test.support.fixtures.core import Guest
+from relay.wire import kinds
+from relay.wire.handshake import SubscribeOptions
+
+
+class TableTests(SynchronousTestCase):
+    """What the table says of nodes."""
+
+    def test_nodes(self):
+        """What all nodes answer has room to say who did not, and a field to name one; rows have the order's columns."""
+        for name, operation in OPERATIONS.items():
+            with self.subTest(name):
+                whole = issubclass(operation.reply, FromNodes)
+                self.assertFalse(whole and operation.nodes == "here")
+                if operation.nodes in ("one", "process"):
+                    self.assertIn("node", operation.request.__struct_fields__)
+                if operation.pages is not None:
+                    shape: Any = msgspec.inspect.type_info(operation.reply)  # Any: a StructType
+                    rows = {each.name: each.type.type for each in shape.fields}[operation.pages.rows]
+                    columns = rows.item_type.cls.__struct_fields__
+                    self.assertLessEqual(set(operation.pages.ranks.values()), set(columns))
+
+    def test_merged(self):
+        """Sums, the largest, series by their ends, and rows about the same thing."""
+        rows = ChannelShown(channel="a", members=2, nodes=("1",)), ChannelShown(channel="b", members=1)
+        one = ChannelPage(channels=rows)
+        two = ChannelPage(channels=(ChannelShown(channel="a", members=3, nodes=("2",)),))
+        shown = [(each.channel, each.members, each.nodes) for each in merged([one, two]).channels]
+        self.assertEqual(shown, [("a", 5, ("1", "2")), ("b", 1, ())])
+        columns = ("sent", "errors", "refused", "sessions", "connections", "waiting_bytes")
+        empty: dict[str, Any] = dict.fromkeys(columns, ())  # Any: series
+        old = FiguresShown(step_s=1, end_at_ms=5, received=(1, 2, 3), lag_ms=(9, 1, 1), **empty)
+        new = FiguresShown(step_s=1, end_at_ms=7, received=(10, 20), lag_ms=(2, 2), **empty)
+        found = merged([new, old])
+        self.assertEqual((found.received, found.lag_ms, found.end_at_ms), ((1, 12, 23), (9, 2, 2), 7))
+        here = UserSeen(online=True, sessions=1, last_seen_at_ms=0, memberships=(), inbox=0, inbox_dead=0)
+        away = UserSeen(online=False, sessions=0, last_seen_at_ms=5, memberships=(), inbox=2, inbox_dead=0)
+        user = merged([away, here]).settled()
+        self.assertEqual((user.online, user.last_seen_at_ms, user.inbox), (True, 0, 2))
+
+
+class ClusterCase(SynchronousTestCase):
+    """Three nodes, each with an operator."""
+
+    nodes = 3
+
+    def setUp(self) -> None:
+        self.cluster = MessageCluster(self.nodes)
+        self.desks = Desks(self.cluster)
+
+    def guest(self, node: int, user: str, *channels: str) -> Guest:
+        """A client with subscriptions."""
+        self.cluster.settle(0.05)
+        guest = self.cluster.guest(node, user)
+        for each in channels:
+            guest.send(kinds.SUBSCRIBE, each)
+        self.cluster.settle()
+        guest.got.clear()
+        return guest
+
+    def id_of(self, guest: Guest) -> str:
+        """Its session."""
+        return str(guest.connection.session.id)
+
+
+class ListTests(ClusterCase):
+    """The same list from every node."""
+
+    def test_sessions(self):
+        """The newest first, wherever they are; a page goes on at any other node."""
+        for number in range(10):
+            self.guest(number % 3 + 1, f"u{number}")
+            self.cluster.settle(1)
+        after, users = "", []
+        for node in (1, 2, 3, 1, 2):
+            page = self.desks.ask(node, "session.list", limit=3, after=after)
+            self.assertEqual((page.answered, page.missing), (3, ()))
+            users += [(each.user, each.node) for each in page.sessions]
+            after = page.next
+            if not after:
+                break
+        self.assertEqual(users, [(f"u{number}", str(number % 3 + 1)) for number in reversed(range(10))])
+        only = self.desks.ask(1, "session.list", node="2").sessions
+        self.assertEqual([each.user for each in only], ["u7", "u4", "u1"])
+        self.assertEqual([each.user for each in self.desks.ask(3, "session.list", user="u1").sessions], ["u1"])
+
+    def test_names(self):
+        """A channel, a user or a procedure on several nodes is one row with their sum."""
+        self.guest(1, "ann", "a", "c")
+        ann = self.guest(2, "ann", "b", "c")
+        self.guest(3, "bob", "c")
+        ann.send(kinds.REGISTER, "price", {"policy": "round_robin"})
+        self.cluster.settle()
+        page = self.desks.ask(3, "channel.list", limit=2)
+        rows = [*page.channels, *self.desks.ask(1, "channel.list", after=page.next).channels]
+        shown = [(each.channel, each.members, each.nodes) for each in rows]
+        self.assertEqual(shown, [("a", 1, ("1",)), ("b", 1, ("2",)), ("c", 3, ("1", "2", "3"))])
+        shown = [(each.user, each.sessions, each.nodes) for each in self.desks.ask(3, "user.list").users]
+        self.assertEqual(shown, [("ann", 2, ("1", "2")), ("bob", 1, ("3",))])
+        (procedure,) = self.desks.ask(1, "procedure.list").procedures
+        self.assertEqual((procedure.providers, procedure.nodes), ((self.id_of(ann),), ("2",)))
+        (provider,) = self.desks.ask(3, "procedure.show", procedure="price").providers
+        self.assertEqual((provider.user, provider.node), ("ann", "2"))
+        self.assertEqual(self.desks.ask(1, "channel.show", channel="c").members, 3)
+        self.assertEqual(self.desks.ask(3, "user.show", user="ann").sessions, 2)
+
+    def test_only_what_may_be_seen(self):
+        """Other nodes show a caller no more than this one does."""
+        self.guest(1, "ann", "a.1", "b.1")
+        self.guest(2, "ann", "a.2", "b.2")
+        may = permissions_for(Permit(subscribe=("{user}.*",)), "a")
+        page = self.desks.ask(1, "channel.list", Caller(who="a key", realm="default", may=may))
+        self.assertEqual([each.channel for each in page.channels], ["a.1", "a.2"])
+        self.assertEqual(self.desks.ask(1, "channel.list", Caller(who="a key", realm="other")).channels, ())
+
+    def test_page_costs_a_page(self):
+        """Of three times ten thousand channels, nodes send what a page of 50 needs."""
+        names = [f"room.{number:05}" for number in range(10_000)]
+        for node, core in self.cluster.cores.items():
+            guest = self.guest(node, "ann")
+            for name in names[node::2]:
+                core.router.channels.join(guest.connection.session, name, SubscribeOptions())
+        self.cluster.settle(1)
+        sent: list[int] = []
+        transport = self.cluster.transports[2]
+        send = transport.send
+
+        def counted(node: int, lane: int, frame: bytes) -> bool:
+            sent.append(len(frame))
+            return send(node, lane, frame)
+
+        self.patch(transport, "send", counted)
+        for order in ("name", "members"):
+            sent.clear()
+            page = self.desks.ask(1, "channel.list", limit=50, order=order)
+            self.assertEqual(len(page.channels), 50)
+            self.assertLess(sum(sent), 50 * 200)
+
+
+class PageTests(SynchronousTestCase):
+    """Pages of nodes that have some of the same names."""
+
+    @given(
+        st.lists(st.tuples(*[st.integers(0, 4)] * 3), max_size=30), st.integers(1, 5),
+        st.sampled_from(("name", "members")),
+    )  # fmt: skip
+    def test_pages(self, counts: list[tuple[int, ...]], limit: int, order: Literal["name", "members"]) -> None:
+        """Every channel is on one page, once, with its sum, whichever way they are sorted."""
+        pages_of = LIST_CHANNELS.pages
+        assert pages_of is not None
+        nodes = [{f"c{number}": each[node] for number, each in enumerate(counts) if each[node]} for node in range(3)]
+
+        async def answer(node: int, request: ListChannels, only: tuple[str, ...] = ()) -> ChannelPage:
+            known = nodes[node]
+            rank = known.__getitem__ if request.order == "members" else None
+            names, next_ = await page(Clock(), named(known, "", only), bool, request.after, request.limit, rank)
+            rows = tuple(ChannelShown(channel=each, members=known[each]) for each in names)
+            return ChannelPage(channels=rows, next=next_)
+
+        async def ask(requests: Mapping[int, tuple[ListChannels, tuple[str, ...]]]) -> Answers:
+            return {node: await answer(node, *each) for node, each in requests.items()}
+
+        async def pages() -> AsyncIterator[ChannelPage]:
+            after = "start"
+            while after:
+                request = ListChannels(limit=limit, order=order, after="" if after == "start" else after)
+                answers = await ask(dict.fromkeys(range(3), (request, ())))
+                found = await join(pages_of, request, answers, ask, partial(succeed, None))
+                after = found.next
+                yield found
+
+        async def check() -> None:
+            found: list[ChannelShown] = []
+            async for each in pages():
+                rows = list(each.channels)
+                key = (lambda row: row.channel) if order == "name" else (lambda row: -row.members)
+                self.assertEqual(rows, sorted(rows, key=key))
+                self.assertLessEqual(len(rows), limit)
+                found += rows
+            sums = {f"c{number}": sum(each) for number, each in enumerate(counts) if any(each)}
+            self.assertEqual(sorted((each.channel, each.members) for each in found), sorted(sums.items()))
+
+        self.successResultOf(Deferred.fromCoroutine(check()))
+
+
+class OneTests(ClusterCase):
+    """One thing is found wherever it is."""
+
+    def test_session(self):
+        """Shown, sent a message, refreshed and ended through another node."""
+        bob = self.guest(2, "bob", "news")
+        id_ = self.id_of(bob)
+        for node in (1, 2, 3):
+            seen = self.desks.ask(node, "session.show", session=id_)
+            self.assertEqual((seen.session.user, seen.session.node, seen.channels), ("bob", "2", ("news",)))
+        self.assertEqual(self.desks.ask(3, "push", name="hi", session=id_, text="you").reached, 1)
+        self.assertEqual([each.body for each in bob.take(kinds.PUSH)], [b"you"])
+        self.assertEqual(self.desks.ask(3, "session.refresh", session=id_, within_s=5).sessions, 1)
+        self.assertEqual(len(bob.take(kinds.REFRESH)), 1)
+        for caller in (Caller(who="test", realm="other"), Caller(who="test")):  # the second one belongs to no realm
+            count = self.desks.ask(1, "session.end", caller, session=id_).sessions
+            self.assertEqual(count, 0 if caller.realm else 1)
+        self.assertEqual(bob.goodbye().reason, kinds.KICKED)
+        with self.assertRaisesRegex(errors.NotFound, "has ended"):
+            self.desks.ask(1, "session.show", session=id_)
+
+    def test_revoked(self):
+        """All tokens of a user, on all nodes."""
+        guests = [self.guest(node, "eve") for node in (1, 2, 3)]
+        self.assertEqual(self.desks.ask(2, "token.revoke", user="eve").sessions, 3)
+        self.assertEqual([each.goodbye().reason for each in guests], [kinds.REVOKED] * 3)
+
+    def test_refused(self):
+        """What a request lacks is said by the node that is asked, and so is a node that is not there."""
+        with self.assertRaises(errors.BadBody):
+            self.desks.ask(1, "session.end")
+        with self.assertRaisesRegex(errors.NotFound, "there is no node 7"):
+            self.desks.ask(1, "session.list", node="7")
+
+
+class MissingTests(ClusterCase):
+    """Some do not answer."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.users = [self.guest(node, f"u{node}") for node in (1, 2, 3)]
+
+    def missing(self, node: int, name: str, wait_s: float = 0, **fields: Any) -> tuple[Any, dict[str, str]]:
+        """The reply, and why which nodes are not in it. Any: of the operation."""
+        reply = self.desks.ask(node, name, wait_s=wait_s, **fields)
+        self.assertEqual(reply.answered + len(reply.missing), 3)
+        return reply, {each.node: each.why for each in reply.missing}
+
+    def test_lost(self):
+        """A node without links is named at once; a session that may be there is not said to have ended."""
+        self.cluster.part(3)
+        page, missing = self.missing(1, "session.list")
+        self.assertEqual([each.user for each in page.sessions], ["u2", "u1"])
+        self.assertEqual(missing, {"3": "this node has no link to it"})
+        with self.assertRaisesRegex(errors.NotFound, "no answer from node 3"):
+            self.desks.ask(1, "session.show", session=self.id_of(self.users[2]))
+
+    def test_silent(self):
+        """One that says nothing is waited for until the time is over, and its late answer is dropped."""
+        self.cluster.transports[3].held.add(1)
+        page, missing = self.missing(1, "user.list", wait_s=3)
+        self.assertEqual([each.user for each in page.users], ["u1", "u2"])
+        self.assertIn("api.nodes_timeout_s", missing["3"])
+        self.cluster.transports[3].held.clear()
+        self.cluster.transports[3].carry(1)
+        self.cluster.settle(1)
+        self.assertEqual(len(self.desks.ask(1, "user.list").users), 3)
+
+    def test_broken(self):
+        """An exception on one node costs its part of the answer alone."""
+        self.patch(self.cluster.cores[2].hub, "sessions", None)
+        _, missing = self.missing(1, "session.list")
+        self.assertEqual(list(missing), ["2"])
+        self.assertEqual(len(self.flushLoggedErrors()), 1)
+
+
+class OlderTests(ClusterCase):
+    """A node of an earlier version is in the cluster."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        neighbours = self.cluster.messages[3].neighbours
+        about = neighbours._about
+        self.patch(neighbours, "_about", lambda link: msgspec.structs.replace(about(link), knows=()))
+        self.cluster.part(3)
+        self.cluster.join(3)
+        self.cluster.settle(1)
+
+    def test_older(self):
+        """It is left out of lists, and named; it still ends its sessions for the others, and they theirs for it."""
+        users = [self.guest(node, "eve") for node in (1, 2, 3)]
+        page = self.desks.ask(1, "session.list")
+        self.assertEqual([each.node for each in page.sessions], ["2", "1"])
+        self.assertEqual([each.node for each in page.missing], ["3"])
+        self.assertIn("earlier version", page.missing[0].why)
+        for caller, count in ((OPERATOR, 3), (Caller(who="of all realms"), 0)):
+            reply = self.desks.ask(1, "session.end", caller, user="eve")
+            self.assertEqual((reply.sessions, reply.missing), (count, ()))
+        self.assertEqual([each.goodbye().reason for each in users], [kinds.KICKED] * 3)
+
+
+class TraceTests(ClusterCase):
+    """Messages followed over the nodes."""
+
+    def follow(self, at: int, **wanted: str) -> list[TraceShown]:
+        """Somebody who follows until the test is over."""
+        seen, following = self.desks.follow(at, **wanted)
+
+        def stop() -> None:
+            following.cancel()
+            self.cluster.settle()
+
+        self.addCleanup(stop)
+        return seen
+
+    def steps(self, shown: TraceShown) -> list[tuple[str, str, int]]:
+        """Node, name and count of each."""
+        return [(each.node, each.step, each.count) for each in shown.steps]
+
+    def test_publish(self):
+        """Whoever looks sees the steps on all nodes that a message reaches, in one trace."""
+        ann, *_ = self.guest(1, "ann"), self.guest(2, "bob", "room"), self.guest(3, "eve", "room")
+        for node in (1, 2, 3):
+            seen, following = self.desks.follow(node, channel="room")
+            ann.send(kinds.PUBLISH, "room", b"hi")
+            self.cluster.settle(0.1)
+            (shown,) = seen
+            self.assertEqual((shown.node, shown.user, shown.kind, shown.missing), ("1", "ann", "publish", ()))
+            steps = [("1", "accepted", 0), ("1", "delivered", 0), ("1", "nodes", 2), ("1", "answered", 0)]
+            self.assertEqual(sorted(self.steps(shown)), sorted([*steps, ("2", "delivered", 1), ("3", "delivered", 1)]))
+            following.cancel()
+            self.cluster.settle()
+
+    def test_call(self):
+        """A provider elsewhere was asked; a push was sent to where the user is."""
+        ann, bob = self.guest(1, "ann"), self.guest(2, "bob")
+        bob.send(kinds.REGISTER, "price")
+        self.cluster.settle()
+        seen = self.follow(3, user="ann")
+        ann.send(kinds.PULL, "price")
+        self.cluster.settle(1)
+        (asked,) = bob.take(kinds.PULL)
+        bob.send(kinds.REPLY, "", b"5", seq=asked.seq)
+        ann.send(kinds.PUSH, "hi", user="bob")
+        self.cluster.settle(0.1)
+        call, push = seen
+        steps = [("1", "accepted"), ("1", "nodes"), ("2", "sent"), ("1", "answered")]
+        self.assertEqual([each[:2] for each in self.steps(call)], steps)
+        self.assertIn(("2", "delivered", 1), self.steps(push))
+
+    def test_receiver(self):
+        """Who follows a user sees what reaches them from a node that does not know it; others do not."""
+        ann, _ = self.guest(1, "ann"), self.guest(2, "bob", "room")
+        seen, others = self.follow(3, user="bob"), self.follow(1, user="eve")
+        ann.send(kinds.PUBLISH, "room", b"hi")
+        self.cluster.settle(1)
+        (shown,) = seen
+        self.assertEqual((shown.node, shown.kind, shown.user), ("2", "event", "ann"))
+        self.assertEqual(self.steps(shown), [("2", "delivered", 1)])
+        self.assertEqual(others, [])
+
+    def test_nobody_looks(self):
+        """Then no node does anything for it."""
+        _, following = self.desks.follow(1)
+        self.assertTrue(all(core.hub.on_accepted for core in self.cluster.cores.values()))
+        following.cancel()
+        self.cluster.settle()
+        for core in self.cluster.cores.values():
+            self.assertEqual((core.hub.on_accepted, core.hub.on_delivered, core.hub.on_sent), (None, None, ()))
+
+    def test_lost(self):
+        """A node that is not reached is named, and followed when it is back."""
+        self.cluster.part(2)
+        seen = self.follow(1)
+        ann, bob = self.guest(1, "ann"), self.guest(2, "bob")
+        ann.send(kinds.PUBLISH, "a", b"")
+        self.cluster.settle(1)
+        self.assertEqual(seen.pop().missing, ("2",))
+        self.cluster.join(2)
+        self.cluster.settle(2)
+        bob.send(kinds.PUBLISH, "b", b"")
+        self.cluster.settle(1)
+        self.assertEqual((seen[-1].node, seen[-1].name, seen[-1].missing), ("2", "b", ()))
+
+    def test_gone(self):
+        """The one that is followed by its number leaves, and is followed again when it comes back."""
+        seen, bob = self.follow(1, node="2"), self.guest(2, "bob")
+        self.cluster.part(2)
+        gone = self.patch(FanoutCoordinator, "chosen", Mock(side_effect=errors.NotFound("there is no node 2")))
+        self.cluster.settle(3)
+        gone.restore()
+        self.cluster.join(2)
+        self.cluster.settle(2)
+        bob.send(kinds.PUBLISH, "b", b"")
+        self.cluster.settle(1)
+        self.assertEqual([(each.node, each.name, each.missing) for each in seen], [("2", "b", ())])
+
+    def test_not_understood(self):
+        """What a node of another version says costs its part of the traces alone, and so does an exception there."""
+
+        async def others(*asked: object) -> AsyncIterator[FromNodes]:
+            yield FromNodes()
+            await Deferred()
+
+        async def broken(*asked: object) -> AsyncIterator[FromNodes]:
+            raise ValueError
+            yield
+
+        self.patch(self.desks.by_node[2], "follow", others)
+        self.patch(self.desks.by_node[3], "follow", broken)
+        seen, ann = self.follow(1), self.guest(1, "ann")
+        self.cluster.settle(1.5)
+        ann.send(kinds.PUBLISH, "a", b"")
+        self.cluster.settle(1)
+        self.assertEqual([(each.name, each.missing) for each in seen], [("a", ("2", "3"))])
+        self.assertTrue(self.flushLoggedErrors(ValueError))

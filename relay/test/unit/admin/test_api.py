@@ -1,0 +1,279 @@
+"""The operations over HTTP: messages in all forms, and what is said of mistakes."""
+
+from __future__ import annotations
+
+import re
+
+import msgspec
+
+from relay.admin.handlers.sessions import NewestSessionsPage
+from relay.admin.rest.openapi import EXAMPLES
+from relay.admin.schema.base import PLACE
+from relay.admin.schema.catalog import OPERATIONS
+from relay.config.api import Api as ApiConfig
+from relay.errors import BadBody
+from relay.test.support.fixtures.api import FORM, ApiCase
+from relay.test.support.paths import DOCS
+from relay.wire import kinds
+
+
+class MessageTests(ApiCase):
+    """Publish, push and call."""
+
+    def test_publish(self):
+        """The whole request as an object: members get the message, from nobody; the answer counts them."""
+        guest = self.core.guest("ann")
+        guest.send(kinds.SUBSCRIBE, "room.1")
+        guest.take()
+        body = b'{"channel": "room.1", "body": {"a": [1, "\\u00fc"]}, "metadata": {"k": "v"}, "ttl_ms": 5000}'
+        self.assertEqual(self.json("publish", body), {"reached": 1})
+        (event,) = guest.take(kinds.EVENT)
+        self.assertEqual((event.name, event.codec), ("room.1", kinds.JSON))
+        self.assertEqual(msgspec.json.decode(event.body), {"a": [1, "ü"]})
+        self.assertEqual((event.get(kinds.METADATA), event.get(kinds.TTL_MS)), ({"k": "v"}, 5000))
+        self.assertEqual((event.get(kinds.FROM_USER), event.get(kinds.FROM_SESSION)), (None, None))
+
+    def test_short_form(self):
+        """The body is the message, byte for byte; its type says what it is, and curl's own type is looked through."""
+        guest = self.core.guest("ann")
+        guest.send(kinds.SUBSCRIBE, "**")
+        for content_type, body, codec in (
+            (FORM, b'{"text": "hi"}', kinds.JSON), (FORM, b"hi there", kinds.TEXT), (FORM, b"5", kinds.JSON),
+            (FORM, b"\xff", kinds.RAW), (FORM, b"", kinds.TEXT),
+            ("application/json; charset=utf-8", b"[1 ]", kinds.JSON),
+            ("text/plain", b"5", kinds.TEXT), ("application/msgpack", b"\x01", kinds.MSGPACK),
+            ("application/octet-stream", b"5", kinds.RAW), ("image/png", b"\x89PNG", kinds.RAW),
+            ("application/cloudevents+json", b"{}", kinds.JSON),
+        ):  # fmt: skip
+            guest.take()
+            self.assertEqual(self.json("publish/room/1%20%C3%BC", body, Content_Type=content_type), {"reached": 1})
+            (event,) = guest.take(kinds.EVENT)
+            self.assertEqual((event.name, event.body, event.codec), ("room/1 ü", body, codec), content_type)
+        self.json("publish/room.1?ttl_ms=700&conflation_key=k", b"x")
+        (event,) = guest.take(kinds.EVENT)
+        self.assertEqual((event.get(kinds.TTL_MS), event.get(kinds.CONFLATION_KEY)), (700, "k"))
+
+    def test_types_that_lie(self):
+        """A body that is not what its type says is refused, before anybody gets it."""
+        for content_type, body, status in (
+            ("application/json", b"{", 400), ("application/json", b'"\xff"', 400), ("text/plain", b"\xff", 400),
+            ("multipart/form-data; boundary=x", b"--x", 415),
+        ):  # fmt: skip
+            self.problem(status, "publish/room.1", body, Content_Type=content_type)
+
+    def test_history(self):
+        """A channel that keeps history says where the message stands; a durable one when it is safe. The same key
+        twice is one message, and the second answer says so."""
+        self.core.guest("ann")
+        for name in ("kept.1", "durable.1"):
+            for number, repeated in ((1, False), (2, False), (2, True)):
+                self.send("publish", b'{"channel": "%b", "idempotency_key": "%d"}' % (name.encode(), number))
+                if name == "durable.1":
+                    self.assertEqual(self.talk.transport.value(), b"")
+                    self.core.pass_time(0.05)
+                    self.core.store()
+                answer = self.answer()
+                found = msgspec.json.decode(answer.body)
+                self.assertEqual((found["offset"], found.get("repeated", False)), (number, repeated), answer)
+
+    def test_push(self):
+        """To a user, a device, everybody and a queue; to nobody is 404."""
+        guest = self.core.guest("ann", device="phone")
+        other = self.core.guest("bob")
+        for fields, reached in (
+            ({"user": "ann"}, 1), ({"user": "ann", "device": "phone"}, 1), ({"everybody": True}, 2),
+        ):  # fmt: skip
+            body = msgspec.json.encode({"name": "order.ready", "text": "17", **fields})
+            self.assertEqual(self.json("push", body), {"addressed": reached, "reached": reached})
+            self.assertEqual([each.body for each in guest.take(kinds.PUSH)], [b"17"])
+        self.assertEqual(len(other.take(kinds.PUSH)), 1)
+        self.assertEqual(self.problem(404, "push", b'{"name":"x","user":"zoe"}')["type"], "urn:relay:error:no_receiver")
+        for target in (b'"user":"ann","queue":"a"', b'"everybody":true,"user":"ann"', b'"device":"phone"'):
+            self.problem(422, "push", b'{"name":"x",%s}' % target)
+
+    def test_call(self):
+        """Whoever provides the procedure is asked; the answer is a value, text or bytes."""
+        guest = self.core.guest("ann")
+        guest.send(kinds.REGISTER, "price.of")
+        guest.take()
+        for codec, body, answer in (
+            (kinds.JSON, b'{"cents": 5}', {"body": {"cents": 5}}), (kinds.TEXT, b"5", {"text": "5"}),
+            (kinds.RAW, b"\x00", {"data": "AA=="}), (kinds.RAW, b"", {}),
+            (kinds.CBOR, b"\x01", {"data": "AQ==", "codec": "cbor"}),
+        ):  # fmt: skip
+            self.send("call/price.of", b'{"item": "tea"}')
+            (asked,) = guest.take(kinds.PULL)
+            self.assertEqual((asked.name, asked.body, asked.codec), ("price.of", b'{"item": "tea"}', kinds.JSON))
+            guest.send(kinds.REPLY, "", body, codec=codec, seq=asked.seq)
+            self.assertEqual(msgspec.json.decode(self.answer().body), answer)
+
+    def test_call_without_answer(self):
+        """Errors of a provider come with their code and data; time runs out; who leaves takes the question back."""
+        guest = self.core.guest("ann")
+        guest.send(kinds.REGISTER, "slow")
+        guest.take()
+        self.send("call", b'{"name": "slow", "deadline_ms": 1000}')
+        self.core.pass_time(1.5)
+        answer = self.answer()
+        self.assertEqual((answer.status, b'"outcome":"unknown"' in answer.body), (504, True))
+        guest.take()
+        self.send("call/slow")
+        (asked,) = guest.take(kinds.PULL)
+        self.talk.transport.lose()
+        (cancelled,) = guest.take(kinds.CANCEL)
+        self.assertEqual(cancelled.seq, asked.seq)
+        self.assertEqual(self.flushLoggedErrors(), [])
+
+    def test_msgpack(self):
+        """MessagePack in, MessagePack out; a value in it reaches members as JSON."""
+        guest = self.core.guest("ann")
+        guest.send(kinds.SUBSCRIBE, "room.1")
+        guest.take()
+        body = msgspec.msgpack.encode({"channel": "room.1", "body": {"a": 1}})
+        answer = self.ask("publish", body, Content_Type="application/msgpack")
+        self.assertEqual(answer.headers[b"content-type"], b"application/msgpack")
+        self.assertEqual(msgspec.msgpack.decode(answer.body), {"reached": 1})
+        self.assertEqual(guest.take(kinds.EVENT)[0].body, b'{"a":1}')
+        self.problem(400, "publish", b"\xc1", Content_Type="application/msgpack")
+
+
+class ManyTests(ApiCase):
+    """Many messages with one request."""
+
+    def test_broadcast(self):
+        """One message to many channels; what one refuses the others get all the same."""
+        guest = self.core.guest("ann")
+        guest.send(kinds.SUBSCRIBE, "**")
+        guest.take()
+        found = self.json("broadcast", b'{"channels":["a","kept.1","$no","b"],"text":"hi"}')
+        self.assertEqual((found["reached"], [each["channel"] for each in found["missed"]]), (3, ["$no"]))
+        self.assertEqual(found["missed"][0]["error"]["error"], "denied")
+        self.assertEqual([each.name for each in guest.take(kinds.EVENT)], ["a", "kept.1", "b"])
+        self.problem(422, "broadcast", b'{"channels":[],"text":"hi"}')
+
+    def test_batch(self):
+        """One answer each, in order, whenever they come; a mistake in one is its own."""
+        guest = self.core.guest("ann")
+        guest.send(kinds.REGISTER, "price")
+        guest.take()
+        steps = [
+            {"call": {"name": "price"}}, {"publish": {"channel": "durable.1", "text": "a"}},
+            {"push": {"name": "nobody"}}, {"publish": {"channel": "a"}}, {},
+            {"publish": {"channel": "a"}, "push": {"name": "b"}},
+        ]  # fmt: skip
+        self.send("batch", msgspec.json.encode({"steps": steps}))
+        (asked,) = guest.take(kinds.PULL)
+        guest.send(kinds.REPLY, "", b"5", codec=kinds.JSON, seq=asked.seq)
+        self.core.pass_time(0.05)
+        self.core.store()
+        replies = msgspec.json.decode(self.answer().body)["replies"]
+        self.assertEqual(replies[0], {"call": {"body": 5}})
+        self.assertEqual(replies[1]["publish"]["offset"], 1)
+        self.assertEqual(replies[3], {"publish": {"reached": 0}})
+        wrong = [replies[index]["error"]["error"] for index in (2, 4, 5)]
+        self.assertEqual(wrong, ["no_provider", "bad_body", "bad_body"])
+        problem = self.problem(422, "batch", b'{"steps":[{},{"publish":{"chanel":"a"}}]}')
+        self.assertEqual(problem["at"], "$.steps[1].publish")
+
+    def test_large_batch(self):
+        """Others have their turn between parts of a large batch; who leaves in the middle takes the rest back."""
+        guest = self.core.guest("ann")
+        guest.send(kinds.REGISTER, "price")
+        guest.take()
+        steps = msgspec.json.encode({"steps": [{"call": {"name": "price"}}] * 120})
+        self.send("batch", steps)
+        self.assertEqual(len(guest.take(kinds.PULL)), 50)
+        self.talk.transport.lose()
+        self.assertEqual(len(guest.take(kinds.CANCEL)), 50)
+        self.core.pass_time(1)
+        self.assertEqual((guest.take(kinds.PULL), self.flushLoggedErrors()), ([], []))
+        self.use(ApiConfig(this_machine="publish"))
+        self.problem(422, "batch", msgspec.json.encode({"steps": [{}] * 1001}))
+
+
+class MistakeTests(ApiCase):
+    """Bad input is answered with what was expected, and where."""
+
+    def test_requests(self):
+        """Missing, unknown, wrong, contradicting and endless arguments."""
+        for body, status, at, words in (
+            (b"", 422, "$", "channel"),
+            (b"{", 400, None, "not JSON"),
+            (b"[]", 422, "$", "object"),
+            (b"\xff", 400, None, "not JSON"),
+            (b'{"chanel":"a"}', 422, "$.chanel", "did you mean channel?"),
+            (b'{"channel":5}', 422, "$.channel", "Expected `str`, got `int`"),
+            (b'{"channel":"a","ttl_ms":-1}', 422, "$.ttl_ms", ">= 0"),
+            (b'{"channel":"a","ttl_ms":5.5}', 422, "$.ttl_ms", "int"),
+            (b'{"channel":"a","metadata":{"a":1}}', 422, "$.metadata[...]", "str"),
+            (b'{"channel":"a","text":"a","body":1}', 422, None, "only one of"),
+            (b'{"channel":"a.*"}', 422, "$.channel", "not a pattern"),
+            (b'{"channel":""}', 422, "$.channel", "a name is expected"),
+            (b'{"channel":"$admin"}', 403, None, "reserved for the server"),
+            (b'{"channel":"a","data":"?"}', 422, "$.data", "base64"),
+            (b'{"channel":"a","codec":"yaml"}', 422, "$.codec", "one of cbor, form, json, msgpack"),
+            (b"[" * 100_000, 422, "$", "object"),
+            (b'{"channel":"a","body":' + b"[" * 100_000, 400, None, "not JSON"),
+        ):
+            problem = self.problem(status, "publish", body)
+            self.assertEqual(problem.get("at"), at, body[:50])
+            self.assertIn(words, problem["detail"])
+        self.assertEqual(self.json("publish", b'{"channel":"a","ttl_ms":5.0}'), {"reached": 0})
+        inside = self.problem(422, "batch", b'{"steps":[{"push":{"name":"a","codec":"yaml"}}]}')
+        self.assertEqual((inside["at"], "one of cbor" in inside["detail"]), ("$.steps[0].push.codec", True))
+
+    def test_paths(self):
+        """An unknown operation names the nearest; another method says which there are."""
+        self.assertIn("/api/v1/publish", self.problem(404, "publsh")["detail"])
+        self.assertIn("openapi.json", self.problem(404, "zzz")["detail"])
+        self.assertIn("POST", self.problem(405, "publish", method="GET")["detail"])
+        self.problem(422, "publish/a?tll_ms=5", b"x")
+        self.problem(400, "publish/a?ttl_ms=5&ttl_ms=6", b"x")
+        self.problem(422, "publish/a?text=b", b"x")
+
+    def test_too_large(self):
+        """A body over ``api.request_bytes_max``, and a message over what clients may send."""
+        self.use(ApiConfig(this_machine="publish", request_bytes_max=1000))
+        self.assertIn("1000", self.problem(413, "publish/a", b"x" * 1001)["detail"])
+        self.use(ApiConfig(this_machine="publish"))
+        self.assertIn("limits.frame_bytes_max", self.problem(409, "publish/a", b"x" * 1_048_577)["detail"])
+
+
+class DocumentTests(ApiCase):
+    """``/api/v1/openapi.json``."""
+
+    def test_all_there(self):
+        """Each operation that ends has a path, those that only read two methods, and what is referred to is there."""
+        answer = self.ask("openapi.json", method="GET")
+        found = msgspec.json.decode(answer.body)
+        self.assertEqual(found["openapi"], "3.1.0")
+        for name, operation in OPERATIONS.items():
+            methods = set() if operation.follows else {"get", "post"} if operation.reads else {"post"}
+            self.assertEqual(set(found["paths"].get(f"/{name}", ())), methods)
+        self.assertIn("/publish/{channel}", found["paths"])
+        places = set(answer.body.decode().split('"#/components/schemas/')[1:])
+        self.assertLessEqual({each.partition('"')[0] for each in places}, set(found["components"]["schemas"]))
+
+    def test_place_of_a_page(self):
+        """What the document allows as the place behind a page of sessions is taken, and nothing else."""
+        for after in ("", "1", "n-0a"):
+            self.assertEqual((bool(re.search(PLACE, after)), NewestSessionsPage(after, 1).page), (True, []))
+        for after in ("0", "00", "n-0", "x"):
+            self.assertIsNone(re.search(PLACE, after))
+            self.assertRaises(BadBody, NewestSessionsPage, after, 1)
+
+    def test_page(self):
+        """docs/http-api.md has a line for each operation, as the table says it."""
+        page = (DOCS / "http-api.md").read_text("utf-8")
+        for name, operation in OPERATIONS.items():
+            self.assertIn(f"| `{name}` | `{operation.permission}` | {operation.about} |\n", page)
+
+    def test_examples(self):
+        """The document's own examples are taken."""
+        guest = self.core.guest("ann")
+        guest.send(kinds.REGISTER, "price.of")
+        for name in ("publish", "push"):
+            self.json(name, msgspec.json.encode(EXAMPLES[name]))
+        guest.take()
+        self.send("call", msgspec.json.encode(EXAMPLES["call"]))
+        self.assertEqual(len(guest.take(kinds.PULL)), 1)

@@ -1,0 +1,219 @@
+"""Who may ask over HTTP: keys, roles, this machine; and what the log says of it."""
+
+from __future__ import annotations
+
+import time
+
+import attrs
+from jwt import encode
+from twisted.logger import capturedLogs
+
+from relay.admin.auth import WRONG_KEY_S, WRONG_KEYS_MAX, ApiKeyAuthenticator
+from relay.admin.dispatcher import Caller
+from relay.admin.rest.api import RestApi
+from relay.config.api import Api as ApiConfig
+from relay.config.api import ApiCertificate
+from relay.config.auth import Jwt
+from relay.core.auth.jwt import JwtAuthenticator, jwt_authenticator
+from relay.core.identity import Identity
+from relay.http.message import HttpPeer
+from relay.test.support.fixtures.api import AWAY, HERE, ApiCase, key
+from relay.test.support.fixtures.http import Talk
+from relay.wire import kinds
+from relay.wire.handshake import Hello
+
+
+class WhoTests(ApiCase):
+    """Keys, roles, and this machine."""
+
+    def test_this_machine(self):
+        """Programs on this machine need no key where the configuration says so: no browser's page, nobody behind a
+        proxy, nobody else."""
+        self.json("publish/a", b"x")
+        self.json("publish/a", b"x", Origin="http://localhost")
+        for headers in ({"Origin": "https://evil.example"}, {"Host": "evil.example"}, {"X-Forwarded-For": "192.0.2.7"}):
+            self.assertIn("API key", self.problem(401, "publish/a", b"x", **headers)["detail"])
+        self.use(ApiConfig(this_machine="publish"), AWAY)
+        self.problem(401, "publish/a", b"x")
+        self.use(ApiConfig())
+        self.assertIn("api.this_machine", self.problem(401, "publish/a", b"x")["detail"])
+
+    def test_tried_out(self):
+        """A node without a configuration file lets programs on this machine publish, and nothing more."""
+        keys = ApiKeyAuthenticator(ApiConfig(), self.core.hub.wheel, tried_out=True)
+        self.talk = Talk(*RestApi(self.desk, keys, 1000).routes(), client=HERE, wheel=self.core.hub.wheel)
+        self.json("publish/a", b"x")
+        self.problem(403, "session.list", method="GET")
+
+    def test_roles(self):
+        """A key may do what its role says, in its realm, with the names that it is for."""
+        keys = (key("p", names=("room.*",)), key("r", role="read"), key("t", realm="tenant"))
+        self.use(ApiConfig(keys=keys), AWAY)
+        self.json("publish/room.1", b"x", Authorization="Bearer p")
+        self.json("publish/room.1", b"x", Authorization="bearer  p")
+        self.assertEqual(self.problem(403, "publish/a", b"x", Authorization="Bearer p")["code"], 21)
+        self.problem(403, "push", b'{"name":"a","everybody":true}', Authorization="Bearer p")
+        self.assertIn("publish", self.problem(403, "publish/room.1", b"x", Authorization="Bearer r")["detail"])
+        self.problem(403, "session.list", method="GET", Authorization="Bearer p")
+        guest = self.core.guest("ann")
+        guest.send(kinds.SUBSCRIBE, "room.1")
+        self.assertEqual(self.json("publish/room.1", b"x", Authorization="Bearer t"), {"reached": 0})
+
+    def test_wrong_keys(self):
+        """A wrong key is answered late, and only so many at once; a right one at once meanwhile."""
+        self.use(ApiConfig(keys=(key("good"),), this_machine="publish"))
+        for value in ("Bearer bad", "Basic good", "good"):
+            self.send("publish/a", b"x", Authorization=value)
+            self.core.pass_time(WRONG_KEY_S / 2)
+            self.assertEqual(self.talk.transport.value(), b"")
+            self.core.pass_time(WRONG_KEY_S)
+            answer = self.answer()
+            self.assertEqual((answer.status, answer.headers[b"www-authenticate"]), (401, b'Bearer realm="relay"'))
+        talks = [Talk(*self.api.routes(), client=AWAY, wheel=self.talk.wheel) for _ in range(WRONG_KEYS_MAX)]
+        request = b"POST /api/v1/publish/a HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer bad\r\n\r\n"
+        for talk in talks:
+            talk.transport.feed(request)
+        self.assertEqual(self.ask("publish/a", b"x", Authorization="Bearer bad").status, 429)
+        self.json("publish/a", b"x", Authorization="Bearer good")
+        for talk in talks:
+            talk.transport.lose()
+        self.send("publish/a", b"x", Authorization="Bearer bad")
+        self.assertEqual(self.talk.transport.value(), b"")
+
+    def test_login(self):
+        """A key gives another one that runs out, with the same permissions; a link's key is good for one request."""
+        self.use(ApiConfig(keys=(key("k", role="read", realm="tenant"),), login_s=60.0, logins_max=2), AWAY)
+        found = self.json("login", Authorization="Bearer k")
+        self.assertEqual((found["who"], found["may"]), ("key k", ["read"]))
+        mine = f"Bearer {found['key']}"
+        self.json("channel.list", method="GET", Authorization=mine)
+        self.problem(403, "publish/a", b"x", Authorization=mine)
+        self.api.keys.configure(ApiConfig(keys=(key("k", role="read", realm="tenant"),), logins_max=2))
+        self.json("channel.list", method="GET", Authorization=mine)
+        once = f"Bearer {self.api.keys.issue(Caller(who='link'), once=True)}"
+        found = self.json("login", Authorization=once)
+        self.assertEqual(found["may"], ["admin", "operate", "publish", "read"])
+        self.core.pass_time(61)
+        self.talk = Talk(*self.api.routes(), client=AWAY, wheel=self.core.hub.wheel)
+        for value in (once, mine):
+            self.send("login", Authorization=value)
+            self.core.pass_time(2 * WRONG_KEY_S)
+            self.assertEqual(self.answer().status, 401, value)
+
+    def test_login_ends_with_its_key(self):
+        """Who takes a stolen key out of the configuration takes away what the thief has made of it, too; with another
+        role it is worth no more than the key. It cannot be made to last longer either."""
+        self.use(ApiConfig(keys=(key("k", role="admin"),), this_machine="read"), HERE)
+        mine = f"Bearer {self.json('login', Authorization='Bearer k')['key']}"
+        here = f"Bearer {self.json('login')['key']}"
+        self.assertEqual(f"Bearer {self.json('login', Authorization=mine)['key']}", mine)
+        self.api.keys.configure(ApiConfig(keys=(key("k", role="publish"),), this_machine="read"))
+        self.json("publish/a", b"x", Authorization=mine)
+        self.problem(403, "channel.list", method="GET", Authorization=mine)
+        self.json("channel.list", method="GET", Authorization=here)
+        self.api.keys.configure(ApiConfig(keys=(key("other"),)))
+        for value in (mine, here):
+            self.send("login", Authorization=value)
+            self.core.pass_time(2 * WRONG_KEY_S)
+            self.assertEqual(self.answer().status, 401)
+
+    def test_login_limit(self):
+        """The oldest ends when there are too many."""
+        self.use(ApiConfig(logins_max=2), AWAY)
+        first, second, third = (f"Bearer {self.api.keys.issue(Caller(who='x'))}" for _ in range(3))
+        self.json("channel.list", method="GET", Authorization=second)
+        self.json("channel.list", method="GET", Authorization=third)
+        self.send("channel.list", method="GET", Authorization=first)
+        self.core.pass_time(2 * WRONG_KEY_S)
+        self.assertEqual(self.answer().status, 401)
+
+    def test_tickets_end_no_login(self):
+        """However many tickets one client asks for, operators stay logged in, and others have theirs."""
+        self.use(ApiConfig(logins_max=2), AWAY)
+        login = self.api.keys.issue(Caller(who="operator"))
+        ticket = self.api.keys.issue(Caller(who="ann"), once=True)
+        for _ in range(5):
+            self.api.keys.issue(Caller(who="bob"), once=True)
+        self.json("channel.list", method="GET", Authorization=f"Bearer {login}")
+        self.json(f"channel.list?ticket={ticket}", method="GET")
+
+    def test_other_keys(self):
+        """Keys may be changed while the node runs."""
+        keys = ApiKeyAuthenticator(ApiConfig(keys=(key("old"),)), self.core.hub.wheel)
+        self.talk = Talk(*RestApi(self.desk, keys, 1000).routes(), client=AWAY, wheel=self.core.hub.wheel)
+        self.json("publish/a", b"x", Authorization="Bearer old")
+        keys.configure(ApiConfig(keys=(key("new"),)))
+        self.json("publish/a", b"x", Authorization="Bearer new")
+        self.send("publish/a", b"x", Authorization="Bearer old")
+        self.core.pass_time(2 * WRONG_KEY_S)
+        self.assertEqual(self.answer().status, 401)
+
+    def test_audit(self):
+        """The log says who sent what where, a line a second for many alike, and never what was said."""
+        with capturedLogs() as logs:
+            for _ in range(5):
+                self.json("publish/room.1", b"a secret")
+            self.problem(403, "publish/$x", b"a secret")
+            self.core.pass_time(2)
+            self.json("publish/room.1", b"a secret")
+        lines = [each["log_format"].format(**each) for each in logs if "who" in each]
+        self.assertEqual(len(lines), 3, lines)
+        self.assertIn('a program from 127.0.0.1: publish {"', lines[0])
+        self.assertIn("room.1", lines[0])
+        self.assertIn("denied", lines[1])
+        self.assertIn("4 more like it", lines[2])
+        self.assertNotIn("secret", "".join(lines))
+
+    def test_ticket(self):
+        """For who sends no headers: in the address, for one request, within a short time; no other key stands there."""
+        self.use(ApiConfig(keys=(key("k", role="read"),)), AWAY)
+        found = self.json("ticket", Authorization="Bearer k")
+        self.json(f"channel.list?limit=5&ticket={found['ticket']}", method="GET")
+        late = self.json("ticket", Authorization="Bearer k")["ticket"]
+        login = self.json("login", Authorization="Bearer k")["key"]
+        self.core.pass_time(found["expires_in_s"] + 1)
+        self.talk = Talk(*self.api.routes(), client=AWAY, wheel=self.core.hub.wheel)
+        for value in (found["ticket"], late, login):
+            self.send(f"channel.list?ticket={value}", method="GET")
+            self.core.pass_time(2 * WRONG_KEY_S)
+            answer = self.answer()
+            self.assertEqual(answer.status, 401)
+            self.assertIn(b"ticket", answer.body)
+
+    def test_token(self):
+        """A client's token opens the API where its issuer says so, for what the client may."""
+        self.use(ApiConfig(), AWAY)
+        config = Jwt(algorithms=("HS256",), secret="s" * 32, role_claim="relay")
+        authenticator = jwt_authenticator(config, agent=None, clock=self.core.clock, unix_time=time.time)
+        self.use_keys(
+            ApiKeyAuthenticator(ApiConfig(), self.core.hub.wheel, identify=lambda token: identify(authenticator, token))
+        )
+        claims = {"sub": "ann", "permissions": {"publish": ["room.*"]}}
+        for role, status in (("read", 403), ("king", 403), (5, 403), ("publish", 200)):
+            token = encode(claims | {"relay": role}, "s" * 32, "HS256")
+            self.assertEqual(self.ask("publish/room.1", b"x", Authorization=f"Bearer {token}").status, status, role)
+        self.problem(403, "publish/other", b"x", Authorization=f"Bearer {token}")
+        self.send("publish/room.1", b"x", Authorization=f"Bearer {token[:-3]}abc")
+        self.core.pass_time(2 * WRONG_KEY_S)
+        self.assertEqual(self.answer().status, 401)
+
+    def test_certificate(self):
+        """The common name of a client certificate; a page of another site that has the browser send it gets nothing."""
+        config = ApiConfig(certificates=(ApiCertificate(name="ops", role="publish"),))
+        self.use(config, HttpPeer(host="192.0.2.7", secure=True, certificate="ops"))
+        self.json("publish/a", b"x")
+        self.json("publish/a", b"x", Origin="https://localhost")
+        self.problem(401, "publish/a", b"x", Origin="https://evil.example")
+        self.use(config, HttpPeer(host="192.0.2.7", secure=True, certificate="other"))
+        self.problem(401, "publish/a", b"x")
+
+    def use_keys(self, keys: ApiKeyAuthenticator) -> None:
+        """Serve a client elsewhere with these."""
+        self.talk = Talk(*RestApi(self.desk, keys, 1000).routes(), client=AWAY, wheel=self.core.hub.wheel)
+
+
+def identify(authenticator: JwtAuthenticator, token: str) -> Identity:
+    """As the node does it."""
+    found = authenticator.identify(Hello(token=token))
+    assert isinstance(found, Identity)
+    return attrs.evolve(found, realm="default")

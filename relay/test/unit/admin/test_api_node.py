@@ -1,0 +1,115 @@
+"""The node itself over HTTP: what it is, what it did lately, what it refused and logged, and its configuration."""
+
+from __future__ import annotations
+
+from typing import NoReturn
+
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from relay.admin.handlers.node import NodeOperations
+from relay.admin.monitoring.log_buffer import LogBuffer
+from relay.admin.monitoring.rejection_log import RejectionLog, cure
+from relay.admin.monitoring.timeseries import MINUTES, SECONDS, Sample, TimeSeries
+from relay.config import Listener
+from relay.config.api import Api as ApiConfig
+from relay.config.auth import Permit
+from relay.errors import Unauthenticated
+from relay.test.support.fixtures.api import ApiCase, key
+from relay.test.support.fixtures.core import Guest
+from relay.wire import kinds
+
+WEB = Listener(name="web", address="tcp:80", protocols=("http",))
+
+
+def refuse() -> NoReturn:
+    """Nobody is let in."""
+    raise Unauthenticated("no such user")
+
+
+class NodeTests(ApiCase):
+    """Operations that begin with ``node.``."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        gate, hub = self.core.gate, self.core.hub
+        self.refusals = RejectionLog(hub.wall, 3)
+        hub.on_refused, gate.on_closed = self.refusals.request, self.refusals.connection
+        self.lines = LogBuffer(5, lambda event: True)
+        self.node = NodeOperations(
+            self.desk, gate, "n1", lambda: {"web": (WEB, 3)}, lambda: False, self.refusals, self.lines
+        )
+        self.use(ApiConfig(this_machine="read"))
+
+    def test_show(self):
+        """How much there is of everything."""
+        guest = self.core.guest("ann")
+        guest.send(kinds.SUBSCRIBE, "a")
+        guest.send(kinds.REGISTER, "p")
+        found = self.json("node.show", method="GET")
+        names = ("node", "sessions", "users", "channels", "procedures")
+        self.assertEqual([found[name] for name in names], ["n1", 1, 1, 1, 1])
+        (listener,) = found["listeners"]
+        self.assertEqual((listener["name"], listener["protocols"], listener["connections"]), ("web", ["http"], 3))
+        self.assertGreater(found["resident_bytes"], 1_000_000)
+
+    def test_figures(self):
+        """What happened in each second, and the state at its end; the answer is there when somebody asks first."""
+        guest = self.core.guest("ann")
+        self.node.figures.take()
+        for count in (3, 0, 1):
+            for _ in range(count):
+                guest.send(kinds.PUBLISH, "a", b"x")
+            self.node.figures.take()
+        found = self.json("node.figures", method="GET")
+        self.assertEqual((found["received"], found["sessions"], found["step_s"]), ([3, 0, 1], [1, 1, 1], 1))
+        found = self.json("node.figures?span=day", method="GET")
+        self.assertEqual((found["received"], found["step_s"]), ([], 60))
+
+    def test_refusals(self):
+        """Reason and cure; those alike are one row, and there are never more rows than configured."""
+        self.core.permit = Permit(publish=("a",))
+        guest = self.core.guest("ann")
+        for name in ("b", "b", "c", "c", "d", "b"):
+            guest.send(kinds.PUBLISH, name)
+        found = self.json("node.refusals", method="GET")["refusals"]
+        self.assertEqual([(each["name"], each["count"]) for each in found], [("b", 3), ("d", 1), ("c", 2)])
+        self.assertEqual((found[0]["user"], found[0]["error"], found[0]["kind"]), ("ann", "denied", "publish"))
+        self.assertIn("permissions", found[0]["cure"])
+        self.core.identify = lambda hello, peer: refuse()
+        Guest(self.core, "192.0.2.9").send(kinds.HELLO, "", {}, seq=0)
+        found = self.json("node.refusals?what=connection&search=192.0.2", method="GET")["refusals"]
+        self.assertEqual([(each["text"], each["address"]) for each in found], [("no such user", "192.0.2.9")])
+        self.use(ApiConfig(keys=(key("t", role="read", realm="tenant"),)))
+        self.assertEqual(self.json("node.refusals", method="GET", Authorization="Bearer t")["refusals"], [])
+
+    def test_settings_in_cures(self):
+        """A limit that the reason names is what to change."""
+        self.assertIn("`limits.channels_max`", cure("request", "limit", "at most 5 channels (limits.channels_max)"))
+
+    def test_log(self):
+        """The last lines, by level and text, each once for who reads on; not for other realms."""
+        log = Logger("relay.x", observer=self.lines)
+        for number in range(7):
+            log.info("line {number}", number=number)
+        log.failure("broken", Failure(ValueError("why")))
+        found = self.json("node.log", method="GET")
+        texts = [each["text"][:6] for each in found["lines"]]
+        self.assertEqual(texts, ["line 3", "line 4", "line 5", "line 6", "broken"])
+        self.assertIn("ValueError: why", found["lines"][-1]["text"])
+        self.assertEqual(self.json(f"node.log?after={found['next']}", method="GET")["lines"], [])
+        (line,) = self.json("node.log?search=LINE%206&level=info", method="GET")["lines"]
+        self.assertEqual((line["logger"], line["level"]), ("relay.x", "info"))
+        self.assertEqual(len(self.json("node.log?level=error", method="GET")["lines"]), 1)
+        self.use(ApiConfig(keys=(key("t", role="read", realm="tenant"),)))
+        self.problem(403, "node.log", method="GET", Authorization="Bearer t")
+
+    def test_bounded(self):
+        """Ten minutes by second and a day by minute are kept, no more; a minute has its average and its highest."""
+        now = [0.0]
+        figures = TimeSeries(lambda: Sample(now[0], 0, 0, 0, now[0] % 100, 0, 0, 0))
+        for _ in range((MINUTES + 2) * 60 + 1):
+            figures.take()
+            now[0] += 2
+        self.assertEqual((len(figures.seconds), len(figures.minutes)), (SECONDS, MINUTES))
+        self.assertEqual((figures.minutes[-1].received, figures.minutes[-1].sessions), (2, 98))

@@ -1,0 +1,84 @@
+"""Queues over HTTP: what waits in them, and what is to become of it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from relay.admin.handlers.queues import QueueOperations
+from relay.config.api import Api as ApiConfig
+from relay.config.queues import QueueRule
+from relay.test.support.fixtures.api import ApiCase
+from relay.test.support.fixtures.queue import QueueCore
+from relay.wire import kinds
+
+
+class QueueTests(ApiCase):
+    """Operations that begin with ``queue.``."""
+
+    core: QueueCore
+
+    def make_core(self) -> QueueCore:
+        """One with queues, whose messages are given up after one delivery."""
+        return QueueCore(QueueRule(pattern="**", deliveries_max=1))
+
+    def setUp(self) -> None:
+        super().setUp()
+        QueueOperations(self.desk, self.core.hub, self.core.queues, self.asking)
+        self.use(ApiConfig(this_machine="admin"))
+
+    def done(self, path: str, **fields: Any) -> Any:
+        """The reply, after some turns. Any: JSON."""
+        self.send(path, msgspec.json.encode(fields))
+        self.core.turn()
+        self.core.pass_time(0.3)
+        answer = self.answer()
+        self.assertEqual(answer.status, 200, answer.body)
+        return msgspec.json.decode(answer.body)
+
+    def test_waiting(self):
+        """What waits is listed, looked at, and removed."""
+        for text in ("one", "two", "three"):
+            self.assertGreater(self.done("push", name="letter", queue="mail", text=text)["offset"], 0)
+        (queue,) = self.done("queue.list")["queues"]
+        self.assertEqual((queue["queue"], queue["waiting"], queue["paused"], queue["consumers"]), ("mail", 3, False, 0))
+        found = self.done("queue.peek", queue="mail", limit=2)
+        texts = [(each["name"], each["text"]) for each in found["messages"]]
+        self.assertEqual((texts, found["more"]), ([("letter", "one"), ("letter", "two")], True))
+        self.assertEqual(self.done("queue.purge", queue="mail"), {"messages": 3})
+        self.assertEqual(self.done("queue.peek", queue="mail"), {"messages": [], "more": False})
+
+    def test_paused(self):
+        """A paused queue delivers nothing until it is resumed."""
+        self.assertEqual(self.done("queue.pause", queue="mail"), {"paused": True})
+        self.done("push", name="letter", queue="mail", text="one")
+        worker = self.core.worker("mail")
+        self.assertEqual(self.core.deliveries(worker), [])
+        self.assertEqual(self.done("queue.resume", queue="mail"), {"paused": False})
+        self.assertEqual([body for _, body in self.core.deliveries(worker)], [b"one"])
+
+    def test_dead(self):
+        """What was given up is shown with its reason, waits again, or goes."""
+        worker = self.core.worker("mail")
+        for text in ("one", "two"):
+            self.done("push", name="letter", queue="mail", text=text)
+        for number, _ in self.core.deliveries(worker):
+            worker.send(kinds.NACK, "mail", offset=number)
+        self.core.pass_time(1)
+        found = self.done("queue.peek", queue="mail", dead=True)["messages"]
+        self.assertEqual([(each["text"], each["reason"] != "") for each in found], [("one", True), ("two", True)])
+        self.assertEqual(self.done("queue.requeue", queue="mail", offsets=[found[0]["offset"]]), {"messages": 1})
+        self.assertEqual([body for _, body in self.core.deliveries(worker)], [b"one"])
+        self.assertEqual(self.done("queue.remove", queue="mail"), {"messages": 1})
+
+    def test_inbox(self):
+        """Operators look into the inbox of a user, and empty it; clients have their own only."""
+        self.done("push", name="letter", user="ann", level=1, text="one")
+        (queue,) = self.done("queue.list")["queues"]
+        (message,) = self.done("queue.peek", queue=queue["queue"])["messages"]
+        self.assertEqual((queue["queue"], message["text"]), ("$inbox.ann", "one"))
+        guest = self.core.guest("eve")
+        refused = guest.answer(guest.send(kinds.QUEUE_KIND, "$inbox.ann", {"op": "purge"}))
+        self.assertEqual((refused.kind, b"reserved" in refused.body), (kinds.ERROR, True))
+        self.assertEqual(self.done("queue.purge", queue="$inbox.ann"), {"messages": 1})

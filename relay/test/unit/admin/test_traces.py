@@ -1,0 +1,184 @@
+"""Following messages: their steps, who may see them, and what it costs when nobody looks."""
+
+from __future__ import annotations
+
+from twisted.internet.defer import CancelledError, Deferred
+
+from relay.admin.dispatcher import Caller
+from relay.admin.handlers.traces import TraceOperations
+from relay.admin.monitoring.message_trace import PATIENCE_S, WAITING_MAX
+from relay.admin.schema.traces import Follow, TraceShown
+from relay.config.api import Api as ApiConfig
+from relay.errors import LimitExceeded
+from relay.test.support.fixtures.api import ApiCase
+from relay.wire import kinds
+from relay.wire.message import Message
+
+SEAMS = ("on_accepted", "on_stored", "on_delivered", "on_sent")
+
+
+class Following:
+    """Somebody who follows; ``seen`` grows."""
+
+    def __init__(self, traces: TraceOperations, realm: str = "default", **wanted: str) -> None:
+        self.seen: list[TraceShown] = []
+        self._source = traces.follow(Follow(**wanted), Caller(who="test", realm=realm))
+        self._done = Deferred.fromCoroutine(self._read())
+
+    async def _read(self) -> None:
+        async for each in self._source:
+            self.seen.append(each)
+
+    def stop(self) -> None:
+        """Look no more."""
+        self._done.addErrback(lambda failure: failure.trap(CancelledError))
+        self._done.cancel()
+
+
+class TraceTests(ApiCase):
+    """On a core without sockets."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.traces = TraceOperations(self.desk, self.core.hub, ApiConfig(traces_max=2, traced_per_s_max=20))
+        self.use(ApiConfig(this_machine="operate"))
+        self.ann, self.bob = self.core.guest("ann"), self.core.guest("bob")
+
+    def follow(self, **wanted: str) -> Following:
+        """Somebody who follows until the test is over."""
+        following = Following(self.traces, **wanted)
+        self.addCleanup(following.stop)
+        return following
+
+    def steps(self, shown: TraceShown) -> list[tuple[str, int]]:
+        """Names and counts."""
+        return [(each.step, each.count) for each in shown.steps]
+
+    def test_publish(self):
+        """Accepted, delivered, answered; the receiver gets what it would get otherwise."""
+        following = self.follow(channel="room.*")
+        self.bob.send(kinds.SUBSCRIBE, "room.1")
+        self.ann.send(kinds.PUBLISH, "room.1", {"text": "hi"})
+        self.ann.send(kinds.PUBLISH, "other", {"text": "hi"})
+        self.ann.send(kinds.PUBLISH, "room.1", b"quiet", seq=0)
+        self.core.pass_time(0.1)
+        _, first, second = following.seen
+        self.assertEqual((first.kind, first.name, first.user, first.outcome), ("publish", "room.1", "ann", "done"))
+        self.assertEqual(self.steps(first), [("accepted", 0), ("delivered", 1), ("answered", 0)])
+        self.assertEqual((first.body, first.size), ({"text": "hi"}, 13))
+        self.assertEqual(self.steps(second), [("accepted", 0), ("delivered", 1)])
+        (event, _) = self.bob.take(kinds.EVENT)
+        self.assertEqual(event.body, b'{"text":"hi"}')
+        self.assertEqual(set(event.fields or ()), {kinds.FROM_USER, kinds.FROM_SESSION})
+
+    def test_trace_id(self):
+        """What OpenTelemetry calls the same message; nothing for what is no ``traceparent``."""
+        following = self.follow(channel="a")
+        for text in (f"00-{'1' * 32}-{'2' * 16}-00", "x"):
+            self.ann.send(kinds.PUBLISH, "a", traceparent=text)
+        self.core.pass_time(0.1)
+        self.assertEqual([each.trace_id for each in following.seen], ["1" * 32, ""])
+
+    def test_stored(self):
+        """A publication that waits for the disk has its number, when it is there."""
+        following = self.follow(user="ann")
+        self.bob.send(kinds.SUBSCRIBE, "durable.1")
+        self.core.store()
+        self.ann.send(kinds.PUBLISH, "durable.1", b"x")
+        self.core.pass_time(0.1)
+        self.assertEqual(following.seen, [])
+        self.core.store()
+        self.core.pass_time(0.1)
+        (shown,) = following.seen
+        self.assertEqual(self.steps(shown), [("accepted", 0), ("stored", 1), ("delivered", 1), ("answered", 1)])
+
+    def test_call(self):
+        """Who was asked, and the answer; a refusal with its reason; a call that nobody answers is shown as it is."""
+        self.bob.send(kinds.REGISTER, "price")
+        following, provider = self.follow(procedure="price"), self.follow(user="bob")
+        self.ann.send(kinds.PULL, "price")
+        (asked,) = self.bob.take(kinds.PULL)
+        self.bob.send(kinds.REPLY, "", b"5", seq=asked.seq)
+        self.ann.send(kinds.PULL, "price", deadline_ms=60_000)
+        self.core.pass_time(0.1)
+        (answered,) = following.seen
+        self.assertEqual([each.user for each in provider.seen], ["ann"], "who follows the provider sees it, too")
+        self.assertEqual([each.step for each in answered.steps], ["accepted", "sent", "answered"])
+        self.assertIn("bob", answered.steps[1].about)
+        self.bob.send(kinds.UNREGISTER, "price")
+        self.ann.send(kinds.PULL, "price")
+        self.core.pass_time(0.1)
+        refused = following.seen[-1]
+        self.assertEqual(refused.outcome, "refused")
+        self.assertIn("no provider", refused.steps[-1].about)
+
+    def test_receiver(self):
+        """Who follows a user sees what comes to them, too: from others, from the API and from the node."""
+        following = self.follow(user="bob")
+        self.bob.send(kinds.SUBSCRIBE, "a", seq=0)
+        self.ann.send(kinds.PUBLISH, "a", b"1")
+        self.ann.send(kinds.PUSH, "note", b"2", user="bob")
+        self.json("publish/a", b"3")
+        self.core.hub.deliver(Message(kinds.EVENT, "a", b"4"), [self.bob.connection.session])
+        self.core.pass_time(1.5)
+        names = sorted((each.kind, each.user) for each in following.seen if each.kind != "subscribe")
+        self.assertEqual(names, [("event", ""), ("event", ""), ("event", "ann"), ("push", "ann")])
+
+    def test_api(self):
+        """What comes over HTTP is accepted like everything else."""
+        following = self.follow(channel="a")
+        self.json("publish/a", b"3")
+        self.core.pass_time(0.1)
+        (shown,) = following.seen
+        self.assertEqual(([each.step for each in shown.steps], shown.user), (["accepted", "delivered", "answered"], ""))
+
+    def test_nobody_looks(self):
+        """Nothing is set before the first and after the last one; the others go on."""
+        hub = self.core.hub
+        self.assertFalse(any(getattr(hub, name) for name in SEAMS))
+        first, second = self.follow(), self.follow()
+        self.assertRaises(LimitExceeded, self.traces.follow, Follow(), Caller(who="third"))
+        first.stop()
+        self.assertIsNotNone(hub.on_accepted)
+        second.stop()
+        self.assertFalse(any(getattr(hub, name) for name in SEAMS))
+
+    def test_bounded(self):
+        """So many a second; the others are counted, and said with the next one that is shown."""
+        following = self.follow()
+        for _ in range(50):
+            self.ann.send(kinds.PUBLISH, "a")
+        self.core.pass_time(1.5)
+        self.ann.send(kinds.PUBLISH, "a")
+        self.core.pass_time(0.1)
+        self.assertEqual((len(following.seen), sum(each.skipped for each in following.seen)), (21, 30))
+        self.assertLess(20, WAITING_MAX)
+
+    def test_realms(self):
+        """Who belongs to another realm sees nothing of this one."""
+        following = Following(self.traces, "tenant")
+        self.addCleanup(following.stop)
+        self.ann.send(kinds.PUBLISH, "a")
+        self.core.pass_time(0.1)
+        self.assertEqual(following.seen, [])
+
+    def test_patience(self):
+        """A call without an answer is shown after a while."""
+        self.bob.send(kinds.REGISTER, "slow")
+        following = self.follow(procedure="slow")
+        self.ann.send(kinds.PULL, "slow", deadline_ms=600_000)
+        self.traces._ways.now = lambda: 1e9  # the machine's own clock: it does not wait for tests
+        self.core.pass_time(1.5)
+        self.assertEqual([each.outcome for each in following.seen], ["waiting"])
+        self.assertGreater(PATIENCE_S, 1)
+
+    def test_events(self):
+        """Over HTTP they are server-sent events, until the client has gone."""
+        self.send("trace?channel=a", method="GET")
+        self.ann.send(kinds.PUBLISH, "a", {"n": 1})
+        self.core.pass_time(0.1)
+        head, _, body = self.talk.transport.value().partition(b"\r\n\r\n")
+        self.assertIn(b"text/event-stream", head)
+        self.assertIn(b'data: {"number":1', body)
+        self.talk.transport.lose()
+        self.assertIsNone(self.core.hub.on_accepted)

@@ -1,0 +1,125 @@
+"""What a node hears of histories in a Redis, when it could not hear for a while
+(``relay.bridges.redis.history_subscriber``)."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from typing import cast
+
+from twisted.internet.task import Clock
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.bridges.redis import history_subscriber
+from relay.bridges.redis.history_subscriber import RedisHistorySubscriber
+from relay.config.store import Store
+from relay.errors import Unavailable
+from relay.interfaces import IHistory
+from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult, Publication, Retention
+from relay.store.memory.store import MemoryStore
+
+START_MS = 1_000_000
+
+
+class Missed(SynchronousTestCase):
+    """Each publication is given once, in order."""
+
+    def setUp(self) -> None:
+        self.clock = Clock()
+        self.history = MemoryStore(Store(), self.now_ms, os.urandom).history
+        self.given: list[tuple[str, int]] = []
+        self.away = False
+        history = cast(IHistory, self)
+        self.told = RedisHistorySubscriber(
+            history, self.give, lambda known: {("r", "a"), *known}, self.clock, self.now_ms
+        )
+
+    def now_ms(self) -> int:
+        """Of all clocks."""
+        return START_MS + int(self.clock.seconds() * 1000)
+
+    def give(self, realm: str, channel: str, epoch: str, publication: Publication) -> None:
+        """To the clients."""
+        self.given.append((channel, publication.offset))
+
+    def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
+        """As the history, which may be away."""
+        if self.away:
+            done(HistoryResult("", 1, 0, error=Unavailable("away")))
+        else:
+            self.history.read(wanted, done)
+
+    def store(self, channel: str, count: int, heard: bool = True) -> None:
+        """Some node publishes."""
+        batch = [HistoryAppend("r", channel, b"x", self.now_ms(), Retention(messages_max=5000)) for _ in range(count)]
+
+        def done(stored: Sequence[HistoryAppend]) -> None:
+            for each in stored:
+                if heard:
+                    self.told.heard("r", channel, each.epoch, Publication(each.offset, each.at_ms, 0, each.frame))
+
+        self.history.append(batch, done)
+
+    def test_the_end_of_a_channel(self) -> None:
+        """What was stored while nobody heard is given though nothing follows; Redis may still be away."""
+        self.store("a", 2)
+        self.store("b", 1)
+        self.told.hears(False)
+        self.store("a", 1200, heard=False)
+        self.store("b", 1, heard=False)
+        self.away = True
+        self.told.hears(True)
+        self.store("a", 1)  # heard, and not given before those
+        self.away = False
+        self.clock.advance(history_subscriber.AGAIN_S)
+        self.assertEqual([offset for name, offset in self.given if name == "a"], list(range(1, 1204)))
+        self.assertEqual([offset for name, offset in self.given if name == "b"], [1, 2])
+        self.store("a", 1)
+        self.assertEqual(self.given[-1], ("a", 1204))
+
+    def test_lost_again(self) -> None:
+        """While nothing is heard Redis is not asked, so a node that has stopped leaves no timer; then it goes on."""
+        self.store("a", 1)
+        self.told.hears(False)
+        self.store("a", 2, heard=False)
+        self.away = True
+        self.told.hears(True)
+        self.told.hears(False)
+        self.clock.advance(history_subscriber.AGAIN_S)
+        self.assertEqual(self.clock.getDelayedCalls(), [])
+        self.away = False
+        self.told.hears(True)
+        self.assertEqual(self.given, [("a", 1), ("a", 2), ("a", 3)])
+
+    def test_a_channel_of_which_nothing_was_heard(self) -> None:
+        """What was stored before the connection was lost is not given: clients have that."""
+        self.store("a", 3, heard=False)
+        self.clock.advance(60)
+        self.told.hears(False)
+        self.store("a", 1, heard=False)
+        self.told.hears(True)
+        self.assertEqual(self.given, [("a", 4)])
+
+    def test_more_than_is_held(self) -> None:
+        """What is told while a channel is read is bounded, and read where it is too much."""
+        self.patch(history_subscriber, "HELD_MAX", 10)
+        self.store("a", 1)
+        self.told.hears(False)
+        self.away = True
+        self.told.hears(True)
+        self.store("a", 50)
+        self.away = False
+        self.clock.advance(history_subscriber.AGAIN_S)
+        self.assertEqual(self.given, [("a", number) for number in range(1, 52)])
+
+    def test_many_channels(self) -> None:
+        """Known are so many; of others it is asked what came since."""
+        self.patch(history_subscriber, "CHANNELS_MAX", 2)
+        for name in "cdefa":
+            self.store(name, 1)
+        self.told.hears(False)
+        for name in "cdefa":
+            self.store(name, 1, heard=False)
+        self.given.clear()
+        self.told.hears(True)
+        self.assertEqual(sorted(self.given), [("a", 2), ("f", 2)])

@@ -1,0 +1,37 @@
+"""When a message is due, as an application may say it."""
+
+from __future__ import annotations
+
+import time
+from datetime import datetime, timedelta, timezone
+from typing import Any
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.client.timestamps import set_due
+from relay.errors import BadBody
+
+
+class DueTests(SynchronousTestCase):
+    """``deliver_at`` and ``delay_s``."""
+
+    def due(self, **fields: Any) -> Any:
+        """What goes to the server."""
+        set_due(fields)
+        self.assertNotIn("delay_s", fields)
+        return fields.get("deliver_at")
+
+    def test_times(self) -> None:
+        """A number stays, a datetime of any zone becomes ms, a delay counts from now."""
+        self.patch(time, "time", lambda: 1_790_000_000.5)
+        self.assertEqual(self.due(deliver_at=1_790_000_000_123), 1_790_000_000_123)
+        at = datetime(2026, 9, 21, 16, 13, 20, 250_000, timezone(timedelta(hours=2)))
+        self.assertEqual(self.due(deliver_at=at), 1_790_000_000_250)
+        self.assertEqual(self.due(delay_s=60), 1_790_000_060_500)
+        self.assertEqual([self.due(delay_s=0), self.due(delay_s=None), self.due()], [None] * 3)
+
+    def test_refused(self) -> None:
+        """What leaves the time open."""
+        for wrong in ({"deliver_at": datetime(2026, 9, 21)}, {"deliver_at": 5, "delay_s": 5},
+                      {"delay_s": -1}, {"delay_s": float("inf")}, {"delay_s": float("nan")}):  # fmt: skip
+            self.assertRaises(BadBody, set_due, dict(wrong))

@@ -1,0 +1,103 @@
+"""Links for messages beside Raft's on one port, and nodes of the version before there were any."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+from twisted.internet.error import ConnectionDone
+from twisted.internet.testing import MemoryReactorClock, StringTransport
+from twisted.python.failure import Failure
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.cluster.links.handshake import (
+    HELLO_BYTES_MAX,
+    MESSAGES,
+    RAFT,
+    REFUSED_VERSION,
+    VERSION,
+    VERSION_MIN,
+    Handshake,
+    Refusal,
+)
+from relay.cluster.links.link import Deframer
+from relay.cluster.links.transport import AcceptFactory, TcpTransport
+from relay.test.unit.cluster.links.test_link_transport import Receiver
+from relay.test.unit.cluster.links.test_links import anybody, framed, hello_of
+
+
+class PurposeTests(SynchronousTestCase):
+    """Node 1, with links for both purposes."""
+
+    def setUp(self) -> None:
+        self.reactor: Any = MemoryReactorClock()
+        self.raft, self.messages = (self.transport(purpose) for purpose in (RAFT, MESSAGES))
+        self.raft.others[MESSAGES] = self.messages
+        self.receivers = Receiver(), Receiver()
+        self.raft.use(self.receivers[0])
+        self.messages.use(self.receivers[1])
+
+    def transport(self, purpose: int) -> TcpTransport:
+        transport = TcpTransport(
+            self.reactor, b"", hello_of(1), anybody, lambda _: None, lambda *_: None, lambda: 0.0, bytes,
+            purpose=purpose,
+        )  # fmt: skip
+        transport.start()
+        self.addCleanup(transport.stop)
+        return transport
+
+    def accepted(self, purpose: int) -> tuple[Any, StringTransport]:
+        """Node 2 dials, and shakes hands."""
+        protocol: Any = AcceptFactory(self.raft).buildProtocol(None)
+        wire = StringTransport()
+        protocol.makeConnection(wire)
+        dialler = Handshake(b"", b"", hello_of(2), anybody, 1, purpose)
+        protocol.dataReceived(framed(dialler.begin()))
+        (hello,) = Deframer(HELLO_BYTES_MAX).add(wire.value())
+        protocol.dataReceived(framed(dialler.receive(hello) or b""))
+        return protocol, wire
+
+    def test_received(self):
+        """Frames go to whom the link is for, and that one dials the node, too."""
+        for number, purpose in enumerate((RAFT, MESSAGES)):
+            link, _ = self.accepted(purpose)
+            link.dataReceived(framed(b"frame"))
+            self.assertEqual(self.receivers[number].told, [("received", 2, b"frame")])
+        self.assertEqual((list(self.raft.dialers), list(self.messages.dialers)), ([2], [2]))
+
+    def test_removed(self):
+        """A node that was removed has no links for messages, whoever dials."""
+        link, wire = self.accepted(MESSAGES)
+        self.raft.add(2, "tcp:h2:1")
+        self.raft.drop(2)
+        self.assertTrue(wire.disconnecting and link.ended)
+        self.assertEqual(self.messages.dialers, {})
+        self.assertTrue(self.accepted(MESSAGES)[0].ended)
+        self.assertFalse(self.accepted(RAFT)[0].ended)
+
+    # --- version 2 --------------------------------------------------------------------------------------------------
+
+    def refuse(self) -> int:
+        """Whom this node dialled refuses its version, as nodes of version 2 do; the version that it was said."""
+        protocol = self.reactor.tcpClients[-1][2].buildProtocol(None)
+        wire = StringTransport()
+        protocol.makeConnection(wire)
+        (hello,) = Deframer(HELLO_BYTES_MAX).add(wire.value())
+        refusal = Refusal(REFUSED_VERSION, "the other node speaks version 3 of the link, not 2")
+        protocol.dataReceived(framed(msgspec.msgpack.encode(refusal)))
+        protocol.connectionLost(Failure(ConnectionDone()))
+        version: int = msgspec.msgpack.decode(hello)[1]
+        return version
+
+    def test_dials_an_old_node(self):
+        """For Raft it is dialled again at once, in its version; later in the newest again. For messages it waits."""
+        self.raft.add(2, "tcp:h2:1")
+        self.assertEqual([self.refuse(), self.refuse()], [VERSION, VERSION_MIN])
+        self.assertEqual(len(self.reactor.tcpClients), 2)
+        self.reactor.advance(1)
+        self.assertEqual(self.refuse(), VERSION)
+        attempts = len(self.reactor.tcpClients)
+        self.raft.stop()
+        self.messages.add(2, "tcp:h2:1")
+        self.assertEqual(self.refuse(), VERSION)
+        self.assertEqual(len(self.reactor.tcpClients), attempts + 1)

@@ -1,0 +1,158 @@
+"""Groups of slots behind a change of leader, and at their limits: they go on soon, in order, and with their keys."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.cluster.links.frames import BULK
+from relay.cluster.slots.idempotency_expiry import YOUNG_S, IdempotencyExpiry
+from relay.config.store import Store
+from relay.errors import Full
+from relay.interfaces.records import ACKED, HistoryAppend, QueuePut, QueueSettlement
+from relay.test.support.clusters.group_cluster import STEP_S
+from relay.test.support.clusters.slot_cluster import NOW_MS, SlotCluster
+
+
+class Failover(SynchronousTestCase):
+    """Node ``a`` publishes to a channel that ``leader`` orders."""
+
+    def setUp(self) -> None:
+        cluster = self.cluster = SlotCluster(self.mktemp())
+        self.addCleanup(cluster.close)
+        self.leader = cluster.leader("c")
+        self.a = next(node for node in cluster.nodes if node != self.leader)
+        cluster.publish(self.a, "c", b"first")
+
+    def stream(self, count: int) -> list[HistoryAppend]:
+        """Publications, each while those before are under way."""
+        sent = []
+        for _ in range(count):
+            sent += self.cluster.begin(self.a, "c", b"x")
+            self.cluster.groups.run(STEP_S)
+        return sent
+
+    def test_steady_publisher(self):
+        """Who goes on publishing does not stay behind the gap: each publication is one entry again."""
+        cluster, group = self.cluster, self.cluster.slot(self.a, "c").group
+        sent = self.stream(5)
+        cluster.kill(self.leader)
+        sent += self.stream(round(0.3 / STEP_S))
+        before, offset = group.applied, cluster.nodes[self.a].told["c"][-1][0]
+        sent += self.stream(50)
+        cluster.until(lambda: all(each.context for each in sent))
+        self.assertEqual([each.offset for each in sent], list(range(2, len(sent) + 2)))
+        self.assertLess(group.applied - before, sent[-1].offset - offset + 5)
+
+    def test_placed_behind_the_next_leaders_log(self):
+        """The leader has said where they stand, and dies before anybody has them. Nothing else comes to the group."""
+        cluster = self.cluster
+        carry = cluster.groups.carry
+        self.patch(
+            cluster.groups, "carry",
+            lambda source, node, lane, frame: (source.node, lane) == (self.leader, BULK)
+            or carry(source, node, lane, frame),
+        )  # fmt: skip
+        cluster.begin(self.leader, "c", b"lost with its node")
+        sent = self.stream(6)
+        cluster.groups.run(0.02)
+        cluster.kill(self.leader)
+        cluster.until(lambda: all(each.context for each in sent), 1.0)
+        self.assertEqual([each.offset for each in sent], [2, 3, 4, 5, 6, 7])
+
+    def test_order_of_reports(self):
+        """A publication is reported behind an earlier one of its channel, whose batch waits for a slower group: groups
+        of subscribers get them as they are reported. Other groups do not wait."""
+        cluster, history = self.cluster, self.cluster.nodes[1].history
+        names = list({cluster.slot(1, name).number: name for name in "abcdefghijk"}.values())
+        slow: Any = cluster.slot(1, names[1]).view
+        slow.held = True
+        reported: list[HistoryAppend] = []
+        for number, some in enumerate((names[:2], names[:1], names[2:])):
+            history.append([HistoryAppend("r", name, b"%d" % number, NOW_MS, cluster.retention) for name in some],
+                           reported.extend)  # fmt: skip
+        cluster.groups.run(0.2)
+        slow.held = False
+        slow.run_once()
+        self.assertEqual([each.frame for each in reported], [b"2", b"0", b"0", b"1"])
+
+
+class OverTheLimit(SynchronousTestCase):
+    """Room is looked at before a command is proposed, so those under way take a store over its limit."""
+
+    def drains(self, store: Store) -> None:
+        """It takes no more puts, but acknowledgements, and then puts again."""
+        cluster = SlotCluster(self.mktemp(), store=store)
+        self.addCleanup(cluster.close)
+        queues = cluster.nodes[1].queues
+
+        def stored(method: Any, batch: list[Any]) -> set[type]:
+            done: list[object] = []
+            method(batch, done.append)
+            cluster.until(lambda: done)
+            cluster.groups.run(0.01)
+            return {type(each.error) for each in batch if each.error is not None}
+
+        def put(count: int) -> set[type]:
+            return stored(queues.put, [QueuePut("r", "q", bytes(30_000), NOW_MS) for _ in range(count)])
+
+        count = 0
+        while not put(7):
+            count += 7
+        self.assertEqual(put(1), {Full})
+        self.assertEqual(
+            stored(queues.settle, [QueueSettlement("r", "q", each + 1, ACKED) for each in range(count)]), set()
+        )
+        for view in cluster.nodes[1].views:
+            view.tick()
+        cluster.groups.run(0.01)
+        self.assertEqual(put(1), set())
+
+    def test_realm(self):
+        """``realm_bytes_max``."""
+        self.drains(Store(realm_bytes_max=100_000))
+
+    def test_file(self):
+        """``file_bytes_max``."""
+        self.drains(Store(file_bytes_max=1 << 20))
+
+
+class Keys(SynchronousTestCase):
+    """A group gets one entry with one key each second; keys last for a day, and 600 may be kept."""
+
+    def setUp(self) -> None:
+        group: Any = SimpleNamespace(leading=True, applied=0)
+        self.group = group
+        self.view: Any = SimpleNamespace(keys=0)
+        self.ages = IdempotencyExpiry(group, self.view, 86_400.0, 600)
+        self.over = 0
+
+    def kept(self, seconds: int, each: int = 1) -> list[int]:
+        """How many seconds' keys there are after each of these."""
+        found = []
+        for _ in range(seconds):
+            self.group.applied += 1
+            self.view.keys = (self.group.applied - self.over) * each
+            forget = self.ages.look(float(self.group.applied))
+            self.over = self.over if forget is None else forget.index
+            found.append(self.group.applied - self.over)
+        return found
+
+    def test_oldest_first(self):
+        """Over the limit the oldest go, not all."""
+        kept = self.kept(2000)[600:]
+        self.assertEqual((min(kept) > 550, max(kept)), (True, 600))
+
+    def test_new_leader(self):
+        """It knows their ages."""
+        self.group.leading = False
+        self.kept(590)
+        self.group.leading = True
+        self.assertGreater(min(self.kept(100)), 550)
+
+    def test_flood(self):
+        """Keys of puts that may still be asked for again stay, however many there are."""
+        kept = self.kept(200, each=1000)[60:]
+        self.assertTrue(YOUNG_S <= min(kept) <= max(kept) <= 2 * YOUNG_S, kept)

@@ -1,0 +1,264 @@
+"""Queues of a cluster: clients of one node, queues that another one leads, and leaders that change."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.admin.monitoring.rejection_log import RejectionLog
+from relay.config.queues import QueueRule
+from relay.core.queues.cluster.failover import CLAIMS_S
+from relay.test.support.clusters.queue_cluster import Cluster, Node, take_over
+from relay.test.support.fixtures.core import Guest
+from relay.test.support.fixtures.queue import QueueCore
+from relay.test.unit.core.queues import test_queue_leases, test_queue_sessions, test_queues
+from relay.wire import kinds
+from relay.wire.message import Message
+
+
+def shared(make: Callable[..., QueueCore]) -> Callable[..., QueueCore]:
+    """A core whose clients reach its queues as those of a cluster."""
+
+    def core(*arguments: Any, **more: Any) -> QueueCore:
+        made = make(*arguments, **more)
+        cluster = Cluster(0)
+        cluster.nodes[1] = Node(cluster, 1, made)
+        return made
+
+    return core
+
+
+class SharedDelivering(test_queues.Delivering):
+    """Everything that is promised of one node, where it is one of several."""
+
+    def setUp(self):
+        self.patch(test_queues, "core", shared(test_queues.core))
+        super().setUp()
+
+
+class SharedSettling(test_queues.Settling):
+    """Likewise."""
+
+    def setUp(self):
+        self.patch(test_queues, "core", shared(test_queues.core))
+        super().setUp()
+
+
+class SharedSessions(test_queue_sessions.Sessions):
+    """Likewise."""
+
+    def setUp(self):
+        self.patch(test_queue_sessions, "core", shared(test_queues.core))
+        super().setUp()
+
+
+class SharedLeases(test_queue_leases.Renewing):
+    """Likewise."""
+
+    def setUp(self):
+        self.patch(test_queue_leases, "QueueCore", shared(QueueCore))
+        super().setUp()
+
+
+class ThreeNodes(SynchronousTestCase):
+    """What the tests of a cluster do."""
+
+    def setUp(self) -> None:
+        self.cluster = Cluster(3, QueueRule(pattern="**", backoff_s_min=0.0, absence_s=2.0))
+
+    def guest(self, node: int, user: str = "", **more: Any) -> Guest:
+        """A client of a node."""
+        return self.cluster.nodes[node].core.guest(user, **more)
+
+    def consume(self, guest: Guest, credits: int = 10) -> None:
+        """Take from ``jobs``."""
+        seq = guest.send(kinds.CONSUME, "jobs", credits=credits)
+        self.cluster.run()
+        self.assertEqual(guest.answer(seq).kind, kinds.REPLY)
+
+    def put(self, guest: Guest, *bodies: bytes, **more: Any) -> list[Message]:
+        """The answers."""
+        seqs = [guest.send(kinds.PUSH, "job", each, queue="jobs", **more) for each in bodies]
+        self.cluster.run(0.2)
+        return [guest.answer(seq) for seq in seqs]
+
+    def got(self, guest: Guest) -> list[tuple[int, bytes, int]]:
+        """Number, body and how many deliveries of what came."""
+        return [(m.get(kinds.OFFSET), m.body, m.get(kinds.DELIVERIES)) for m in guest.take(kinds.PUSH)]
+
+    def ack(self, guest: Guest, offset: int) -> Message:
+        """Done; the answer."""
+        seq = guest.send(kinds.ACK, "jobs", offset=offset)
+        self.cluster.run(0.2)
+        return guest.answer(seq)
+
+    def waiting(self, node: int) -> int:
+        """How many messages the queue has, as its leader knows."""
+        queue = self.cluster.nodes[node].core.queues.desk.find("default", "jobs")
+        assert queue is not None
+        return queue.waiting
+
+
+class NodeTests(ThreeNodes):
+    """Three nodes."""
+
+    def test_any_node(self):
+        """Put at one node, taken at another, led by a third; each client's answers have its own numbers."""
+        ann, bob = self.guest(2, "ann"), self.guest(3, "bob")
+        self.consume(bob)
+        self.assertEqual([each.get(kinds.OFFSET) for each in self.put(ann, b"1", b"2")], [1, 2])
+        self.assertEqual(self.got(bob), [(1, b"1", 1), (2, b"2", 1)])
+        self.assertEqual(self.ack(bob, 1).kind, kinds.REPLY)
+        self.assertEqual(self.ack(bob, 1).kind, kinds.ERROR)
+        self.assertEqual(self.waiting(1), 1)
+
+    def test_leader_changes(self):
+        """Who holds a message holds it still: nobody else gets it, and its acknowledgement counts."""
+        ann, bob, eve = self.guest(2, "ann"), self.guest(3, "bob"), self.guest(2, "eve")
+        self.consume(bob, 2)
+        self.put(ann, b"1", b"2", b"3")
+        self.assertEqual(len(self.got(bob)), 2)
+        self.cluster.lead(2)
+        self.consume(eve)
+        self.cluster.run(CLAIMS_S + 0.1)
+        self.assertEqual((self.got(bob), self.got(eve)), ([], [(3, b"3", 1)]))
+        self.assertEqual([self.ack(bob, each).kind for each in (1, 2)], [kinds.REPLY] * 2)
+        self.assertEqual(self.ack(eve, 3).kind, kinds.REPLY)
+        self.assertEqual(self.waiting(2), 0)
+        self.put(ann, b"4", b"5", b"6")
+        self.assertEqual(len(self.got(bob) + self.got(eve)), 3)
+
+    def test_leader_changes_before_an_answer(self):
+        """An acknowledgement that the one before had taken is answered all the same."""
+        ann, bob = self.guest(2, "ann"), self.guest(3, "bob")
+        self.consume(bob)
+        self.put(ann, b"1")
+        self.assertEqual(len(self.got(bob)), 1)
+        bob.take()
+        stored = self.patch(self.cluster.store, "settle", lambda batch, done: None)
+        acked = bob.send(kinds.ACK, "jobs", offset=1)
+        self.cluster.run()
+        stored.restore()
+        self.assertEqual(bob.got, [])
+        self.cluster.lead(2)
+        self.cluster.run(CLAIMS_S + 0.2)
+        self.assertEqual(bob.answer(acked).kind, kinds.REPLY)
+        self.assertEqual(self.waiting(2), 0)
+
+    def test_leader_dies(self):
+        """What was asked meanwhile is done once, by the next leader; an acknowledgement, too."""
+        ann, bob = self.guest(2, "ann"), self.guest(3, "bob")
+        self.consume(bob, 1)
+        self.put(ann, b"1")
+        self.assertEqual(self.got(bob), [(1, b"1", 1)])
+        ann.take()
+        bob.take()
+        self.cluster.mute.add(1)  # the message is stored, the answer is lost
+        seq = ann.send(kinds.PUSH, "job", b"2", queue="jobs")
+        self.cluster.run()
+        self.cluster.kill(1)
+        acked = bob.send(kinds.ACK, "jobs", offset=1)
+        self.cluster.run(0.5)
+        self.assertEqual([*ann.got, *bob.got], [])
+        self.cluster.lead(3)
+        self.cluster.run(CLAIMS_S + 0.2)
+        self.assertEqual(bob.answer(acked).kind, kinds.REPLY, bob.answer(acked))
+        stored = ann.answer(seq)
+        self.assertEqual((stored.kind, stored.get(kinds.OFFSET), stored.get(kinds.REPEATED)), (kinds.REPLY, 2, None))
+        self.assertEqual(self.got(bob), [(2, b"2", 1)])
+
+    def test_leads_again(self):
+        """A node that did not lead for a moment, which others may not have seen, has its consumers again."""
+        ann, bob = self.guest(2, "ann"), self.guest(3, "bob")
+        self.consume(bob, 2)
+        self.put(ann, b"1")
+        self.assertEqual(len(self.got(bob)), 1)
+        here = self.cluster.nodes[1].leadership
+        here.hand_over(lambda realm, name: True)
+        self.cluster.store.states(partial(take_over, self.cluster.nodes[1]))
+        self.cluster.run(CLAIMS_S + 0.2)
+        self.put(ann, b"2")
+        self.assertEqual(self.got(bob), [(2, b"2", 1)])
+        self.assertEqual([self.ack(bob, each).kind for each in (1, 2)], [kinds.REPLY] * 2)
+
+    def test_nobody_leads(self):
+        """After some time a client hears that nothing was done."""
+        self.cluster.lead(0)
+        ann = self.guest(2, "ann")
+        seq = ann.send(kinds.PUSH, "job", b"1", queue="jobs")
+        self.cluster.run(11)
+        refused = ann.answer(seq)
+        self.assertEqual((refused.kind, refused.get(kinds.OUTCOME)), (kinds.ERROR, "not_done"))
+
+    def test_stops_while_nobody_leads(self):
+        """Who wants no more messages gets none from the next leader, and hears so at once."""
+        ann, bob = self.guest(1, "ann"), self.guest(3, "bob")
+        self.consume(bob)
+        self.cluster.lead(0)
+        self.cluster.run()
+        seq = bob.send(kinds.UNCONSUME, "jobs")
+        self.assertEqual(bob.answer(seq).kind, kinds.REPLY)
+        self.cluster.lead(2)
+        self.put(ann, b"1")
+        self.cluster.run(2)
+        self.assertEqual(self.got(bob), [])
+
+    def test_consumers_node_dies(self):
+        """What its sessions held goes to others."""
+        ann, bob, eve = self.guest(1, "ann"), self.guest(3, "bob"), self.guest(2, "eve")
+        self.consume(bob)
+        self.put(ann, b"1")
+        self.consume(eve)
+        self.cluster.kill(3)
+        self.cluster.run(1)
+        self.assertEqual(self.got(eve), [])
+        self.cluster.run(2)
+        self.assertEqual(self.got(eve), [(1, b"1", 2)])
+
+    def test_inbox(self):
+        """A user's inbox is the same on all nodes."""
+        ann, bob = self.guest(2, "ann"), self.guest(3, "bob")
+        seq = ann.send(kinds.PUSH, "note", b"hello", user="bob", level=1)
+        self.cluster.run()
+        self.assertEqual(ann.answer(seq).get(kinds.OFFSET), 1)
+        bob.send(kinds.CONSUME, "$inbox")
+        self.cluster.run()
+        self.assertEqual(self.got(bob), [(1, b"hello", 1)])
+
+
+class RefusedElsewhere(SynchronousTestCase):
+    """The leader keeps a list of what it refuses, for operators."""
+
+    def test_acknowledgement(self):
+        """One of a message that the session does not hold is in it, and is answered."""
+        cluster = Cluster(2, QueueRule(pattern="**"), leader=1)
+        refusals = RejectionLog(lambda: 0.0, 10)
+        cluster.nodes[1].core.hub.on_refused = refusals.request
+        guest = cluster.nodes[2].core.guest("ann")
+        guest.send(kinds.CONSUME, "jobs")
+        cluster.run()
+        seq = guest.send(kinds.ACK, "jobs", offset=7)
+        cluster.run()
+        self.assertEqual((guest.answer(seq).kind, [each.user for each in refusals]), (kinds.ERROR, ["ann"]))
+
+
+class SettledLate(SynchronousTestCase):
+    """The store answers when the queue is another node's."""
+
+    def test_acknowledgement(self):
+        """It is answered, and the message does not come again."""
+        cluster = Cluster(2, QueueRule(pattern="**"), leader=1)
+        guest = cluster.nodes[1].core.guest("ann")
+        guest.send(kinds.CONSUME, "jobs")
+        guest.send(kinds.PUSH, "job", b"x", queue="jobs")
+        cluster.run(0.1)
+        (got,) = guest.take(kinds.PUSH)
+        seq = guest.send(kinds.ACK, "jobs", offset=got.get(kinds.OFFSET))
+        cluster.lead(0)
+        cluster.run(0.1)
+        cluster.lead(2)
+        cluster.run(2.0)
+        self.assertEqual((guest.answer(seq).kind, guest.take(kinds.PUSH)), (kinds.REPLY, []))

@@ -1,0 +1,260 @@
+"""Stored sessions and wills of a cluster outlive the node that has them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.errors import Unavailable
+from relay.store.sqlite.replica.sessions import ReplicaSessions
+from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX
+from relay.test.support.clusters.whole_cluster import WholeCluster
+from relay.test.support.fixtures.core import Guest
+from relay.test.support.fixtures.mqtt import CONFIG, MqttClient, MqttNode, Published, ack, publish, subscribe
+from relay.test.unit.core.test_stored_sessions import Disk
+from relay.wire import kinds
+
+WILL = ("status", b"gone", 1, False)
+
+
+class Case(SynchronousTestCase):
+    """Three nodes; ``bob`` is a client of node 2."""
+
+    def begin(self, **more: Any) -> None:
+        self.all = WholeCluster(self.mktemp(), CONFIG, **more)
+        self.addCleanup(self.all.close)
+        self.bob = self.connected(2, "bob")
+
+    def connected(self, node: int, name: str, **more: Any) -> MqttClient:
+        """A client, with all that came with its welcome in ``got``."""
+        client = MqttNode(core=self.all.cores[node]).client(name, **more)
+        client.welcome, *client.got = self.all.until(client.heard)
+        client.got += self.said(client)
+        return client
+
+    def said(self, client: MqttClient, *data: bytes) -> list[Any]:
+        """What came after sending this."""
+        client.raw(*data)
+        self.all.run(0.15)
+        return client.heard()
+
+    def holders(self, device: str) -> list[int]:
+        """The nodes that have a session of it."""
+        cores = self.all.cores
+        return [node for node in cores if any(each.device == device for each in cores[node].hub.sessions.values())]
+
+    def away(self, name: str = "ann", node: int = 1) -> None:
+        """A client has subscribed to ``t`` and left."""
+        client = self.connected(node, name, clean=False)
+        self.said(client, subscribe(1, "t", options=1))
+        client.lose()
+        self.all.run(0.1)
+
+    def payloads(self, client: MqttClient) -> list[bytes]:
+        """What it got with its welcome, and gets for acknowledging that."""
+        found, got = [], client.got
+        while got:
+            found += [each.payload for each in got]
+            got = self.said(client, *[ack(0x40, each.id) for each in got])
+        return found
+
+
+class SessionTests(Case):
+    """Sessions of MQTT."""
+
+    def setUp(self):
+        self.begin()
+
+    def test_at_once(self):
+        """A client that is at another node before anybody has adopted its session finds all of it: subscriptions, what
+        waits, and ids under way in both directions."""
+        ann = self.connected(1, "ann", clean=False)
+        self.said(ann, subscribe(1, "t", options=2))
+        self.said(self.bob, subscribe(1, "in"))
+        for number, qos in enumerate((1, 2, 2), 1):
+            self.said(self.bob, publish("t", b"%d" % number, qos, number))
+        one, two, three = ann.heard()
+        self.assertEqual(self.said(ann, ack(0x50, two.id)), [(0x62, two.id, 0)])
+        self.assertEqual(self.said(ann, publish("in", b"x", 2, 7)), [(0x50, 7, 0)])
+        self.assertEqual([each.payload for each in self.bob.heard()], [b"x"])
+        self.all.kill(1)
+        ann = self.connected(3, "ann", clean=False)
+        self.assertEqual((ann.welcome[1], ann.got), (1, [
+            Published("t", b"1", 1, False, True, one.id), (0x62, two.id, 0),
+            Published("t", b"3", 2, False, True, three.id),
+        ]))  # fmt: skip
+        self.assertEqual(self.said(ann, publish("in", b"x", 2, 7, again=True)), [(0x50, 7, 0)])
+        self.assertEqual(self.said(self.bob, publish("t", b"4")), [])
+        self.assertEqual([each.payload for each in self.all.until(ann.heard)], [b"4"])
+        self.all.run(3)
+        self.assertEqual(self.holders("ann"), [3])
+
+    def test_acknowledged(self):
+        """What a publisher on another node was told is not lost, though the node dies in that moment."""
+        self.away()
+        self.bob.raw(publish("t", b"1", 1, 1))
+        self.all.until(self.bob.heard)
+        self.all.kill(1)
+        self.assertEqual(self.payloads(self.connected(3, "ann", clean=False)), [b"1"])
+
+    def test_adopted(self):
+        """Sessions go on collecting at other nodes, one node each, also over the death of the next."""
+        names = [f"c{number}" for number in range(6)]
+        for name in names:
+            self.away(name)
+        self.said(self.bob, publish("t", b"1", 1, 1))
+        self.all.kill(1)
+        self.all.run(1.5)
+        self.said(self.bob, publish("t", b"2", 1, 2))
+        self.all.restart(1)
+        self.all.kill(3)
+        self.all.run(3.5)
+        self.assertEqual([len(self.holders(name)) for name in names], [1] * 6)
+        self.said(self.bob, publish("t", b"3", 1, 3))
+        for name in names:
+            self.assertEqual(self.payloads(self.connected(1, name, clean=False)), [b"1", b"2", b"3"])
+
+    def test_read_fails(self):
+        """A node that cannot read what it has adopted reads it later: the session is not left without a node."""
+        self.away()
+        failing = self.patch(
+            ReplicaSessions, "read", lambda *arguments: arguments[-1](Unavailable("the store is busy"))
+        )
+        self.all.kill(1)
+        self.all.run(1.5)
+        self.assertEqual(self.holders("ann"), [])
+        failing.restore()
+        self.all.run(1.5)
+        self.said(self.bob, publish("t", b"1", 1, 1))
+        self.assertEqual(self.payloads(self.connected(3, "ann", clean=False)), [b"1"])
+
+    def test_long(self):
+        """More than a command holds waits for a session that moves; the next node has it all, too."""
+        self.away()
+        bodies = [bytes((number,)) * (COMMAND_BYTES_MAX // 3) for number in range(10)]
+        self.said(self.bob, *[publish("t", body, 1, number) for number, body in enumerate(bodies, 1)])
+        self.connected(3, "ann", clean=False).lose()
+        self.all.run(0.5)
+        self.all.kill(3)
+        self.assertEqual(self.payloads(self.connected(1, "ann", clean=False)), bodies)
+
+    def test_all_restart(self):
+        """They are there when all nodes have died."""
+        self.away()
+        self.said(self.bob, publish("t", b"1", 1, 1))
+        for node in (1, 2, 3):
+            self.all.kill(node)
+        for node in (1, 2, 3):
+            self.all.start(node)
+        self.assertEqual(self.payloads(self.connected(2, "ann", clean=False)), [b"1"])
+
+    def test_clean_start(self):
+        """It ends the session that a dead node had."""
+        self.away()
+        self.all.kill(1)
+        self.connected(3, "ann").lose()
+        self.all.run(3)
+        self.assertEqual(self.holders("ann"), [])
+        self.assertEqual(self.connected(2, "ann", clean=False).welcome[1], 0)
+
+    def test_cut_off(self):
+        """The majority takes it over. The other node's copy ends when it is back, and its client finds what came."""
+        ann = self.connected(1, "ann", clean=False)
+        self.said(ann, subscribe(1, "t", options=1))
+        self.all.part(1)
+        self.all.run(2.5)
+        self.said(ann, subscribe(2, "u"))
+        self.said(self.bob, publish("t", b"1", 1, 1))
+        self.all.join(1)
+        self.all.run(4)
+        self.assertTrue(ann.ended)
+        self.assertIn(self.holders("ann"), ([2], [3]))
+        self.assertEqual(self.payloads(self.connected(1, "ann", clean=False)), [b"1"])
+
+    def test_no_majority(self):
+        """A client whose session cannot be had is refused, not given a new one; one without a session gets in."""
+        self.away(node=3)
+        self.all.part(1)
+        self.all.run(2)
+        self.assertEqual(self.connected(1, "ann", clean=False).welcome[2], 3)
+        self.assertEqual(self.connected(1, "new", clean=False).welcome[1:3], (0, 0))
+        self.all.join(1)
+        self.all.run(3)
+        self.all.kill(1)
+        self.assertEqual(self.connected(2, "new", clean=False).welcome[1], 1)
+
+
+class JoiningTests(Case):
+    """What a node has stored by itself."""
+
+    def test_handed_over(self):
+        """It goes to the cluster, and leaves the node's own store."""
+        disk = Disk()
+        alone = MqttNode(disk)
+        alone.connected("ann", clean=False).subscribe("t", options=1)
+        alone.connected("p").publish("t", b"1", 1)
+        self.begin(own={1: disk})
+        self.all.until(lambda: not disk.sessions)
+        self.all.kill(1)
+        self.assertEqual(self.payloads(self.connected(3, "ann", clean=False)), [b"1"])
+
+    def test_unknown_version(self):
+        """The first session waits for a node that was not heard: an earlier version would lose its place in the log."""
+        self.begin()
+        self.all.kill(3)
+        self.all.kill(1)
+        self.all.restart(1)
+        self.away()
+        self.all.run(3)
+        self.assertFalse(self.all.orphans[2].any_held)
+        self.all.restart(3)
+        self.all.until(lambda: self.all.orphans[2].any_held)
+
+
+class WillTests(Case):
+    """Of sessions that are not stored."""
+
+    def setUp(self):
+        self.begin()
+        self.said(self.bob, subscribe(1, "status"))
+
+    def told(self, seconds: float = 4.0) -> list[bytes]:
+        self.all.run(seconds)
+        return [each.payload for each in self.bob.heard()]
+
+    def test_node_dies(self):
+        """It is published, once; not that of a client that had left."""
+        self.connected(1, "ann", will=WILL)
+        self.said(self.connected(1, "left", will=WILL), b"\xe0\x00")
+        self.all.kill(1)
+        self.assertEqual(self.told(1.5), [b"gone"])
+        self.all.restart(1)
+        self.all.kill(3)
+        self.assertEqual(self.told(), [])
+
+    def test_before_the_next_session(self):
+        """What a client says when it is back is not followed by its will."""
+        self.connected(1, "ann", will=WILL)
+        self.all.kill(1)
+        self.said(self.connected(3, "ann", will=WILL), publish("status", b"here"))
+        self.assertEqual(self.told(), [b"gone", b"here"])
+
+    def test_cut_off(self):
+        """The majority publishes it; the client is sent away when its node is back, so that it says again who it is."""
+        ann = self.connected(1, "ann", will=WILL)
+        self.all.part(1)
+        self.assertEqual(self.told(), [b"gone"])
+        self.all.join(1)
+        self.assertEqual(self.told(), [])
+        self.assertTrue(ann.ended)
+
+    def test_delay(self):
+        """A will of relay's own protocol waits as long as it says."""
+        guest = Guest(self.all.cores[1])
+        guest.send(kinds.HELLO, "", {"user": "eve", "features": ["resume"]}, seq=0)
+        self.all.run(0.3)
+        guest.send(kinds.WILL, "status", b"late", delay_ms=3000)
+        self.all.run(0.1)
+        self.all.kill(1)
+        self.assertEqual((self.told(2.5), self.told(2.5)), ([], [b"late"]))

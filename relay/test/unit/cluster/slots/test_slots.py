@@ -1,0 +1,360 @@
+"""Durable histories of a cluster: one order and one content on all nodes, whatever becomes of the leader."""
+
+from __future__ import annotations
+
+import gc
+import weakref
+from collections.abc import Callable
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config.store import Store
+from relay.errors import Conflict, Full, LimitExceeded, Unavailable
+from relay.interfaces.records import HistoryQuery, HistoryResult, Retention
+from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX, NOW_MS, SlotCluster
+
+
+def frames_of(page: HistoryResult) -> list[tuple[int, bytes]]:
+    """Offsets and frames."""
+    return [(each.offset, each.frame) for each in page.publications]
+
+
+class SlotTests(SynchronousTestCase):
+    """Three nodes."""
+
+    def setUp(self) -> None:
+        self.cluster = SlotCluster(self.mktemp())
+        self.addCleanup(self.cluster.close)
+
+    def test_one_history(self):
+        """Publications of all nodes have offsets 1, 2, 3 …, and every node has and tells the same."""
+        cluster = self.cluster
+        batches = [cluster.begin(node, "c", b"%d a" % node, b"%d b" % node) for node in (1, 2, 3)]
+        cluster.until(lambda: all(each.context for batch in batches for each in batch))
+        told = [each for batch in batches for each in batch]
+        self.assertEqual([each.error for each in told], [None] * 6)
+        self.assertEqual(sorted(each.offset for each in told), [1, 2, 3, 4, 5, 6])
+        self.assertEqual(len({each.epoch for each in told}), 1)
+        wanted = sorted((each.offset, each.frame) for each in told)
+        for node in (1, 2, 3):
+            page = cluster.read(node, "c")
+            self.assertEqual(frames_of(page), wanted)
+            self.assertEqual(page.epoch, told[0].epoch)
+            self.assertEqual(cluster.nodes[node].told["c"], wanted)
+
+    def test_caught_up_is_let_go(self):
+        """Who has waited for the store, as each session that moves does, is not kept until the collector comes."""
+        self.addCleanup(gc.enable)
+        gc.disable()
+        errors: list[object] = []
+
+        def done(error: object) -> None:
+            errors.append(error)
+
+        self.cluster.publish(1, "c", b"1")
+        self.cluster.slot(1, "c").catch_up(done)
+        kept = weakref.ref(done)
+        del done
+        self.cluster.until(lambda: bool(errors) and kept() is None)
+        self.assertEqual(errors, [None])
+
+    def test_groups(self):
+        """There are as many groups as voters, and channels of each."""
+        slots = self.cluster.nodes[1].slots
+        self.assertEqual([each.number for each in slots], [2, 3, 4])
+        self.assertEqual({slots.of("r", f"c{n}").number for n in range(50)}, {2, 3, 4})
+
+    def test_slow_disk(self):
+        """A node whose disk does not keep up leaves in its log what is over the limit, and goes on when it does."""
+        self.cluster.close()
+        cluster = self.cluster = SlotCluster(self.mktemp(), store=Store(waiting_bytes_max=400_000))
+        leader = cluster.leader("c")
+        slow = next(node for node in cluster.nodes if node != leader)
+        views = cluster.nodes[slow].views
+        for each in views:
+            each.held = True
+        frames = [b"%d" % number + bytes(10_000) for number in range(200)]
+        for frame in frames:
+            cluster.publish(leader, "c", frame)
+        cluster.groups.run(1.0)
+        waiting = max(each.waiting_bytes for each in views)
+        self.assertGreater(waiting, 100_000)
+        self.assertLess(waiting, 400_000)
+        for each in views:
+            each.held = False
+            each.later(0.0, each._work)
+        page = cluster.until(lambda: len(cluster.nodes[slow].told["c"]) == 200 and cluster.read(slow, "c"))
+        self.assertEqual([each[1] for each in frames_of(page)], frames)
+
+    def test_leader_dies(self):
+        """What was under way when the leader died is stored once, in the order in which it came; nobody hears
+        ``unknown``."""
+        cluster = self.cluster
+        leader = cluster.leader("c")
+        a, b = (node for node in (1, 2, 3) if node != leader)
+        cluster.publish(a, "c", b"first")
+        under_way = []
+        for n in range(40):
+            under_way += cluster.begin(a, "c", b"a %d" % n)
+            under_way += cluster.begin(b, "c", b"b %d" % n)
+            if n == 20:
+                cluster.kill(leader)
+            cluster.groups.run(0.002)
+        cluster.until(lambda: all(each.context for each in under_way))
+        self.assertEqual({each.error for each in under_way}, {None})
+        self.assertEqual({len(each.context) for each in under_way}, {1})
+        page = frames_of(cluster.read(a, "c"))
+        self.assertEqual(page, frames_of(cluster.read(b, "c")))
+        self.assertEqual([offset for offset, _ in page], list(range(1, 82)))
+        for publisher in (b"a", b"b"):
+            mine = [frame for _, frame in page if frame.startswith(publisher + b" ")]
+            self.assertEqual(mine, [b"%b %d" % (publisher, n) for n in range(40)])
+        for node in (a, b):
+            self.assertEqual(cluster.nodes[node].told["c"], page)
+
+    def test_comes_back(self):
+        """A node that was away has what it missed, and tells nothing twice that its store has."""
+        cluster = self.cluster
+        away = next(node for node in (1, 2, 3) if node != cluster.leader("c"))
+        here = next(node for node in (1, 2, 3) if node != away)
+        cluster.publish(here, "c", b"1", b"2")
+        cluster.until(lambda: len(cluster.nodes[away].told["c"]) == 2)
+        cluster.kill(away)
+        cluster.publish(here, "c", b"3")
+        cluster.restart(away)
+        self.assertEqual(frames_of(cluster.read(away, "c")), [(1, b"1"), (2, b"2"), (3, b"3")])
+        self.assertEqual(cluster.nodes[away].told["c"], [(3, b"3")])
+
+    def test_lagging_node(self):
+        """Who has seen more than a node has is answered when that node has caught up."""
+        cluster = self.cluster
+        leader = cluster.leader("c")
+        behind, other = (node for node in (1, 2, 3) if node != leader)
+        cluster.publish(other, "c", b"1")
+        cluster.groups.cut(behind, leader)
+        cluster.groups.cut(behind, other)
+        last = cluster.publish(leader, "c", b"2", b"3")[-1]
+        found: list[HistoryResult] = []
+        slot = cluster.slot(behind, "c")
+        self.assertLess(slot.group.applied, cluster.slot(leader, "c").group.applied)
+        cluster.groups.mend(behind, leader)
+        cluster.groups.mend(behind, other)
+        page = cluster.read(behind, "c", after=last.offset)
+        self.assertEqual((page.error, page.last, found), (None, 3, []))
+
+    def test_minority(self):
+        """A node that is cut off says that nothing was done, at once; it goes on when it is back."""
+        cluster = self.cluster
+        alone = cluster.leader("c")
+        others = [node for node in (1, 2, 3) if node != alone]
+        cluster.publish(alone, "c", b"1")
+        for other in others:
+            cluster.groups.cut(alone, other)
+        cluster.groups.run(2.5)
+        (refused,) = cluster.begin(alone, "c", b"no")
+        assert isinstance(refused.error, Unavailable)
+        self.assertEqual(refused.error.outcome, "not_done")
+        self.assertEqual(frames_of(cluster.read(alone, "c")), [(1, b"1")])  # what it has can be read
+        cluster.publish(others[0], "c", b"2")
+        for other in others:
+            cluster.groups.mend(alone, other)
+        cluster.until(lambda: cluster.ready(alone))
+        self.assertEqual(cluster.publish(alone, "c", b"3")[0].offset, 3)
+        self.assertEqual(frames_of(cluster.read(alone, "c")), [(1, b"1"), (2, b"2"), (3, b"3")])
+
+    def test_keys(self):
+        """An idempotency key stands for one publication, on whatever node it is used again."""
+        cluster = self.cluster
+        (first,) = cluster.publish(1, "c", b"1", key="k", digest=5)
+        (again,) = cluster.publish(2, "c", b"1", key="k", digest=5)
+        (other,) = cluster.publish(3, "c", b"2", key="k", digest=6)
+        self.assertEqual((again.offset, again.epoch, again.repeated), (first.offset, first.epoch, True))
+        self.assertIsInstance(other.error, Conflict)
+        self.assertEqual(cluster.nodes[1].told["c"], [(1, b"1")])
+
+    def test_too_large(self):
+        """A publication that the groups do not take is refused, with the setting; those beside it are stored."""
+        batch = self.cluster.publish(1, "c", b"1", bytes(COMMAND_BYTES_MAX), b"2")
+        self.assertEqual([each.offset for each in batch], [1, 0, 2])
+        self.assertIsInstance(batch[1].error, LimitExceeded)
+        self.assertIn("cluster.proposal_bytes_max", str(batch[1].error))
+
+    def test_purge(self):
+        """A purged channel begins another epoch, the same on all nodes."""
+        cluster = self.cluster
+        (first,) = cluster.publish(1, "c", b"1")
+        done: list[object] = []
+        cluster.nodes[2].history.purge("r", "c", done.append)
+        cluster.until(lambda: done)
+        (second,) = cluster.publish(3, "c", b"2")
+        self.assertEqual((done, second.offset), ([None], 1))
+        self.assertNotEqual(second.epoch, first.epoch)
+        self.assertEqual({cluster.read(node, "c").epoch for node in (1, 2, 3)}, {second.epoch})
+
+    def test_idle_channel(self):
+        """A channel that keeps nothing and was idle for long is forgotten by all nodes; one that is used is not."""
+        cluster = self.cluster
+        (first,) = cluster.publish(1, "c", b"1", expires_ms=NOW_MS + 1000)
+        (used,) = cluster.publish(1, "d", b"1")
+        cluster.ahead_s = 4000.0
+        for node in cluster.nodes.values():
+            for view in node.views:
+                view.tick()
+        cluster.groups.run(62)
+        self.assertEqual([cluster.read(node, "c").epoch for node in (1, 2, 3)], ["", "", ""])
+        self.assertEqual({cluster.read(node, "d").epoch for node in (1, 2, 3)}, {used.epoch})
+        (second,) = cluster.publish(2, "c", b"2")
+        self.assertEqual(second.offset, 1)
+        self.assertNotEqual(second.epoch, first.epoch)
+
+    def test_snapshot(self):
+        """A node that lacks more than the log has gets the file of another."""
+        cluster = self.cluster
+        away = next(node for node in (1, 2, 3) if node != cluster.leader("c"))
+        here = next(node for node in (1, 2, 3) if node != away)
+        cluster.publish(here, "c", b"1", key="k")
+        cluster.kill(away)
+        for n in range(3):
+            cluster.publish(here, "c", b"%d" % n, bytes(3000))
+            for node in cluster.nodes:
+                cluster.groups.call(cluster.slot(node, "c").group.take_snapshot)
+        cluster.restart(away)
+        wanted = frames_of(cluster.read(here, "c"))
+        self.assertEqual(len(wanted), 7)
+        cluster.until(lambda: frames_of(cluster.read(away, "c")) == wanted)
+        self.assertTrue(cluster.publish(away, "c", b"1", key="k")[0].repeated)
+        self.assertEqual(cluster.publish(away, "c", b"more")[0].offset, 8)
+        self.assertEqual(cluster.nodes[away].told["c"], [(8, b"more")])
+
+
+    def test_skipped(self):
+        """Of what came with the file of another a node tells its clients nothing; whoever has them hears so."""
+        cluster = self.cluster
+        away = next(node for node in (1, 2, 3) if node != cluster.leader("c"))
+        here, other = (node for node in (1, 2, 3) if node != away)
+        heard: list[Callable[[str, str], bool]] = []
+        cluster.nodes[away].slots.on_skipped.append(heard.append)
+        cluster.publish(here, "c", b"0")
+        cluster.until(lambda: cluster.nodes[away].told["c"])
+        for node in (here, other):
+            cluster.groups.cut(away, node)
+        for n in range(1, 4):
+            cluster.publish(here, "c", b"%d" % n, bytes(3000))
+            for node in (here, other):
+                cluster.groups.call(cluster.slot(node, "c").group.take_snapshot)
+        for node in (here, other):
+            cluster.groups.mend(away, node)
+        cluster.until(lambda: heard)
+        slot = cluster.slot(away, "c")
+        names = [f"x{n}" for n in range(20)]
+        self.assertEqual([heard[0]("r", name) for name in names], [cluster.slot(away, name) is slot for name in names])
+        self.assertTrue(heard[0]("r", "c"))
+        self.assertEqual(cluster.publish(here, "c", b"more")[0].offset, 8)
+        cluster.until(lambda: len(cluster.nodes[away].told["c"]) > 1)
+        self.assertEqual(cluster.nodes[away].told["c"], [(1, b"0"), (8, b"more")])
+
+
+class FullDiskTests(SynchronousTestCase):
+    """One of three nodes has no room."""
+
+    def setUp(self) -> None:
+        self.cluster = SlotCluster(self.mktemp(), spread_ticks=40)
+        self.addCleanup(self.cluster.close)
+
+    def store_full(self, node: int, full: bool = True) -> None:
+        """Its stores wait for room, or go on."""
+        for each in self.cluster.nodes[node].views:
+            each.held, each.writer.full = full, "the disk is full" if full else ""
+            each.later(0.0, each._work)
+
+    def test_store(self):
+        """What waits there ends, what comes is refused, the others lead; with room the node has all of it."""
+        cluster = self.cluster
+        full = cluster.leader("c")
+        cluster.publish(full, "c", b"1")
+        (under_way,) = cluster.begin(full, "c", b"2")
+        pages: list[HistoryResult] = []
+        cluster.nodes[full].history.read(HistoryQuery("r", "c", 2, limit=10), pages.append)
+        self.store_full(full)
+        cluster.groups.run(1.5)
+        assert under_way.error is not None
+        self.assertEqual((under_way.error.outcome, "disk is full" in str(under_way.error)), ("unknown", True))
+        self.assertEqual([each.number for each in cluster.nodes[full].slots if each.group.leading], [])
+        self.assertIsInstance(cluster.publish(full, "c", b"no")[0].error, Full)
+        cluster.nodes[full].history.purge("r", "c", lambda error: self.assertIsInstance(error, Full))
+        caught_up: list[object] = []
+        cluster.slot(full, "c").catch_up(caught_up.append)
+        self.assertIsInstance(caught_up[0], Unavailable)
+        self.assertEqual(cluster.publish(cluster.leader("c"), "c", b"3")[0].offset, 3)
+        self.store_full(full, False)
+        cluster.groups.run(1.5)
+        self.assertEqual((cluster.publish(full, "c", b"4")[0].offset, len(pages)), (4, 1))
+
+    def test_not_given_back(self):
+        """The node that leads too much then finds another one than the full one, and it is quiet."""
+        cluster = self.cluster
+        self.store_full(3)
+        for slot in (*cluster.nodes[2].slots, *cluster.nodes[3].slots):
+            slot.group.transfer(1, lambda result, error: None)
+        cluster.groups[2].group().transfer(1, lambda result, error: None)
+        cluster.groups.run(9.0)
+        terms = [each.group.term for each in cluster.nodes[1].slots]
+        cluster.groups.run(4.5)
+        self.assertEqual([each.group.term for each in cluster.nodes[1].slots], terms)
+
+    def test_log(self):
+        """A follower whose log takes nothing refuses at once."""
+        cluster = self.cluster
+        leader = cluster.leader("c")
+        full = next(node for node in cluster.nodes if node != leader)
+        member = cluster.groups[full]
+        member.disk.capacity_bytes = 0
+        while member.groups is not None and not member.groups.turn.blocked:
+            cluster.publish(leader, "c", bytes(30_000))
+        cluster.groups.run(2.1)
+        (refused,) = cluster.begin(full, "c", b"no")
+        self.assertIsInstance(refused.error, Full)
+
+
+class RoomTests(SynchronousTestCase):
+    """The log of all groups."""
+
+    def test_idle_group(self):
+        """One that has something, and gets nothing more, does not keep all that others write behind it."""
+        cluster = SlotCluster(self.mktemp(), snapshot_log_bytes=200_000)
+        self.addCleanup(cluster.close)
+        idle, busy = "c0", next(f"c{n}" for n in range(99) if cluster.slot(1, f"c{n}") is not cluster.slot(1, "c0"))
+        for _ in range(30):
+            cluster.publish(1, idle, *[bytes(25_000)] * 2)
+        cluster.retention = Retention(10)
+        for _ in range(110):
+            cluster.publish(1, busy, *[bytes(30_000)] * 3)
+        log = cluster.groups[1].log
+        before = log.counters.segments
+        cluster.groups.run(25)
+        for _ in range(30):
+            cluster.publish(1, busy, *[bytes(30_000)] * 3)
+        print(f"\nfiles of the log: {before}, then {log.counters.segments}")
+        self.assertGreater(before, 9)
+        self.assertLess(log.counters.segments, 7)
+
+
+class MemberTests(SynchronousTestCase):
+    """The groups of slots have the members of the first one."""
+
+    def test_replaced(self):
+        """A node that joins the first group has the histories and a vote on them; one that is removed has neither."""
+        cluster = SlotCluster(self.mktemp(), 4, founders=3)
+        self.addCleanup(cluster.close)
+        cluster.publish(1, "c", b"1")
+        first = cluster.groups.elect()
+        cluster.groups.call(first.group().add_learner, 4)
+        cluster.until(lambda: cluster.ready(4))
+        self.assertEqual(frames_of(cluster.read(4, "c")), [(1, b"1")])
+        cluster.groups.call(first.group().promote, 4)
+        removed = next(node for node in (1, 2, 3) if node != first.node)
+        cluster.groups.call(first.group().remove, removed)
+        voters = tuple(sorted({1, 2, 3, 4} - {removed}))
+        here = first.node
+        cluster.until(lambda: all(each.group.status().voters == voters for each in cluster.nodes[here].slots))
+        self.assertEqual(cluster.publish(4, "c", b"2")[0].offset, 2)

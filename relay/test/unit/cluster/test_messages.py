@@ -1,0 +1,458 @@
+"""Messages between nodes: what clients on several of them see of each other (``relay.cluster.routing.exchange``)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from twisted.trial.unittest import SynchronousTestCase
+from zope.interface.verify import verifyObject
+
+from relay import errors
+from relay.cluster.routing.codec import EVENT, TELL
+from relay.config import ChannelRule, Config
+from relay.config.auth import Auth, Permit
+from relay.config.history import ChannelHistory
+from relay.core.permissions import permissions_for
+from relay.interfaces import IDirectory, ILocalNode, IRaftReceiver, IRaftTransport, IRemoteNodes
+from relay.test.support.clusters.admin_requests import Desks
+from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.test.support.fixtures.core import Guest
+from relay.wire import kinds
+from relay.wire.internode import USER, Target
+from relay.wire.message import Message
+
+
+class MessageTestCase(SynchronousTestCase):
+    """Three nodes."""
+
+    def cluster(self, *args: Any, **more: Any) -> MessageCluster:
+        self.all = MessageCluster(*args, **more)
+        return self.all
+
+    def ask(self, guest: Guest, kind: int, name: str, body: object = None, **more: Any) -> Message:
+        """A request and its answer."""
+        seq = guest.send(kind, name, body, **more)
+        self.all.settle()
+        for core in self.all.cores.values():
+            core.store()
+        return guest.answer(seq)
+
+    def bodies(self, guest: Guest, *wanted: int) -> list[bytes]:
+        """Of what came."""
+        return [message.body for message in guest.take(*wanted)]
+
+
+class PublishTests(MessageTestCase):
+    """Channels without history."""
+
+    def test_interfaces(self):
+        """Each part is what the other side of its border expects."""
+        messages = self.cluster(2).messages[1]
+        verifyObject(IRemoteNodes, messages.delivery)
+        verifyObject(IDirectory, messages.announcements)
+        verifyObject(ILocalNode, messages.here)
+        verifyObject(IRaftReceiver, messages.neighbours)
+        verifyObject(IRaftTransport, self.all.transports[1])
+
+    def test_only_nodes_with_members(self):
+        """A publication is one frame to each node with members or a pattern that matches, and none to the others."""
+        cluster = self.cluster(4)
+        ann, bob, eve = (cluster.guest(node, user) for node, user in ((1, "ann"), (2, "bob"), (3, "eve")))
+        self.ask(bob, kinds.SUBSCRIBE, "room.1")
+        self.ask(eve, kinds.SUBSCRIBE, "room.*")
+        ops = cluster.transports[1].ops
+        ops.clear()
+        answer = self.ask(ann, kinds.PUBLISH, "room.1", b"hello")
+        self.assertEqual(answer.get(kinds.REACHED), 2)
+        self.assertEqual({node: ops[node, EVENT] for node in (2, 3, 4)}, {2: 1, 3: 1, 4: 0})
+        for guest in (bob, eve):
+            (event,) = guest.take(kinds.EVENT)
+            self.assertEqual((event.name, event.body, event.get(kinds.FROM_USER)), ("room.1", b"hello", "ann"))
+            self.assertEqual(event.get(kinds.FROM_SESSION), ann.connection.session.id)
+        self.ask(ann, kinds.PUBLISH, "other", b"x")
+        self.assertEqual(sum(ops[node, EVENT] for node in (2, 3, 4)), 2)
+
+    def test_in_order(self):
+        """What one client publishes arrives in its order, and once."""
+        cluster = self.cluster()
+        ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
+        self.ask(bob, kinds.SUBSCRIBE, "a")
+        self.ask(bob, kinds.SUBSCRIBE, "**")
+        for number in range(50):
+            ann.send(kinds.PUBLISH, "a", str(number).encode(), seq=0)
+        cluster.settle()
+        self.assertEqual(self.bodies(bob, kinds.EVENT), [str(number).encode() for number in range(50)])
+
+    def test_member_is_known_at_once(self):
+        """Who has the answer to its subscribe is reached from every node, whoever tells that node of it."""
+        cluster = self.cluster()
+        ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
+        seq = bob.send(kinds.SUBSCRIBE, "new")
+        self.assertEqual(bob.got, [])  # the others do not know yet
+        cluster.settle()
+        self.assertEqual(bob.answer(seq).kind, kinds.REPLY)
+        ann.send(kinds.PUBLISH, "new", b"x", seq=0)
+        cluster.settle()
+        self.assertEqual(self.bodies(bob, kinds.EVENT), [b"x"])
+
+    def test_no_echo(self):
+        """The publisher gets its own event once, or not at all."""
+        cluster = self.cluster(2)
+        ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
+        for guest in (ann, bob):
+            self.ask(guest, kinds.SUBSCRIBE, "a")
+        self.ask(ann, kinds.PUBLISH, "a", b"1")
+        self.ask(ann, kinds.PUBLISH, "a", b"2", flags=kinds.NO_ECHO)
+        self.assertEqual((self.bodies(ann, kinds.EVENT), self.bodies(bob, kinds.EVENT)), ([b"1"], [b"1", b"2"]))
+
+    def test_nodes_that_come_and_go(self):
+        """A node that is new takes the place of one that was forgotten: messages for it are its own."""
+        cluster = self.cluster()
+        old = cluster.guest(3, "eve")
+        self.ask(old, kinds.SUBSCRIBE, "a")
+        cluster.part(3)
+        cluster.settle(12.0)
+        cluster.begin(4)
+        cluster.transports[4].link(1)
+        cluster.transports[1].link(4)
+        cluster.settle()
+        self.assertEqual([each.node for each in cluster.messages[1].neighbours.all], [2, 4])
+        ann, new = cluster.guest(1, "ann"), cluster.guest(4, "new")
+        self.assertEqual(self.ask(ann, kinds.PUBLISH, "a", b"1").get(kinds.REACHED), 0)
+        self.ask(new, kinds.SUBSCRIBE, "a")
+        self.assertEqual(self.ask(ann, kinds.PUBLISH, "a", b"2").get(kinds.REACHED), 1)
+        self.assertEqual(self.bodies(new, kinds.EVENT), [b"2"])
+
+    def test_gone(self):
+        """Where the last member has left, nothing is sent any more."""
+        cluster = self.cluster(2)
+        ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
+        self.ask(bob, kinds.SUBSCRIBE, "a")
+        self.ask(bob, kinds.UNSUBSCRIBE, "a")
+        cluster.transports[1].ops.clear()
+        self.assertEqual(self.ask(ann, kinds.PUBLISH, "a", b"1").get(kinds.REACHED), 0)
+        self.assertEqual(cluster.transports[1].ops[2, EVENT], 0)
+
+    def test_a_lost_node(self):
+        """One that is lost before it has counted is told as unsure; the others count."""
+        cluster = self.cluster()
+        ann, bob, eve = (cluster.guest(node, user) for node, user in ((1, "ann"), (2, "bob"), (3, "eve")))
+        for guest in (bob, eve):
+            self.ask(guest, kinds.SUBSCRIBE, "a")
+        cluster.transports[1].held.add(2)
+        seq = ann.send(kinds.PUBLISH, "a", b"1")
+        cluster.settle()
+        self.assertEqual(ann.got, [])
+        cluster.part(2)
+        answer = ann.answer(seq)
+        self.assertEqual((answer.get(kinds.REACHED), answer.get(kinds.UNSURE)), (1, 1))
+        answer = self.ask(ann, kinds.PUBLISH, "a", b"2")
+        self.assertEqual((answer.get(kinds.REACHED), answer.get(kinds.UNSURE)), (1, None))
+
+    def test_no_answer(self):
+        """Nor is a node waited for that does not answer in time."""
+        cluster = self.cluster(2)
+        ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
+        self.ask(bob, kinds.SUBSCRIBE, "a")
+        cluster.transports[2].held.add(1)
+        seq = ann.send(kinds.PUBLISH, "a", b"1")
+        cluster.settle(2)
+        self.assertEqual(ann.answer(seq).get(kinds.UNSURE), 1)
+        self.assertEqual(len(cluster.messages[1].delivery.questions), 0)
+
+    def test_code_in_a_node(self):
+        """What a handler publishes reaches all nodes; the number is this node's."""
+        cluster = self.cluster(2)
+        bob = cluster.guest(2, "bob")
+        self.ask(bob, kinds.SUBSCRIBE, "a")
+        self.assertEqual(cluster.cores[1].node.publish("default", Message(kinds.PUBLISH, "a", b"1")), 0)
+        cluster.settle()
+        (event,) = bob.take(kinds.EVENT)
+        self.assertEqual((event.body, event.fields), (b"1", None))
+
+
+class PushTests(MessageTestCase):
+    """Users and sessions."""
+
+    def setUp(self):
+        self.cluster()
+        self.ann, self.bob, self.bob2 = (
+            self.all.guest(node, user) for node, user in ((1, "ann"), (2, "bob"), (3, "bob"))
+        )
+
+    def counts(self, answer: Message) -> tuple[Any, Any]:
+        """Addressed and reached."""
+        self.assertEqual(answer.kind, kinds.REPLY, answer.body)
+        return answer.get(kinds.ADDRESSED), answer.get(kinds.REACHED)
+
+    def test_user(self):
+        """All sessions of a user, wherever they are; nodes without any hear nothing."""
+        self.all.transports[1].ops.clear()
+        self.assertEqual(self.counts(self.ask(self.ann, kinds.PUSH, "hi", b"x", user="bob")), (2, 2))
+        self.assertEqual((self.bodies(self.bob), self.bodies(self.bob2)), ([b"x"], [b"x"]))
+        answer = self.ask(self.ann, kinds.PUSH, "hi", b"x", user="nobody")
+        self.assertEqual(answer.get(kinds.ERROR_CODE), errors.NoReceiver.code)
+        self.assertEqual(self.all.transports[1].ops[2, TELL], 1)
+
+    def test_welcomed(self):
+        """Who has its welcome is reached from every node."""
+        eve = Guest(self.all.cores[2])
+        eve.send(kinds.HELLO, "", {"user": "eve"}, seq=0)
+        self.assertEqual(eve.got, [])
+        self.all.settle()
+        self.assertEqual([message.kind for message in eve.got], [kinds.WELCOME])
+        self.assertEqual(self.counts(self.ask(self.ann, kinds.PUSH, "hi", b"x", user="eve")), (1, 1))
+
+    def test_left_before_the_welcome(self):
+        """A client that leaves while the others are told leaves nothing behind."""
+        eve = Guest(self.all.cores[2])
+        eve.send(kinds.HELLO, "", {"user": "eve"}, seq=0)
+        eve.vanish()
+        self.all.settle()
+        self.assertEqual(self.all.messages[1].delivery.find("default", Target(USER, "eve")), 0)
+        self.assertEqual(len(self.all.cores[2].hub.sessions), 1)
+
+    def test_session(self):
+        """By the id of a session; its own node decides whether the sender may."""
+        session = self.bob.connection.session.id
+        self.assertEqual(self.counts(self.ask(self.ann, kinds.PUSH, "hi", b"x", session=session)), (1, 1))
+        self.assertEqual(self.bodies(self.bob), [b"x"])
+        answer = self.ask(self.ann, kinds.PUSH, "hi", b"x", session=session + "0")
+        self.assertEqual(answer.get(kinds.ERROR_CODE), errors.NoReceiver.code)
+        identity = self.ann.connection.session.identity
+        for permit, allowed in ((Permit(push=("bob",)), True), (Permit(push=("eve", "{user}")), False)):
+            object.__setattr__(identity, "permissions", permissions_for(permit, "ann"))
+            answer = self.ask(self.ann, kinds.PUSH, "hi", b"x", session=session)
+            self.assertEqual(answer.get(kinds.ERROR_CODE), None if allowed else errors.Denied.code)
+
+    def test_all(self):
+        """A broadcast reaches every session of the realm."""
+        other = self.all.guest(3, "eve", realm="other")
+        self.assertEqual(self.counts(self.ask(self.ann, kinds.PUSH, "hi", b"x", all=True)), (3, 3))
+        self.assertEqual((self.bodies(self.bob2), self.bodies(other)), ([b"x"], []))
+
+    def test_ended_by_an_operator(self):
+        """The sessions that are meant end on whatever node they are."""
+        desks = Desks(self.all)
+        first = self.all.guest(3, "eve")
+        eves = [self.all.guest(node, "eve") for node in (1, 2)]
+        for wanted, count in (({"session": first.connection.session.id}, 1), ({"user": "eve"}, 2)):
+            self.assertEqual(desks.ask(1, "session.end", **wanted).sessions, count)
+        self.assertEqual([each.peer.closed for each in (first, *eves)], [kinds.KICKED] * 3)
+        self.assertIsNone(self.bob.peer.closed)
+        for method, count in (("never", 0), ("test", 3)):
+            self.assertEqual(desks.ask(1, "session.end", method=method).sessions, count)
+
+    def test_refreshed_by_an_operator(self):
+        """Clients on all nodes are asked for a new proof of identity, by whatever says which."""
+        desks = Desks(self.all)
+        eves = [self.all.guest(node, "eve") for node in (1, 2, 3)]
+        for user, count in (("eve", 3), ("zoe", 0)):
+            self.assertEqual(desks.ask(1, "session.refresh", user=user, within_s=5).sessions, count)
+        self.assertEqual([len(each.take(kinds.REFRESH)) for each in (*eves, self.bob)], [1, 1, 1, 0])
+
+    def test_code_in_a_node(self):
+        """For a handler another node counts as one."""
+        push = Message(kinds.PUSH, "hi", b"x")
+        self.assertEqual(self.all.cores[1].node.push_user("default", "bob", "", push), (2, 2))
+        self.all.settle()
+        self.assertEqual((self.bodies(self.bob), self.bodies(self.bob2)), ([b"x"], [b"x"]))
+
+
+class DeviceTests(MessageTestCase):
+    """A device has one session, on whatever node."""
+
+    def connect(self, node: int, device: str = "phone") -> Guest:
+        """Ann's device says hello."""
+        guest = Guest(self.all.cores[node])
+        guest.send(kinds.HELLO, "", {"user": "ann", "device": device}, seq=0)
+        return guest
+
+    def sessions(self) -> list[int]:
+        """The nodes with a session of ann's."""
+        return [node for node, core in self.all.cores.items() for _ in core.hub.sessions]
+
+    def test_replaced(self):
+        """It connects to another node: the session that it had there ends, those of other devices stay."""
+        self.cluster()
+        one, other = self.connect(1), self.connect(1, "tablet")
+        self.all.settle()
+        two = self.connect(2)
+        self.all.settle()
+        self.assertEqual(one.goodbye().reason, kinds.REPLACED)
+        self.assertEqual([each.peer.closed for each in (two, other)], [None, None])
+        self.assertEqual(self.sessions(), [1, 2])
+
+    def test_refusal_is_late(self):
+        """A node has not waited for the refusal of its claim: its session ends when the link carries again."""
+        cluster = self.cluster()
+        cluster.transports[3].held.add(2)
+        self.connect(3)
+        cluster.settle()
+        cluster.transports[3].held.add(1)
+        self.connect(1)
+        cluster.settle(0.5)
+        self.assertEqual(self.sessions(), [1, 3])
+        cluster.transports[3].held.clear()
+        cluster.settle(1.5)
+        self.assertEqual(self.sessions(), [3])
+
+    def test_refused(self):
+        """Where the second is to be refused, it is, unless the first has lost its connection."""
+        self.cluster(config=Config(auth=Auth(duplicate_device="refuse")))
+        one = self.connect(1)
+        self.all.settle()
+        two = self.connect(2)
+        self.all.settle()
+        self.assertEqual((one.peer.closed, two.goodbye().reason), (None, kinds.UNAUTHORIZED))
+        one.vanish()
+        self.connect(2)
+        self.all.settle()
+        self.assertIn(2, self.sessions())
+
+    def test_at_the_same_moment(self):
+        """Of two that come at once one stays."""
+        self.cluster()
+        guests = [self.connect(node) for node in (1, 2, 3)]
+        self.all.settle()
+        self.assertEqual(sum(each.peer.closed is None for each in guests), 1)
+        self.assertEqual(len(self.sessions()), 1)
+        self.assertEqual([len(each.delivery.claims) for each in self.all.messages.values()], [0, 0, 0])
+
+    def test_after_a_partition(self):
+        """Both sides have one: the younger stays."""
+        self.cluster()
+        one = self.connect(1)
+        self.all.part(2)
+        self.all.settle(0.5)
+        two = self.connect(2)
+        self.all.settle(0.5)
+        self.assertEqual(self.sessions(), [1, 2])
+        self.all.join(2)
+        self.all.settle()
+        self.assertEqual((one.goodbye().reason, two.peer.closed), (kinds.REPLACED, None))
+
+
+KEPT = Config(channels=(
+    ChannelRule(pattern="mem.**", history=ChannelHistory(kind="memory")),
+    ChannelRule(pattern="disk.**", history=ChannelHistory(kind="durable")),
+))  # fmt: skip
+
+
+class HistoryTests(MessageTestCase):
+    """Channels with history: each node has its own."""
+
+    def test_every_node_keeps_it(self):
+        """A publication is stored on all nodes, and delivered with the offset of the node."""
+        for name in ("mem.a", "disk.a"):
+            cluster = self.cluster(config=KEPT)
+            ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
+            self.ask(bob, kinds.SUBSCRIBE, name)
+            seqs = [ann.send(kinds.PUBLISH, name, body, idempotency_key="k") for body in (b"1", b"1")]
+            for _ in range(3):
+                for core in cluster.cores.values():
+                    core.store()
+                cluster.settle()
+            answer = ann.answer(seqs[0])
+            self.assertEqual((answer.get(kinds.REACHED), answer.get(kinds.OFFSET)), (1, 1), name)
+            self.assertEqual(ann.answer(seqs[1]).get(kinds.OFFSET), 1)
+            (event,) = bob.take(kinds.EVENT)
+            self.assertEqual((event.body, event.get(kinds.OFFSET), event.get(kinds.FROM_USER)), (b"1", 1, "ann"))
+            late = cluster.guest(3, "late")
+            seq = late.send(kinds.HISTORY, name)
+            cluster.settle()
+            cluster.cores[3].store()
+            replies = [each.body for each in late.got if each.seq == seq and each.flags & kinds.MORE]
+            self.assertEqual(replies, [b"1"], name)
+
+
+class LinkTests(MessageTestCase):
+    """Links that come and go."""
+
+    def test_partition(self):
+        """Each side goes on by itself; afterwards both know what changed meanwhile."""
+        cluster = self.cluster()
+        ann, bob, eve = (cluster.guest(node, user) for node, user in ((1, "ann"), (2, "bob"), (3, "eve")))
+        self.ask(bob, kinds.SUBSCRIBE, "old")
+        cluster.part(1)
+        self.ask(bob, kinds.UNSUBSCRIBE, "old")
+        self.ask(bob, kinds.SUBSCRIBE, "new")
+        self.assertEqual(self.ask(ann, kinds.PUBLISH, "new", b"1").get(kinds.REACHED), 0)
+        self.assertEqual(self.ask(eve, kinds.PUBLISH, "new", b"2").get(kinds.REACHED), 1)
+        cluster.join(1)
+        cluster.settle()
+        self.assertEqual(self.ask(ann, kinds.PUBLISH, "new", b"3").get(kinds.REACHED), 1)
+        self.assertEqual(self.ask(ann, kinds.PUBLISH, "old", b"4").get(kinds.REACHED), 0)
+        self.check_directories()
+
+    def test_restart(self):
+        """A node that comes back knows and has nothing, and is told all."""
+        cluster = self.cluster()
+        bob = cluster.guest(2, "bob")
+        eve = cluster.guest(3, "eve")
+        for guest in (bob, eve):
+            self.ask(guest, kinds.SUBSCRIBE, "a")
+        cluster.part(2)
+        cluster.begin(2)
+        cluster.join(2)
+        cluster.settle()
+        ann = cluster.guest(2, "ann")
+        self.assertEqual(self.ask(ann, kinds.PUBLISH, "a", b"1").get(kinds.REACHED), 1)
+        cluster.settle(0.2)
+        self.check_directories()
+
+    def test_silent(self):
+        """A node that says nothing for a while is not used; when it speaks again it is."""
+        cluster = self.cluster(2)
+        ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
+        self.ask(bob, kinds.SUBSCRIBE, "a")
+        cluster.transports[2].held.add(1)
+        cluster.settle(7)
+        self.assertEqual(self.ask(ann, kinds.PUBLISH, "a", b"1").get(kinds.REACHED), 0)
+        cluster.transports[2].held.clear()
+        cluster.settle(1.5)
+        self.assertEqual(self.ask(ann, kinds.PUBLISH, "a", b"1").get(kinds.REACHED), 1)
+
+    def test_given_up_while_it_tells(self):
+        """What comes of a node that was given up again meanwhile is not kept: nothing would take it away."""
+        cluster = self.cluster(2)
+        cluster.guest(2, "bob")
+        cluster.transports[1].cut(2)
+        cluster.settle(12)
+        cluster.transports[2].held.add(1)
+        cluster.transports[1].link(2)
+        cluster.settle()
+        cluster.transports[1].cut(2)
+        cluster.settle(1.5)
+        cluster.transports[2].held.clear()
+        cluster.settle(1.5)
+        self.assertEqual(cluster.messages[1].directory.places, {})
+
+    def check_directories(self) -> None:
+        """What each node knows of each other is what that one has."""
+        for messages in self.all.messages.values():
+            for neighbour in messages.neighbours.all:
+                theirs = self.all.messages[neighbour.node].interest
+                self.assertEqual(neighbour.known.bits, theirs.bits)
+
+    def test_full(self):
+        """A node that takes nothing: its senders slow down, then events are left out, the newest of a key kept."""
+        cluster = self.cluster(2, queue_bytes_max=10_000)
+        ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
+        self.ask(bob, kinds.SUBSCRIBE, "a")
+        cluster.transports[1].held.add(2)
+        for number in range(30):
+            ann.send(kinds.PUBLISH, "a", bytes([number]) * 1000, seq=0, flags=kinds.LATEST)
+            cluster.settle()
+        self.assertIn("link", ann.peer.pauses)
+        self.assertGreater(cluster.messages[1].neighbours.all[0].dropped, 10)
+        seq = ann.send(kinds.PUSH, "hi", bytes(1000), user="bob")
+        cluster.settle(0.1)
+        answer = ann.answer(seq)
+        self.assertEqual(answer.get(kinds.ERROR_CODE), errors.Unavailable.code)
+        self.assertEqual(answer.get(kinds.OUTCOME), "not_done")
+        cluster.transports[1].held.clear()
+        cluster.transports[1].carry(2)
+        cluster.settle(0.5)
+        self.assertEqual(ann.peer.pauses, set())
+        self.assertEqual(self.bodies(bob, kinds.EVENT)[-1], bytes([29]) * 1000)

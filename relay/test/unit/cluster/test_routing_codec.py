@@ -1,0 +1,219 @@
+"""Records between nodes (``relay.cluster.routing.codec``), and who has what (``interest``, ``directory``)."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import tracemalloc
+from unittest import mock
+
+from hypothesis import given
+from hypothesis import strategies as st
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.cluster.routing import interest as interest_module
+from relay.cluster.routing import sharded_dict as parted_module
+from relay.cluster.routing.codec import (
+    ASK,
+    EVENT,
+    TELL,
+    OriginCache,
+    counts_record,
+    frame_of,
+    have_record,
+    numbered_record,
+    read_about,
+    read_counts,
+    read_have,
+    read_heard,
+    read_number,
+    records_of,
+    told_record,
+)
+from relay.cluster.routing.directory import InterestDirectory, PeerInterest
+from relay.cluster.routing.interest import CHANNEL, HERE, OCCUPIED, USER, WATCHED, InterestCursor, Key, LocalInterest
+from relay.cluster.routing.sharded_dict import ShardedBitmaskDict
+from relay.errors import RemoteProtocolError
+from relay.test.support.strategies import messages, runs
+from relay.wire import kinds
+from relay.wire.binary import stamp
+from relay.wire.message import Message, Sender
+from relay.wire.names import matches
+from relay.wire.text import stamp_json
+
+SENDER = Sender("r", "ann", "s-1", "phone")
+SENDER = Sender("r", "ann", "s-1", "phone", stamp(SENDER), stamp_json(SENDER))
+NAMES = st.lists(st.sampled_from("ab"), min_size=1, max_size=3).map(".".join)
+PATTERNS = st.builds(
+    lambda segments, end: ".".join([*segments, *end]),
+    st.lists(st.sampled_from("ab*"), min_size=1, max_size=2), st.sampled_from(((), ("**",))),
+)  # fmt: skip
+READERS = (read_counts, read_number, read_have, read_heard, read_about, OriginCache().read)
+
+
+class BatchTests(SynchronousTestCase):
+    """Frames of records."""
+
+    @runs(60)
+    @given(st.lists(messages(), max_size=5), st.booleans(), st.binary(max_size=20), st.integers(0, 2**32 - 1))
+    def test_messages(self, sent: list[Message], stamped: bool, target: bytes, number: int) -> None:
+        """Messages come back as they were, in order, with their sender."""
+        records = []
+        for message in sent:
+            message.sender = SENDER if stamped else None
+            records.append(told_record(b"r", message, target, number))
+        origins = OriginCache()
+        found = []
+        for op, _, at, end in records_of(frame := frame_of(records)):
+            self.assertEqual(op, TELL if target else EVENT)
+            back, realm, message, to = origins.read(frame, at, end)
+            self.assertEqual((back, realm, to), (number, "r", target))
+            found.append(message)
+        self.assertEqual(found, sent)
+
+    def test_sender_is_shared(self):
+        """The sender of many messages is one object."""
+        record = told_record(b"r", Message(kinds.EVENT, "a", sender=SENDER))
+        frame = frame_of([record, record])
+        origins = OriginCache()
+        one, two = (origins.read(frame, at, end)[2].sender for _, _, at, end in records_of(frame))
+        self.assertIs(one, two)
+        self.assertEqual(one, SENDER)
+
+    def test_others(self):
+        """Counts, questions and what a node has; an op that nobody knows is passed over."""
+        changes = [(CHANNEL, "r", "a", HERE), (USER, "r", "ann", 0)]
+        unknown = b"\x05\x00\x00\x00\xfa\x00abc"
+        frame = frame_of([
+            counts_record([(1, 2, 3), (4, 5, 6)]), unknown, have_record(7, changes, reset=True),
+            numbered_record(ASK, 8, 9),
+        ])  # fmt: skip
+        (_, _, *counts), (op, *_), (_, flags, *have), (_, _, *ask) = records_of(frame)
+        self.assertEqual(read_counts(frame, *counts), [(1, 2, 3), (4, 5, 6)])
+        self.assertEqual(op, 0xFA)
+        self.assertEqual((flags, read_have(frame, *have)), (1, (7, changes)))
+        number, packed = read_number(frame, *ask)
+        self.assertEqual((number, bytes(packed)), (8, b"\x09"))
+
+    @runs(300)
+    @given(st.binary(max_size=60))
+    def test_garbage(self, data: bytes) -> None:
+        """Whatever comes is read, or a ``RemoteProtocolError``."""
+        with contextlib.suppress(RemoteProtocolError):
+            list(records_of(b"\x10" + data))
+        for read in READERS:
+            with contextlib.suppress(RemoteProtocolError):
+                read(data, 0, len(data))
+
+
+class InterestTests(SynchronousTestCase):
+    """One node tells another what it has."""
+
+    keys = st.tuples(st.sampled_from((CHANNEL, USER)), st.sampled_from(("r", "q")), st.sampled_from("abcdefgh"))
+    steps = st.lists(
+        st.one_of(
+            st.tuples(keys, st.sampled_from((HERE, WATCHED, OCCUPIED)), st.booleans()),
+            st.sampled_from(("tell", "lose", "restart", "sweep", "give up")),
+        ),
+        max_size=60,
+    )
+
+    @runs(300)
+    @given(steps)
+    def test_converges(self, steps: list[object]) -> None:
+        """Whatever is lost on the way, and however short the journal is: in the end the other node knows all, and was
+        told of each channel that began or ceased to be occupied."""
+        occupied: set[Key] = set()
+
+        def turned(key: Key, now: bool) -> None:
+            (occupied.add if now else occupied.remove)(key)
+
+        with mock.patch.object(interest_module, "CHANGES_MAX", 4):
+            boot = 1
+            own = LocalInterest(boot)
+            known = PeerInterest(1)
+            directory = InterestDirectory(turned)
+            known.boot = boot
+            telling = InterestCursor(own, known.boot, known.version)
+            for step in steps:
+                if isinstance(step, tuple):
+                    own.set(*step)
+                elif step == "tell":
+                    directory.take(known, *telling.next(2))
+                elif step == "lose":
+                    telling.next(2)  # on its way when the link broke
+                    telling = InterestCursor(own, known.boot, known.version)
+                elif step == "restart":
+                    boot += 1
+                    own = LocalInterest(boot)
+                    known.boot, known.version = boot, 0
+                    telling = InterestCursor(own, boot, 0)
+                elif step == "give up":
+                    directory.give_up(known)
+                    while directory.sweep(known, 3):
+                        pass
+                    known.boot = boot
+                    telling = InterestCursor(own, boot, 0)
+                elif known.version:
+                    directory.sweep(known, 1)
+            while not telling.done:
+                directory.take(known, *telling.next(2))
+            while directory.sweep(known, 3):
+                pass
+        self.assertEqual(known.bits, own.bits)
+        self.assertEqual(occupied, {key for key, bits in own.bits.items() if bits & OCCUPIED and key[0] == CHANNEL})
+
+    def test_journal_of_few_names(self) -> None:
+        """Names that come and go leave a journal as long as there are names, or twice that, not of all changes."""
+        own, names = LocalInterest(1), 2 * interest_module.CHANGES_MIN
+        for number in range(10 * names):
+            own.put((CHANNEL, "r", str(number)), HERE)
+            own.put((CHANNEL, "r", str(number - names)), 0)
+        self.assertIn(own.version - own.oldest, range(names, 2 * names + 2))
+        self.assertEqual(own.since(own.version - 1, 1), (own.version, [(CHANNEL, "r", str(9 * names - 1), 0)]))
+
+    @given(st.lists(st.tuples(PATTERNS, st.integers(0, 2)), max_size=12), NAMES)
+    def test_found(self, held: list[tuple[str, int]], name: str) -> None:
+        """The nodes found for a name are those that have it, or a pattern that it matches."""
+        directory = InterestDirectory(lambda key, now: None)
+        nodes = [PeerInterest(1 << number) for number in range(3)]
+        for wanted, node in held:
+            directory.take(nodes[node], 1, [(CHANNEL, "r", wanted, HERE)], False)
+        expected = 0
+        for wanted, node in held:
+            expected |= (1 << node) if matches(wanted, name) else 0
+        self.assertEqual(directory.members("r", name), expected)
+
+
+class PartedTests(SynchronousTestCase):
+    """The tables of the directory."""
+
+    @given(st.lists(st.tuples(st.integers(0, 70), st.integers(0, 3), st.integers(0, 3)), max_size=60))
+    def test_as_a_dict(self, changes: list[tuple[int, int, int]]) -> None:
+        """Whole or in parts it has what a dict would have; a copy gives up each key once, and changes nothing."""
+        table: ShardedBitmaskDict[int] = ShardedBitmaskDict()
+        plain: dict[int, int] = {}
+        with mock.patch.object(parted_module, "WHOLE_MAX", 4):
+            for key, bits, of in changes:
+                before = plain.pop(key, 0)
+                self.assertEqual(table.put(key, bits & of, of), before)
+                if after := before & ~of | bits & of:
+                    plain[key] = after
+                self.assertEqual((table.get(key), key in table, len(table)), (after, key in plain, len(plain)))
+        copy = table.copy()
+        self.assertEqual(sorted(copy.pop() for _ in plain), sorted(plain))
+        self.assertEqual((len(copy), table), (0, plain))
+
+    def test_short_steps(self) -> None:
+        """No key makes a large table take memory in proportion to all of it, as a dict does when it grows."""
+        table: ShardedBitmaskDict[str] = ShardedBitmaskDict()
+        plain: dict[str, int] = {}
+        most = 0
+        tracemalloc.start()
+        self.addCleanup(tracemalloc.stop)
+        for name in map(str, range(25_000)):
+            before = tracemalloc.get_traced_memory()[0]
+            table.put(name, 1)
+            most = max(most, tracemalloc.get_traced_memory()[0] - before)
+            plain[name] = 1
+        self.assertLess(most, sys.getsizeof(plain) / 8)

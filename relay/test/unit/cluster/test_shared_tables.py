@@ -1,0 +1,124 @@
+"""What all nodes of a cluster have (``relay.cluster.coordination.shared_tables``,
+``relay.node.cluster.shared_tables``), over real groups in memory."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.trial.unittest import SynchronousTestCase
+from zope.interface.verify import verifyObject
+
+from relay.cluster.coordination.kv_client import KeyValueClient
+from relay.cluster.coordination.shared_tables import ReplicatedTables
+from relay.cluster.kv.machine import KeyValueMachine
+from relay.config.auth import EVERYTHING
+from relay.core.auth.revocations import Revocation, Revocations
+from relay.core.identity import Identity
+from relay.core.permissions import permissions_for
+from relay.errors import Unauthenticated, Unavailable
+from relay.interfaces import ISharedTables
+from relay.node.cluster.shared_tables import SharedTableSync
+from relay.test.support.clusters import group_cluster
+from relay.test.support.fixtures.core import Core
+from relay.wire import kinds
+
+
+class SharedTests(SynchronousTestCase):
+    """A core on each of three nodes."""
+
+    def setUp(self) -> None:
+        self.patch(group_cluster, "ListMachine", KeyValueMachine)
+        self.cluster = group_cluster.GroupCluster()
+        self.cores: dict[int, Core] = {}
+        self.revocations: dict[int, Revocations] = {}
+        self.shared: dict[int, ReplicatedTables] = {}
+        for node in (1, 2, 3):
+            self.use(node)
+        self.leader = self.cluster.elect().node
+
+    def use(self, node: int) -> None:
+        """A node that has just started: its core, and what it has of the others."""
+        member = self.cluster[node]
+        machine: Any = member.machines[1]
+        clock = self.cluster.clock_of(member)
+        core = self.cores[node] = Core()
+        folder = Path(self.mktemp())
+        folder.mkdir()
+        self.revocations[node] = Revocations(folder, core.hub.wall, maybeDeferred)
+        shared = self.shared[node] = ReplicatedTables(
+            clock, SharedTableSync(core.hub, core.sessions, self.revocations[node]).tables
+        )
+        core.hub.shared = shared
+        shared.start(KeyValueClient(machine, member.group(), clock, write_timeout_s=2.0))
+
+    def wait(self, coroutine: Any) -> Any:
+        """Let time pass until it has ended; its result, or a Failure."""
+        found: list[Any] = []
+        Deferred.fromCoroutine(coroutine).addBoth(found.append)
+        self.cluster.until(lambda: found)
+        return found[0]
+
+    def members(self, node: int, user: str = "ann") -> dict[str, str]:
+        """The memberships of a user, as a node knows them."""
+        session: Any = SimpleNamespace(realm=SimpleNamespace(name="default"), user=user)
+        return dict(self.cores[node].sessions.memberships.of(session))
+
+    def until_members(self, wanted: dict[str, str]) -> None:
+        """Until all nodes know these of ann's."""
+        self.cluster.until(lambda: all(self.members(node) == wanted for node in self.cores))
+
+    def test_memberships(self) -> None:
+        """Made on one node they are on all, also on one that starts later, and end on all."""
+        verifyObject(ISharedTables, self.shared[1])
+        self.cores[1].node.subscribe_user("default", "ann", "news", "editor")
+        self.until_members({"news": "editor"})
+        self.cluster.kill(2)
+        self.cluster.restart(2)
+        self.use(2)
+        self.until_members({"news": "editor"})
+        self.assertTrue(self.cores[3].node.unsubscribe_user("default", "ann", "news"))
+        self.until_members({})
+
+    def test_without_a_majority(self) -> None:
+        """A membership counts here at once, and on the others when there is a majority again."""
+        others = [node for node in (1, 2, 3) if node != self.leader]
+        for node in others:
+            self.cluster.cut(node, self.leader)
+        access = self.cores[self.leader].node
+        access.subscribe_user("default", "ann", "news")
+        access.subscribe_user("default", "ann", "old")
+        access.unsubscribe_user("default", "ann", "old")
+        self.assertEqual(self.members(self.leader), {"news": ""})
+        self.cluster.run(5)
+        self.assertEqual(self.members(others[0]), {})
+        for other in others:
+            self.cluster.mend(other, self.leader)
+        self.until_members({"news": ""})
+
+    def test_revoked(self) -> None:
+        """A token that is revoked on one node is let in nowhere; its sessions end everywhere, others stay."""
+        identity = Identity("ann", "default", permissions_for(EVERYTHING, "ann"), "jwt", token_id="t1")
+        stay = [core.guest("bob") for core in self.cores.values()]
+        for core in self.cores.values():
+            core.identify = lambda hello, peer: identity
+        guests = [core.guest() for core in self.cores.values()]
+        line = msgspec.json.encode(Revocation(realm="default", token="t1"))
+        self.assertIsNone(self.wait(self.shared[1].put("revoked", "t1", line)))
+        self.cluster.until(lambda: all(guest.peer.closed == kinds.REVOKED for guest in guests))
+        self.assertEqual([guest.peer.closed for guest in stay], [None, None, None])
+        for revocations in self.revocations.values():
+            self.assertRaises(Unauthenticated, revocations.check, identity)
+
+    def test_begins_later(self) -> None:
+        """Before the cluster has begun nothing can be put, and what is wanted waits."""
+        member: Any = self.cluster[1]
+        clock = self.cluster.clock_of(member)
+        shared = ReplicatedTables(clock, {})
+        self.wait(shared.put("members", "x", b"z")).trap(Unavailable)
+        shared.want("members", "n", msgspec.json.encode(("default", "ann", "late", "")))
+        shared.start(KeyValueClient(member.machines[1], member.group(), clock))
+        self.cluster.until(lambda: self.members(3) == {"late": ""})

@@ -1,0 +1,148 @@
+"""``relay config import``: what it prints is a configuration that does what the old one did."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from relay.config import Config
+from relay.config.loader import load as config_load
+from relay.errors import ConfigError
+from relay.node.checks.config import problems
+from relay.test.integration.cli.test_cli_config import CommandCase
+
+CABLE = """
+clusterSize: 1
+httpPort: 2888
+pprof: true
+auth: {method: METHOD, secret: a-secret-of-thirty-two-bytes-or-more}
+redis: {enabled: true, db: 2, addresses: ["10.0.0.5:6379"], password: hidden}
+kafka: {enabled: true, brokers: ["10.0.0.6:9092"]}
+messageRoute:
+  0: {enabled: true, resendType: user, kafkaTopic: chat}
+  1: {enabled: false, resendType: all}
+listeners:
+  - {network: tcp, port: 2883, queueSize: 1024}
+  - {network: ws}
+  - {network: udp}
+"""
+DUE = """
+mode = "debug"
+[packet]
+byteOrder = "little"
+seqBytes = 0
+[network.ws.server]
+addr = "127.0.0.1:3554"
+heartbeatInterval = "1m30s"
+heartbeatMechanism = "tick"
+[network.kcp.server]
+maxConnNum = 10
+[locate.redis]
+password = "hidden"
+"""
+MAJULA = """
+node_id: n1
+token: hidden
+signaling_server: {enabled: true, url: "ws://localhost:8080/ws"}
+majula_servers: [{port: 18080}]
+channels:
+  - type: server
+    listen_addr: 127.0.0.1:29090
+    tcp: {frame_size: 2048, inactive_seconds: 20, send_queue_size: 1000, ip_whitelist: [1.2.3.4, "10.1."]}
+  - {type: server, protocol: kcp, listen_addr: ":30090", kcp: {frame_size: 4096}}
+  - {type: server, listen_addr: "[::1]:29091"}
+  - {type: client, remote_addr: "10.0.0.2:29090", peer_id: n2}
+  - {type: client, protocol: kcp, remote_addr: "10.0.0.3:30090"}
+raft: [{group: g, peers: [n1, n2], dbpath: ./db}]
+"""
+SIGNALING = """
+network: {http_port: 9080, udp_port: 9081, host: 0.0.0.0}
+node_management: {offline_timeout: 600s, max_nodes: 50}
+advanced: {enable_debug: true}
+"""
+
+
+class Imports(CommandCase):
+    """Of each server."""
+
+    def imported(self, server: str, name: str, text: str) -> tuple[Config, str]:
+        """The configuration, which has no mistake, and its comments."""
+        folder = Path(self.mktemp())
+        folder.mkdir()
+        (folder / name).write_text(text, "utf-8")
+        result = self.run_command("import", server, str(folder / name))
+        if result.exception is not None:
+            raise result.exception
+        (folder / "relay.yaml").write_text(result.output, "utf-8")
+        found = config_load.read(str(folder / "relay.yaml"), {})
+        self.assertEqual(problems(found), [])
+        return found, "\n".join(each for each in result.output.splitlines() if each.startswith("#"))
+
+    def test_cable(self) -> None:
+        """Listeners, kinds and Redis are carried over; the rest is named, without its values."""
+        found, remarks = self.imported("cable", "config.yaml", CABLE.replace("METHOD", "redis"))
+        addresses = ["tcp:2883", "tcp:1881", "udp:0.0.0.0:1885", "tcp:2888", "tcp:1887"]
+        self.assertEqual([each.address for each in found.listeners], addresses)
+        self.assertEqual([(each.kind, each.to) for each in found.listeners[0].cable.kinds], [(0, "user"), (1, "none")])
+        assert found.redis is not None and found.redis.users is not None
+        self.assertEqual((found.redis.database, found.redis.users.auth_prefix), (2, "cable-user-auth:"))
+        for key in ("pprof", "kafka", "messageRoute.0.kafkaTopic", "listeners.0.queueSize"):
+            self.assertIn(f"# {key}: ", remarks)
+        self.assertNotIn("hidden", remarks)
+
+    def test_cable_logins(self) -> None:
+        """Anonymous clients come in only where anybody did; a way that cannot be carried over lets nobody in."""
+        for method, anybody, issuers in (("pass", True, 0), ("jwt", False, 1), ("static", False, 0)):
+            found, remarks = self.imported("cable", "config.yaml", CABLE.replace("METHOD", method))
+            self.assertEqual((found.auth.allow_anonymous, len(found.auth.jwt)), (anybody, issuers))
+            self.assertEqual("nobody comes in" in remarks, method == "static")
+
+    def test_cable_cluster(self) -> None:
+        """Several nodes become a mesh."""
+        text = CABLE.replace("clusterSize: 1", "clusterSize: 3").replace("enabled: true, db", "enabled: false, db")
+        self.assertIsNotNone(self.imported("cable", "config.yaml", text)[0].mesh)
+
+    def test_due(self) -> None:
+        """Each server is a listener with the form of the packets."""
+        found, remarks = self.imported("due", "etc.toml", DUE)
+        web, kcp = found.listeners
+        self.assertEqual((web.address, kcp.address), ("tcp:3554:interface=127.0.0.1", "udp:0.0.0.0:3553"))
+        self.assertEqual((web.due.heartbeat, web.due.heartbeat_s, kcp.due.heartbeat_s), ("tick", 90, 10))
+        self.assertEqual((kcp.due.byte_order, kcp.due.seq_bytes, found.limits.connections_max), ("little", 0, 5010))
+        self.assertEqual(("# mode: " in remarks, "# locate: " in remarks, "hidden" in remarks), (True, True, False))
+
+    def test_majula(self) -> None:
+        """Channels become listeners and peers; other machines need a key for the API."""
+        found, remarks = self.imported("majula", "node.yaml", MAJULA)
+        addresses = ["tcp:29090:interface=127.0.0.1", "udp:0.0.0.0:30090", r"tcp6:29091:interface=\:\:1", "tcp:18080"]
+        self.assertEqual([each.address for each in found.listeners], addresses)
+        self.assertEqual(found.listeners[0].allow, ("1.2.3.4/32", "10.1.0.0/16"))
+        majula = found.majula
+        self.assertEqual(majula.peers, ("tcp://10.0.0.2:29090", "kcp://10.0.0.3:30090"))
+        self.assertEqual((majula.node, majula.token, majula.fragment_bytes), ("n1", "hidden", 2048))
+        self.assertEqual((majula.idle_timeout_s, found.auth.anonymous.enabled), (20, False))
+        for key in ("raft", "signaling_server", "majula_servers", "channels.0.tcp.send_queue_size"):
+            self.assertIn(f"# {key}: ", remarks)
+        self.assertNotIn("hidden", remarks)
+
+    def test_majula_signaling(self) -> None:
+        """The file of its signaling server gives both ports."""
+        found, remarks = self.imported("majula", "signaling.yaml", SIGNALING)
+        web, datagrams = found.listeners
+        self.assertEqual((web.address, datagrams.address), ("tcp:9080", "udp:0.0.0.0:9081"))
+        self.assertEqual((web.majula_signaling.nodes_max, web.majula_signaling.offline_s), (50, 600))
+        self.assertIn("# advanced.enable_debug: ", remarks)
+
+    def test_mistakes(self) -> None:
+        """They are told with the file and the setting."""
+        for server, name, text, words in (
+            ("due", "a.yaml", CABLE, "is this the configuration of a gate of due"),
+            ("cable", "a.toml", DUE, "is this the configuration of Cable"),
+            ("due", "a.toml", DUE.replace("1m30s", "soon"), "a.toml: network.ws.server.heartbeatInterval: expected"),
+            ("due", "a.toml", DUE.replace("seqBytes = 0", "seqBytes = 3"), "seq_bytes"),
+            ("cable", "a.yaml", CABLE.replace("2888", "many"), "a.yaml: httpPort"),
+            ("majula", "a.yaml", CABLE, "is this the configuration of Majula"),
+            ("majula", "a.yaml", MAJULA.replace(":29090", ""), "channels.0.listen_addr: expected HOST:PORT"),
+            ("majula", "a.yaml", MAJULA.replace("1.2.3.4", "home"), "ip_whitelist: expected addresses"),
+        ):
+            with self.assertRaisesRegex(ConfigError, words):
+                self.imported(server, name, text)

@@ -1,0 +1,405 @@
+"""Races at a change of a queue's leader: who holds a message holds it still, and its acknowledgement counts."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from msgspec import structs
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config.queues import QueueRule
+from relay.core.queues import migration
+from relay.core.queues.cluster.failover import CLAIMS_S
+from relay.core.queues.cluster.requests import ANSWER_S, ASK_S
+from relay.errors import Unavailable
+from relay.interfaces.records import ACKED, QueuePut, QueueSettlement
+from relay.test.support.clusters.queue_cluster import Cluster, take_over
+from relay.test.support.clusters.slot_cluster import NOW_MS, SlotCluster
+from relay.test.support.fixtures.core import Guest
+from relay.test.unit.cluster.slots import test_slot_queues
+from relay.wire import kinds
+
+OVER_S = CLAIMS_S + 0.3
+
+
+class Failover(test_slot_queues.ThreeNodes):
+    """Node 1 leads at first; ann puts at node 2, bob consumes at node 3."""
+
+    def setUp(self) -> None:
+        self.cluster = Cluster(3, QueueRule(pattern="**", backoff_s_min=0.0, window=4))
+        self.ann, self.bob = self.guest(2, "ann"), self.guest(3, "bob")
+
+    def hold(self, count: int = 1, credits: int = 10) -> None:
+        """Bob gets so many."""
+        self.consume(self.bob, credits)
+        self.put(self.ann, *[b"%d" % (number + 1) for number in range(count)])
+        self.assertEqual(len(self.got(self.bob)), count)
+
+    def stored(self) -> list[int]:
+        """The numbers of the messages in the store."""
+        found: list[Any] = []
+        self.cluster.store.load("default", "jobs", 0, 100, False, found.append)
+        self.cluster.run(0.5)
+        return [each.number for each in found[0]]
+
+    def answers(self, guest: Guest, *seqs: int) -> list[int]:
+        """Their kinds, when the new leader delivers."""
+        self.cluster.run(OVER_S)
+        return [guest.answer(seq).kind for seq in seqs]
+
+    def keep(self, name: str) -> list[Any]:
+        """The store does nothing of that until the test calls what is in the list."""
+        kept: list[Any] = []
+        original = getattr(self.cluster.store, name)
+        self.patch(self.cluster.store, name, lambda *arguments: kept.append(partial(original, *arguments)))
+        return kept
+
+    def test_acknowledged_before_it_is_read(self):
+        """The new leader has not read the message yet when the acknowledgement comes."""
+        self.hold()
+        self.cluster.delay_reads(lambda: 0.1)
+        self.cluster.kill(1)
+        seq = self.bob.send(kinds.ACK, "jobs", offset=1)
+        self.cluster.lead(2)
+        self.assertEqual(self.answers(self.bob, seq), [kinds.REPLY])
+        self.assertEqual((self.got(self.bob), self.stored()), ([], []))
+
+    def test_held_behind_the_window(self):
+        """It is far behind what the new leader reads by itself; renewals and refusals count too."""
+        eve = self.guest(1, "eve")
+        self.consume(eve, 20)
+        self.put(self.ann, *[b"x"] * 20)
+        self.hold(3, 3)
+        self.cluster.kill(1)
+        self.cluster.lead(2)
+        renewed = self.bob.send(kinds.RENEW, "jobs", offset=21)
+        seqs = [self.bob.send(kinds.ACK, "jobs", offset=22), self.bob.send(kinds.NACK, "jobs", offset=23)]
+        self.assertEqual(self.answers(self.bob, *seqs), [kinds.REPLY] * 2)
+        self.assertEqual((self.bob.answer(renewed).body, self.stored()[-2:]), (b"", [21, 23]))
+
+    def test_read_fails(self):
+        """The acknowledgement waits until the store can be read."""
+        self.hold()
+        self.cluster.kill(1)
+        failing = self.patch(self.cluster.store, "load", lambda *arguments: arguments[-1](Unavailable("busy")))
+        seq = self.bob.send(kinds.ACK, "jobs", offset=1)
+        self.cluster.lead(2)
+        self.cluster.run(0.2)
+        failing.restore()
+        self.cluster.run(1.0)
+        self.assertEqual((self.answers(self.bob, seq), self.stored()), ([kinds.REPLY], []))
+
+    def test_two_changes(self):
+        """The second leader hands over while it reads what is held."""
+        self.hold()
+        self.cluster.delay_reads(lambda: 0.1)
+        self.cluster.kill(1)
+        seq = self.bob.send(kinds.ACK, "jobs", offset=1)
+        self.cluster.lead(2)
+        self.cluster.run(0.05)
+        self.cluster.lead(3)
+        self.assertEqual((self.answers(self.bob, seq), self.stored()), ([kinds.REPLY], []))
+
+    def test_late_delivery(self):
+        """What comes from the leader before, behind the consume at the next, is delivered by that one, once."""
+        self.consume(self.bob)
+        self.cluster.slow[1] = []
+        self.guest(1, "eve").send(kinds.PUSH, "job", b"1", queue="jobs")
+        self.cluster.run()
+        self.cluster.lead(2)
+        self.cluster.run(0.1)
+        del self.cluster.slow[1][1:]  # it dies before it can say that it leads no more
+        self.cluster.arrive(1)
+        self.cluster.run(OVER_S)
+        self.assertEqual(self.got(self.bob), [(1, b"1", 1)])
+        self.assertEqual((self.ack(self.bob, 1).kind, self.stored()), (kinds.REPLY, []))
+
+    def test_delivery_lost_with_a_link(self):
+        """It comes again when the link is back, not when its lease is over, and costs no credit."""
+        self.consume(self.bob, 1)
+        self.cluster.mute.add(1)
+        self.guest(1, "eve").send(kinds.PUSH, "job", b"1", queue="jobs")
+        self.cluster.run()
+        self.cluster.mute.clear()
+        self.cluster.nodes[1].host.lost(3)
+        self.cluster.nodes[3].clients.lost(1)
+        self.cluster.run(0.2)
+        self.assertEqual(self.got(self.bob), [(1, b"1", 1)])
+
+    def test_silent_leader(self):
+        """Acknowledgements and puts do not wait for a node that has fallen silent, when another one leads."""
+        self.hold()
+        self.cluster.slow[1] = []
+        seq = self.bob.send(kinds.ACK, "jobs", offset=1)
+        put = self.ann.send(kinds.PUSH, "job", b"2", queue="jobs")
+        self.cluster.run()
+        self.cluster.lead(2)
+        self.assertEqual(self.answers(self.bob, seq), [kinds.REPLY])
+        self.assertEqual((self.ann.answer(put).get(kinds.OFFSET), self.stored()), (2, [2]))
+
+    def test_late_claim(self):
+        """Bob's node is too late, and eve has got the message: both acknowledgements count, in any order."""
+        eve = self.guest(2, "eve")
+        self.hold(2)
+        self.cluster.believed[3] = 0
+        self.cluster.lead(2)
+        self.consume(eve)
+        self.cluster.run(OVER_S)
+        self.assertEqual(len(self.got(eve)), 2)
+        self.cluster.believed.clear()
+        self.cluster.nodes[3].clients.look()
+        self.cluster.run(0.2)
+        turns = ((self.bob, 1), (eve, 1), (eve, 2), (self.bob, 2))
+        self.assertEqual([self.ack(*each).kind for each in turns], [kinds.REPLY] * 4)
+        self.assertEqual((self.stored(), self.ack(self.bob, 1).kind), ([], kinds.ERROR))
+
+    def test_stalled_leader(self):
+        """Time in which the new leader did not run is no time for claims."""
+        eve = self.guest(2, "eve")
+        self.hold()
+        self.cluster.believed[3] = 0
+        self.cluster.lead(2)
+        self.consume(eve)
+        self.cluster.clock.advance(5.0)
+        self.cluster.believed.clear()
+        self.cluster.nodes[3].clients.look()
+        self.cluster.run(OVER_S)
+        self.assertEqual((self.got(eve), self.got(self.bob)), ([], []))
+
+    def test_asked_again_while_it_is_stored(self):
+        """An acknowledgement that is sent again is not answered before the store has the first."""
+        self.hold()
+        settles = self.keep("settle")
+        seq = self.bob.send(kinds.ACK, "jobs", offset=1)
+        self.cluster.run()
+        self.cluster.nodes[3].clients.lost(1)
+        self.cluster.run(0.3)
+        self.assertEqual([each for each in self.bob.got if each.seq == seq], [])
+        settles.pop()()
+        self.assertEqual((self.answers(self.bob, seq), settles), ([kinds.REPLY], []))
+
+    def test_refused_and_delivered_again(self):
+        """The second delivery came before the answer to the refusal: it is held all the same."""
+        self.hold()
+        self.bob.send(kinds.NACK, "jobs", offset=1)
+        self.cluster.run(0.2)
+        self.assertEqual(self.got(self.bob), [(1, b"1", 2)])
+        self.cluster.lead(2)
+        self.cluster.run(0.1)
+        self.assertEqual((self.ack(self.bob, 1).kind, self.stored()), (kinds.REPLY, []))
+
+    def test_stopped_consumer(self):
+        """It settles what it holds at the next leader, gets nothing new, and is forgotten then."""
+        self.hold()
+        self.bob.send(kinds.UNCONSUME, "jobs")
+        self.cluster.run()
+        self.cluster.lead(2)
+        self.put(self.ann, b"2")
+        self.cluster.run(OVER_S)
+        self.assertEqual((self.ack(self.bob, 1).kind, self.got(self.bob), self.stored()), (kinds.REPLY, [], [2]))
+        self.assertEqual(self.cluster.nodes[2].core.queues.hosted.sessions, {})
+
+    def test_settled_while_it_is_read(self):
+        """The leader before had an acknowledgement on its way, which a read of the new one has not seen."""
+        self.put(self.ann, b"1")
+        self.cluster.delay_reads(lambda: 0.1)
+        self.cluster.lead(2)
+        self.consume(self.bob)
+        settle = QueueSettlement("default", "jobs", 1, ACKED, 1)
+        self.cluster.store.settle([settle], None)
+        self.cluster.nodes[2].leadership.gone(settle)
+        self.cluster.run(OVER_S)
+        self.assertEqual(self.got(self.bob), [])
+
+    def test_put_of_an_earlier_leadership(self):
+        """It is stored when the node leads again, and its consumers are back."""
+        self.consume(self.bob)
+        puts = self.keep("put")
+        self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")
+        self.cluster.run()
+        self.cluster.nodes[1].leadership.hand_over(lambda realm, name: True)
+        self.cluster.store.states(partial(take_over, self.cluster.nodes[1]))
+        self.cluster.run(OVER_S)
+        puts.pop()()
+        self.cluster.run()
+        self.assertEqual(self.got(self.bob), [(1, b"1", 1)])
+
+    def test_order_of_puts(self):
+        """Those that were lost with the leader are stored before later ones."""
+        self.consume(self.bob)
+        self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")
+        self.ann.send(kinds.PUSH, "job", b"2", queue="jobs")
+        self.cluster.kill(1)
+        self.cluster.lead(3)
+        self.put(self.ann, b"3", b"4")
+        self.cluster.run(OVER_S)
+        self.assertEqual([body for _, body, _ in self.got(self.bob)], [b"1", b"2", b"3", b"4"])
+
+    def test_order_at_a_leader_that_begins(self):
+        """It refuses the first put, and would take the second."""
+        self.consume(self.bob)
+        self.cluster.lead(0)
+        self.cluster.believed[2] = 3
+        self.cluster.run()
+        self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")
+        self.cluster.clock.callLater(0, self.cluster.lead, 3)
+        self.put(self.ann, b"2")
+        self.cluster.run(OVER_S)
+        self.assertEqual([body for _, body, _ in self.got(self.bob)], [b"1", b"2"])
+
+    def test_put_again_into_a_full_queue(self):
+        """A put that the leader before has stored is not said to be not done, though the next has no room for it."""
+        self.cluster = Cluster(3, QueueRule(pattern="**", messages_max=1))
+        ann = self.guest(2, "ann")
+        self.cluster.mute.add(1)
+        seq = ann.send(kinds.PUSH, "job", b"1", queue="jobs")
+        self.cluster.run()
+        self.cluster.kill(1)
+        self.cluster.lead(3)
+        self.cluster.run(11)
+        self.assertEqual(ann.answer(seq).get(kinds.OUTCOME), "unknown")
+
+    def test_read_before_it_is_reported(self):
+        """A read sees a message before the store says that it has it: it is delivered once."""
+        reports: list[Any] = []
+        put = self.cluster.store.put
+        self.patch(self.cluster.store, "put", lambda batch, done: put(batch, lambda _: reports.append((done, batch))))
+        self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")
+        self.cluster.run()
+        self.consume(self.bob)
+        self.assertEqual((self.got(self.bob), self.ack(self.bob, 1).kind), ([(1, b"1", 1)], kinds.REPLY))
+        done, batch = reports.pop()
+        done(batch)
+        self.cluster.run()
+        self.assertEqual(self.got(self.bob), [])
+
+    def test_credits(self):
+        """Those that a consumer has added count at the next leader."""
+        self.consume(self.bob, 0)
+        self.bob.send(kinds.CREDIT, "jobs", credits=2)
+        self.cluster.run()
+        self.cluster.lead(2)
+        self.put(self.ann, b"1", b"2", b"3")
+        self.cluster.run(OVER_S)
+        self.assertEqual(len(self.got(self.bob)), 2)
+
+    def test_nobody_takes_an_acknowledgement(self):
+        """It fails in time, as other requests do; the consumer goes on when somebody leads."""
+        self.hold()
+        self.cluster.kill(1)
+        self.cluster.run(2.0)
+        seq = self.bob.send(kinds.ACK, "jobs", offset=1)
+        self.cluster.run(ASK_S + 1.2)
+        self.assertEqual(self.bob.answer(seq).get(kinds.OUTCOME), "not_done")
+        self.cluster.lead(2)
+        self.cluster.run(OVER_S)
+        self.assertEqual([number for number, _, _ in self.got(self.bob)], [1])
+
+    def test_never_answered(self):
+        """A leader that stays, and says nothing, keeps no client waiting for ever."""
+        self.cluster.mute.add(1)
+        seq = self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")
+        self.cluster.run(ANSWER_S + 1.5)
+        self.assertEqual(self.ann.answer(seq).get(kinds.OUTCOME), "unknown")
+
+    def test_bytes_that_wait(self):
+        """Puts for another node count against ``pending_bytes_max`` until they are answered."""
+        hub = self.cluster.nodes[2].core.hub
+        limits = structs.replace(hub.config.queue_limits, pending_bytes_max=2500)
+        self.patch(hub, "config", structs.replace(hub.config, queue_limits=limits))
+        for _ in range(2):
+            answers = self.put(self.ann, *[bytes(1000)] * 3)
+            self.assertEqual([each.kind for each in answers], [kinds.REPLY, kinds.REPLY, kinds.ERROR])
+
+    def test_answer_for_an_earlier_life(self):
+        """It does not acknowledge a put of the node's next life."""
+        self.cluster.slow[1] = []
+        self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")
+        self.cluster.run()
+        self.cluster.kill(2)
+        self.cluster.begin(2)
+        self.keep("put")
+        ann = self.guest(2, "ann")
+        ann.take()
+        ann.send(kinds.PUSH, "job", b"2", queue="jobs")
+        self.cluster.arrive(1)
+        self.cluster.run()
+        self.assertEqual(ann.take(), [])
+
+    def move(self) -> Guest:
+        """Bob's consumer goes on at node 2, under the id of its session."""
+        there = self.guest(2, "bob")
+        old, new = self.cluster.nodes[3], self.cluster.nodes[2]
+        (session,) = old.core.hub.sessions.values()
+        moved = next(each for each in new.core.hub.sessions.values() if each.user == "bob")
+        moved.sender = session.sender
+        del old.core.hub.sessions[session.id]
+        new.core.hub.sessions[session.id] = moved
+        migration.take_over(new.clients, moved, migration.hand_over(old.clients, session))
+        return there
+
+    def test_moves_between_two_attempts(self):
+        """The old node had found no leader, and does not take the consumer back from the new one."""
+        self.consume(self.bob)
+        self.cluster.believed[3] = 0
+        self.cluster.nodes[3].clients.look()
+        self.cluster.run()
+        bob = self.move()
+        self.cluster.believed.clear()
+        self.cluster.run(0.3)
+        self.put(self.ann, b"1")
+        self.assertEqual(self.got(bob), [(1, b"1", 1)])
+
+    def test_moves_before_its_consume_arrives(self):
+        """That of the old node reaches the leader behind that of the new one."""
+        self.consume(self.bob)
+        late: list[Any] = []
+
+        def carry(*arguments: Any) -> bool:
+            late.append(arguments)
+            return True
+
+        carrying = self.patch(self.cluster, "carry", carry)
+        self.cluster.nodes[3].clients.lost(1)
+        self.cluster.run()
+        carrying.restore()
+        bob = self.move()
+        self.cluster.run()
+        self.cluster.carry(*late.pop())
+        self.cluster.run(0.3)
+        self.put(self.ann, b"1")
+        self.assertEqual(self.got(bob), [(1, b"1", 1)])
+
+    def test_acknowledgement_holds_a_move(self):
+        """Also while it waits for a leader; a consumer that only looks for one may move."""
+        self.hold()
+        node = self.cluster.nodes[3]
+        (session,) = node.core.hub.sessions.values()
+        self.cluster.kill(1)
+        self.cluster.run()
+        self.assertFalse(node.clients.requests.asks(session))
+        self.bob.send(kinds.ACK, "jobs", offset=1)
+        self.assertTrue(node.clients.requests.asks(session))
+        self.cluster.lead(2)
+        self.cluster.run(0.3)
+        self.assertFalse(node.clients.requests.asks(session))
+
+
+class SeveralGroups(SynchronousTestCase):
+    """A node that leads more than one, as after the death of another."""
+
+    def test_order(self):
+        """A put is not reported before an earlier one into its queue, whose batch waits for a slower group."""
+        cluster = SlotCluster(self.mktemp())
+        self.addCleanup(cluster.close)
+        other = next(name for name in "bcdefgh" if cluster.slot(1, name) is not cluster.slot(1, "a"))
+        slow: Any = cluster.slot(1, other).view
+        slow.held = True
+        reported: list[QueuePut] = []
+        cluster.nodes[1].queues.put([QueuePut("r", name, b"1", NOW_MS) for name in ("a", other)], reported.extend)
+        cluster.nodes[1].queues.put([QueuePut("r", "a", b"2", NOW_MS)], reported.extend)
+        cluster.groups.run(0.2)
+        slow.held = False
+        slow.run_once()
+        self.assertEqual([each.frame for each in reported if each.queue == "a"], [b"1", b"2"])

@@ -1,0 +1,151 @@
+"""Recurring jobs: one message at each time, whatever happens to the node and its clock."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Any
+from zoneinfo import ZoneInfo
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config import Config
+from relay.config.queues import QueueRule
+from relay.config.schedules import Schedule
+from relay.core.queues.schedules import AGAIN_S, CronTimes
+from relay.errors import ConfigError
+from relay.node.checks.config import problems
+from relay.test.support.fixtures.queue import QueueCore
+
+HOURLY = Schedule(name="clean", cron="0 * * * *", queue="jobs", value={"what": "all"})
+BERLIN = ZoneInfo("Europe/Berlin")
+
+
+class TimesTests(SynchronousTestCase):
+    """What a cron expression means."""
+
+    def test_change_of_clocks(self) -> None:
+        """A job of a night in which clocks are changed is done once, also when its hour is left out or comes twice."""
+        times = CronTimes("30 2 * * *", "Europe/Berlin")
+        for month, day, hours in ((3, 29, 23.5), (10, 25, 24)):
+            before = datetime(2026, month, day - 1, 2, 30, tzinfo=BERLIN).timestamp()
+            found = times.next(before)
+            assert found is not None
+            self.assertEqual((found - before) / 3600, hours)
+            after = times.next(found)
+            assert after is not None
+            self.assertEqual(datetime.fromtimestamp(after, BERLIN).hour, 2)
+            self.assertEqual([times.last(found), times.last(found - 1), times.last(after - 1)], [found, before, found])
+
+    def test_refused(self) -> None:
+        """A mistake is told with its setting."""
+        for cron, zone, told in (
+            ("0 3 * *", "UTC", "cron: '0 3 \\* \\*': Wrong number of fields"),
+            ("0 25 * * *", "UTC", "cron: '0 25 \\* \\* \\*': Bad hour"),
+            ("@often", "UTC", "cron: "),
+            ("@daily", "Berlin", "timezone: 'Berlin' is not known here"),
+            ("@daily", "../etc/passwd", "timezone: there is no"),
+        ):
+            with self.assertRaisesRegex(ConfigError, told):
+                CronTimes(cron, zone)
+        config = Config(schedules=(HOURLY, Schedule(name="clean", cron="x", queue="$own")))
+        found = [each for each in problems(config) if each.startswith("schedules")]
+        self.assertEqual([each.partition(":")[0] for each in found], [
+            "schedules[1].name", "schedules[1].queue", "schedules[1].cron",
+        ])  # fmt: skip
+
+
+class ScheduleTests(SynchronousTestCase):
+    """Jobs in a queue."""
+
+    def started(self, *schedules: Schedule, before: QueueCore | None = None, away_s: float = 0.0) -> QueueCore:
+        """A node with these; ``before``: the one whose store it has, and that stopped ``away_s`` ago."""
+        config = Config(schedules=schedules or (HOURLY,), queues=(QueueRule(pattern="jobs", messages_max=9),))
+        core = QueueCore(config=config, store=before and before.queue_store)
+        if before is not None:
+            core.pass_time(before.now + away_s - core.now)
+        core.turn()
+        core.queues.schedules.start()
+        core.turn()
+        return core
+
+    def jobs(self, core: QueueCore) -> list[int]:
+        """When the messages that wait were put, in seconds since the first hour that the node saw."""
+        found: list[Any] = []
+        core.queue_store.load("default", "jobs", 0, 100, False, lambda items: found.extend(items))  # type: ignore[arg-type]
+        return [round(each.at_ms / 1000 - self.hour) for each in found]
+
+    def setUp(self) -> None:
+        core = QueueCore()
+        self.hour = (core.hub.wall() // 3600 + 1) * 3600
+        self.wait_s = self.hour - core.hub.wall()
+
+    def test_each_hour(self) -> None:
+        """At each of its times there is one message, as it is configured."""
+        core = self.started()
+        core.pass_time(self.wait_s - 1)
+        self.assertEqual(self.jobs(core), [])
+        core.pass_time(3600 * 2 + 2)
+        self.assertEqual(self.jobs(core), [0, 3600, 7200])
+        worker = core.worker()
+        self.assertEqual(core.deliveries(worker)[0], (1, b'{"what":"all"}'))
+
+    def test_restarts(self) -> None:
+        """A node that starts again does nothing twice, and makes up for what it has just missed."""
+        core = self.started()
+        core.pass_time(self.wait_s + 5)
+        for _ in range(2):
+            core = self.started(before=core, away_s=20)
+        self.assertEqual(self.jobs(core), [0])
+        core.pass_time(3500)
+        core = self.started(before=core, away_s=200)
+        self.assertEqual(self.jobs(core), [0, 3745])
+        core = self.started(before=core, away_s=3900)  # longer ago than ``missed_s``
+        self.assertEqual(len(self.jobs(core)), 2)
+
+    def test_clock(self) -> None:
+        """A clock that is set back repeats nothing; one that is set forward leaves out what it jumps over."""
+        core = self.started()
+        core.pass_time(self.wait_s + 5)
+        core.set_clock(-1800)
+        core.pass_time(3590)
+        self.assertEqual(len(self.jobs(core)), 1)
+        core.pass_time(1810)
+        self.assertEqual(len(self.jobs(core)), 2)
+        core.set_clock(5 * 3600 + 600)
+        core.pass_time(1)
+        self.assertEqual(len(self.jobs(core)), 2)
+
+    def test_clock_was_wrong(self) -> None:
+        """A machine that starts a year ahead and is told so goes on with the times that come, not in a year."""
+        year_s = 365 * 86_400
+        core = self.started()
+        core.set_clock(year_s)
+        core.pass_time(self.wait_s + 5)
+        self.assertEqual(len(self.jobs(core)), 1)
+        core.set_clock(-year_s)
+        core.pass_time(3590)
+        self.assertEqual(len(self.jobs(core)), 1)
+        core.pass_time(10)
+        self.assertEqual(len(self.jobs(core)), 2)
+
+    def test_no_room(self) -> None:
+        """Without room for it the message is put when there is some."""
+        core = self.started()
+        ann = core.guest("ann")
+        for _ in range(9):
+            core.put(ann)
+        core.pass_time(self.wait_s + 1)
+        self.assertEqual(len(self.jobs(core)), 9)
+        core.command(core.guest("ann"), "purge")
+        core.pass_time(AGAIN_S + 1)
+        self.assertEqual(len(self.jobs(core)), 1)
+
+    def test_reconfigured(self) -> None:
+        """Schedules change live: a new one begins with its next time, one that is gone does nothing more."""
+        core = self.started()
+        core.pass_time(self.wait_s + 5)
+        new = Schedule(name="new", cron="*/10 * * * *", queue="jobs")
+        core.hub.reconfigure(Config(schedules=(new,)))
+        core.queues.schedules.reconfigure()
+        core.pass_time(3600)
+        self.assertEqual(self.jobs(core), [600 * each for each in range(7)])

@@ -1,0 +1,184 @@
+"""Rooms with clients that take more than their share, games that make mistakes, and things that cross."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from relay import errors
+from relay.rooms import Member, Room
+from relay.test.support.fixtures.rooms import Game, Player, RoomCase
+from relay.wire import kinds, rooms
+
+
+class Plain(Room):
+    """Says nothing before its first step, and outlasts its players."""
+
+    pattern = "game.*"
+    empty_s = 2
+
+    def asked(self, member: Member, name: str, value: Any) -> str:
+        return "yes"
+
+
+class Share(msgspec.Struct):
+    """An input whose own check trips."""
+
+    parts: int
+
+    def __post_init__(self) -> None:
+        self.parts = 100 // self.parts
+
+
+def create(player: Player) -> int:
+    """The seq of the request."""
+    return player.guest.send(kinds.PULL, rooms.JOIN, {"room": "game.*", "create": True, "join": False})
+
+
+class AloneTests(RoomCase):
+    """On one node."""
+
+    def test_seat_counts_at_once(self):
+        """Before the first picture: for the session's limit, for questions, and for leaving."""
+        self.start(Plain, rooms_per_session_max=2)
+        ann = self.player("ann")
+        asked = [create(ann) for _ in range(3)]
+        ann.seat = ann.answer(asked[0])
+        self.assertRaises(errors.LimitExceeded, ann.answer, asked[2])
+        self.assertEqual((len(self.homes()), ann.ask("there?")), (2, "yes"))
+
+    def test_rooms_of_one_user(self):
+        """Who makes rooms and leaves them does not use up the node's; one without a name counts by its session."""
+        self.start(Plain, rooms_per_creator_max=1)
+        for user in ("ann", "", ""):
+            player = self.player(user)
+            player.call("leave", room=player.join(join=False), member=player.seat["member"])
+            again = self.player(user) if user else player
+            error = self.assertRaises(errors.LimitExceeded, again.join, join=False)
+            self.assertIn("rooms.rooms_per_creator_max", str(error))
+        self.wait(2.1)
+        self.player("ann").join(join=False)
+
+    def test_huge_number(self):
+        """It is refused also where it passes no link: the room could not be listed for other nodes, nor move."""
+        for wish in ({"properties": {"level": 10**30}}, {"info": [10**30]}):
+            self.assertRaises(errors.BadBody, self.player("ann").join, **wish)
+
+    def test_input_type_trips(self):
+        """The code of an input's type is the application's, too: its mistake costs neither step nor others' input."""
+
+        class Sharing(Game):
+            def input(self, player: Member, share: Share) -> None:  # type: ignore[override]  # of another game
+                self.state.points[player.user] = share.parts
+
+        self.start(Sharing)
+        ann, bob = self.player("ann"), self.player("bob")
+        ann.join(), bob.join()
+        steps = bob.read()["steps"]
+        ann.say(seq=1, value={"parts": 0})
+        bob.say(seq=1, value={"parts": 4})
+        self.wait(0.1)
+        self.assertEqual(bob.read(), {"points": {"ann": 0, "bob": 25}, "steps": steps + 1})
+        self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
+
+    def test_kicked_meanwhile(self):
+        """Who is kicked in the middle of a round of pictures or beats does not get the room's permissions back."""
+
+        class Viewing(Game):
+            def view(self, member: Member) -> Any:
+                for other in [each for each in self.players.values() if each.user == "bob"]:
+                    self.kick(other)
+                return self.state
+
+        class Missing(Game):
+            def away(self, player: Member) -> None:
+                self.kick(next(each for each in self.players.values() if each.user == "bob"))
+
+        for kind in (Viewing, Missing):
+            self.start(kind)
+            ann, bob = self.player("ann"), self.player("bob")
+            ann.join(), bob.join()
+            hub = self.nodes[0].core.hub
+            if kind is Missing:
+                del hub.sessions[ann.welcome.session]  # as when its node is lost
+            self.wait(1)
+            self.assertEqual(Game.heard, ["kicked bob"])
+            self.assertNotIn(hub.sessions[bob.welcome.session], self.nodes[0].rooms.gateway.places)
+
+    def test_name_of_a_closing_room(self):
+        """It is free for a new one at once; the old one's players get its last state."""
+        ann, bob = self.player("ann"), self.player("bob")
+        ann.join("game.a")
+        ann.ask("close")
+        bob.join("game.a")
+        self.assertEqual((ann.read()["steps"], ann.told[-1][0], bob.read()["points"]), (-1, "closed", {"bob": 0}))
+
+    def test_twice(self):
+        """A picture is repeated for the transports that may lose it, and for no others."""
+        ann, bob = self.player("ann"), self.player("bob")
+        ann.join(), bob.join()
+        loose: list[bytes] = []
+        ann.guest.peer.apart, ann.guest.peer.loose = kinds.UNRELIABLE, lambda frame, key: loose.append(frame)
+        self.nodes[0].core.hub.apart = True
+        self.wait(0.05)
+        loose.clear()
+        bob.guest.take()
+        self.wait(0.3)
+        self.assertEqual((len(loose), len(set(loose)), len(bob.guest.take())), (6, 3, 3))
+
+    def test_other_pushes(self):
+        """No other name of the server's own takes one."""
+        ann = self.player("ann")
+        self.assertRaises(errors.Denied, ann.answer, ann.guest.send(kinds.PUSH, rooms.JOIN, {"room": "game.*"}, seq=9))
+
+
+class FarTests(RoomCase):
+    """Among three nodes."""
+
+    count = 3
+
+    def test_cancelled_joins(self):
+        """They go on at the other nodes, so they count until they are over."""
+        self.start(Plain, rooms_per_session_max=2)
+        for node in (1, 2, 3):
+            player = self.player(f"u{node}", node)
+            for _ in range(5):
+                player.guest.send(kinds.CANCEL, seq=create(player))
+        self.wait(1)
+        self.assertEqual(len(self.homes()), 6)
+
+    def test_node_begins_to_drain(self):
+        """At whichever moment of a join: another makes the room."""
+        for moment in range(6):
+            self.start(Plain)
+            self.player("bob").join(join=False)
+            for node in self.nodes:
+                self.clock.callLater(moment / 100 + 0.001, setattr, node, "draining", not node.rooms.host.stages)
+            self.player("ann").join(join=False)
+            self.assertEqual(len(self.homes()), 2)
+
+    def test_drain_beside_a_silent_node(self):
+        """It is waited for once, not for each room, whenever it fell silent."""
+        for silent_after_s in (0, 0.015):
+            self.start(Plain, nodes_timeout_s=1)
+            self.nodes[1].draining = self.nodes[2].draining = True
+            for number in range(4):
+                self.player(f"u{number}").join(join=False)
+            for node in self.nodes:
+                node.draining = not node.draining
+            self.clock.callLater(silent_after_s, setattr, self.nodes[1].links, "silent", True)
+            self.clock.callLater(0.001, self.nodes[0].rooms.move)
+            self.wait(1.5)
+            self.assertEqual(self.homes(), [3] * 4)
+
+    def test_drain_spreads(self):
+        """The rooms go to the others in equal parts."""
+        self.nodes[1].draining = self.nodes[2].draining = True
+        for number in range(4):
+            self.player(f"u{number}").join(join=False)
+        for node in self.nodes:
+            node.draining = not node.draining
+        self.nodes[0].rooms.move()
+        self.wait(0.5)
+        self.assertEqual(self.homes(), [2, 2, 3, 3])

@@ -1,0 +1,26 @@
+"""A pull from a user or a session: who may ask."""
+
+from __future__ import annotations
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config_auth import Permit
+from relay.test.support.fixtures.core import Core
+from relay.test.unit.core.test_core_procedures import asked, code
+from relay.wire import kinds
+
+
+class Asking(SynchronousTestCase):
+    """A pull from a user or a session."""
+
+    def test_permission(self):
+        """``call`` allows it, ``push`` does not."""
+        for permit, expected in ((Permit(call=("bob",)), None), (Permit(push=("bob",)), 21)):
+            core = Core(permit=permit)
+            ann, bob = core.guest("ann"), core.guest("bob")
+            for target in ({"user": "bob"}, {"session": "s-2"}):
+                seq = ann.send(kinds.PULL, "name?", b"", **target)
+                if expected is None:
+                    self.assertEqual(asked(bob).name, "name?")
+                else:
+                    self.assertEqual(code(ann.answer(seq)), expected)

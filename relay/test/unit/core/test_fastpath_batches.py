@@ -1,0 +1,100 @@
+"""Durable publications in the lane (``relay.core.channels.publish_batch``) beside the long way."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from relay import errors
+from relay.config import Config, Timing
+from relay.config.history import HistoryLimits
+from relay.core.sessions.session import NOTHING_KEPT
+from relay.test.support.models.fastpath_twins import Side
+from relay.test.unit.core.test_fastpath import SAFE, LaneCase, asking, session_of
+from relay.wire import kinds
+from relay.wire.message import Message
+
+
+class SeriesTests(LaneCase):
+    """Ann publishes to ``safe``. Both nodes have to agree after each step."""
+
+    def test_durable(self) -> None:
+        """Publications in a row are stored as they would be alone, and delivered and answered only then."""
+        for members in ((), (self.bob,)):
+            for each in members:
+                each.send(asking(kinds.SUBSCRIBE, "safe"))
+            self.stored()
+            self.assertEqual(self.ann.send(*SAFE) + self.ann.send(*SAFE), 0 if members else 3)
+            self.assertEqual(self.ann.take() + self.bob.take(), [])
+            answers = self.stored()
+            self.assertEqual([(each.seq, each.get(kinds.REACHED)) for each in answers], [(7, len(members))] * 4)
+        self.assertEqual([each.get(kinds.OFFSET) for each in answers], [7, 9, 10, 12])
+
+    def test_durable_refused(self) -> None:
+        """Each gets the store's error, or that of the limit of what waits for it."""
+        self.meet(config=Config(history=HistoryLimits(waiting_bytes_max=70)))
+        self.ann.send(SAFE[0])
+        self.stored()
+        self.ann.send(*SAFE[:2])
+        self.ann.send(*SAFE[:2])
+        self.assertEqual([each.get(kinds.ERROR_NAME) for each in self.ann.take()], ["full"] * 2)
+        self.twins.both(lambda side: setattr(side.core.durable, "failing", errors.Unavailable()))
+        self.assertEqual([each.get(kinds.ERROR_NAME) for each in self.stored()], ["unavailable"] * 2)
+
+    def test_answered_together(self) -> None:
+        """In each form the answers are sent, counted, kept and let go as they would be one by one."""
+        for form, resume in (("tcp", True), ("joined", True), ("ws", True), ("tcp", False)):
+            self.meet(form, resume=resume)
+            self.assertEqual(self.answered(), [1, 3])
+            self.assertEqual(self.answered(), [4, 6])
+            self.ann.send(Message(kinds.PONG, fields={kinds.RECEIVED: self.ann.received}))
+            self.assertEqual(session_of(self.twins.sides[0], "ann").unacked_bytes, 0)
+            self.twins.both(lambda side: side.core.pass_time(self.twins.config.timing.heartbeat_s * 0.6))
+            self.assertEqual((self.answered(), len(NOTHING_KEPT)), ([7, 9], 0))
+
+    def test_unanswered(self) -> None:
+        """A series of which none asks for an answer gets none."""
+        self.answered()
+        self.assertEqual((self.ann.send(SAFE[1], SAFE[1]), self.stored()), (0, []))
+
+    def test_room_for_a_resume(self) -> None:
+        """Older answers make room for newer ones."""
+        self.meet(config=Config(timing=Timing(resume_bytes_max=1000, resume_ack_bytes=500)))
+        for _ in range(6):
+            self.assertEqual(len(self.answered()), 2)
+        self.assertLessEqual(session_of(self.twins.sides[0], "ann").unacked_bytes, 1000)
+
+    def test_publisher_changed(self) -> None:
+        """While the store writes it has become slow, is away, or has ended."""
+        changes: tuple[Callable[[Side], object], ...] = (
+            lambda side: side.transports[self.ann.number].producer.pauseProducing(),
+            lambda side: side.transports[self.ann.number].lose(),
+            lambda side: session_of(side, "ann").close(kinds.EXPIRED),
+        )
+        for change in changes:
+            self.meet()
+            self.answered()
+            self.assertEqual(self.ann.send(*SAFE), 0)
+            self.twins.both(change)
+            self.assertNotIn(kinds.REPLY, [each.kind for each in self.stored()])
+
+    def test_resumed_in_another_form(self) -> None:
+        """The answers are sent again, and those of what the store has yet to write follow in that form."""
+        self.answered()
+        self.answered()
+        self.ann.send(*SAFE)
+        self.ann.received -= 2
+        self.ann = self.twins.client("json", "ann", was=self.ann)
+        offsets = [each.get(kinds.OFFSET) for each in self.stored() if each.kind == kinds.REPLY]
+        self.assertEqual(offsets, [4, 6, 7, 9])
+
+    def answered(self) -> list[int]:
+        """Ann publishes three; the offsets that she is told."""
+        self.ann.send(*SAFE)
+        return [each.get(kinds.OFFSET) for each in self.stored() if each.kind == kinds.REPLY]
+
+    def stored(self) -> list[Message]:
+        """The store does all; what Ann is told."""
+        self.twins.both(lambda side: side.core.store())
+        self.twins.agree()
+        self.bob.take()
+        return self.ann.take()

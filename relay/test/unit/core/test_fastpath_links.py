@@ -1,0 +1,289 @@
+"""Pushes between nodes in the lane (``relay/core/fastpath/links.c``): which take it, and that nobody can tell."""
+
+from __future__ import annotations
+
+import gc
+import random
+import sys
+import tracemalloc
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+from unittest import mock
+
+import msgspec
+
+from relay.cluster.routing import codec
+from relay.cluster.routing.codec import encode, frame_of, plain_record, told_record
+from relay.cluster.routing.fastpath import DecodeCache
+from relay.config import Config, Timing
+from relay.core.fastpath import extension, route_cache
+from relay.core.observers import MessageObserver
+from relay.errors import RemoteProtocolError
+from relay.test.campaigns.fastpath_fuzz import NARROW
+from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.test.support.models.fastpath_twins import Side, Twins
+from relay.test.unit.core.test_fastpath import PUSH, LaneCase, session_of
+from relay.wire import internode, kinds
+from relay.wire.internode import Target
+from relay.wire.message import Message
+from relay.wire.senders import sender_of
+
+AWAY = Message(kinds.PUSH, "m", b"hi", kinds.TEXT, fields={kinds.USER: "eve"})
+TOLD = Message(kinds.PUSH, "m", b"hi", kinds.TEXT, sender=sender_of("default", "eve", "s2-1", "phone"))
+BOB = Target(internode.USER, "bob")
+
+
+def record(target: Target = BOB, number: int = 0, realm: bytes = b"default", **changes: Any) -> bytes:
+    """A push of Eve, as her node writes it."""
+    return told_record(realm, msgspec.structs.replace(TOLD, **changes), encode(target), number)
+
+
+class Linked:
+    """A side as node 1 of three; Eve is on node 2. ``left``: its frames on links; ``told``: how many messages of other
+    nodes went the long way."""
+
+    def __init__(self, side: Side, lane: bool) -> None:
+        with mock.patch.object(route_cache, "COMPILED", lane):
+            self.cluster = MessageCluster(3, made=[side.core], queue_bytes_max=4000)
+        self.exchange = self.cluster.messages[1]
+        self.eve = self.cluster.guest(2, "eve")
+        self.left: list[tuple[int, bytes]] = []
+        self.told = 0
+        transport = self.cluster.transports[1]
+        send, tell = transport.send, self.exchange.here.tell
+
+        def sent(node: int, lane: int, frame: bytes) -> bool:
+            self.left.append((node, frame))
+            return send(node, lane, frame)
+
+        def counted(realm: str, target: Target, message: Message) -> object:
+            self.told += 1
+            return tell(realm, target, message)
+
+        vars(transport)["send"], vars(self.exchange.here)["tell"] = sent, counted
+
+    def state(self) -> object:
+        """What has left since this was asked last, and the counters."""
+        left, self.left = self.left, []
+        return left, self.exchange.arrivals.failed, [(each.sent, each.dropped) for each in self.exchange.neighbours.all]
+
+
+class LinksCase(LaneCase):
+    """Ann and Bob are on node 1, in the lane and without. After each step both have sent the same to other nodes."""
+
+    def meet(self, ann: str = "tcp", bob: str = "ws", resume: bool = True, **options: Any) -> None:
+        """Begin anew."""
+        self.twins = Twins(**options)
+        self.nodes = {side: Linked(side, side is self.twins.sides[0]) for side in self.twins.sides}
+        self.node = self.nodes[self.twins.sides[0]]
+        self.ann = self.twins.client(ann, "ann", resume)
+        self.bob = self.twins.client(bob, "bob", resume)
+        self.agree()
+        self.ann.take()
+        self.bob.take()
+
+    def agree(self) -> None:
+        """Let everything arrive, and compare."""
+        self.twins.both(lambda side: self.nodes[side].cluster.settle())
+        self.twins.agree()
+        states = [each.state() for each in self.nodes.values()]
+        self.assertEqual(states[0], states[-1])
+
+    def sends(self, *messages: Message) -> int:
+        """Ann does, in one read; how many went the long way."""
+        routed = self.ann.send(*messages)
+        self.agree()
+        return routed
+
+    def arrive(self, *records: bytes) -> int:
+        """They come from node 2 as a batch; how many went the long way. Both end the link, or neither."""
+        before, ends = self.node.told, []
+
+        def received(side: Side) -> None:
+            try:
+                self.nodes[side].exchange.neighbours.received(2, frame_of(list(records)))
+            except RemoteProtocolError as error:
+                ends.append(str(error))
+
+        self.twins.both(received)
+        self.agree()
+        self.assertIn(ends, ([], ends[:1] * len(self.nodes)))
+        self.broken = bool(ends)
+        return self.node.told - before
+
+
+class LeavingTests(LinksCase):
+    """From a client of this node."""
+
+    def test_taken(self) -> None:
+        """To users on one other node, on two, and on this one alone; in their order with what goes the long way."""
+        others = [self.nodes[side].cluster.guest(node, "zoe") for side in self.twins.sides for node in (2, 3)]
+        self.assertEqual(self.sends(AWAY, PUSH, msgspec.structs.replace(AWAY, fields={kinds.USER: "zoe"})), 0)
+        self.assertEqual([len(each.take()) for each in (self.node.eve, *others)] + [len(self.bob.take())], [1] * 6)
+        mixed = [msgspec.structs.replace(AWAY, body=b"%d" % number, seq=number % 2) for number in range(4)]
+        self.assertEqual(self.sends(*mixed), 2)
+        got = [(each.body, each.get(kinds.FROM_USER)) for each in self.node.eve.take()]
+        self.assertEqual(got, [(each.body, "ann") for each in mixed])
+
+    def test_here_and_there(self) -> None:
+        """A user with sessions on both gets it on both."""
+        others = [each.cluster.guest(2, "bob") for each in self.nodes.values()]
+        self.assertEqual(self.sends(PUSH), 1)
+        self.assertEqual([len(self.bob.take()), *(len(each.take()) for each in others)], [1] * 3)
+
+    def test_refused(self) -> None:
+        """Nobody is there, the node is lost, or the sender may not."""
+        self.sends(msgspec.structs.replace(AWAY, fields={kinds.USER: "nobody"}))
+        self.twins.both(lambda side: setattr(side.core, "permit", NARROW))
+        narrow = self.twins.client("tcp", "max")
+        narrow.send(AWAY)
+        self.twins.both(lambda side: self.nodes[side].cluster.part(2))
+        self.sends(AWAY)
+        names = [each.get(kinds.ERROR_NAME) for each in (*self.ann.take(), narrow.take()[-1])]
+        self.assertEqual((names, self.node.eve.take()), (["no_receiver", "no_receiver", "denied"], []))
+
+    def test_crowded(self) -> None:
+        """For a link that takes nothing the sender is slowed down, and no more waits than the limit."""
+        self.twins.both(lambda side: self.nodes[side].cluster.transports[1].held.add(2))
+        large = msgspec.structs.replace(AWAY, body=b"1" * 1000)
+        self.assertEqual([self.sends(large), self.sends(large, large, large)], [0, 3])
+        delivery, neighbour = self.node.exchange.delivery, self.node.exchange.neighbours.by_node[2]
+        self.assertEqual((delivery.crowding.paced, neighbour.dropped), (1, 1))
+
+    def test_too_large(self) -> None:
+        """What the other node would end the link for is not sent."""
+        for each in self.nodes.values():
+            each.exchange.neighbours.by_node[2].frame_bytes_max = 500
+        self.assertEqual(self.sends(msgspec.structs.replace(AWAY, body=b"1" * 500), AWAY), 1)
+        self.assertEqual([each.body for each in self.node.eve.take()], [b"hi"])
+
+    def test_reports(self) -> None:
+        """They count for a resume."""
+        self.meet(config=Config(timing=Timing(resume_ack_bytes=500)))
+        self.assertEqual(self.sends(*[AWAY] * 9), 2)
+        self.assertEqual([each.get(kinds.RECEIVED) for each in self.ann.take()], [4, 8])
+
+
+class ArrivingTests(LinksCase):
+    """From another node."""
+
+    def test_taken(self) -> None:
+        """Over TCP and WebSocket, with and without resume, to each session of the user."""
+        for form, resume in (("ws", True), ("tcp", True), ("joined", False)):
+            self.meet(bob=form, resume=resume)
+            second = self.twins.client("tcp", "bob")
+            self.assertEqual(self.arrive(record(), record(body=b"1" * 70_000), record(name="n", body=b"")), 0)
+            for each in (self.bob, second):
+                got = [each.get(kinds.FROM_DEVICE) for each in each.take() if each.kind == kinds.PUSH]
+                self.assertEqual(got, ["phone"] * 3)
+
+    def test_order(self) -> None:
+        """Each of the others goes the long way, in its place."""
+        session = session_of(self.twins.sides[0], "bob").id
+        others: tuple[Callable[..., bytes], ...] = (
+            partial(record, number=9), partial(record, flags=kinds.LATEST), partial(record, sender=None),
+            partial(record, fields={kinds.METADATA: {"a": "b"}}),
+            partial(record, Target(internode.USER, "bob", way="w")),
+            partial(record, Target(internode.SESSION, session, may=("**",))), partial(record, name="$own"),
+        )  # fmt: skip
+        makers = [each for other in others for each in (record, other)]
+        records = [make(body=b"%d" % number) for number, make in enumerate(makers)]
+        self.assertEqual(self.arrive(plain_record(99, 0), *records), len(others))
+        self.assertEqual([int(each.body) for each in self.bob.take()], list(range(len(makers))))
+
+    def test_nobody(self) -> None:
+        """Another user, device or realm."""
+        wrong = (
+            record(Target(internode.USER, "max")),
+            record(Target(internode.USER, "bob", "tv")),
+            record(realm=b"other"),
+        )
+        self.assertEqual((self.arrive(*wrong), self.bob.take()), (3, []))
+
+    def test_closer_look(self) -> None:
+        """A session that moves, is away, is slow, or speaks JSON; and while somebody traces."""
+        changes: tuple[Callable[[Side], object], ...] = (
+            lambda side: setattr(session_of(side, "bob"), "moving", mock.Mock()),
+            lambda side: side.transports[self.bob.number].lose(),
+            lambda side: side.transports[self.bob.number].producer.pauseProducing(),
+            lambda side: side.core.hub.witnesses.add(MessageObserver()),
+        )
+        for change in changes:
+            self.meet()
+            self.twins.both(change)
+            self.assertEqual(self.arrive(record()), 1)
+        self.meet()
+        self.twins.client("json", "bob")
+        self.assertEqual(self.arrive(record()), 1)
+
+    def test_room_for_a_resume(self) -> None:
+        """Where old frames have to make room, Python finds them; by the limit as it is now."""
+        self.arrive(record())
+        config = msgspec.structs.replace(self.twins.config, timing=Timing(resume_bytes_max=600, resume_ack_bytes=300))
+        self.twins.both(lambda side: side.core.hub.reconfigure(config))
+        self.assertEqual(self.arrive(*[record()] * 5), 2)
+
+    def test_mistake(self) -> None:
+        """It costs one message, and not the link."""
+        for side in self.twins.sides:
+            peer: Any = session_of(side, "bob").peer
+            peer.send = mock.Mock(side_effect=ZeroDivisionError)
+        self.assertEqual(self.arrive(record(), record(Target(internode.USER, "ann"))), 0)
+        self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 2)
+        self.assertEqual((self.node.exchange.arrivals.failed, len(self.ann.take())), (1, 1))
+
+    def test_changed_bytes(self) -> None:
+        """With any byte changed, or cut off anywhere, a record has the same effect and ends the link alike."""
+        rng, good, broken = random.Random(1), record(), 0
+        for at in range(len(good)):
+            changed = good[:at] + bytes((rng.choice((0, 255, good[at] ^ 1, good[at] + 1 & 255)),)) + good[at + 1 :]
+            short = max(0, at - 4).to_bytes(4, "little") + good[4:at]
+            for records in ((good, changed, good), (good, good[:at]), (short,)):
+                self.arrive(*records)
+                broken += self.broken
+        self.assertIn(broken, range(len(good), 3 * len(good)))
+
+    def test_readings_are_limited(self) -> None:
+        """What is remembered of origins and targets."""
+        readings = DecodeCache(bytes.decode)
+        with mock.patch.object(codec, "ORIGINS_KNOWN_MAX", 2):
+            self.assertEqual([readings[each] for each in (b"a", b"b", b"c", b"\xff")], ["a", "b", "c", None])
+        self.assertEqual(readings, {b"c": "c"})
+
+
+class SafetyTests(LinksCase):
+    """The compiled code takes nothing on trust, and leaves nothing behind."""
+
+    def test_arguments(self) -> None:
+        """Each wrong one is a ``TypeError``; what the tables have wrong is left to Python."""
+        batch = frame_of([record()])
+        right: Any = (self.twins.sides[0].core.gate.lane, batch, 1, DecodeCache(len), DecodeCache(len), self.fail)
+        self.assertEqual(extension.arrive(*right), (1, len(batch)))
+        self.assertRaises(TypeError, extension.arrive, *right[1:])
+        for place, wrong in (*((place, object()) for place in range(6)), (2, len(batch) + 1)):
+            self.assertRaises(TypeError, extension.arrive, *right[:place], wrong, *right[place + 1 :])
+
+    def test_no_leak(self) -> None:
+        """Neither memory nor references."""
+        self.meet(resume=False, alone=True)
+        ann, bob = (session_of(self.twins.sides[0], user) for user in ("ann", "bob"))
+        held = (ann, bob, ann.sender, ann.sender.binary, ann.realm.users["bob"], ann.hub, ann.hub.elsewhere)
+
+        def measured() -> tuple[int, list[int]]:
+            for _ in range(4):
+                self.sends(*[AWAY, PUSH] * 20)
+                self.arrive(*[record()] * 20, *[record(Target(internode.USER, "max"))] * 20)
+                self.bob.take()
+                self.node.eve.got.clear()
+                self.node.eve.peer.sent.clear()
+            gc.collect()
+            return tracemalloc.get_traced_memory()[0], [sys.getrefcount(each) for each in held]
+
+        tracemalloc.start()
+        self.addCleanup(tracemalloc.stop)
+        for _ in range(3):
+            before, counts = measured()
+        after, later = measured()
+        self.assertLess(after - before, 2000)  # a small object for each of 80 pushes would be 2560
+        self.assertEqual(later, counts)

@@ -1,0 +1,679 @@
+"""Sessions that go on at another node (``relay.core.sessions.migration``): nothing lost, nothing twice, calls
+answered."""
+
+from __future__ import annotations
+
+import gc
+from typing import Any
+
+import attrs
+
+from relay import errors
+from relay.config import ChannelRule, Config
+from relay.config.auth import Permit
+from relay.config.history import ChannelHistory
+from relay.config.queues import QueueRule
+from relay.core.identity import Identity
+from relay.core.permissions import permissions_for
+from relay.core.rpc.remote_calls import OutboundRemoteCall
+from relay.core.sessions.migration import presence
+from relay.core.sessions.migration.incoming import IncomingMigration
+from relay.core.sessions.migration.manager import MigrationManager
+from relay.core.sessions.migration.outgoing import OutgoingMigration
+from relay.core.sessions.migration.pending_calls import LINGER_S
+from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.test.support.clusters.queue_cluster import Cluster
+from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.fixtures.mqtt import CONFIG, MqttClient, MqttNode, Published, ack, publish, subscribe
+from relay.test.unit.cluster.test_messages import MessageTestCase
+from relay.test.unit.core.test_stored_sessions import Disk
+from relay.wire import kinds
+from relay.wire.handshake import Member, Members, Resume, Welcome, read, write
+from relay.wire.message import Message
+
+
+def moves(core: Core) -> MigrationManager:
+    """Those of a node."""
+    assert core.hub.moves is not None
+    return core.hub.moves
+
+
+class Traveller:
+    """A client that resumes its session at whichever node it is sent to. ``arrived``: session frames, in order."""
+
+    def __init__(self, cluster: MessageCluster, node: int, user: str, **more: Any) -> None:
+        self.cluster = cluster
+        self.arrived: list[Message] = []
+        self.received = 0
+        self.guest = Guest(cluster.cores[node])
+        self.welcome = self._hello(user=user, **more)
+
+    def _hello(self, **more: Any) -> Welcome:
+        self.guest.send(kinds.HELLO, "", {"features": ["resume"], **more}, seq=0)
+        for _ in range(30):  # a node that says nothing is waited for
+            self.cluster.settle(0.1)
+            found = [each for each in self.guest.got if each.kind == kinds.WELCOME]
+            if found:
+                break
+        return read(found[0], Welcome)
+
+    def read(self) -> list[Message]:
+        """What came since the last look."""
+        got, self.guest.peer.got = self.guest.peer.got, []
+        new = [each for each in got if each.kind >= kinds.SESSION_KIND_MIN]
+        self.received += len(new) + sum(each.get(kinds.SKIPPED, 0) for each in got)
+        self.arrived += new
+        return new
+
+    def bodies(self) -> list[bytes]:
+        """Of all events and pushes."""
+        self.read()
+        return [each.body for each in self.arrived if each.kind in (kinds.EVENT, kinds.PUSH)]
+
+    def go(self, node: int, noticed: bool = True) -> Welcome:
+        """Lose the connection, and come back at ``node``; the answer."""
+        self.leave(noticed)
+        return self.come(node)
+
+    def leave(self, noticed: bool = True) -> None:
+        """The connection breaks."""
+        self.read()
+        self.old = self.guest
+        if noticed:
+            self.guest.vanish()
+
+    def come(self, node: int) -> Welcome:
+        """Resume."""
+        seq = self.guest.seq
+        self.guest = Guest(self.cluster.cores[node])
+        self.guest.seq = seq
+        resume = Resume(self.welcome.session, self.welcome.secret, self.received)
+        return self._hello(resume=resume, user=self.welcome.user)
+
+
+class MoveTests(MessageTestCase):
+    """Three nodes; ann moves, bob and eve go on."""
+
+    def setUp(self):
+        self.cluster()
+        self.ann = Traveller(self.all, 1, "ann")
+        self.bob, self.eve = self.all.guest(2, "bob"), self.all.guest(3, "eve")
+
+    def sessions(self) -> list[int]:
+        """How many there are on each node."""
+        return [len(core.hub.sessions) for core in self.all.cores.values()]
+
+    def test_nothing_is_left(self):
+        """Moves and calls between nodes leave no cycles, for which a node's collector comes too seldom, and no targets
+        in a cache."""
+        gc.collect()
+        gc.freeze()
+        self.addCleanup(gc.unfreeze)
+        self.addCleanup(gc.enable)
+        gc.disable()
+        self.ask(self.eve, kinds.REGISTER, "p")
+        targets = []
+        for node in (2, 1, 2, 1, 2, 1):
+            self.assertTrue(self.ann.go(node).resumed)
+            seq = self.ann.guest.send(kinds.PULL, "p")
+            self.all.settle()
+            self.eve.send(kinds.REPLY, seq=self.eve.take(kinds.PULL)[0].seq)
+            self.all.settle()
+            self.assertEqual(self.ann.guest.answer(seq).kind, kinds.REPLY)
+            targets.append(sum(len(each.arrivals._targets) for each in self.all.messages.values()))
+        self.all.settle(3 * LINGER_S)
+        self.assertEqual(
+            [
+                each
+                for each in gc.get_objects()
+                if isinstance(each, OutboundRemoteCall | IncomingMigration | OutgoingMigration)
+            ],
+            [],
+        )
+        self.assertEqual(targets[-1], targets[2])
+
+    def test_resumed(self):
+        """It is the same session, with its subscriptions, and what came meanwhile."""
+        self.ask(self.ann.guest, kinds.SUBSCRIBE, "room")
+        self.ann.leave()
+        self.ask(self.bob, kinds.PUBLISH, "room", b"1")
+        welcome = self.ann.come(2)
+        self.assertTrue(welcome.resumed)
+        self.assertEqual((welcome.session, welcome.user), (self.ann.welcome.session, "ann"))
+        self.assertEqual(self.sessions(), [0, 2, 1])
+        for number, guest in enumerate((self.bob, self.eve), 2):
+            answer = self.ask(guest, kinds.PUBLISH, "room", b"%d" % number)
+            self.assertEqual(answer.get(kinds.REACHED), 1)
+        self.assertEqual(self.ann.bodies(), [b"1", b"2", b"3"])
+
+    def test_two_subscriptions_under_way(self):
+        """It leaves when the slower one is answered, too, and has sent the last value."""
+        here = self.all.cores[1]
+        self.ask(self.all.guest(1, "zoe"), kinds.PUBLISH, "room", b"old", flags=kinds.RETAINED)
+        others: list[Any] = []
+        self.patch(here.router.presence, "ask_others", lambda *args, **more: others.append(args[3]))
+        self.ann.guest.send(kinds.SUBSCRIBE, "room", {"presence": True, "retained": True})
+        self.ann.guest.send(kinds.SUBSCRIBE, "other")
+        self.all.settle(0.1)
+        self.assertEqual(len(others), 1)
+        self.ann.leave()
+        self.all.clock.callLater(0.5, lambda: others[0](tuple, 0))
+        self.assertTrue(self.ann.come(2).resumed)
+        self.assertEqual(self.ann.bodies(), [b"old"])
+
+    def test_silent(self):
+        """So it is when its node has not noticed that the connection is gone."""
+        self.assertTrue(self.ann.go(3, noticed=False).resumed)
+        self.assertEqual(self.ann.old.goodbye().reason, kinds.REPLACED)
+        self.assertEqual(self.sessions(), [0, 1, 2])
+
+    def test_on_and_on(self):
+        """From node to node and back, also while others publish all the time: each event once, in order."""
+        self.ask(self.ann.guest, kinds.SUBSCRIBE, "room")
+        self.ask(self.ann.guest, kinds.SUBSCRIBE, "other.*")
+        home = self.all.guest(1, "zoe")
+        sent: dict[bytes, int] = {}
+
+        def publish() -> None:
+            for name, guest in ((b"bob", self.bob), (b"eve", self.eve), (b"zoe", home)):
+                sent[name] = number = sent.get(name, 0) + 1
+                if number % 3 == 0:
+                    guest.send(kinds.PUSH, "hi", b"%b %d" % (name, number), seq=0, user="ann")
+                else:
+                    guest.send(kinds.PUBLISH, ("room", "other.1")[number % 3 - 1], b"%b %d" % (name, number), seq=0)
+            if sum(sent.values()) < 3000:
+                self.all.clock.callLater(0, publish)
+
+        self.all.clock.callLater(0, publish)
+        for node in (2, 3, 1, 2, 1, 3):
+            self.assertTrue(self.ann.go(node).resumed)
+        self.all.settle(20.0)
+        self.assertEqual(sent[b"bob"], 1000)
+        got: dict[bytes, list[int]] = {name: [] for name in sent}
+        for body in self.ann.bodies():
+            name, number = body.split()
+            got[name].append(int(number))
+        for name, numbers in got.items():
+            self.assertEqual(numbers, list(range(1, 1001)), name)
+
+    def test_calls_of_its_own(self):
+        """What it had asked is answered, also step by step, or taken back."""
+        self.ask(self.bob, kinds.REGISTER, "work")
+        calls = [self.ann.guest.send(kinds.PULL, "work", b"%d" % number) for number in range(3)]
+        self.all.settle()
+        asked = self.bob.take(kinds.PULL)
+        self.ann.leave()
+        self.bob.send(kinds.REPLY, "", b"half", seq=asked[0].seq, flags=kinds.MORE)
+        self.assertTrue(self.ann.come(3).resumed)
+        self.bob.send(kinds.REPLY, "", b"whole", seq=asked[0].seq)
+        self.bob.send(kinds.ERROR, "", b"no", seq=asked[1].seq)
+        self.all.settle()
+        self.assertEqual(
+            [(each.kind, each.seq, each.body) for each in self.ann.read()],
+            [(kinds.REPLY, calls[0], b"half"), (kinds.REPLY, calls[0], b"whole"), (kinds.ERROR, calls[1], b"no")],
+        )
+        self.ann.guest.send(kinds.CANCEL, seq=calls[2])
+        self.all.settle()
+        self.assertEqual([each.seq for each in self.bob.take(kinds.CANCEL)], [asked[2].seq])
+        self.assertEqual([(each.kind, each.seq) for each in self.ann.read()], [(kinds.ERROR, calls[2])])
+        self.all.settle(6.0)
+        self.assertEqual([len(moves(core).gone) for core in self.all.cores.values()], [0, 0, 0])
+        self.assertEqual([len(each.delivery.calls) for each in self.all.messages.values()], [0, 0, 0])
+
+    def test_calls_to_answer(self):
+        """What it was asked it answers from where it is; what it is asked from now on comes there."""
+        self.ask(self.ann.guest, kinds.REGISTER, "work")
+        calls = [guest.send(kinds.PULL, "work", b"?") for guest in (self.bob, self.eve)]
+        self.all.settle()
+        asked = [each for each in self.ann.read() if each.kind == kinds.PULL]
+        self.assertTrue(self.ann.go(2, noticed=False).resumed)
+        for each in asked:
+            self.ann.guest.send(kinds.REPLY, "", b"!", seq=each.seq)
+        self.all.settle()
+        self.assertEqual([self.bob.answer(calls[0]).body, self.eve.answer(calls[1]).body], [b"!", b"!"])
+        seq = self.eve.send(kinds.PULL, "work", b"again")
+        self.all.settle()
+        (again,) = self.ann.read()
+        self.ann.guest.send(kinds.REPLY, "", b"yes", seq=again.seq)
+        self.all.settle()
+        self.assertEqual(self.eve.answer(seq).body, b"yes")
+
+    def test_its_node_dies_later(self):
+        """Where calls were still under way: their callers hear so, and the session goes on."""
+        self.ask(self.eve, kinds.REGISTER, "work")
+        seq = self.ann.guest.send(kinds.PULL, "work", b"?")
+        self.all.settle()
+        self.assertTrue(self.ann.go(2).resumed)
+        self.all.kill(1)
+        self.all.settle()
+        (lost,) = self.ann.read()
+        self.assertEqual((lost.seq, lost.get(kinds.ERROR_CODE)), (seq, errors.ProviderLost.code))
+        self.assertTrue(self.ann.go(3).resumed)  # by its id alone nobody would find it
+
+    def test_its_node_is_gone(self):
+        """The client is told, and has a new session."""
+        self.ann.leave()
+        self.all.kill(1)
+        welcome = self.ann.come(2)
+        self.assertEqual((welcome.resumed, welcome.session == self.ann.welcome.session), (False, False))
+
+    def test_its_node_dies_meanwhile(self):
+        """Likewise, and nothing is left of what had come."""
+        self.ask(self.ann.guest, kinds.SUBSCRIBE, "room")
+        self.ann.leave()
+        self.all.transports[3].held.add(1)  # so it waits for a mark
+        self.all.clock.callLater(0.02, self.all.kill, 1)
+        welcome = self.ann.come(2)
+        self.assertFalse(welcome.resumed)
+        self.assertEqual(len(self.all.cores[2].hub.sessions), 2)
+        self.assertEqual(self.ask(self.bob, kinds.PUBLISH, "room", b"1").get(kinds.REACHED), 0)
+
+    def test_the_new_node_dies(self):
+        """The client comes back to the first one, which has the session yet, or says that it is lost."""
+        self.ann.leave()
+        self.all.transports[3].held.add(1)
+        self.all.clock.callLater(0.02, self.all.kill, 2)
+        self.ann.guest = Guest(self.all.cores[2])
+        resume = Resume(self.ann.welcome.session, self.ann.welcome.secret, self.ann.received)
+        self.ann.guest.send(kinds.HELLO, "", {"features": ["resume"], "resume": resume}, seq=0)
+        self.all.settle(0.1)
+        self.all.transports[3].held.clear()
+        self.assertTrue(self.ann.come(1).resumed)
+
+    def test_wrong_secret(self):
+        """Nobody gets another's session."""
+        self.ann.leave()
+        self.ann.welcome = Welcome(session=self.ann.welcome.session, secret="guessed", version="1", node="n")
+        self.assertFalse(self.ann.come(2).resumed)
+        self.assertEqual(self.sessions(), [1, 2, 1])
+
+    def test_members(self):
+        """Who watches a channel sees neither leave nor join, and the member at its new place, also when the old node is
+        gone."""
+        info = {"colour": "red"}
+        self.ask(self.ann.guest, kinds.SUBSCRIBE, "room", {"info": info})
+        before = self.ask(self.eve, kinds.SUBSCRIBE, "room", {"presence": True}).body
+        self.ask(self.bob, kinds.SUBSCRIBE, "room", {"presence": True})
+        for guest in (self.eve, self.bob):
+            guest.got.clear()
+        self.assertTrue(self.ann.go(2).resumed)
+        self.all.kill(1)
+        self.all.settle(15.0)
+        for guest in (self.eve, self.bob):
+            self.assertEqual(guest.take(kinds.JOINED, kinds.LEFT, kinds.VACATED, kinds.OCCUPIED), [])
+        after = self.ask(self.eve, kinds.PRESENCE, "room").body
+        member = next(each for each in read(Message(0, "", before, kinds.JSON), dict)["presence"] if "info" in each)
+        self.assertIn(member, read(Message(0, "", after, kinds.JSON), dict)["members"])
+        self.ann.guest.send(kinds.GOODBYE, "", {"reason": kinds.NORMAL}, seq=0)
+        self.all.settle(30.0)
+        self.assertEqual([len(guest.take(kinds.LEFT)) for guest in (self.eve, self.bob)], [1, 1])
+
+    def test_a_member_leaves_meanwhile(self):
+        """A watcher that moves hears who leaves the new node, also when its device is on another now."""
+        phone = self.all.guest(2, "bob", device="phone")
+        self.ask(phone, kinds.SUBSCRIBE, "room")
+        self.ask(self.ann.guest, kinds.SUBSCRIBE, "room", {"presence": True})
+        self.ann.leave()
+        link, clock = self.all.transports[2], self.all.clock
+        link.held.add(3)  # so that node 3 does not mark the moment yet
+
+        def mark() -> None:
+            link.held.clear()
+            link.carry(3)
+
+        hello = {"user": "bob", "device": "phone"}
+        clock.callLater(0.01, lambda: Guest(self.all.cores[3]).send(kinds.HELLO, "", hello, seq=0))
+        clock.callLater(0.03, mark)
+        self.assertTrue(self.ann.come(2).resumed)
+        self.assertEqual(phone.goodbye().reason, kinds.REPLACED)
+        self.ann.read()
+        left = [each for each in self.ann.arrived if each.kind == kinds.LEFT]
+        self.assertEqual([each.name for each in left], ["room"])
+
+    def changes(self) -> set[tuple[int, str]]:
+        """Who came and went, as ann was told."""
+        self.ann.read()
+        told = [each for each in self.ann.arrived if each.kind in (kinds.JOINED, kinds.LEFT)]
+        return {(each.kind, read(each, Member).user) for each in told}
+
+    def test_from_a_node_without_a_link(self):
+        """A watcher learns at its new node what the old one could not know."""
+        zoe = self.all.guest(3, "zoe")
+        self.ask(zoe, kinds.SUBSCRIBE, "room")
+        self.ask(self.bob, kinds.SUBSCRIBE, "room")
+        self.ask(self.ann.guest, kinds.SUBSCRIBE, "room", {"presence": True})
+        self.all.transports[1].cut(3)
+        self.all.transports[3].cut(1)
+        self.ask(self.eve, kinds.SUBSCRIBE, "room")
+        self.ask(zoe, kinds.UNSUBSCRIBE, "room")
+        self.assertEqual(self.changes(), set())
+        self.assertTrue(self.ann.go(2).resumed)
+        self.all.settle(0.1)
+        self.assertEqual(self.changes(), {(kinds.JOINED, "eve"), (kinds.LEFT, "zoe")})
+
+    def test_told_on_its_way(self):
+        """What a watcher knows is the list where it was, and what its new node has told it since."""
+        ann, bob, eve = map(Member, ("ann", "bob", "eve"))
+        own = [write(kinds.JOINED, eve, 0, "room"), write(kinds.LEFT, ann, 0, "room"), write(kinds.JOINED, bob, 0, "x")]
+        seen = {"room": Members(2, (ann, bob)), "large": Members(2, (ann,))}
+        self.assertEqual(presence.known(seen, own), {"room": {"bob": bob, "eve": eve}})
+
+    def test_a_member_dies_later(self):
+        """A watcher hears at its new node that a member is gone with its node, though nobody watched there before."""
+        self.ask(self.eve, kinds.SUBSCRIBE, "room")
+        self.ask(self.ann.guest, kinds.SUBSCRIBE, "room", {"presence": True})
+        self.assertTrue(self.ann.go(2).resumed)
+        self.all.settle(0.1)
+        self.assertEqual(self.changes(), set())
+        self.all.kill(3)
+        self.all.settle(15.0)
+        self.assertEqual(self.changes(), {(kinds.LEFT, "eve")})
+
+    def test_groups(self):
+        """Of a group each message goes to one member, before, meanwhile and after."""
+        self.ask(self.ann.guest, kinds.SUBSCRIBE, "$group.all.jobs")
+        for number in range(300):
+            self.all.clock.callLater(number / 1000, self.bob.send, kinds.PUBLISH, "jobs", b"%d" % number, seq=0)
+        for node in (3, 2, 1):
+            self.assertTrue(self.ann.go(node).resumed)
+        self.all.settle(1.0)
+        self.assertEqual(sorted(map(int, self.ann.bodies())), list(range(300)))
+
+    def test_acknowledged_publications(self):
+        """What it published before it left is answered where it is, when it is stored."""
+        self.cluster(config=Config(channels=(ChannelRule(pattern="kept.*", history=ChannelHistory(kind="durable")),)))
+        ann, bob = Traveller(self.all, 1, "ann"), self.all.guest(2, "bob")
+        self.ask(bob, kinds.SUBSCRIBE, "kept.1")
+        seq = ann.guest.send(kinds.PUBLISH, "kept.1", b"x")
+        self.assertTrue(ann.go(3).resumed)
+        self.assertEqual(ann.read(), [])
+        for _ in range(3):
+            for core in self.all.cores.values():
+                core.store()
+            self.all.settle()
+        (answer,) = ann.read()
+        self.assertEqual((answer.kind, answer.seq, answer.get(kinds.REACHED)), (kinds.REPLY, seq, 1))
+        self.assertEqual(self.bodies(bob, kinds.EVENT), [b"x"])
+
+    def test_device(self):
+        """A device that begins a new session ends the one that it had, wherever that has gone."""
+        phone = Traveller(self.all, 1, "zoe", device="phone")
+        self.assertTrue(phone.go(2).resumed)
+        Traveller(self.all, 3, "zoe", device="phone")
+        self.assertEqual(phone.guest.goodbye().reason, kinds.REPLACED)
+        self.assertFalse(phone.come(1).resumed)
+
+    def test_as_it_was(self):
+        """All that is known of a session is known at its new node, too."""
+        core = self.all.cores[1]
+        permit = Permit(publish=("a.*",), subscribe=("**",), register=("**",))
+        identity = Identity(
+            "zoe", "default", permissions_for(permit, "zoe"), "token", ("news",), core.hub.wall() + 30, "t1",
+            "phone", True, 5.0, "reader", "backend", {"a": [1]},
+        )  # fmt: skip
+        core.identify = lambda hello, peer: identity
+        zoe = Traveller(self.all, 1, "zoe")
+        self.ask(zoe.guest, kinds.REGISTER, "work", {"policy": "weighted", "weight": 3, "concurrency": 2})
+        before = core.hub.sessions[zoe.welcome.session]
+        self.assertTrue(zoe.go(2).resumed)
+        after = self.all.cores[2].hub.sessions[zoe.welcome.session]
+        for field in attrs.fields(Identity):
+            if field.name != "permissions":
+                self.assertEqual(getattr(after.identity, field.name), getattr(identity, field.name), field.name)
+        self.assertEqual(after.identity.permissions.permit, identity.permissions.permit)
+        self.assertEqual((after.device, after.started_at), (before.device, before.started_at))
+        offer = after.registrations["work"]
+        self.assertEqual((offer.procedure.policy, offer.weight, offer.pending_max), ("weighted", 3, 2))
+        self.all.settle(35.0)
+        self.assertEqual(zoe.guest.goodbye().reason, kinds.EXPIRED)
+
+    def test_limit(self):
+        """Sessions that come when too many are on their way wait for their turn."""
+        more = [Traveller(self.all, 1, f"user{number}") for number in range(5)]
+        for node in self.all.cores.values():
+            limits = node.config.limits.__class__(moving_sessions_max=2)
+            node.hub.reconfigure(node.config.__class__(limits=limits))
+        arriving = moves(self.all.cores[2]).arriving
+        most: list[int] = []
+        for number in range(100):
+            self.all.clock.callLater(number / 1000, lambda: most.append(len(arriving)))
+        for each in more:
+            each.leave()
+            each.guest = Guest(self.all.cores[2])
+            resume = Resume(each.welcome.session, each.welcome.secret, each.received)
+            each.guest.send(kinds.HELLO, "", {"features": ["resume"], "resume": resume}, seq=0)
+        self.all.settle(1.0)
+        self.assertEqual(max(most), 2)
+        for each in more:
+            self.assertTrue(read(each.guest.got[0], Welcome).resumed)
+
+    def test_stops(self):
+        """A node that stops: who comes back elsewhere has its session; the others' wait on another node, and are found
+        there."""
+        others = [Traveller(self.all, 1, f"user{number}") for number in range(4)]
+        for each in (self.ann, *others):
+            self.ask(each.guest, kinds.SUBSCRIBE, "room")
+            each.leave()
+        left = moves(self.all.cores[1]).hand_over(4.0)
+        self.assertTrue(self.ann.come(2).resumed)
+        self.all.settle(0.4)
+        self.assertEqual(self.sessions(), [4, 2, 1])
+        self.all.settle(0.9)
+        self.assertEqual(self.successResultOf(left), 0)
+        self.assertEqual(self.sessions(), [0, 4, 3])
+        self.all.kill(1)
+        self.all.settle()
+        self.ask(self.bob, kinds.PUBLISH, "room", b"x")
+        for each in others:
+            self.assertTrue(each.come(2).resumed)
+            self.assertEqual(each.bodies(), [b"x"])
+
+    def test_sent_away(self):
+        """Whom its node sends away is waited for: what it was asked to answer, and what it is asked now."""
+        self.ask(self.ann.guest, kinds.REGISTER, "work")
+        calls = [self.bob.send(kinds.PULL, "work", b"1")]
+        self.all.settle()
+        asked = self.ann.read()[-1]
+        self.ann.guest.connection.close(kinds.DRAIN, "the node is stopping")
+        calls += [guest.send(kinds.PULL, "work", b"2") for guest in (self.bob, self.eve)]
+        self.all.settle()
+        self.assertTrue(self.ann.come(2).resumed)
+        for each in (asked, *self.ann.read()):
+            self.ann.guest.send(kinds.REPLY, "", b"!", seq=each.seq)
+        self.all.settle(0.3)
+        self.assertEqual([self.bob.answer(calls[0]).body, self.bob.answer(calls[1]).body], [b"!", b"!"])
+        self.assertEqual(self.eve.answer(calls[2]).body, b"!")
+
+    def test_does_not_come_back(self):
+        """Its callers hear so soon: what it was not asked yet was not done."""
+        self.ask(self.ann.guest, kinds.REGISTER, "work")
+        calls = [self.bob.send(kinds.PULL, "work", b"1")]
+        self.all.settle()
+        self.ann.guest.connection.close(kinds.DRAIN, "the node is stopping")
+        calls.append(self.bob.send(kinds.PULL, "work", b"2"))
+        self.all.settle(5.0)
+        lost, refused = (self.bob.answer(each) for each in calls)
+        self.assertEqual((lost.get(kinds.ERROR_CODE), lost.get(kinds.OUTCOME)), (errors.ProviderLost.code, "unknown"))
+        self.assertEqual(refused.get(kinds.OUTCOME), "not_done")
+        seq = self.bob.send(kinds.PULL, "work", b"3")
+        self.all.settle()
+        self.assertEqual(self.bob.answer(seq).get(kinds.ERROR_CODE), errors.NoProvider.code)
+
+    def test_callers_wait_as_long(self):
+        """For a session that another node has taken they wait ``provider_grace_s``, as for any other."""
+        for core in self.all.cores.values():
+            limits = core.config.limits.__class__(provider_grace_s=10.0)
+            core.hub.reconfigure(core.config.__class__(limits=limits))
+        zoe = Traveller(self.all, 1, "zoe")
+        self.ask(self.ann.guest, kinds.REGISTER, "work")
+        self.ask(zoe.guest, kinds.REGISTER, "play")
+        calls = [self.bob.send(kinds.PULL, name, b"?") for name in ("work", "play")]
+        self.all.settle()
+        self.ann.guest.connection.close(kinds.DRAIN, "the node is stopping")
+        zoe.leave()
+        moves(self.all.cores[1]).hand_over(4.0)
+        self.all.settle(8.0)
+        self.assertEqual((self.sessions()[0], self.bob.take(kinds.ERROR)), (0, []))
+        self.all.settle(4.0)
+        lost = [self.bob.answer(each).get(kinds.ERROR_CODE) for each in calls]
+        self.assertEqual(lost, [errors.ProviderLost.code] * 2)
+
+    def test_stops_alone(self):
+        """Where nobody takes them it does not wait for ever, and without other nodes not at all."""
+        self.ann.leave()
+        self.all.transports[1].held.update((2, 3))
+        left = moves(self.all.cores[1]).hand_over(2.0)
+        self.all.settle(1.5)
+        self.assertNoResult(left)
+        self.all.settle(1.0)
+        self.assertEqual(self.successResultOf(left), 1)
+        self.all.part(1)
+        self.assertEqual(self.successResultOf(moves(self.all.cores[1]).hand_over(2.0)), 1)
+
+    def test_all_stop(self):
+        """Nor when the other nodes stop, too."""
+        self.ann.leave()
+        left = [moves(core).hand_over(5.0) for core in self.all.cores.values()]
+        self.all.settle(0.25)
+        self.assertEqual([self.successResultOf(each) for each in left], [1, 0, 0])
+
+
+class QueueTests(MessageTestCase):
+    """What a session takes from queues, while it moves."""
+
+    def setUp(self):
+        rule = QueueRule(pattern="**", lease_s=5.0, backoff_s_min=0.0)
+        self.queues = Cluster(3, rule, leader=2)
+        self.cluster(made=[each.core for each in self.queues.nodes.values()])
+        self.ann, self.bob = Traveller(self.all, 1, "ann"), self.all.guest(3, "bob")
+
+    def put(self, *bodies: bytes) -> None:
+        for body in bodies:
+            self.assertEqual(self.ask(self.bob, kinds.PUSH, "job", body, queue="jobs").kind, kinds.REPLY)
+
+    def test_goes_on(self):
+        """What it holds it keeps, and may acknowledge; what comes goes where it is. Nobody else gets any of it."""
+        self.ask(self.ann.guest, kinds.CONSUME, "jobs", credits=10)
+        self.put(b"1", b"2")
+        for node in (3, 2, 1):
+            self.assertTrue(self.ann.go(node).resumed)
+        self.put(b"3")
+        self.all.settle(0.2)
+        self.assertEqual(self.ann.bodies(), [b"1", b"2", b"3"])
+        self.ask(self.bob, kinds.CONSUME, "jobs", credits=10)
+        for message in [each for each in self.ann.arrived if each.kind == kinds.PUSH]:
+            answer = self.ask(self.ann.guest, kinds.ACK, "jobs", offset=message.get(kinds.OFFSET))
+            self.assertEqual(answer.kind, kinds.REPLY, answer.body)
+        self.all.settle(20.0)
+        self.assertEqual(self.bob.take(kinds.PUSH), [])
+        self.assertEqual([len(each.host._stand_ins) for each in self.queues.nodes.values()], [0, 2, 0])
+
+    def test_does_not_come_back(self):
+        """What it held goes to others in the end."""
+        self.ask(self.ann.guest, kinds.CONSUME, "jobs")
+        self.put(b"1")
+        self.assertTrue(self.ann.go(3).resumed)
+        self.ask(self.bob, kinds.CONSUME, "jobs")
+        self.ann.leave()
+        self.all.settle(60.0)
+        self.assertEqual(self.bodies(self.bob, kinds.PUSH), [b"1"])
+
+
+class MqttTests(MessageTestCase):
+    """Sessions that clients of MQTT find by their client id, at whichever node they connect to."""
+
+    def setUp(self):
+        self.cluster(config=CONFIG)
+        self.disks = {node: Disk() for node in self.all.cores}
+        self.nodes = {node: MqttNode(self.disks[node], core=core) for node, core in self.all.cores.items()}
+        self.bob = self.connected(2, "bob")
+
+    def connected(self, node: int, name: str, within_s: float = 0.2, **more: Any) -> MqttClient:
+        """A client, with all that came with its welcome in ``got``."""
+        client = self.nodes[node].client(name, **more)
+        client.raw(b"")
+        self.all.settle(within_s)
+        client.welcome, *client.got = client.heard()
+        return client
+
+    def said(self, client: MqttClient, *data: bytes) -> list[Any]:
+        """What came after sending this."""
+        client.raw(*data)
+        self.all.settle(0.1)
+        return client.heard()
+
+    def test_found(self):
+        """With its subscriptions, what waits, and the ids that are under way, in both directions."""
+        receiver = self.connected(3, "r")
+        self.said(receiver, subscribe(1, "in"))
+        ann = self.connected(1, "ann", clean=False)
+        self.said(ann, subscribe(1, "t", options=2))
+        for number, qos in enumerate((1, 2, 2), 1):
+            self.said(self.bob, publish("t", b"%d" % number, qos, number))
+        one, two, three = ann.heard()
+        self.assertEqual(self.said(ann, ack(0x50, two.id)), [(0x62, two.id, 0)])
+        self.assertEqual(self.said(ann, publish("in", b"x", 2, 7)), [(0x50, 7, 0)])
+        ann.lose()
+        self.said(self.bob, publish("t", b"4", 1, 9))
+        ann = self.connected(3, "ann", clean=False)
+        self.assertEqual(ann.welcome[1], 1)
+        *again, new = ann.got
+        self.assertEqual(again, [
+            Published("t", b"1", 1, False, True, one.id), (0x62, two.id, 0),
+            Published("t", b"3", 2, False, True, three.id),
+        ])  # fmt: skip
+        self.assertEqual((new.payload, new.again), (b"4", False))
+        self.assertEqual(self.said(ann, publish("in", b"x", 2, 7, again=True)), [(0x50, 7, 0)])
+        self.assertEqual([each.payload for each in receiver.heard()], [b"x"])
+        self.said(self.bob, publish("t", b"5", 1, 10))
+        self.assertEqual([each.payload for each in ann.heard()], [b"5"])
+
+    def test_stored(self):
+        """It is on the disk of the node that has it, and on no other."""
+        ann = self.connected(1, "ann", clean=False)
+        self.said(ann, subscribe(1, "t", options=1))
+        ann.lose()
+        self.connected(2, "ann", clean=False).lose()
+        self.all.settle(1.0)
+        self.assertEqual([len(disk.take()) for disk in self.disks.values()], [0, 1, 0])
+
+    def test_stored_until_it_has_arrived(self):
+        """When the new node dies in the middle, the disk of the old one still has all of it."""
+        ann = self.connected(1, "ann", clean=False)
+        self.said(ann, subscribe(1, "t", options=1))
+        ann.lose()
+        self.said(self.bob, publish("t", b"1", 1, 1))
+        (before,) = self.disks[1].take()
+        self.patch(IncomingMigration, "_arrive", lambda *arguments: None)
+        self.nodes[2].client("ann", clean=False).raw(b"")  # it waits
+        self.all.settle(1.0)
+        (found,) = self.disks[1].take()
+        self.assertEqual((found.parts, found.messages), (before.parts, before.messages))
+
+    def test_begins_anew(self):
+        """With clean start the session that it had ends, wherever that is."""
+        ann = self.connected(1, "ann", clean=False)
+        self.assertEqual(self.connected(2, "ann", clean=True).welcome[1], 0)
+        self.assertTrue(ann.ended)
+        self.assertEqual(self.connected(3, "ann", clean=False).welcome[1], 0)
+
+    def test_answered_after_the_move(self):
+        """A message of QoS 2 that was under way to a store is acknowledged at the new node, and delivered once."""
+        receiver = self.connected(3, "r")
+        self.said(receiver, subscribe(1, "disk/t"))
+        self.store()
+        ann = self.connected(1, "ann", clean=False)
+        self.assertEqual(self.said(ann, publish("disk/t", b"x", 2, 7)), [])
+        ann.lose()
+        ann = self.connected(2, "ann", 3.0, clean=False)  # for so long the store is waited for
+        self.assertEqual((ann.welcome[1], self.said(ann, publish("disk/t", b"x", 2, 7, again=True))), (1, []))
+        self.store()
+        self.assertEqual(ann.heard(), [(0x50, 7, 0)])
+        self.assertEqual([each.payload for each in receiver.heard() if isinstance(each, Published)], [b"x"])
+
+    def store(self) -> None:
+        """The histories of all nodes write."""
+        for _ in range(3):
+            for core in self.all.cores.values():
+                core.store()
+            self.all.settle(0.1)

@@ -1,0 +1,201 @@
+"""Fresh state: what is worth nothing any more is left out of a resume, and of what waits for a slow client; all counts
+stay right (``docs/protocol.md`` section 6)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.client.protocol.effects import Send
+from relay.config import ChannelRule, Config, Timing
+from relay.config.history import ChannelHistory
+from relay.test.support.fixtures.client import Bench
+from relay.test.support.fixtures.core import Core
+from relay.test.unit.core.test_core_resume import Device
+from relay.wire import kinds
+from relay.wire.message import Message
+
+KEPT = ChannelRule(pattern="kept", history=ChannelHistory())
+
+
+class Down(SynchronousTestCase):
+    """From the server to a client that was away."""
+
+    def setUp(self) -> None:
+        self.core = Core(Config(channels=(KEPT,)))
+        self.other = self.core.guest("other")
+        self.device = Device(self.core, "device")
+        names = ("c", "kept")
+        self.device.send([Message(kinds.SUBSCRIBE, name, seq=9000 + n) for n, name in enumerate(names)], None)
+        self.device.read(None)
+        self.device.arrived.clear()
+
+    def publish(self, body: bytes, name: str = "c", **more: Any) -> None:
+        """By somebody else."""
+        self.other.send(kinds.PUBLISH, name, body, seq=0, **more)
+
+    def bodies(self) -> list[bytes]:
+        """Of the events that came."""
+        self.device.read(None)
+        return [each.body for each in self.device.arrived if each.kind == kinds.EVENT]
+
+    def in_step(self) -> None:
+        """Both sides count the same, and the session can be resumed once more."""
+        (session,) = (each for each in self.core.hub.sessions.values() if each.user == "device")
+        self.assertEqual(self.device.received, session.sent)
+        self.assertTrue(self.device.break_and_resume(True).resumed)
+
+    def test_only_the_newest_of_a_key(self) -> None:
+        """Of 99 states one arrives; what has no key, and another key, arrives too."""
+
+        def meanwhile() -> None:
+            self.publish(b"first")
+            for number in range(99):
+                self.publish(b"%d" % number, conflation_key="a")
+                if number == 50:
+                    self.publish(b"between")
+            self.publish(b"b", conflation_key="b")
+
+        self.assertTrue(self.device.break_and_resume(True, meanwhile).resumed)
+        skipped = sum(each.get(kinds.SKIPPED, 0) for each in self.device.guest.got)
+        self.assertEqual((self.bodies(), skipped), ([b"first", b"between", b"98", b"b"], 98))
+        self.in_step()
+
+    def test_past_its_time(self) -> None:
+        """What is over its ``ttl_ms`` is left out; an older one with more time does not take its place."""
+
+        def meanwhile() -> None:
+            self.publish(b"old", ttl_ms=60_000, conflation_key="a")
+            self.publish(b"short", ttl_ms=100, conflation_key="a")
+            self.publish(b"gone", ttl_ms=100)
+            self.publish(b"long", ttl_ms=60_000)
+            self.core.pass_time(1)
+
+        self.assertTrue(self.device.break_and_resume(True, meanwhile).resumed)
+        self.assertEqual(self.bodies(), [b"long"])
+        self.in_step()
+
+    def test_a_history_promises_each(self) -> None:
+        """Where publications are kept, and have offsets, those that are replaced arrive, expired ones do not."""
+
+        def meanwhile() -> None:
+            for number in range(5):
+                self.publish(b"%d" % number, "kept", conflation_key="a", **({"ttl_ms": 100} if number == 3 else {}))
+            self.core.pass_time(1)
+
+        self.device.break_and_resume(True, meanwhile)
+        self.assertEqual(self.bodies(), [b"0", b"1", b"2", b"4"])
+        self.in_step()
+
+    def test_worthless_messages_need_no_memory(self) -> None:
+        """States of many times ``resume_bytes_max`` pass while a client is away: it misses nothing else."""
+        self.core.hub.reconfigure(Config(timing=Timing(resume_bytes_max=100_000)))
+
+        def meanwhile() -> None:
+            self.publish(b"news")
+            for _ in range(1000):
+                self.publish(b"x" * 2000, conflation_key="a")
+
+        self.assertTrue(self.device.break_and_resume(True, meanwhile).resumed)
+        self.assertEqual(self.bodies(), [b"news", b"x" * 2000])
+        self.in_step()
+
+    @given(
+        st.lists(
+            st.tuples(
+                st.sampled_from(("publish", "break", "wait")),
+                st.sampled_from((None, "a", "b")),
+                st.sampled_from((None, 100, 10_000)),
+                st.integers(0, 3),
+                st.booleans(),
+            ),
+            max_size=40,
+        )
+    )
+    @settings(max_examples=150, deadline=None)
+    def test_counts(self, steps: Any) -> None:
+        """However messages of all sorts, breaks and pauses follow each other: what is worth something arrives once and
+        in order, the newest of each key among it, and both sides count the same."""
+        self.setUp()
+        plain: list[bytes] = []
+        newest: dict[str, bytes] = {}
+        for number, (what, key, ttl_ms, reach, noticed) in enumerate(steps):
+            if what == "publish":
+                body = b"%d" % number
+                fields = {name: value for name, value in (("conflation_key", key), ("ttl_ms", ttl_ms)) if value}
+                self.publish(body, **fields)
+                if not fields:
+                    plain.append(body)
+                if key is not None:
+                    newest[key] = body if ttl_ms is None else b""
+            elif what == "wait":
+                self.core.pass_time(0.2)
+            else:
+                self.device.read(reach)
+                self.assertTrue(self.device.break_and_resume(noticed).resumed)
+        arrived = self.bodies()
+        self.assertEqual([int(each) for each in arrived], sorted({int(each) for each in arrived}))
+        self.assertEqual([each for each in arrived if each in plain], plain)
+        for body in filter(None, newest.values()):
+            self.assertIn(body, arrived)
+        self.in_step()
+
+
+class Up(SynchronousTestCase):
+    """From a client that was away to the server."""
+
+    def tell(self, bench: Bench, body: bytes, flags: int = 0, ttl_ms: int = 0) -> None:
+        """A push without an answer."""
+        message = Message(kinds.PUSH, "move", body, flags=flags, fields={kinds.TTL_MS: ttl_ms} if ttl_ms else None)
+        bench.core.requests.tell(message, bench.now)
+
+    def sent(self, bench: Bench) -> list[bytes | int]:
+        """Bodies, and how many are told to have been left out."""
+        messages = [each.message for each in bench.of(Send)]
+        found = [each.get(kinds.SKIPPED) if each.kind == kinds.PONG else each.body for each in messages]
+        return [each for each, message in zip(found, messages, strict=True) if message.kind != kinds.HELLO and each]
+
+    def test_sent_before(self) -> None:
+        """Of what the server had not got: late input and replaced states are left out and counted."""
+        bench = Bench().start()
+        for body, flags, ttl_ms in ((b"1", kinds.LATEST, 0), (b"2", 0, 50), (b"3", 0, 0), (b"4", kinds.LATEST, 0)):
+            self.tell(bench, body, flags, ttl_ms)
+        bench.lose()
+        bench.wait(0.06)
+        bench.come_back(resumed=True, session="s1", received=0)
+        self.assertEqual(self.sent(bench), [2, b"3", b"4"])
+        bench.say(Message(kinds.PONG, fields={kinds.RECEIVED: 4}))
+        self.assertTrue(bench.core.outbound.idle)
+
+    def test_waited_for_the_connection(self) -> None:
+        """What was told while there was none goes out once, without what is worth nothing; also in another session."""
+        for welcome in ({"resumed": True, "session": "s1"}, {}):
+            bench = Bench().start()
+            bench.lose()
+            for number in range(5):
+                self.tell(bench, b"%d" % number, kinds.LATEST)
+            self.tell(bench, b"late", ttl_ms=1)
+            self.tell(bench, b"plain")
+            bench.wait(0.01)
+            bench.come_back(**welcome)
+            self.assertEqual(self.sent(bench), [b"4", b"plain"])
+
+    def test_the_server_counts(self) -> None:
+        """Its count after such a resume is the client's."""
+        core = Core()
+        device = Device(core, "device")
+        device.send([Message(kinds.PUBLISH, "x", b"%d" % number) for number in range(4)], 1)
+        device.read(None)
+        device.guest.vanish()
+        (session,) = core.hub.sessions.values()
+        self.assertEqual(session.received, 1)
+        device.kept.clear()
+        device.reported = 1
+        device.break_and_resume(False)
+        device.guest.connection.receive(Message(kinds.PONG, fields={kinds.SKIPPED: 3}))
+        device.guest.connection.receive(Message(kinds.PING, seq=5))
+        pong = next(each for each in device.guest.got if each.kind == kinds.PONG and each.seq == 5)
+        self.assertEqual(pong.get(kinds.RECEIVED), 4)

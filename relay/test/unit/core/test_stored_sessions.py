@@ -1,0 +1,428 @@
+"""Sessions that wait for their clients for days: over restarts and crashes, within limits."""
+
+from __future__ import annotations
+
+import copy
+import random
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import msgspec
+from twisted.trial.unittest import SynchronousTestCase
+from zope.interface import implementer
+from zope.interface.verify import verifyObject
+
+from relay import errors
+from relay.config import Config, StoredSessions
+from relay.config import Limits as CoreLimits
+from relay.dialects import registry
+from relay.dialects.base import InflightWindow
+from relay.errors import RelayError
+from relay.interfaces import ISessionStore
+from relay.interfaces.records import SessionChange, StoredSession
+from relay.store.sqlite.store import SqliteStore
+from relay.test.integration.store.test_store_sqlite import FileCase
+from relay.test.support.fakes import WireTransport
+from relay.test.support.fixtures.core import Core
+from relay.test.support.fixtures.listener import Door
+from relay.test.unit.dialects.test_dialects import Toy
+from relay.wire import kinds
+
+AWAY_S = 7 * 86_400.0
+
+
+class Patient(Toy):
+    """A client whose session waits for a week; it has words for what it acknowledges."""
+
+    name = "patient"
+    window_s = AWAY_S
+
+    def receive(self, data: bytes) -> Any:  # Any: an iterator of messages
+        """As a toy; an acknowledgement changes what is stored."""
+        if b"ack " in data:
+            self.line.changed()
+        return super().receive(data)
+
+
+ROW = registry.DialectSpec(
+    name="patient", protocol="patient", first=(b"hello ",), stream=Patient,
+    restored=lambda parts: InflightWindow(3, 5).restored(parts),
+)  # fmt: skip
+
+
+@implementer(ISessionStore)
+class Disk:
+    """Stores a batch when the test lets it. ``failing``: why it does not."""
+
+    def __init__(self) -> None:
+        self.sessions: dict[int, StoredSession] = {}
+        self.waiting: list[tuple[Sequence[SessionChange], Callable[[RelayError | None], None]]] = []
+        self.at_once = True
+        self.failing: RelayError | None = None
+
+    def change(self, batch: Sequence[SessionChange], done: Callable[[RelayError | None], None]) -> None:
+        """Now, or later."""
+        self.waiting.append((copy.deepcopy(batch), done))
+        if self.at_once:
+            self.work()
+
+    def take(self) -> Sequence[StoredSession]:
+        """All."""
+        return list(self.sessions.values())
+
+    def work(self) -> None:
+        """Do what waits."""
+        waiting, self.waiting = self.waiting, []
+        for batch, done in waiting:
+            for each in batch if self.failing is None else ():
+                self.apply(each)
+            done(self.failing)
+
+    def apply(self, change: SessionChange) -> None:
+        """As a store does."""
+        if change.ended:
+            self.sessions.pop(change.number, None)
+            return
+        if change.owner is not None:
+            self.sessions[change.number] = StoredSession(change.number, *change.owner, 0, {}, [])
+        old = self.sessions[change.number]
+        parts = {name: value for name, value in {**old.parts, **change.parts}.items() if value}
+        messages = [each for each in old.messages if each[0] > change.done] + change.messages
+        self.sessions[change.number] = msgspec.structs.replace(
+            old, parts=parts, messages=messages, ends_ms=change.ends_ms
+        )
+
+
+class Node:
+    """One life of a node over ``disk``; ``at``: when it begins, in seconds."""
+
+    def __init__(self, disk: Disk, at: float = 0.0, **options: Any) -> None:
+        self.core = Core(Config(stored_sessions=StoredSessions(**options)))
+        self.core.ahead = at
+        self.disk = disk
+        self.core.sessions.stored.load(disk)
+        self.door = Door("patient")
+        self.door.entrance.gate = self.core.gate
+
+    def client(self, name: str = "phone", user: str = "ann") -> WireTransport:
+        """A connection after its hello."""
+        transport = self.door.connect()
+        transport.feed(f"hello {name} {user}\n".encode())
+        return transport
+
+    def said(self, transport: WireTransport) -> list[str]:
+        """The lines that came."""
+        self.core.clock.advance(0)
+        self.door.turn()
+        self.core.clock.advance(0)
+        self.door.turn()
+        return transport.take().decode().splitlines()
+
+    def asked(self, transport: WireTransport, *lines: str) -> list[str]:
+        """What came after these lines."""
+        transport.feed("".join(f"{line}\n" for line in lines).encode())
+        return self.said(transport)
+
+
+class Restarts(SynchronousTestCase):
+    """A node that comes back."""
+
+    def setUp(self) -> None:
+        registry.ROWS[ROW.name] = ROW
+        self.addCleanup(registry.ROWS.pop, ROW.name)
+        self.disk = Disk()
+        verifyObject(ISessionStore, self.disk)
+
+    def test_everything_is_there(self) -> None:
+        """Subscriptions, what waits, and the numbers of what is under way; messages go on to come for who is away."""
+        node = Node(self.disk)
+        ann = node.client()
+        self.assertEqual(node.asked(ann, "subscribe 1 news/+"), ["hello new", "ok 1"])
+        eve = node.core.guest("eve")
+        for text in (b"one", b"two", b"three", b"four"):
+            eve.send(kinds.PUBLISH, "news.x", text)
+        self.assertEqual(node.said(ann), ["event 1 news/x one", "event 2 news/x two", "event 3 news/x three"])
+        self.assertEqual(node.asked(ann, "ack 2"), ["event 4 news/x four"])
+        again = Node(self.disk, 3600)  # the node was killed
+        again.core.guest("eve").send(kinds.PUBLISH, "news.y", b"five")
+        again.core.clock.advance(0)
+        third = Node(self.disk, 7200)
+        ann = third.client()
+        events = [f"event {number} news/{text}" for number, text in ((1, "x one"), (3, "x three"), (4, "x four"))]
+        self.assertEqual(third.said(ann), ["hello known", *events])
+        self.assertEqual(third.asked(ann, "ack 1", "ack 3", "ack 4"), ["event 5 news/y five"])
+        self.assertEqual(third.asked(ann, "ack 5"), [])
+        (session,) = self.disk.sessions.values()
+        self.assertEqual(session.messages, [])
+        ann.feed(b"bye\n")
+        third.core.clock.advance(0)
+        self.assertEqual(self.disk.sessions, {})
+
+    def test_answers_behind_events(self) -> None:
+        """Answers are not stored; what comes after the restart is not taken for them."""
+        node = Node(self.disk)
+        ann = node.client()
+        node.asked(ann, "subscribe 1 a")
+        node.core.guest("eve").send(kinds.PUBLISH, "a", b"one")
+        self.assertEqual(node.asked(ann, "subscribe 2 b"), ["event 1 a one", "ok 2"])
+        again = Node(self.disk, 10)
+        again.core.guest("eve").send(kinds.PUBLISH, "a", b"two")
+        self.assertEqual(again.said(again.client()), ["hello known", "event 1 a one", "event 2 a two"])
+
+    def test_the_clock_goes_on(self) -> None:
+        """A session ends when its time is over, also while the node is down."""
+        node = Node(self.disk)
+        ann = node.client()
+        node.asked(ann, "subscribe 1 a")
+        ann.lose()
+        node.core.clock.advance(0)
+        later = Node(self.disk, AWAY_S - 60)
+        self.assertEqual(len(later.core.hub.sessions), 1)
+        later.core.pass_time(61)
+        later.core.clock.advance(0)
+        self.assertEqual((later.core.hub.sessions, self.disk.sessions), ({}, {}))
+        node = Node(self.disk)
+        node.client()
+        node.core.clock.advance(0)
+        (found,) = self.disk.sessions.values()
+        self.disk.sessions[found.number] = msgspec.structs.replace(found, ends_ms=1)
+        self.assertEqual((Node(self.disk).core.hub.sessions, self.disk.sessions), ({}, {}))
+
+    def test_clock_behind(self) -> None:
+        """A machine that starts without the right time does not keep a session for longer than it asked for."""
+        node = Node(self.disk)
+        ann = node.client()
+        node.asked(ann, "subscribe 1 a")
+        ann.lose()
+        node.core.clock.advance(0)
+        again = Node(self.disk, -20 * 365 * 86_400.0)
+        self.assertEqual(len(again.core.hub.sessions), 1)
+        again.core.clock.advance(AWAY_S)
+        again.core.pass_time(1)
+        again.core.clock.advance(0)
+        self.assertEqual((again.core.hub.sessions, self.disk.sessions), ({}, {}))
+
+    def test_no_form_for_the_disk(self) -> None:
+        """A message that cannot be stored comes all the same, and costs neither those behind it nor other sessions."""
+        node = Node(self.disk)
+        limits = CoreLimits(metadata_bytes_max=100_000)
+        node.core.hub.config = msgspec.structs.replace(node.core.hub.config, limits=limits)
+        ann, bob = node.client(), node.client("pad", "bob")
+        node.asked(ann, "subscribe 1 a")
+        node.asked(bob, "subscribe 1 a")
+        eve = node.core.guest("eve")
+        eve.send(kinds.PUBLISH, "a", b"one", metadata={"much": "x" * 70_000})
+        eve.send(kinds.PUBLISH, "a", b"two")
+        self.assertEqual([node.said(ann), node.said(bob)], [["event 1 a one", "event 2 a two"]] * 2)
+        self.assertEqual([len(each.messages) for each in self.disk.sessions.values()], [1, 1])
+
+    def test_groups_and_wills(self) -> None:
+        """It is in its groups again, and what it has left is published when its client does not come back in time."""
+        node = Node(self.disk)
+        ann = node.client()
+        node.asked(ann, "will 40 gone ann", "subscribe 1 a")
+        (session,) = node.core.hub.sessions.values()
+        node.core.router.channels.groups.join(session, "$group.g.b")
+        ann.lose()
+        node.core.clock.advance(0)
+        again = Node(self.disk, 20)
+        eve = again.core.guest("eve")
+        eve.send(kinds.SUBSCRIBE, "gone")
+        self.assertEqual(eve.answer(eve.send(kinds.PUBLISH, "b", b"x")).get(kinds.REACHED), 1)
+        again.core.pass_time(19)
+        self.assertEqual(eve.take(kinds.EVENT), [])
+        again.core.pass_time(2)
+        self.assertEqual([each.body for each in eve.take(kinds.EVENT)], [b"ann"])
+        again.core.clock.advance(0)
+        last = Node(self.disk, 100)
+        eve = last.core.guest("eve")
+        eve.send(kinds.SUBSCRIBE, "gone")
+        last.core.pass_time(60)
+        self.assertEqual(eve.take(kinds.EVENT), [])
+
+    def test_not_there_in_the_eyes_of_others(self) -> None:
+        """Who does not come back like others has left: not in lists, its user offline; until it is back."""
+        node = Node(self.disk)
+        eve = node.core.guest("eve")
+        eve.send(kinds.SUBSCRIBE, "a", {"presence": True})
+        eve.send(kinds.SUBSCRIBE, "$user.ann")
+        ann = node.client()
+        node.asked(ann, "subscribe 1 a")
+        ann.lose()
+        self.assertEqual([each.kind for each in eve.take()[2:]], [kinds.OCCUPIED, kinds.JOINED])
+        node.core.pass_time(31)
+        self.assertEqual([each.kind for each in eve.take()], [kinds.LEFT, kinds.VACATED])
+        counts = [eve.answer(eve.send(kinds.PRESENCE, "a")).body.count(b'"session"')]
+        again = Node(self.disk)
+        eve = again.core.guest("eve")
+        eve.send(kinds.SUBSCRIBE, "a", {"presence": True})
+        counts.append(eve.answer(eve.send(kinds.PRESENCE, "a")).body.count(b'"session"'))
+        self.assertEqual(counts, [1, 1])
+        eve.take()
+        again.client()
+        self.assertEqual([each.kind for each in eve.take()], [kinds.JOINED])
+
+    def test_nothing_is_heard_before(self) -> None:
+        """Neither the subscriber nor the publisher hears of what is not stored yet."""
+        node = Node(self.disk)
+        ann, bob = node.client(), node.client("pad", "bob")
+        node.asked(ann, "subscribe 1 a")
+        node.said(bob)
+        self.disk.at_once = False
+        self.assertEqual(node.asked(bob, "publish 7 a one", "publish 8 a two"), [])
+        self.assertEqual(node.said(ann), [])
+        self.disk.work()
+        self.assertEqual((node.said(bob), node.said(ann)), (["ok 7", "ok 8"], ["event 1 a one", "event 2 a two"]))
+
+    def test_crashes(self) -> None:
+        """Whenever the node is killed: what was answered arrives, in order, and under one number at most once."""
+        for seed in range(30):
+            draw = random.Random(seed)
+            disk = Disk()
+            disk.at_once = False
+            node = Node(disk)
+            ann, bob = node.client(), node.client("pad", "bob")
+            disk.work()
+            node.asked(ann, "subscribe 1 a")
+            disk.work()
+            self.assertEqual(node.said(ann)[-1:], ["ok 1"])
+            answered: list[int] = []
+            heard: list[int] = []
+            sent = 0
+            for _ in range(60):
+                action = draw.choice(("publish", "publish", "work", "ack", "lose", "kill"))
+                if action == "publish":
+                    sent += 1
+                    bob.feed(f"publish {sent} a {sent}\n".encode())
+                elif action == "work":
+                    disk.work()
+                elif action == "lose":
+                    ann.lose()
+                    ann = node.client()
+                elif action == "kill":
+                    node = Node(disk)
+                    disk.waiting.clear()
+                    ann, bob = node.client(), node.client("pad", "bob")
+                if ann.ended:  # too much waited for its acknowledgement
+                    ann = node.client()
+                answered += [int(line.split()[1]) for line in node.said(bob) if line.startswith("ok")]
+                for line in node.said(ann):
+                    if line.startswith("event"):
+                        number, text = line.split()[1], int(line.split()[3])
+                        heard.append(text)
+                        if draw.random() < 0.8:
+                            ann.feed(f"ack {number}\n".encode())
+            for _ in range(40):
+                disk.work()
+                if ann.ended:
+                    ann = node.client()
+                for line in node.said(ann):
+                    if line.startswith("event"):
+                        heard.append(int(line.split()[3]))
+                        ann.feed(f"ack {line.split()[1]}\n".encode())
+                answered += [int(line.split()[1]) for line in node.said(bob) if line.startswith("ok")]
+            self.assertEqual(set(answered) - set(heard), set(), seed)
+            first = list(dict.fromkeys(heard))
+            self.assertEqual(first, sorted(first), seed)
+
+
+class Limits(SynchronousTestCase):
+    """What is too much."""
+
+    def setUp(self) -> None:
+        registry.ROWS[ROW.name] = ROW
+        self.addCleanup(registry.ROWS.pop, ROW.name)
+        self.disk = Disk()
+
+    def test_waiting(self) -> None:
+        """Above ``session_bytes_max`` the oldest messages go, not the session."""
+        node = Node(self.disk, session_bytes_max=2000)
+        ann = node.client()
+        node.asked(ann, "subscribe 1 a")
+        ann.lose()
+        eve = node.core.guest("eve")
+        for number in range(50):
+            eve.send(kinds.PUBLISH, "a", b"%d" % number)
+            node.core.clock.advance(0)
+        for again in (node, Node(self.disk, session_bytes_max=2000)):
+            ann = again.client()
+            hello, *events = again.said(ann)
+            self.assertEqual((hello, events[0].split()[3] > "3"), ("hello known", True))
+            ann.lose()
+            again.core.clock.advance(0)
+        (session,) = self.disk.sessions.values()
+        self.assertLess(len(session.messages), 20)
+
+    def test_sessions(self) -> None:
+        """Above ``sessions_max`` they end with the node, and so do those that wait for a short time only."""
+        node = Node(self.disk, sessions_max=1)
+        for name in ("one", "two"):
+            self.assertEqual(node.said(node.client(name)), ["hello new"])
+        self.assertEqual([each.device for each in self.disk.sessions.values()], ["one"])
+        disk = Disk()
+        node = Node(disk, away_s_min=AWAY_S + 1)
+        self.assertEqual((node.said(node.client()), disk.sessions), (["hello new"], {}))
+
+    def test_full_disk(self) -> None:
+        """The clients go on; all of it is stored with the next change when there is room."""
+        node = Node(self.disk)
+        ann = node.client()
+        self.disk.failing = errors.Full("no room")
+        self.assertEqual(node.asked(ann, "subscribe 1 a"), ["hello new", "ok 1"])
+        eve = node.core.guest("eve")
+        eve.send(kinds.PUBLISH, "a", b"one")
+        self.assertEqual(node.said(ann), ["event 1 a one"])
+        self.disk.failing = None
+        eve.send(kinds.PUBLISH, "a", b"two")
+        node.said(ann)
+        again = Node(self.disk)
+        self.assertEqual(again.said(again.client()), ["hello known", "event 1 a one", "event 2 a two"])
+
+
+class OnSqlite(FileCase):
+    """The SQLite store."""
+
+    async def changed(self, store: SqliteStore, *changes: SessionChange) -> None:
+        """Have them stored."""
+        self.assertIsNone(await self.ask(store, store.sessions.change, changes))
+
+    def owner(self, device: str) -> tuple[str, str, str, str]:
+        """Whose a session is."""
+        return "mqtt", "default", "ann", device
+
+    async def test_kept(self) -> None:
+        """Over a restart; a message that waits for many is there once, until the last has it."""
+        store = self.store()
+        verifyObject(ISessionStore, store.sessions)
+        frame = b"for all"
+        for number in (1, 2, 3):
+            await self.changed(store, SessionChange(number, self.owner(f"d{number}"), {"core": b"x", "window": b"y"}))
+        await self.changed(
+            store, *(SessionChange(number, messages=[(5, frame), (7, b"%d" % number)]) for number in (1, 2, 3))
+        )
+        execute = store.writer.connection.execute
+        self.assertEqual(execute("SELECT count(*), sum(refs) FROM session_frames").fetchone(), (4, 6))
+        await self.changed(
+            store, SessionChange(1, parts={"window": b""}, done=5, ends_ms=99), SessionChange(2, ended=True)
+        )
+        store = self.restarted(store)
+        one, three = store.sessions.take()
+        self.assertEqual(one, StoredSession(1, *self.owner("d1"), 99, {"core": b"x"}, [(7, b"1")]))
+        self.assertEqual(three.messages, [(5, frame), (7, b"3")])
+        await self.changed(
+            store, SessionChange(3, self.owner("d3"), {"core": b"z"}, [(9, b"new")]), SessionChange(1, ended=True)
+        )
+        store = self.restarted(store)
+        self.assertEqual(store.sessions.take(), [StoredSession(3, *self.owner("d3"), 0, {"core": b"z"}, [(9, b"new")])])
+        rows = store.writer.connection.execute("SELECT count(*) FROM session_frames").fetchone()
+        self.assertEqual(rows, (1,))
+
+    async def test_full(self) -> None:
+        """Without room nothing is added, but what is done with goes."""
+        store = self.store(file_bytes_max=1_048_576)
+        await self.changed(store, SessionChange(1, self.owner("a"), {"core": b"x"}, [(1, bytes(700_000))]))
+        large = [SessionChange(2, self.owner("b"), {"core": b"x"}, [(1, bytes(700_000))])]
+        self.assertIsInstance(await self.ask(store, store.sessions.change, large), errors.Full)
+        await self.changed(store, SessionChange(1, done=1))
+        await self.changed(store, *large)
+        self.assertEqual(len(self.restarted(store).sessions.take()), 2)

@@ -1,0 +1,137 @@
+"""The protobuf form of Centrifuge's protocol, against Google's parser with the tables of centrifuge-python."""
+
+from __future__ import annotations
+
+import json
+import random
+from typing import Any
+
+import msgspec
+from centrifuge.protocol import client_pb2
+from google.protobuf.json_format import ParseDict
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec import Raw
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.dialects.centrifuge import commands, protobuf
+from relay.errors import RemoteProtocolError
+from relay.protocols.websocket import frames_of
+from relay.test.campaigns.garbage_inputs import mutated
+from relay.test.support.fixtures.centrifuge import PATH, CentrifugeNode, Json
+from relay.test.support.fixtures.listener import MASK, request_head
+from relay.test.support.strategies import runs
+from relay.test.unit.dialects.centrifuge.test_centrifuge import SEEDS, lines
+from relay.wire.protobuf_fields import read_varint, sized
+from relay.wire.websocket import BINARY, TEXT, client_frame
+
+pb: Any = client_pb2  # Any: its classes are made when it is loaded
+REPLIES: tuple[Json, ...] = (
+    {}, {"id": 300, "publish": {}}, {"id": 2, "error": {"code": 111, "message": "é", "temporary": True}},
+    {"id": 1, "connect": {"client": "c", "version": "v", "ping": 38, "pong": True, "node": "n", "subs": {
+        "a": {"recoverable": True, "epoch": "e", "offset": 2**40, "positioned": True, "recovered": True}, "b": {},
+    }}},
+    {"id": 3, "history": {"publications": [{"offset": 1, "tags": {"k": "v"}}, {"offset": 2}], "epoch": "e"}},
+    {"id": 4, "presence": {"presence": {"c": {"user": "u", "client": "c"}}}},
+    {"push": {"channel": "a", "unsubscribe": {"code": 2501, "reason": "expired"}}},
+)  # fmt: skip
+
+
+def encoded(said: Json) -> bytes:
+    """A command as an SDK writes it."""
+    said = json.loads(json.dumps(said), object_hook=_with_bytes)
+    data = ParseDict(said, pb.Command()).SerializeToString()
+    return sized(data)
+
+
+def _with_bytes(said: Json) -> Json:
+    # Bytes are base64 in the JSON of protobuf: what ``data`` is does not matter here.
+    return {key: "MQ==" if key == "data" else value for key, value in said.items()}
+
+
+class Parsing(SynchronousTestCase):
+    """Frames."""
+
+    @given(st.lists(st.sampled_from(SEEDS), max_size=6))
+    @runs(100)
+    def test_commands(self, said: list[Json]) -> None:
+        """They mean what they mean in JSON."""
+        found = list(protobuf.read(b"".join(map(encoded, said)), 10))
+        plain = [json.loads(json.dumps(each), object_hook=_with_bytes) for each in said]
+        wanted = list(commands.read(lines(*plain).replace(b'"MQ=="', b"1"), 10))
+        self.assertEqual(msgspec.json.encode(found), msgspec.json.encode(wanted))
+
+    def test_values(self) -> None:
+        """What is JSON for applications is bytes here."""
+        said = {"id": 1, "connect": {"subs": {"a": {"data": [1]}}}, "presence": {"presence": {"c": {"chan_info": 2}}}}
+        reply = pb.Reply.FromString(protobuf.write(said)[1:])
+        found = reply.connect.subs["a"].data, reply.presence.presence["c"].chan_info
+        self.assertEqual(found, (b"[1]", b"2"))
+
+    def test_replies(self) -> None:
+        """SDKs read what was meant; data is bytes."""
+        for said in REPLIES:
+            data = protobuf.write(said)
+            size, start = read_varint(data, 0)
+            self.assertEqual(size, len(data) - start)
+            self.assertEqual(pb.Reply.FromString(data[start:]), ParseDict(said, pb.Reply()))
+        push = protobuf.write({"push": {"channel": "a", "pub": {"data": Raw(b"\xff"), "info": {"conn_info": [1]}}}})
+        found = pb.Reply.FromString(push[1:]).push.pub
+        self.assertEqual((found.data, found.info.conn_info), (b"\xff", b"[1]"))
+
+    @given(st.one_of(st.binary(max_size=60), st.integers(0, 2**32)))
+    @runs(300)
+    def test_garbage(self, data: bytes | int) -> None:
+        """Commands, or one kind of error; an int is the seed of a mutation."""
+        if isinstance(data, int):
+            rng = random.Random(data)
+            data = mutated(b"".join(map(encoded, rng.sample(SEEDS, 2))), rng)
+        try:
+            list(protobuf.read(data, 10))
+        except RemoteProtocolError as error:
+            self.assertTrue(str(error))
+
+
+class Listening(SynchronousTestCase):
+    """Whole connections."""
+
+    def test_mutated(self) -> None:
+        """Broken commands behind a good login, in both forms: others go on, nothing is logged as our mistake."""
+        node = CentrifugeNode()
+        witness = node.client()
+        witness.ask(subscribe={"channel": "fine"})
+        rng = random.Random(5)
+        ended = 0
+        for number in range(400):
+            binary = bool(number % 2)
+            transport = node.door.connect()
+            transport.feed(request_head(PATH, "centrifuge-protobuf" if binary else ""))
+            for place in range(12):
+                said = rng.choice(SEEDS[1:]) if place else {"id": 1, "connect": {}}
+                data = encoded(said) if binary else lines(said)
+                if place and rng.random() < 0.7:
+                    data = mutated(data, rng)
+                if binary:
+                    transport.feed(client_frame(BINARY, data, MASK))
+                else:
+                    transport.feed(client_frame(TEXT, data.decode(errors="replace").encode(), MASK))
+            node.core.pass_time(0.05)
+            node.door.turn()
+            ended += bool(transport.ended)
+            transport.lose()
+        self.assertGreater(ended, 100)
+        node.client().ask(publish={"channel": "fine", "data": "still"})
+        self.assertEqual([each["push"]["pub"]["data"] for each in witness.heard()], ["still"])
+
+    def test_by_the_address(self) -> None:
+        """Some have no subprotocol."""
+        node = CentrifugeNode()
+        for address in (f"{PATH}?format=protobuf", f"{PATH}?x=1&cf_protocol=protobuf"):
+            transport = node.door.connect()
+            transport.feed(request_head(address, ""))
+            transport.take()
+            transport.feed(client_frame(BINARY, encoded({"id": 1, "connect": {}}), MASK))
+            node.door.turn()
+            ((opcode, data),) = frames_of(transport.take())
+            reply = pb.Reply.FromString(data[read_varint(data, 0)[1] :])
+            self.assertEqual((opcode, reply.connect.pong), (BINARY, True))

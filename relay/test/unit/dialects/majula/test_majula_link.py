@@ -1,0 +1,337 @@
+"""relay as a node of Majula: routes, topics, functions and P2P messages."""
+
+from __future__ import annotations
+
+import json
+
+from twisted.internet.defer import Deferred
+from twisted.internet.task import Clock
+
+from relay.client.options import ClientOptions
+from relay.client.protocol.reconnect import Address
+from relay.client.runtime import Task
+from relay.client.transports.adapter import TransportAdapter
+from relay.client.tx import TwistedRuntime
+from relay.config.auth import Permit
+from relay.dialects.majula import frames
+from relay.dialects.majula.remote_node import NOT_FOUND
+from relay.dialects.majula.routes import Edge, Routes
+from relay.node.compat.majula.connections import PeerDialer
+from relay.test.support.fixtures.majula import MajulaCase, Mesh, Neighbour, link_set
+from relay.wire import kinds
+
+MS = 1_000_000
+
+
+class Routing(MajulaCase):
+    """Between neighbours ``n1`` and ``n2``, and the nodes behind them."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.n2 = Neighbour(self.relay, "n2")
+
+    def hops(self) -> dict[str, str]:
+        """relay's."""
+        return self.relay.network.routes.hops
+
+    def test_by_cost(self) -> None:
+        """Two quick hops are taken before a slow one, until the costs change."""
+        for each, delay_s in ((self.n2, 0.01), (self.n1, 0.2)):
+            self.relay.door.clock.advance(delay_s)
+            each.send(frames.COST_ACK, each.take(frames.COST_REQUEST)[0].data)
+        self.n2.send(frames.HEARTBEAT, link_set(("n2", "n1", 150 * MS, 1)))
+        self.assertEqual(self.hops(), {"n2": "n2", "n1": "n2"})
+        self.n2.send(frames.HEARTBEAT, link_set(("n2", "n1", 250 * MS, 2)))
+        self.assertEqual(self.hops(), {"n2": "n2", "n1": "n1"})
+
+    def test_unreachable(self) -> None:
+        """Nodes that are known without a way to them, and rings that cost less than nothing, do no harm."""
+        ring = ("n1", "a", -5, 1), ("a", "b", -5, 1), ("b", "n1", -5, 1)
+        self.n1.send(frames.HEARTBEAT, link_set(("x", "y", 1, 1), ("relay", "x", 1, 1), *ring))
+        self.assertEqual(self.relay.nodes(), ["majula:a", "majula:b", "majula:n1", "majula:n2"])
+
+    def test_zombies(self) -> None:
+        """A link that is repeated with the same version dies, is not learned anew, and lives again by a higher one."""
+        for second in range(25):
+            self.n1.send(frames.HEARTBEAT, link_set(("n1", "a", 1, 7), ("a", "n1", 1, 7), ("n1", "b", 1, second)))
+            self.relay.second()
+            self.assertEqual("a" in self.hops(), second < 10)
+        told = self.n1.data(frames.HEARTBEAT)[-1]
+        self.assertEqual({key: list(each) for key, each in told.items()}, {"relay": ["n1"], "n1": ["b"]})
+        self.n1.send(frames.HEARTBEAT, link_set(("n1", "a", 1, 8)))
+        self.assertEqual(self.relay.nodes(), ["majula:a", "majula:n1"])
+
+    def test_restarts(self) -> None:
+        """A neighbour may count from 0 again; a distant node's link is used while its other direction lives."""
+        routes = Routes("me", 10, 100)
+        routes.own = {"n": 1}
+        for second in range(20):
+            own = Edge(version=500 if second == 0 else second)
+            routes.hear("n", {"n": {"a": own}, "a": {"b": Edge(version=500)}, "b": {"a": Edge(version=second)}}, second)
+        routes.find(20)
+        self.assertEqual(list(routes.hops), ["n", "a", "b"])
+
+    def test_forwarded(self) -> None:
+        """Once, with one hop less, and only when relay is the next hop and hops are left."""
+        sent = self.n1.send(23, "raft", to="n2", ttl=5, last_sender="forged")
+        self.n1.write(sent)
+        self.n1.send(23, "spent", to="n2", ttl=1)
+        self.n1.send(23, "another's", to="n2", route="x")
+        self.n1.send(23, "no route", to="x")
+        self.n1.send(23, "back again", to="n2", source="relay")
+        (got,) = self.n2.take(23)
+        self.assertEqual(
+            (got.data, got.source, got.version_seq, got.to, got.route, got.last_sender, got.ttl),
+            ("raft", "n1", sent.version_seq, "n2", "n2", "relay", 4),
+        )
+
+    def test_bundles(self) -> None:
+        """relay takes its own share, and sends one message for each next hop."""
+        n3 = Neighbour(self.relay, "n3")
+        self.n2.send(frames.HEARTBEAT, link_set(("n2", "a", 1, 1)))
+        self.eve.send(kinds.SUBSCRIBE, "t")
+        self.n1.send(frames.PUBLISH, "t|1", bundle_to=["relay", "n2", "a", "n3", "x"], ttl=1)
+        self.n1.send(frames.PUBLISH, "t|2", bundle_to=["a"], ttl=1)
+        got = [(each.data, each.to, each.bundle_to) for by in (self.n2, n3) for each in by.take(frames.PUBLISH)]
+        self.assertEqual(got, [("t|1", "n2", ["n2", "a"]), ("t|2", "a", None), ("t|1", "n3", None)])
+        self.assertEqual([each.body for each in self.eve.take(kinds.EVENT)], [b"1"])
+
+    def test_two_links(self) -> None:
+        """What comes on both counts once; the newest is written to, and the other when that has ended."""
+        again = Neighbour(self.relay, "n1")
+        again.write(self.n1.send(frames.REQUEST, {"Fun": "whoami"}, entity="init"))
+        self.assertEqual([len(each.take(frames.RESPONSE)) for each in (self.n1, again)], [0, 1])
+        again.transport.lose()
+        self.assertEqual(self.n1.result("init", "whoami"), {"id": "relay"})
+
+    def test_before_its_route(self) -> None:
+        """A node that is not known yet is answered the way it came, and forgotten when it falls silent."""
+        self.n1.send(frames.REQUEST, {"Fun": "whoami"}, entity="init", source="far")
+        self.assertEqual([(each.to, each.route) for each in self.n1.take(frames.RESPONSE)], [("far", "n1")])
+        for _ in range(11):
+            self.n1.send(frames.HEARTBEAT, {})
+            self.relay.second()
+        self.assertNotIn("majula:far", self.relay.nodes())
+
+    def test_limits(self) -> None:
+        """Of links and nodes."""
+        self.use(links_max=3, nodes_max=2)
+        self.n1.send(frames.HEARTBEAT, link_set(*(("n1", each, 1, 1) for each in "abcd")))
+        self.assertEqual((list(self.hops()), self.relay.nodes()), (["n1", *"abc"], ["majula:a", "majula:n1"]))
+        self.assert_logged("majula.links_max")
+        self.assert_logged("majula.nodes_max")
+
+    def test_ring(self) -> None:
+        """Five relays: each event comes once, also round the other way after a cut; a dead node is forgotten."""
+        mesh = Mesh("ab", "bc", "cd", "de", "ea")
+        a, c = mesh.relays["a"], mesh.relays["c"]
+        for each in mesh.relays.values():
+            each.eve.send(kinds.SUBSCRIBE, "t")
+        c.eve.send(kinds.REGISTER, "calc.add")
+        mesh.seconds(4)
+        for hop in ("b", "e"):
+            self.assertEqual(a.network.routes.hops["c"], hop)
+            a.eve.send(kinds.PUBLISH, "t", hop)
+            a.eve.send(kinds.PULL, "calc.add", {"by": hop})
+            mesh.carry()
+            got = [[m.kind for m in each.eve.take(kinds.EVENT, kinds.PULL)] for each in mesh.relays.values()]
+            self.assertEqual(got, [[kinds.EVENT]] * 2 + [[kinds.EVENT, kinds.PULL]] + [[kinds.EVENT]] * 2)
+            mesh.cut("bc" if hop == "b" else "cd")
+            mesh.seconds(1 if hop == "b" else 13)
+        self.assertEqual((a.nodes(), c.nodes()), (["majula:b", "majula:d", "majula:e"], []))
+
+
+class Nowhere(TwistedRuntime):
+    """No attempt gets an answer. ``attempts``: when each began."""
+
+    def __init__(self, clock: Clock) -> None:
+        super().__init__(clock, ClientOptions())
+        self.attempts: list[float] = []
+
+    def open(self, address: Address, line: TransportAdapter) -> Task:
+        self.attempts.append(self.now())
+        return Deferred().addErrback(lambda failure: None)
+
+
+class Dialling(MajulaCase):
+    """Of ``majula.peers``."""
+
+    def test_no_answer(self) -> None:
+        """An attempt is given up after the time-out; pauses double up to it, and end with the node."""
+        clock = self.relay.door.clock
+        runtime = Nowhere(clock)
+        dialler = PeerDialer(self.relay.door.entrance, runtime, "tcp://127.0.0.1:1", 0.5)
+        dialler.dial()
+        for seconds in (0.5, 0.1, 0.5, 0.2, 0.5, 0.4, 0.5, 0.5):
+            clock.advance(seconds + 1e-9)
+        dialler.stop()
+        clock.pump([1] * 5)
+        self.assertEqual([round(each, 1) for each in runtime.attempts], [0, 0.6, 1.3, 2.2, 3.2])
+        self.assert_logged("no link to tcp://127.0.0.1:1, dialling again: no connection in time")
+
+
+class Topics(MajulaCase):
+    """They are channels."""
+
+    def announced(self) -> list[str]:
+        """relay's topics after a second."""
+        self.n1.take(frames.TOPICS)
+        self.relay.second()
+        return [topic for each in self.n1.data(frames.TOPICS) for topic in each["topics"]]
+
+    def test_to_relay(self) -> None:
+        """relay subscribes while a client is in the channel; a payload is JSON or text."""
+        self.eve.send(kinds.SUBSCRIBE, "news.%2A")
+        self.assertEqual((self.announced(), self.n1.take(frames.TOPIC_INIT)[0].data), (["news.*"], "news.*"))
+        for payload in ('{"a":1}', "a|b"):
+            self.n1.send(frames.PUBLISH, f"news.*|{payload}")
+        self.assertEqual(
+            [(each.body, each.codec, each.get(kinds.FROM_USER)) for each in self.eve.take(kinds.EVENT)],
+            [(b'{"a":1}', kinds.JSON, "majula:n1"), (b"a|b", kinds.TEXT, "majula:n1")],
+        )
+        self.eve.send(kinds.UNSUBSCRIBE, "news.%2A")
+        self.assertEqual((self.announced(), self.n1.take(frames.TOPIC_EXIT)[0].data), ([], "news.*"))
+
+    def test_from_relay(self) -> None:
+        """A node gets events from TopicInit or its flood on, until TopicExit or a flood without the topic."""
+        for type_, data, expected in (
+            (frames.TOPIC_INIT, "t", ["t|hi"]), (frames.TOPIC_EXIT, "t", []),
+            (frames.TOPICS, {"topics": ["t"]}, ["t|hi"]), (frames.TOPICS, {"topics": None}, []),
+        ):  # fmt: skip
+            self.n1.send(type_, data)
+            self.eve.send(kinds.PUBLISH, "t", b"hi", codec=kinds.TEXT)
+            self.assertEqual([each.data for each in self.n1.take(frames.PUBLISH)], expected)
+
+    def test_bodies(self) -> None:
+        """MessagePack arrives as JSON; bytes that are no text cannot."""
+        self.n1.send(frames.TOPIC_INIT, "t")
+        self.eve.send(kinds.PUBLISH, "t", b"\x91\x01", codec=kinds.MSGPACK)
+        self.eve.send(kinds.PUBLISH, "t", b"\xff", codec=kinds.RAW)
+        self.assertEqual([each.data for each in self.n1.take(frames.PUBLISH)], ["t|[1]"])
+        self.assert_logged("must be UTF-8")
+
+    def test_between_nodes(self) -> None:
+        """Floods are passed on; relay neither subscribes for other nodes nor repeats their events."""
+        n2 = Neighbour(self.relay, "n2")
+        n2.send(frames.TOPIC_INIT, "t")
+        self.assertEqual([[m.source for m in each.take(frames.TOPIC_INIT)] for each in (self.n1, n2)], [["n2"], []])
+        self.assertEqual(self.announced(), [])
+        self.eve.send(kinds.SUBSCRIBE, "*")
+        self.assertEqual(self.announced(), ["t"])
+        self.n1.send(frames.PUBLISH, "t|1")
+        self.assertEqual((len(self.eve.take(kinds.EVENT)), n2.take(frames.PUBLISH)), (1, []))
+
+    def test_permissions(self) -> None:
+        """What nodes may not use is neither announced nor passed."""
+        self.use(permissions=Permit(publish=("open",), subscribe=("open",)), topics=("always",))
+        for each in ("open", "secret"):
+            self.eve.send(kinds.SUBSCRIBE, each)
+        self.eve.send(kinds.REGISTER, "calc.add")
+        self.assertEqual(self.announced(), ["always", "open"])
+        self.assertEqual(self.n1.data(frames.SERVICES)[-1]["functions"], {})
+        self.n1.send(frames.PUBLISH, "secret|1")
+        self.assertEqual(self.eve.take(kinds.EVENT), [])
+        self.assert_logged("a message of 'n1' is refused")
+        self.n1.send(frames.TOPIC_INIT, "secret")
+        self.eve.send(kinds.PUBLISH, "secret", 2)
+        self.assertEqual(self.n1.take(frames.PUBLISH), [])
+        self.assertIn("no permission `call`", self.n1.result("calc", "add"))
+
+    def test_topics_max(self) -> None:
+        """In both directions."""
+        self.use(topics_max=2)
+        self.n1.send(frames.TOPICS, {"topics": list("abc")})
+        for each in "abc":
+            self.eve.send(kinds.SUBSCRIBE, each)
+            self.eve.send(kinds.PUBLISH, each, 1)
+        self.assertEqual(([each.data for each in self.n1.take(9)], self.announced()), (["a|1", "b|1"], ["a", "b"]))
+        self.assert_logged("of 'n1' beyond 2")
+        self.assert_logged("relay's topics beyond 2")
+
+    def test_session_ended(self) -> None:
+        """When an operator ends a node's session, it gets a new one."""
+        (session,) = self.relay.core.hub.realms["default"].users["majula:n1"]
+        session.close(kinds.KICKED, "")
+        self.assertEqual(self.relay.nodes(), [])
+        self.relay.second()
+        self.assertEqual(self.n1.result("init", "whoami"), {"id": "relay"})
+
+
+class Functions(MajulaCase):
+    """They are procedures."""
+
+    def test_of_relay(self) -> None:
+        """They are announced, listed and answered."""
+        self.eve.send(kinds.REGISTER, "calc.add")
+        self.relay.second()
+        self.assertEqual(self.n1.data(frames.SERVICES)[-1], {"node_id": "relay", "functions": {"add": "calc"}})
+        self.assertEqual(self.n1.result("init", "allrpcs", {"rpc_provider": "calc"}), [{"name": "add", "note": ""}])
+        number = self.n1.call("calc", "add", {"a": 5})
+        (call,) = self.eve.take(kinds.PULL)
+        self.assertEqual((call.name, json.loads(call.body)), ("calc.add", {"a": 5}))
+        self.eve.send(kinds.REPLY, "", b"five", codec=kinds.TEXT, seq=call.seq)
+        (got,) = self.n1.take(frames.RESPONSE)
+        self.assertEqual((got.invoke_id, got.data), (number, '{"Fun":"add","Result":"five","Error":""}'))
+
+    def test_errors_of_relay(self) -> None:
+        """No such function, a deadline, and a request that is sent again."""
+        self.assertEqual(self.n1.result("calc", "add"), NOT_FOUND)
+        self.eve.send(kinds.REGISTER, "calc.add")
+        for _ in range(2):
+            self.n1.send(frames.REQUEST, {"Fun": "add"}, entity="calc", invoke_id=-7)
+        self.assertEqual([each.body for each in self.eve.take(kinds.PULL)], [b"{}"])
+        self.relay.door.pass_time(6.2)
+        again, late = (each["Error"] for each in self.n1.data(frames.RESPONSE))
+        self.assertEqual(again, "duplicate invokeId: -7")
+        self.assertIn("deadline", late)
+
+    def test_every_nodes(self) -> None:
+        """Those of ``init``, unless relay has a procedure of that name."""
+        for function, params, expected in (
+            ("add", {"a": 5, "b": 6}, {"sum": 11}), ("echo", {"a": 1}, {"echo": {"a": 1}}),
+            ("time", None, {"time": "2001-09-09T01:46:40Z"}), ("reverse", {"s": "aé"}, {"reversed": "éa"}),
+            ("randint", {"min": 3, "max": 3}, {"value": 3}), ("longtext", {}, {"data": "HelloWorld " * 100}),
+        ):  # fmt: skip
+            self.assertEqual(self.n1.result("init", function, params), expected)
+        self.assertIsInstance(self.n1.result("init", "randint", {"min": 4, "max": 3}), str)
+        self.eve.send(kinds.REGISTER, "add")
+        self.n1.call("init", "add")
+        self.assertEqual((len(self.eve.take(kinds.PULL)), self.n1.take(frames.RESPONSE)), (1, []))
+
+    def test_of_nodes(self) -> None:
+        """Nodes take turns; only the one that was asked can answer; errors keep their text."""
+        n2 = Neighbour(self.relay, "n2")
+        for each in (self.n1, n2):
+            each.send(frames.SERVICES, {"functions": {"add": "calc", "echo": "init"}})
+        self.assertEqual(list(self.relay.core.hub.realms["default"].procedures), ["calc.add"])
+        for by, other, answer, expected in (
+            (n2, self.n1, {"Result": {"sum": 11}}, (kinds.REPLY, b'{"sum": 11}')),
+            (self.n1, n2, {"Error": "no"}, (kinds.ERROR, b"no")),
+            (n2, self.n1, {"Result": {"error": "why"}}, (kinds.ERROR, b"why")),
+        ):  # fmt: skip
+            self.eve.send(kinds.PULL, "calc.add", {"a": 5})
+            (request,) = by.take(frames.REQUEST)
+            self.assertEqual((request.entity, request.data), ("calc", '{"Fun":"add","Params":{"a":5}}'))
+            other.send(frames.RESPONSE, {"Result": "forged"}, invoke_id=request.invoke_id)
+            by.send(frames.RESPONSE, answer, invoke_id=request.invoke_id)
+            self.assertEqual([(each.kind, each.body) for each in self.eve.take()], [expected])
+
+    def test_of_one_node(self) -> None:
+        """By its user; parameters are an object; a node that is lost fails its calls and has no functions."""
+        self.n1.send(frames.SERVICES, {"functions": {"add": "calc"}})
+        self.eve.send(kinds.PULL, "whoami", [1], user="majula:n1")
+        self.eve.send(kinds.PULL, "whoami", user="majula:n1")
+        self.assertEqual([(m.entity, m.data) for m in self.n1.take(11)], [("init", '{"Fun":"whoami","Params":{}}')])
+        self.assertIn(b"must be a JSON object", self.eve.take(kinds.ERROR)[0].body)
+        self.n1.transport.lose()
+        self.relay.door.turn()
+        self.eve.send(kinds.PULL, "calc.add")
+        self.assertEqual([each.get(kinds.ERROR_NAME) for each in self.eve.take()], ["provider_lost", "no_provider"])
+
+    def test_p2p(self) -> None:
+        """Pushes to users, both ways."""
+        self.n1.send(frames.P2P, {"target_client": "eve", "payload": [1]})
+        (push,) = self.eve.take(kinds.PUSH)
+        self.assertEqual((push.name, push.body, push.get(kinds.FROM_USER)), ("majula.private", b"[1]", "majula:n1"))
+        self.eve.send(kinds.PUSH, "bob", b"hi", codec=kinds.TEXT, user="majula:n1")
+        self.assertEqual(self.n1.data(frames.P2P), [{"target_client": "bob", "payload": "hi"}])

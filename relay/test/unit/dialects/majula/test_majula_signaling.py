@@ -1,0 +1,233 @@
+"""Majula's signaling server: nodes register, ask each other for an address, and are listed."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+from unittest.mock import ANY
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from relay.config import Config, Listener
+from relay.config.auth import Anonymous, Auth, Permit
+from relay.config.direct import Direct
+from relay.config.majula_web import MajulaSignaling
+from relay.core.hub import Hub
+from relay.dialects.majula.address_echo import reflected
+from relay.dialects.majula.signaling import NAME
+from relay.nat.signaling import SignalingService
+from relay.node.checks.config import problems
+from relay.protocols.stun.port import StunPort
+from relay.test.support.fixtures.majula_web import Socket, WebCase
+from relay.test.support.strategies import runs
+from relay.wire import kinds
+
+RESPONSE = "kcp_connection_response"
+REQUEST = "request_kcp_connection"
+QUESTION = b'{"node_id":"node1","port":4000}'
+
+
+def calls_of(hub: Hub) -> int:
+    """How many calls for a direct path the node has."""
+    assert isinstance(hub.calls, SignalingService)
+    return len(hub.calls)
+
+
+def request(to: str, invoke_id: str = "i1") -> dict[str, Any]:  # Any: JSON
+    """It says that it is somebody else's."""
+    return {"type": REQUEST, "from": "forged", "data": {"to_node_id": to, "invoke_id": invoke_id}}
+
+
+def response(caller: str, address: str = "203.0.113.5:4000", invoke_id: str = "i1") -> dict[str, Any]:  # Any: JSON
+    """Of the node ``b``."""
+    data = {"invoke_id": invoke_id, "from_node_id": caller, "to_node_id": "b", "public_addr": address}
+    return {"type": RESPONSE, "from": "b", "data": data | {"success": True, "error_msg": ""}}
+
+
+def frame(type_: str, sender: str, to: str, data: object) -> dict[str, object]:
+    """Of the server."""
+    return {"type": type_, "from": sender, "to": to, "data": data, "timestamp": ANY}
+
+
+class SignalingCase(WebCase):
+    """A signaling server."""
+
+    protocols = (NAME, "http")
+
+    def node(self, name: str, target: str = "/ws", far: bool = False) -> Socket:
+        """One that has registered."""
+        socket = self.socket(target, far)
+        said = socket.send({"type": "register", "from": name, "data": {"node_id": name, "name": name.upper()}})
+        self.assertEqual(said, [frame("register_response", "server", name, {"status": "success"})])
+        return socket
+
+    def assert_fails(self, said: list[Any], words: str) -> None:  # Any: JSON
+        """The server's response to a request has them."""
+        self.assertEqual(said, [frame(RESPONSE, "server", "a", {"error": ANY, "invoke_id": ANY})])
+        self.assertIn(words, said[0]["data"]["error"])
+
+
+class Requests(SignalingCase):
+    """For a connection."""
+
+    def test_answer(self) -> None:
+        """The response goes to the node that has asked, and the call is over then."""
+        a, b = self.node("a"), self.node("b")
+        self.assertEqual(a.send(request("b")), [])
+        data = {"from_node_id": "a", "to_node_id": "b", "invoke_id": "i1"}
+        self.assertEqual(b.take(), [frame(REQUEST, "a", "b", data)])
+        self.assertEqual(self.node("c").send(response("a", "forged")), [])
+        self.assertEqual(b.send(response("a")), [])
+        self.assertEqual(a.take(), [frame(RESPONSE, "b", "a", response("a")["data"])])
+        self.assertEqual((b.send(response("a")), a.take(), calls_of(self.core.hub)), ([], [], 0))
+
+    def test_same_invoke_id(self) -> None:
+        """Two nodes that use one id get each its own response."""
+        a, b, c = self.node("a"), self.node("b"), self.node("c")
+        a.send(request("b"))
+        c.send(request("b"))
+        b.send(response("c", "for c"))
+        b.send(response("a", "for a"))
+        self.assertEqual([each.take()[0]["data"]["public_addr"] for each in (a, c)], ["for a", "for c"])
+
+    def test_no_response(self) -> None:
+        """A node that is not there, says nothing or leaves: the one that has asked hears of it."""
+        self.use(direct=Direct(ring_s=1, calls_per_session_max=1))
+        a, b = self.node("a"), self.node("b")
+        self.assertEqual(a.send(request("x"))[0]["data"], {"error": "target node not found", "invoke_id": "i1"})
+        a.send(request("b"))
+        self.assert_fails(a.send(request("b", "i2")), "direct.calls_per_session_max")
+        self.pass_time(1.5)
+        self.assert_fails(a.take(), "in time")
+        a.send(request("b"))
+        b.transport.lose()
+        self.assert_fails(a.take(), "")
+        self.assertEqual(calls_of(self.core.hub), 0)
+
+    def test_permission(self) -> None:
+        """A node needs the permission ``direct``."""
+        self.use(auth=Auth(anonymous=Anonymous(permissions=Permit())))
+        self.node("b")
+        self.assert_fails(self.node("a").send(request("b")), "no permission `direct`")
+
+    def test_client_of_relay_asks(self) -> None:
+        """By ``$direct.call``, if it names the way."""
+        b, eve = self.node("b"), self.core.guest("eve")
+        seq = eve.send(kinds.PULL, "$direct.call", {"user": "b"})
+        self.assertEqual((b.take(), eve.answer(seq).kind), ([], kinds.ERROR))
+        eve.send(kinds.PULL, "$direct.call", {"user": "b", "ways": ["majula"], "info": {"invoke_id": "i1"}})
+        self.assertEqual(b.take()[0]["from"], "eve")
+        b.send(response("eve"))
+        signal, end = eve.take(kinds.PUSH)
+        self.assertEqual((signal.name, end.name), ("$direct.signal", "$direct.end"))
+        self.assertEqual(json.loads(signal.body.partition(b" ")[2]), response("eve")["data"])
+
+    def test_accepted_and_silent(self) -> None:
+        """A client of relay that accepts and names no address keeps no call for ever."""
+        a, eve = self.node("a"), self.core.guest("eve", device=NAME)
+        a.send(request("eve"))
+        eve.send(kinds.REPLY, seq=eve.take(kinds.PULL)[0].seq)
+        self.pass_time(self.core.config.timing.handshake_timeout_s + 1)
+        self.assert_fails(a.take(), "timing.handshake_timeout_s")
+        self.assertEqual(calls_of(self.core.hub), 0)
+
+
+class Nodes(SignalingCase):
+    """Who is there."""
+
+    def test_lists(self) -> None:
+        """Nodes are online, then offline for a while; only so many are remembered."""
+        self.use({"majula_signaling": MajulaSignaling(nodes_max=2, offline_s=3)})
+        self.assertEqual(self.ask("/api/nodes"), (200, {"nodes": None, "count": 0}))
+        self.node("old").send({"type": "disconnect"})
+        a, b = self.node("a"), self.node("b")
+        beat = frame("heartbeat_response", "server", "a", {"timestamp": 10**9})
+        self.assertEqual(a.send({"type": "heartbeat"}), [beat])
+        b.send({"type": "disconnect"})
+        listed = [
+            {"id": name, "name": name.upper(), "status": status, "last_seen": "2001-09-09T01:46:40Z"}
+            for name, status in (("a", "online"), ("b", "offline"))
+        ]
+        self.assertEqual(self.ask("/api/nodes"), (200, {"nodes": listed, "count": 2}))
+        health = {"status": "healthy", "total_nodes": 2, "online_nodes": 1, "timestamp": 10**9}
+        self.assertEqual(self.ask("/api/health", far=True), (200, health))
+        self.pass_time(4)
+        self.assertEqual(self.ask("/api/nodes")[1]["nodes"], listed[:1])
+
+    def test_keys(self) -> None:
+        """Other machines need one; a second register with an id replaces the first."""
+        self.assertEqual([self.said(self.upgrade("/ws", True))[0], self.ask("/api/nodes", far=True)[0]], [401, 401])
+        first = self.node("a")
+        self.node("a", "/ws?api_key=operate", far=True)
+        self.assertEqual((first.take(), first.closed), ([], (4000 + kinds.REPLACED, ANY)))
+        self.assertEqual(self.ask("/api/nodes?api_key=read", far=True)[1]["count"], 1)
+
+    def test_refused(self) -> None:
+        """A register that is refused is answered with the cause, and the connection ends."""
+        for target, said, words in (
+            ("/ws", {"type": "heartbeat"}, "register is expected first"),
+            ("/ws", {"type": "register", "data": {"node_id": "x" * 129}}, "at most 128"),
+            ("/ws", {"type": "register", "data": {"node_id": "majula:n1"}}, "linked nodes"),
+            ("/ws", {"type": "register", "data": {"node_id": "root"}}, "needs a password"),
+            ("/ws?api_key=publish", {"type": "register", "data": {"node_id": "a"}}, "role operate"),
+        ):
+            socket = self.socket(target)
+            self.assertIn(words, socket.send(said)[0]["data"]["error"])
+            self.assertIsNotNone(socket.closed)
+
+    def test_garbage(self) -> None:
+        """It costs its own connection at most."""
+        values = st.none() | st.booleans() | st.integers() | st.sampled_from(["", "a", "b", "i1", "*", "\0", "x" * 300])
+        data = st.dictionaries(st.sampled_from([*response("a")["data"], "node_id", "name"]), values) | values
+        types = st.sampled_from(["register", "heartbeat", REQUEST, RESPONSE, "other"])
+        b = self.node("other")
+
+        @given(st.lists(st.fixed_dictionaries({"type": types, "data": data}) | st.binary(), max_size=4))
+        @runs(60)
+        def sent(frames: list[object]) -> None:
+            a = self.node("a")
+            for each in frames:
+                a.send(each)
+            a.transport.lose()
+            self.assertEqual(self.flushLoggedErrors(), [])
+
+        sent()
+        self.assertEqual(len(b.send({"type": "heartbeat"})), 1)
+
+    def test_configuration(self) -> None:
+        """The listener needs HTTP, and the path."""
+        for protocols, words in (((NAME,), "add http"), ((NAME, "http", "websocket"), "/ws is used by")):
+            listener = Listener(address="tcp:8080:interface=127.0.0.1", protocols=protocols)
+            self.assertIn(words, "".join(problems(Config(listeners=(listener,)))))
+
+
+class Addresses(SignalingCase):
+    """Over UDP."""
+
+    def told(self, question: bytes, host: str) -> list[Any]:  # Any: JSON
+        """What the port answers."""
+        port = StunPort(self.door.factory, self.door.clock)
+        sent: list[Any] = []  # Any: datagrams
+        port.send = lambda datagrams, place: sent.extend(datagrams)  # type: ignore[method-assign]  # it has no socket
+        port.receive([(question, (host, 5000))])
+        return sent
+
+    def test_answer(self) -> None:
+        """An address with a connection gets all of it; a stranger, who may be forged, at most three times as much."""
+        (short,) = self.told(QUESTION, "192.0.2.7")
+        self.assertLessEqual(len(short), 3 * len(QUESTION))
+        self.assertEqual(json.loads(short)["public_addr"], "192.0.2.7:5000")
+        self.node("a", "/ws?api_key=operate", far=True)
+        whole = {
+            "node_id": "node1", "local_port": 4000, "public_ip": "192.0.2.7", "public_port": 5000,
+            "public_addr": "192.0.2.7:5000", "success": True, "error_message": "",
+        }  # fmt: skip
+        self.assertEqual([*map(json.loads, self.told(QUESTION, "::ffff:192.0.2.7"))], [whole])
+        self.assertIn(b'"[2001:db8::1]:1"', reflected(QUESTION, "2001:db8::1", 1, None) or b"")
+
+    def test_garbage(self) -> None:
+        """It gets no answer; nor does an answer, or two servers could be made to talk for ever."""
+        (answer,) = self.told(QUESTION, "127.0.0.1")
+        for each in (b"{", b"{}", b'{"node_id":1}', b'{"node_id":"\xff"}', QUESTION + b" " * 1024, answer):
+            self.assertEqual(self.told(each, "127.0.0.1"), [], each)

@@ -1,0 +1,265 @@
+"""Majula's names, fragments and register."""
+
+from __future__ import annotations
+
+import json
+from itertools import pairwise
+from typing import Any
+
+from hypothesis import given
+from hypothesis import strategies as st
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config import Config, Limits, Listener
+from relay.config.majula import Majula, MajulaForward, MajulaTarget
+from relay.dialects.majula import frames, names
+from relay.dialects.majula.frames import Frame
+from relay.dialects.majula.neighbours import DuplicateFilter
+from relay.errors import BadName
+from relay.node.checks.config import problems
+from relay.test.support.fakes import WireTransport
+from relay.test.support.fixtures.majula import TOKEN, MajulaCase, Neighbour, Relay, unframed
+from relay.test.support.strategies import runs
+from relay.wire import kinds
+from relay.wire.names import check_name
+
+REGISTER = bytes.fromhex("020000c3") + (
+    b'{"Type":5,"Data":"py1|1700000000|42|c92d8d688dd8b442e6527c622db6645e","BundleTo":null,"Entity":"","From":"py1",'
+    b'"To":"","Route":"","TTL":0,"Lost":false,"VersionSeq":0,"LastSender":"","InvokeId":0}'
+)
+"""As Majula's own node takes it."""
+HEARTBEAT = (
+    '{"node2":{"node1":{"source":"node2","target":"node1","cost":71262849,"version":1,"Channel":"node2-1",'
+    '"LastUpdateTime":"2026-11-20T22:57:17.606384075Z"}}}'
+)
+TEXTS = st.lists(st.sampled_from([*"a.%*$|\né", "init", "%2E", "%24", "2E", "**"]), max_size=4).map("".join)
+JSON = st.recursive(
+    st.none() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | TEXTS,
+    lambda inner: st.lists(inner, max_size=2) | st.dictionaries(
+        st.sampled_from(["Fun", "Params", "Result", "topics", "functions", "target_client", "n1", "cost", "seq"]), inner
+    ),
+    max_leaves=4,
+)  # fmt: skip
+
+
+class Names(SynchronousTestCase):
+    """The mapping is a bijection between Majula's names and those of relay that have one."""
+
+    def test_examples(self) -> None:
+        """As the manual has them."""
+        self.assertEqual(
+            [names.channel_of("news.eu"), names.procedure_of("calc", "add"), names.procedure_of("init", "add")],
+            ["news.eu", "calc.add", "add"],
+        )
+        self.assertEqual([names.topic_of("a|b"), names.service_of("init.x"), names.node_of("ann")], [None] * 3)
+
+    @given(TEXTS, TEXTS)
+    @runs(200)
+    def test_there_and_back(self, one: str, other: str) -> None:
+        """What Majula names comes back exactly, and is never a pattern or a name of the server's own."""
+        procedure, channel = names.procedure_of(one, other), names.channel_of(one)
+        self.assertEqual(names.service_of(procedure), (one, other))
+        self.assertEqual(names.topic_of(channel), None if "|" in one else one)
+        self.assertEqual((names.node_of(names.user_of(one)), names.client_of(names.push_of(one))), (one, one))
+        for each in filter(None, (procedure, channel)):
+            check_name(each)
+            self.assertFalse(each.startswith("$"))
+
+    @given(TEXTS)
+    @runs(200)
+    def test_back_and_there(self, name: str) -> None:
+        """A name of relay that has one in Majula is the only one with it."""
+        service, topic = names.service_of(name), names.topic_of(name)
+        self.assertEqual(name if service is None else names.procedure_of(*service), name)
+        self.assertEqual(name if topic is None else names.channel_of(topic), name)
+        if name.startswith("$") or name == "**":
+            self.assertEqual((service, topic), (None, None))
+        elif name and not set("%*|\n") & set(name):
+            self.assertEqual(topic, name)
+
+    def test_empty(self) -> None:
+        """The empty topic is no channel."""
+        self.assertRaises(BadName, check_name, names.channel_of(""))
+
+
+class Frames(MajulaCase):
+    """Bytes and messages."""
+
+    def test_examples(self) -> None:
+        """Captured registers are read, and written byte for byte."""
+        self.assertEqual(frames.write(frames.register("py1", TOKEN, 1_700_000_000, 42), 4096), REGISTER)
+        self.assertEqual(frames.registered(frames.read(REGISTER[4:]), TOKEN), 1_700_000_000)
+        signed = frames.register("node1", TOKEN, 1795215436, 2257028639889691942).data
+        self.assertEqual(signed.rpartition("|")[2], "b1547afd58df35c64273bb2826706db8")
+
+    def test_captured_start(self) -> None:
+        """relay in the place of node1: it registers, echoes the cost request, and repeats node2's link."""
+        relay = Relay("node1")
+        node2 = Neighbour(relay, "node2")
+        (register,) = node2.take(frames.REGISTER)
+        self.assertEqual((register.source, frames.registered(register, TOKEN)), ("node1", 10**9))
+        node2.send(frames.COST_REQUEST, "1795215437535121226")
+        (ack,) = node2.take(frames.COST_ACK)
+        self.assertEqual(
+            (ack.data, ack.source, ack.last_sender, ack.to, ack.route),
+            ("1795215437535121226", "node1", "node1", "node2", "node2"),
+        )
+        node2.send(frames.HEARTBEAT, HEARTBEAT)
+        relay.second()
+        expected = json.loads(HEARTBEAT)["node2"]["node1"] | {"LastUpdateTime": "2001-09-09T01:46:41Z"}
+        self.assertEqual(node2.data(frames.HEARTBEAT)[-1]["node2"], {"node1": expected})
+
+    @given(st.integers(0, 30), st.text(), st.none() | st.lists(TEXTS), st.integers(0, 2**64 - 1), st.integers(64, 300))
+    @runs(50)
+    def test_round_trip(self, type_: int, data: str, bundle: list[str] | None, number: int, size: int) -> None:
+        """In fragments of any size."""
+        frame = Frame(type_, data, bundle, version_seq=number)
+        written = frames.write(frame, size)
+        self.assertEqual((unframed(written), int.from_bytes(written[1:4]) + 4), ([frame], min(size, len(written))))
+
+    def test_as_go_reads(self) -> None:
+        """Keys in any case, unknown ones, escapes, and an empty message."""
+        self.eve.send(kinds.SUBSCRIBE, "t")
+        said = b'{"type":9,"DATA":"t|\\u003c","from":"n1","to":"relay","entity":null,"new":1}'
+        self.n1.transport.feed(b"\2\0\0\0\2\0\0%c%b" % (len(said), said))
+        self.assertEqual([each.body for each in self.eve.take(kinds.EVENT)], [b"<"])
+
+    def test_any_cuts(self) -> None:
+        """However the bytes come, they mean the same."""
+        self.eve.send(kinds.SUBSCRIBE, "t")
+        numbers = iter(range(10**6))
+
+        @given(st.lists(st.integers(0, 500)))
+        @runs(50)
+        def cut(places: list[int]) -> None:
+            said = (Frame(9, f"t|{each}", source="n1", to="relay", version_seq=next(numbers)) for each in "é2")
+            data = b"".join(frames.write(each, 64) for each in said)
+            for start, end in pairwise(sorted({0, *places, 500})):
+                self.n1.transport.feed(data[start:end])
+            self.assertEqual([each.body.decode() for each in self.eve.take(kinds.EVENT)], ["é", "2"])
+
+        cut()
+
+    def test_garbage(self) -> None:
+        """Injured bytes cost their link at most; any ``Data`` of any type costs not even that."""
+        data = frames.write(Frame(frames.HEARTBEAT, HEARTBEAT, source="n2"), 64)
+
+        @given(st.lists(st.tuples(st.integers(0, len(data) - 1), st.integers(0, 255)), min_size=1), st.binary())
+        @runs(50)
+        def injured(changes: list[tuple[int, int]], more: bytes) -> None:
+            changed = bytearray(data)
+            for place, byte in changes:
+                changed[place] = byte
+            n2 = Neighbour(self.relay, "n2")
+            n2.transport.feed(bytes(changed) + more)
+            n2.transport.lose()
+
+        @given(st.integers(-1, 25), JSON, TEXTS)
+        @runs(200)
+        def meaningless(type_: int, value: Any, entity: str) -> None:  # Any: JSON
+            self.n1.send(type_, value, entity=entity)
+            self.assertEqual(self.n1.transport.ended, "")
+
+        injured()
+        meaningless()
+        self.assertEqual((self.flushLoggedErrors(), self.n1.result("init", "whoami")), ([], {"id": "relay"}))
+
+    def test_too_large(self) -> None:
+        """A fragment is refused by its head, and fragments count together; before the register, less is allowed."""
+        self.relay.door.entrance.limits = Limits(frame_bytes_max=2000)
+        self.eve.send(kinds.SUBSCRIBE, "t")
+        n2 = Neighbour(self.relay, "n2")
+        for size in (2001, 9000, 2000):
+            frame = Frame(frames.PUBLISH, "t|", source="n2", to="relay")
+            frame.data += "x" * (size + 4 - len(frames.write(frame, 4096)))
+            n2.transport.feed(frames.write(frame, 64))
+        self.assertEqual([each.body.decode() for each in self.eve.take(kinds.EVENT)], [frame.data[2:]])
+        self.assert_logged("is dropped: a message of more than 2000 bytes")
+        n2.transport.feed(b"\2\0\7\xd1")
+        self.assertEqual(n2.transport.ended, "half")
+        for said in (b"\4\xff\xff\xff", (b"\4\0\4\0" + bytes(1024)) * 65):
+            early = self.relay.door.connect()
+            early.feed(said)
+            self.assertEqual(early.ended, "half")
+
+
+class Registers(MajulaCase):
+    """Who gets a link."""
+
+    def refusal(self, frame: Frame, certificate: str = "") -> str:
+        """Why a connection that begins so is closed; '' when it is not."""
+        transport: WireTransport = self.relay.door.connect()
+        link = transport.protocol.dialect
+        link.certificate = certificate
+        transport.feed(frames.write(frame, 4096))
+        self.assertEqual(bool(transport.ended), link.failed is not None)
+        return str(link.failed or "")
+
+    def test_refused(self) -> None:
+        """Each with its cause."""
+        now = 10**9
+        good = frames.register("n2", TOKEN, now - 300, -1)
+        self.assertEqual(self.refusal(good, "n2"), "")
+        for frame, words in (
+            (good, "was used before"),
+            (frames.register("n2", "other", now, 1), "majula.token"),
+            (frames.register("n2", TOKEN, now + 301, 1), "majula.clock_skew_s_max"),
+            (frames.register("relay", TOKEN, now, 1), "majula.node"),
+            (frames.register("n" * 61, TOKEN, now, 1), "length <= 60"),
+            (Frame(frames.REGISTER, frames.register("n2", TOKEN, now, 1).data, source="n3"), "signed node id"),
+            (Frame(frames.PUBLISH, "t|a|b|c", source="n2", to="relay"), "a register is expected first"),
+        ):
+            self.assertIn(words, self.refusal(frame))
+        self.assertIn("certificate", self.refusal(frames.register("n3", TOKEN, now, 1), "n2"))
+
+    def test_strangers_get_no_register(self) -> None:
+        """They could link to another node with it."""
+        stranger = self.relay.door.connect()
+        stranger.feed(frames.write(frames.register("n2", "guessed", 10**9, 1), 4096))
+        self.relay.door.turn()
+        self.assertEqual(stranger.take(), b"")
+
+    def test_links_max(self) -> None:
+        """One that has ended makes room."""
+        self.use(links_max=1)
+        self.assertIn("majula.links_max", self.refusal(frames.register("n2", TOKEN, 10**9, -1)))
+        self.n1.transport.lose()
+        self.assertEqual(self.refusal(frames.register("n2", TOKEN, 10**9, -2)), "")
+
+    def test_without_token(self) -> None:
+        """There are no links."""
+        self.relay.door.entrance.common.clear()
+        self.assertIn("majula.token is not set", self.refusal(frames.register("n2", "None", 10**9, 1)))
+
+    def test_silence(self) -> None:
+        """A silent link is closed, as is one that never registers; heartbeats keep it."""
+        n2, mute = Neighbour(self.relay, "n2"), self.relay.door.connect()
+        for _ in range(14):
+            self.relay.second()
+            n2.send(frames.HEARTBEAT, {})
+        self.assertEqual([bool(each.ended) for each in (self.n1.transport, n2.transport, mute)], [True, False, True])
+        self.assertEqual((self.relay.nodes(), mute.take()), (["majula:n2"], b""))
+
+    def test_seen(self) -> None:
+        """What is remembered is bounded in time and in number."""
+        seen = DuplicateFilter(5, 4)
+        self.assertEqual([seen.again("a", at) for at in (0, 4, 9, 20)], [False, True, True, False])
+        self.assertEqual([seen.again(each, 20) for each in "bcdea"], [False] * 5)
+
+    def test_configuration(self) -> None:
+        """Mistakes across settings."""
+        listeners = (Listener(address="tcp:0:interface=127.0.0.1", protocols=("majula",)),)
+        found = problems(Config(listeners=listeners, majula=Majula(peers=("ws://localhost:1",), topics=("a|b",))))
+        self.assertEqual(
+            [each.partition(":")[0] for each in found],
+            ["majula.peers[0]", "majula.topics[0]", "majula.peers", "listeners[0].protocols"],
+        )
+        forwards, targets = (MajulaForward(listen="2222", node="n1"),), (MajulaTarget(address="db"),)
+        found = problems(Config(listeners=listeners, majula=Majula(token="t", forwards=forwards, targets=targets)))
+        self.assertEqual(
+            [each.partition(":")[0] for each in found],
+            ["majula.targets[0].address", "majula.forwards[0].listen", "majula.forwards[0]"],
+        )
+        public = (Listener(address="tcp:9001", protocols=("majula",)),)
+        self.assertEqual(problems(Config(listeners=public, majula=Majula(token="t"))), [])
+        self.assertIn("workers: 1", problems(Config(listeners=listeners, workers=2, majula=Majula(token="t")))[-1])

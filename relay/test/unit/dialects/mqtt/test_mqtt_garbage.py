@@ -1,0 +1,216 @@
+"""MQTT's parser: what is written is read, in any pieces; what is broken costs nothing but its connection."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+from hypothesis import given
+from hypothesis import strategies as st
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config.mqtt import Mqtt
+from relay.dialects.mqtt import codec, packets
+from relay.dialects.mqtt.codec import Reader
+from relay.dialects.mqtt.codes import MqttProtocolError
+from relay.dialects.mqtt.framing import PacketFramer
+from relay.dialects.mqtt.inbound import InboundPublishes
+from relay.dialects.mqtt.packets import Packet
+from relay.dialects.mqtt.session_state import MqttSessionState
+from relay.test.campaigns import mqtt_garbage
+from relay.test.support.fixtures.mqtt import V3, V5, MqttClient, MqttNode, Published, connect, publish
+from relay.test.support.strategies import runs
+
+U16 = st.integers(1, 65_535)
+TEXTS = st.text(st.characters(codec="utf-8", exclude_characters="\0"), max_size=8)
+TOPICS = st.text(st.characters(codec="utf-8", exclude_characters="\0+#"), min_size=1, max_size=8)
+LEVELS = st.sampled_from((V3, V5))
+PROPERTIES = st.fixed_dictionaries({}, optional={
+    codec.PAYLOAD_FORMAT: st.integers(0, 1), codec.EXPIRY: st.integers(0, 2**32 - 1), codec.CONTENT_TYPE: TEXTS,
+    codec.RESPONSE_TOPIC: TOPICS, codec.CORRELATION: st.binary(max_size=300), codec.ALIAS: U16,
+    codec.PAIR: st.lists(st.tuples(TEXTS, TEXTS), min_size=1, max_size=3),
+})  # fmt: skip
+
+
+class Nowhere:
+    """A line that nobody reads."""
+
+    gate: Any = None
+    session: Any = None
+
+    def write(self, head: bytes, body: bytes = b"", key: str | None = None, flags: int = 0) -> None:
+        """Forget it."""
+
+    def ping(self) -> None:
+        """Nothing."""
+
+    def changed(self) -> None:
+        """Nothing."""
+
+    def answered(self, answer: object) -> bool:
+        """Nobody has asked."""
+        return False
+
+    def overflow(self) -> None:
+        """Nothing."""
+
+
+def all_of(data: bytes, level: int, step: int = 0, bytes_max: int = 10_000) -> list[Packet]:
+    """The packets in ``data``, which comes in pieces of ``step`` bytes. Raises ``MqttProtocolError``."""
+    frames = PacketFramer()
+    found = []
+    step = step or len(data) or 1
+    for at in range(0, len(data), step):
+        frames.feed(data[at : at + step])
+        while (each := frames.next(bytes_max)) is not None:
+            first, start, end = each
+            found.append(packets.read(first, Reader(frames.data, start, end), level))
+    return found
+
+
+class Parsing(SynchronousTestCase):
+    """Bytes to packets."""
+
+    @given(
+        TOPICS, st.binary(max_size=300), st.integers(0, 2), U16, st.booleans(), PROPERTIES, LEVELS, st.integers(1, 9)
+    )  # fmt: skip
+    @runs(200)
+    def test_publish(
+        self, topic: str, payload: bytes, qos: int, id_: int, retain: bool, properties: Any, level: int, step: int
+    ) -> None:
+        """A PUBLISH is read as it was written, whole or in pieces."""
+        data = publish(topic, payload, qos, id_, retain, level=level, properties=properties)
+        wanted = packets.Publish(
+            topic, payload, qos, retain, False, id_ if qos else 0, properties if level == V5 else {},
+        )  # fmt: skip
+        self.assertEqual(all_of(data * 2, level, step), [wanted] * 2)
+
+    @given(
+        st.sampled_from(("a", "a/b.c", "é/*", "x" * 200)),
+        st.one_of(st.binary(max_size=20), st.sampled_from((b"", b"hi", b'{"a":1}', b"[1", "é".encode(), b"{}"))),
+        st.integers(0, 1), LEVELS,
+    )  # fmt: skip
+    @runs(200)
+    def test_plain_publications(self, topic: str, payload: bytes, qos: int, level: int) -> None:
+        """They are read on a way of their own, and come to the same."""
+        inbound = InboundPublishes(MqttSessionState(), Nowhere(), level, Mqtt(), True)
+        data = publish(topic, payload, qos, 5, level=level)
+        frames = PacketFramer()
+        frames.feed(data)
+        found = frames.next(1000)
+        assert found is not None
+        first, start, end = found
+        packet = packets.read(first, Reader(data, start, end), level)
+        assert isinstance(packet, packets.Publish)
+        slow = inbound.publish(packet)
+        fast = inbound.plain(first, data, start, end)
+        assert slow is not None and fast is not None
+        self.assertEqual(fast.seq, slow.seq + qos)
+        fast.seq = slow.seq
+        self.assertEqual(fast, slow)
+
+    @given(
+        TEXTS, LEVELS, st.booleans(), st.integers(0, 65_535), st.none() | st.tuples(TOPICS, st.binary(max_size=9)),
+        TEXTS, st.none() | st.binary(max_size=9), st.integers(1, 9),
+    )  # fmt: skip
+    @runs(150)
+    def test_connect(
+        self, client: str, level: int, clean: bool, keep_alive: int, will: tuple[str, bytes] | None, user: str,
+        password: bytes | None, step: int,
+    ) -> None:  # fmt: skip
+        """Likewise CONNECT."""
+        left = None if will is None else (*will, 1, True)
+        data = connect(client, level, clean, keep_alive, user, password, left)
+        kept = None if will is None else packets.Will(*will, 1, True, {})
+        wanted = packets.Connect(level, clean, keep_alive, client, kept, user, password, {})
+        self.assertEqual(all_of(data, level, step), [wanted])
+
+    @given(st.lists(st.integers(0, 16), max_size=8), st.integers(1, 20))
+    @runs(200)
+    def test_pieces(self, numbers: list[int], step: int) -> None:
+        """Any pieces give the same packets."""
+        seeds = mqtt_garbage.seeds(V5)
+        data = b"".join(seeds[number] for number in numbers)
+        self.assertEqual(all_of(data, V5, step), all_of(data, V5))
+
+    @given(st.one_of(st.binary(max_size=60), st.integers(0, 2**32)), LEVELS, st.integers(1, 60))
+    @runs(400)
+    def test_garbage(self, data: bytes | int, level: int, step: int) -> None:
+        """Packets, or one kind of error; an int is the seed of mutations."""
+        if isinstance(data, int):
+            data = b"".join(mqtt_garbage.units(level, random.Random(data), 3))
+        try:
+            all_of(data, level, step, 500)
+        except MqttProtocolError as error:
+            self.assertTrue(str(error))
+
+    def test_lengths(self) -> None:
+        """A packet that is too large is refused by its length alone; lengths have at most four bytes, and no zeros
+        behind."""
+        for data in (b"\x30\xff\x7f", b"\x30\x80\x80\x80\x80\x01", b"\x30\x80\x00", b"\x30\xff\xff\xff\xff"):
+            frames = PacketFramer()
+            frames.feed(data)
+            self.assertRaises(MqttProtocolError, frames.next, 1000)
+        for size in (0, 127, 128, 16_383, 16_384, 2_097_151, 2_097_152, codec.LENGTH_MAX):
+            self.assertEqual(Reader(codec.length(size)).length(), size)
+
+
+class Behind(SynchronousTestCase):
+    """A valid login."""
+
+    def test_mutated(self) -> None:
+        """Others go on, and nothing is logged as a mistake of ours."""
+        node = MqttNode()
+        witness = node.connected("witness", V5)
+        witness.subscribe("fine", options=1)
+        rng = random.Random(11)
+        ended = 0
+        for number in range(300):
+            level = mqtt_garbage.LEVELS[number % 2]
+            client = MqttClient(node, level)
+            client.raw(mqtt_garbage.login(level, f"g{number % 7}"))
+            for unit in mqtt_garbage.units(level, rng, 12):
+                client.raw(unit)
+            ended += client.ended
+            client.lose()
+        self.assertGreater(ended, 130)
+        node.connected("last").publish("fine", b"still", 1)
+        self.assertEqual(witness.heard(), [Published("fine", b"still", 1, id=1)])
+        node.core.pass_time(31)
+        self.assertLess(len(node.core.hub.sessions), 12)
+
+
+class Broken5(SynchronousTestCase):
+    """What MQTT 5 has a code for."""
+
+    def test_codes(self) -> None:
+        """The client hears what was wrong before its connection ends; one of 3.1.1 hears nothing."""
+        node = MqttNode()
+        for data, code in (
+            (connect("a", V5), 0x82), (b"\x20\x02\0\0", 0x82), (b"\xf0\0", 0x82), (b"\x00\0", 0x81),
+            (b"\x80\x02\0\1", 0x81), (b"\x36\x03\0\1a", 0x81), (b"\x38\x04\0\1a\0", 0x81),
+            (publish("a", b"", 1, 0, level=V5), 0x82),
+            (b"\x82\x03\0\1\0", 0x82), (b"\xa2\x03\0\1\0", 0x82), (publish("", b"", level=V5), 0x82),
+            (publish("a/+", b"", level=V5), 0x82),
+            (publish("a", level=V5, properties={codec.RESPONSE_TOPIC: "#"}), 0x82),
+            (publish("a", level=V5, properties={codec.SUBSCRIPTION: 1}), 0x82), (b"\x30\x05\0\3a\0b\0", 0x81),
+            (b"\x30\x04\0\2\xff\xfe", 0x81), (b"\x30\x07\0\1a\x03\x01\1\1", 0x81), (b"\xc0\x01a", 0x81),
+            (b"\x30\x08\0\1a\x04\x01\1\x01\1", 0x82), (b"\x82\x07\0\1\0\0\1a\x30", 0x81),
+            (b"\x82\x07\0\1\0\0\1a\x40", 0x81), (b"\x62\0", 0x81), (b"\x60\2\0\1", 0x81),
+        ):  # fmt: skip
+            client = node.connected("a", V5)
+            said = client.asked(data)[-1]
+            assert isinstance(said, tuple)
+            self.assertEqual((said[:2], client.ended), ((0xE0, code), True), data)
+            self.assertTrue(said[2][codec.REASON])
+        old = node.connected("b")
+        self.assertEqual((old.asked(b"\x00\0"), old.ended), ([], True))
+
+    def test_flags(self) -> None:
+        """A CONNECT with flags that contradict each other is closed, in either version."""
+        node = MqttNode()
+        for level in (V3, V5):
+            for flags in (0x03, 0x0A, 0x22, 0x1E, *((0x42,) if level == V3 else ())):
+                client = MqttClient(node, level)
+                client.raw(connect("a", level).replace(bytes((level, 2)), bytes((level, flags)), 1))
+                self.assertEqual((client.ended, client.heard()), (True, []), (level, flags))

@@ -1,0 +1,200 @@
+"""Clients of Cable, with the bytes of its own."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from hypothesis import given
+from hypothesis import strategies as st
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay import errors
+from relay.config import Listener
+from relay.config.cable import Cable, CableKind
+from relay.core.identity import Identity
+from relay.dialects.cable import packets
+from relay.protocols.cable_udp import CablePort
+from relay.test.support.fakes import WireTransport
+from relay.test.support.fixtures.length_prefixed import FramedCase
+from relay.test.support.fixtures.listener import MASK, request_head
+from relay.test.support.strategies import runs
+from relay.wire import kinds
+from relay.wire.handshake import Hello
+from relay.wire.websocket import BINARY, client_frame, server_frame
+
+CONNECT = bytes.fromhex("000a 01 0131 0132 03746f6b 00")
+CONNECT_UDP = bytes.fromhex("000d 01 0131 0132 03746f6b 01 030132")
+ACCEPTED, AUTH_FAILED = bytes.fromhex("1002 0000"), bytes.fromhex("1002 0100")
+PING, PONG, PING_UDP = bytes.fromhex("500100"), bytes.fromhex("600100"), bytes.fromhex("5004 01030132")
+HELLO = bytes.fromhex("200d 0000") + b"hello world"
+TO_USER, TO_CHANNEL = bytes.fromhex("2008 00 01 01027537 6869"), bytes.fromhex("2008 01 01 02026331 6869")
+LARGE = bytes.fromhex("240400 0000") + bytes(1022)
+REQUEST = bytes.fromhex("3008 0000 0474657374 00")
+OK, NOT_FOUND = bytes.fromhex("4004 0000 c8 00"), bytes.fromhex("4004 0000 64 00")
+NORMAL, KICKED, DUPLICATE, INVALID = (bytes((0x70, 2, code, 0)) for code in (0, 1, 8, 6))
+
+
+def connect(user: str, client: str = "c") -> bytes:
+    """Its packet."""
+    return packets.packet(packets.CONNECT, b"\x01%b%b\0\0" % (packets.text(user), packets.text(client)))
+
+
+class CableTests(FramedCase):
+    """One listener."""
+
+    protocol = "cable"
+
+    def client(self, user: str, client: str = "c") -> WireTransport:
+        """One that is accepted."""
+        found = self.door.connect()
+        self.assertEqual(self.said(found, connect(user, client)), ACCEPTED)
+        return found
+
+    def test_login(self) -> None:
+        """User, client and password are the hello; who is refused, or begins otherwise, is told before the end."""
+        seen: list[Hello] = []
+        identify = self.core.identify
+
+        def checked(hello: Hello, peer: Any) -> Identity:
+            seen.append(hello)
+            if hello.password != "tok":
+                raise errors.Unauthenticated
+            return identify(hello, peer)  # type: ignore[return-value]  # it never waits
+
+        self.core.identify = checked
+        self.assertEqual(self.said(self.door.connect(), CONNECT, PING, CONNECT), ACCEPTED + PONG)
+        self.assertEqual((seen[0].user, seen[0].device), ("1", "2"))
+        for data, answer in ((connect("1"), AUTH_FAILED), (PING, INVALID), (CONNECT + b"\x80\0", ACCEPTED + INVALID)):
+            client = self.door.connect()
+            self.assertEqual((self.said(client, data), client.ended), (answer, "half"))
+        self.door.entrance.use(Listener(address="tcp:0", protocols=("cable",), cable=Cable(passwords=False)))
+        self.said(self.door.connect(), CONNECT)
+        self.assertEqual(seen[-1].password, "")
+
+    def test_duplicate_login(self) -> None:
+        """The old connection is told and closed; the new one, and the user's other clients, get messages."""
+        old, other, new = self.client("u7"), self.client("u7", "d"), self.client("u7")
+        self.assertEqual((self.said(old), old.ended), (DUPLICATE, "half"))
+        old.lose()
+        self.said(self.client("ann"), TO_USER)
+        self.assertEqual((self.said(new), self.said(other)), (TO_USER, TO_USER))
+
+    def test_ends(self) -> None:
+        """A client leaves without an answer, hears why it is closed, and is pinged when it is silent."""
+        leaves, kicked = self.client("a"), self.client("b")
+        self.core.sessions.close(self.core.hub.sessions[self.session()], kinds.KICKED)
+        self.assertEqual((self.said(leaves, NORMAL), leaves.ended, self.said(kicked)), (b"", "half", KICKED))
+        silent = self.client("c")
+        self.core.pass_time(self.core.config.timing.heartbeat_s * 1.6)
+        self.assertEqual(self.said(silent), PING)
+
+    def test_by_what_it_names(self) -> None:
+        """Without a table a message goes to its user, its channel, or its kind's procedure; others get it as it was."""
+        self.provide("cable.0")
+        self.native.send(kinds.SUBSCRIBE, "c1")
+        ann, u7 = self.client("ann"), self.client("u7")
+        self.core.node.subscribe(self.core.hub.sessions[self.session()], "c1")
+        own = bytes.fromhex("200b 09 02 01027537 070178 6869")
+        self.said(ann, TO_USER, TO_CHANNEL, own, HELLO, bytes.fromhex("24000d") + HELLO[2:], LARGE)
+        self.assertEqual(self.said(u7), TO_USER + TO_CHANNEL + own)
+        got = [(each.name, each.body, each.get(kinds.FROM_USER)) for each in self.native.take(kinds.EVENT, kinds.PUSH)]
+        pushed = [("cable.0", body, "ann") for body in (b"hello world", b"hello world", bytes(1022))]
+        self.assertEqual(got, [("c1", b"hi", "ann"), *pushed])
+        self.native.send(kinds.PUSH, "anything", b"hi", user="u7", metadata={"cable.1": "forged"})
+        self.assertEqual(self.said(u7), TO_USER)
+
+    def test_by_kind(self) -> None:
+        """With a table the kind decides, and other kinds are dropped."""
+        self.use(cable=Cable(kinds=(CableKind(kind=0, to="all"), CableKind(kind=1, to="user"))))
+        ann, bob = self.client("ann"), self.client("bob")
+        self.assertEqual(self.said(ann, HELLO, LARGE, TO_CHANNEL, b"\x20\x02\x05\0"), HELLO + LARGE)
+        self.assertEqual(self.said(bob), HELLO + LARGE)
+        self.assert_logged("the kind 1 names no user")
+
+    def test_requests(self) -> None:
+        """Both ways. Those with the same id get an answer each."""
+        ann = self.client("ann")
+        self.assertEqual(self.said(ann, REQUEST)[2:6], NOT_FOUND[2:])
+        self.provide("test")
+        ann.feed(REQUEST * 2)
+        for asked in self.native.take(kinds.PULL):
+            self.native.send(kinds.REPLY, seq=asked.seq)
+        self.assertEqual(self.said(ann), OK * 2)
+        for answer, kind in ((OK, kinds.REPLY), (NOT_FOUND, kinds.ERROR)):
+            seq = self.native.send(kinds.PULL, "test", user="ann")
+            request = self.said(ann)
+            self.assertEqual(request[4:], REQUEST[4:])
+            ann.feed(answer[:2] + request[2:4] + answer[4:])
+            self.assertEqual(self.native.answer(seq).kind, kind)
+
+    def test_websocket(self) -> None:
+        """With its subprotocol; a packet may span messages."""
+        self.use("websocket")
+        client = self.door.connect()
+        self.assertIn(b"protocol: cable", self.said(client, request_head("/", "cable")).lower())
+        parts = (client_frame(BINARY, each, MASK) for each in (CONNECT[:5], CONNECT[5:] + PING))
+        self.assertEqual(self.said(client, *parts), server_frame(BINARY, ACCEPTED) + server_frame(BINARY, PONG))
+
+    def test_datagrams(self) -> None:
+        """A client is its address; each packet is a datagram; the port closes after the last client."""
+        sent: list[tuple[bytes, int]] = []
+
+        class Socket:
+            """Keeps what is sent."""
+
+            def send(self, datagrams: list[bytes], place: tuple[str, int]) -> None:
+                sent.extend((each, place[1]) for each in datagrams)
+
+            def close(self) -> None:
+                sent.append((b"closed", 0))
+
+        port = CablePort(self.door.factory, self.door.clock)
+        port.open(Socket())  # type: ignore[arg-type]  # all that is used of one
+
+        def said(number: int, *datagrams: bytes) -> list[tuple[bytes, int]]:
+            sent.clear()
+            port.receive([(each, ("192.0.2.7", number)) for each in datagrams])
+            self.door.turn()
+            return sent
+
+        self.assertEqual(said(1, CONNECT_UDP, PING_UDP, PING_UDP[:-1], b""), [(ACCEPTED, 1), (PONG, 1)])
+        self.assertEqual((said(2, PING_UDP), port.ignored), ([], 3))
+        self.assertEqual(said(1, CONNECT_UDP), [(ACCEPTED, 1)])
+        self.assertEqual(sorted(said(2, CONNECT_UDP)), [(ACCEPTED, 2), (DUPLICATE, 1)])
+        for body in (bytes(70_000), bytes(5000)):
+            self.native.send(kinds.PUSH, "x", body, user="1")
+        self.assertEqual([len(each) for each, _ in said(2)], [5008])
+        port.stopListening()
+        self.assertEqual((said(3, connect("x"))[:], said(2, NORMAL)), ([], [(b"closed", 0)]))
+        self.assertEqual(self.door.entrance.open, 0)
+
+    @given(st.integers(0, 7), st.integers(0, 2**34 - 1) | st.sampled_from((1023, 1024, 2**18 - 1, 2**18, 2**26)))
+    @runs(200)
+    def test_heads(self, type_: int, size: int) -> None:
+        """The shortest that has room."""
+        head = packets.head(type_, size)
+        self.assertEqual((head[0] >> 4, packets.size_of(head, 0)), (type_, len(head) + size))
+        self.assertEqual(len(head), 2 + sum(size >= 2**bits for bits in (10, 18, 26)))
+
+    def test_parser(self) -> None:
+        """See ``assert_parses``."""
+        self.assert_parses(lambda: (CONNECT, PING, TO_USER, TO_CHANNEL, REQUEST, OK, NORMAL), b"\x0f\xff\xff\xff\xff")
+
+
+class FastPaths(SynchronousTestCase):
+    """Beside their plain twins."""
+
+    @given(st.integers(0, 255), st.text(max_size=4), st.sampled_from((b"", b"hi", bytes(1024))), st.data())
+    @runs(300)
+    def test_to_user(self, kind: int, user: str, payload: bytes, more: st.DataObject) -> None:
+        """A message to a user is read alike; an injured one, too, or it is left to the twin."""
+        data = bytearray(
+            packets.packet(packets.MESSAGE, bytes((kind,)) + packets.properties({packets.USER: user}) + payload)
+        )
+        self.assertEqual(packets.size_of(bytes(data), 0), len(data))
+        self.assertEqual(packets.to_user(bytes(data)), (kind, user, payload))
+        data[more.draw(st.integers(0, min(len(data) - 1, 8)))] = more.draw(st.integers(0, 255))
+        found, body = packets.to_user(bytes(data)), packets.Reader(bytes(data))
+        if found is not None:
+            wanted = packets.MESSAGE, found[0], {packets.USER: found[1]}, found[2]
+            self.assertEqual((body.type, body.byte(), body.properties(), body.rest()), wanted)

@@ -1,0 +1,422 @@
+"""A dialect is a row: a small protocol of our own, spoken by a node that knows nothing of it but its row.
+
+    hello CLIENT USER          ◀ hello new | hello known       the client's session, by its id
+    resume SESSION SECRET      ◀ hello new | hello known       the same, by its secret
+    publish N TOPIC TEXT       ◀ ok N | no N ERROR
+    subscribe N TOPIC          ◀ ok N                          + is one level, # all that follow
+    ack NUMBER                 ◀ event NUMBER TOPIC TEXT       sent again after a reconnect until acknowledged
+    offer N TOPIC              ◀ ok N
+    answer N TEXT              ◀ asked N TOPIC TEXT
+    call N TOPIC TEXT          ◀ result N TEXT | no N ERROR
+    proof TEXT                 ◀ prove TEXT                    where an authenticator wants more than the hello
+    will SECONDS TOPIC TEXT    published when the client is lost; not after bye
+    bye
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+
+import msgspec
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config import Config, Timing
+from relay.config.auth import EVERYTHING
+from relay.config.loader.load import read as read_config
+from relay.core.identity import Identity
+from relay.core.permissions import permissions_for
+from relay.dialects import registry
+from relay.dialects.base import DialectProtocol, InflightWindow, ListenerSettings, SessionState, SharedEncoding
+from relay.errors import ConfigError, FrameTooLarge, RemoteProtocolError, Unauthenticated
+from relay.interfaces import IPeer
+from relay.test.support.fakes import WireTransport
+from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.fixtures.listener import MASK, Door, request_head
+from relay.test.unit.protocols.test_kcp_port import Client as KcpClient
+from relay.test.unit.protocols.test_kcp_port import World
+from relay.wire import kinds, names
+from relay.wire.handshake import Hello, Login, Resume, Welcome, read, write
+from relay.wire.message import Message
+from relay.wire.websocket import TEXT, client_frame
+
+WILDCARDS = {"+": "*", "#": "**"}
+REQUESTS = {
+    "publish": kinds.PUBLISH, "subscribe": kinds.SUBSCRIBE, "offer": kinds.REGISTER, "call": kinds.PULL,
+    "answer": kinds.REPLY,
+}  # fmt: skip
+
+
+class Line(SharedEncoding):
+    """What all subscribers have in common: topic and text."""
+
+    def __init__(self, message: Message) -> None:
+        super().__init__(message)
+        self.tail = f"{names.to_text(message.name, '/', '+# ')} ".encode() + message.body + b"\n"
+
+
+class Toy(DialectProtocol):
+    """One client."""
+
+    name = "toy"
+    text = True
+    encode = Line
+    silence_s: float | None = None
+
+    def __init__(self, setting: ListenerSettings) -> None:
+        super().__init__(setting)
+        self.data = b""
+        self.window: InflightWindow[Line] = InflightWindow(3, 5)
+        self.welcome = Welcome("")
+        self.wills: list[tuple[float, Message]] = []
+
+    def receive(self, data: bytes) -> Iterator[Message]:
+        """A line is a message."""
+        self.data += data
+        while b"\n" in self.data and self.failed is None:
+            line, _, self.data = self.data.partition(b"\n")
+            word, _, rest = line.decode().partition(" ")
+            if word == "hello":
+                device, _, user = rest.partition(" ")
+                yield write(kinds.HELLO, Login(
+                    device=device, user=user, go_on=True, features=("resume",), silence_s=self.silence_s
+                ))  # fmt: skip
+            elif word == "resume":
+                session, _, secret = rest.partition(" ")
+                yield write(kinds.HELLO, Login(resume=Resume(session, secret), key="proved"))
+            elif word == "ack":
+                self.window.acknowledge(int(rest))
+                for its_number, _, event in self.window.released():
+                    self.line.write(b"event %d " % its_number, event.tail)
+            elif word == "proof":
+                if not self.line.answered(rest):
+                    self.failed = RemoteProtocolError("nobody has asked")
+            elif word == "will":
+                delay, topic, text = rest.split(" ", 2)
+                self.wills = [(float(delay), Message(kinds.PUBLISH, names.to_name(topic, "/"), text.encode()))]
+            elif word == "bye":
+                self.wills = []
+                yield write(kinds.GOODBYE, {"reason": kinds.NORMAL})
+            elif word in REQUESTS:
+                number, _, rest = rest.partition(" ")
+                topic, _, text = rest.partition(" ") if word != "answer" else ("", "", rest)
+                name = names.to_name(topic, "/", WILDCARDS) if word == "subscribe" else names.to_name(topic, "/")
+                body = text.encode()
+                yield Message(REQUESTS[word], name, body, kinds.TEXT if body else kinds.RAW, 0, int(number))
+            else:
+                self.failed = RemoteProtocolError(f"{word!r} means nothing")
+        if len(self.data) > self.frame_bytes_max:
+            self.failed = FrameTooLarge(f"a line of more than {self.frame_bytes_max} bytes")
+
+    def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
+        """The client's own number before what all have."""
+        assert isinstance(shared, Line)
+        message = shared.message
+        if message.kind == kinds.WELCOME:
+            self.welcome = read(message, Welcome)
+            self.line.write(b"hello known\n" if self.welcome.resumed else b"hello new\n")
+        elif message.kind == kinds.EVENT:
+            number, _ = self.window.number(shared)
+            if number:
+                self.line.write(b"event %d " % number, shared.tail)
+            elif self.window.full:
+                self.line.overflow()
+        elif message.kind >= kinds.SESSION_KIND_MIN and self.window.unnumbered():
+            if message.kind == kinds.PULL:
+                self.line.write(b"asked %d " % message.seq, shared.tail)
+            elif message.kind == kinds.ERROR:
+                self.line.write(b"no %d %d\n" % (message.seq, message.get(kinds.ERROR_CODE)))
+            elif message.kind == kinds.REPLY:
+                body = message.body
+                self.line.write(b"result %d %b\n" % (message.seq, body) if body else b"ok %d\n" % message.seq)
+
+    def recall(self, memory: SessionState | None) -> SessionState:
+        """What was not acknowledged is numbered as before."""
+        if isinstance(memory, InflightWindow):
+            self.window = memory
+            memory.resumed()
+        return self.window
+
+    def challenge(self, question: str) -> None:
+        """To the client."""
+        self.line.write(f"prove {question}\n".encode())
+
+    def last_words(self) -> list[tuple[float, Message]]:
+        """The last will."""
+        return self.wills
+
+    def knows(self, memory: SessionState) -> bool:
+        """Its own."""
+        return isinstance(memory, InflightWindow)
+
+
+ROW = registry.DialectSpec(
+    name="toy", protocol="toy", first=(b"hello ", b"resume "), stream=Toy,
+    path="/toy", subprotocols=("toy.1",), text=True, messages=Toy,
+)  # fmt: skip
+
+
+class ToyTests(SynchronousTestCase):
+    """Everything that a dialect does, through listener, core and back."""
+
+    def setUp(self) -> None:
+        registry.ROWS[ROW.name] = ROW
+        self.addCleanup(registry.ROWS.pop, ROW.name)
+        self.core = Core(Config(timing=Timing(resume_window_s=30)))
+        self.door = Door("toy", "websocket")
+        self.door.entrance.gate = self.core.gate
+
+    def client(self, name: str = "phone", user: str = "ann") -> WireTransport:
+        """A connection after its hello."""
+        transport = self.door.connect()
+        transport.feed(f"hello {name} {user}\n".encode())
+        return transport
+
+    def websocket(self) -> WireTransport:
+        """The same over WebSocket."""
+        transport = self.door.connect()
+        transport.feed(request_head("/toy", "") + client_frame(TEXT, b"hello tab bob\n", MASK))
+        return transport
+
+    def said(self, transport: WireTransport) -> list[str]:
+        """The lines that came."""
+        self.door.turn()
+        return transport.take().decode().splitlines()
+
+    def asked(self, transport: WireTransport, *lines: str) -> list[str]:
+        """What came after these lines."""
+        transport.feed("".join(f"{line}\n" for line in lines).encode())
+        return self.said(transport)
+
+    def test_publish_and_subscribe(self) -> None:
+        """With an answer to each, by pattern, to clients of both protocols; one bad line closes its connection."""
+        ann, bob = self.client(), self.client("pad", "bob")
+        native = self.core.guest("eve")
+        native.send(kinds.SUBSCRIBE, "news.**")
+        native.take()
+        self.assertEqual(self.asked(ann, "subscribe 1 news/+"), ["hello new", "ok 1"])
+        answers = self.asked(bob, "publish 7 news/a.b hi there", "publish 8 $x hi")
+        self.assertEqual(answers, ["hello new", "ok 7", "ok 8"])
+        self.assertEqual(self.said(ann), ["event 1 news/a.b hi there"])
+        (event,) = native.take(kinds.EVENT)
+        self.assertEqual((event.name, event.body, event.get(kinds.FROM_USER)), ("news.a%2Eb", b"hi there", "bob"))
+        native.send(kinds.PUBLISH, "news.c/d", b"from afar")
+        self.assertEqual(self.said(ann), ["event 2 news/c%2Fd from afar"])
+        self.assertEqual(self.asked(bob, "publish 9 " + "n" * 300), ["no 9 13"])
+        bob.feed(b"nonsense\n")
+        self.assertEqual(bob.ended, "half")
+        self.assertEqual(self.asked(ann, "subscribe 2 #"), ["ok 2"])
+
+    def test_sent_again(self) -> None:
+        """Events are numbered for each receiver, and come again after a reconnect until they are acknowledged."""
+        ann, bob = self.client(), self.client("pad", "bob")
+        for each in (ann, bob):
+            self.asked(each, "subscribe 1 news/#")
+        publisher = self.core.guest("eve")
+        for text in (b"one", b"two", b"three"):
+            publisher.send(kinds.PUBLISH, "news.x", text)
+        self.assertEqual(self.said(bob)[-1], "event 3 news/x three")
+        self.assertEqual(self.asked(ann, "ack 1", "ack 3")[0], "event 1 news/x one")
+        session = next(iter(self.core.hub.realms["default"].users["ann"]))
+        ann.lose()
+        publisher.send(kinds.PUBLISH, "news.x", b"four")
+        ann = self.client()
+        self.assertEqual(self.said(ann), ["hello known", "event 2 news/x two", "event 4 news/x four"])
+        self.assertEqual(self.asked(ann, "ack 2", "ack 4"), [])
+        # Another connection of the same client takes over, also from one that is still there.
+        again = self.client()
+        self.assertEqual(self.said(again), ["hello known"])
+        self.assertEqual((ann.ended, session.peer is not None, list(session.unacked or ())), ("half", True, []))
+        again.lose()
+        self.core.pass_time(31)
+        self.assertEqual(self.said(self.client()), ["hello new"])
+
+    def test_nobody_in_particular(self) -> None:
+        """A client id is one session's also where nobody says who they are; devices of relay's own clients are not."""
+        first, native = self.client(user=""), Guest(self.core)
+        native.hello(device="phone")
+        self.asked(first, "subscribe 1 x")
+        self.assertEqual(self.said(self.client(user="")), ["hello known"])
+        self.assertEqual((first.ended, native.peer.closed), ("half", None))
+        self.assertEqual(len(self.core.hub.sessions), 2)
+
+    def test_slow_to_acknowledge(self) -> None:
+        """At most so many events are unacknowledged; others wait for their turn. Too many end the connection, and the
+        session goes on with the next one."""
+        ann, publisher = self.client(), self.core.guest("eve")
+        self.asked(ann, "subscribe 1 x")
+
+        def publish(*texts: str) -> list[str]:
+            for text in texts:
+                publisher.send(kinds.PUBLISH, "x", text.encode())
+            return self.said(ann)
+
+        self.assertEqual(publish(*"abcd"), ["event 1 x a", "event 2 x b", "event 3 x c"])
+        self.assertEqual(self.asked(ann, "ack 2", "ack 3"), ["event 4 x d"])
+        self.assertEqual(publish(*"efghij"), ["event 5 x e"])
+        self.assertEqual(ann.ended, "")
+        publish("k")
+        self.core.pass_time(0.1)
+        self.assertEqual(ann.ended, "half")
+        ann.lose()
+        ann = self.client()
+        self.assertEqual(self.said(ann), ["hello known", "event 1 x a", "event 4 x d", "event 5 x e"])
+        found = []
+        for number in (1, 4, 5, 6, 7, 8):
+            found += self.asked(ann, f"ack {number}")
+        self.assertEqual([line[-1] for line in found], list("fghijk"))
+
+    def test_resumed_by_secret(self) -> None:
+        """As clients of relay's own protocol do; but those cannot take up this session, nor this dialect theirs."""
+        native = Guest(self.core)
+        theirs = native.hello(user="eve", features=["resume"])
+        native.vanish()
+        ann = self.client()
+        self.asked(ann, "subscribe 1 news/#")
+        (session,) = self.core.hub.realms["default"].users["ann"]
+        assert session.peer is not None and isinstance(session.peer.machine, Toy)
+        own = session.peer.machine.welcome
+        ann.lose()
+        self.core.guest("bob").send(kinds.PUBLISH, "news.x", b"one")
+        wanted = {"session": own.session, "secret": own.secret, "received": 0}
+        self.assertFalse(Guest(self.core).hello(resume=wanted).resumed)
+        for welcome, said in ((theirs, ["hello new"]), (own, ["hello known", "event 1 news/x one"])):
+            transport = self.door.connect()
+            self.assertEqual(self.asked(transport, f"resume {welcome.session} {welcome.secret}"), said)
+        self.assertEqual(session.peer.key, "proved")
+
+    def test_challenges(self) -> None:
+        """An authenticator may ask the client while it is identified; what it sends behind its answer waits."""
+
+        async def identify(hello: Hello, peer: IPeer) -> Identity:
+            if await peer.challenge("1+2") != "3":
+                raise Unauthenticated("wrong")
+            return Identity(hello.user, "default", permissions_for(EVERYTHING, hello.user), "test")
+
+        self.core.identify = identify
+        ann = self.client()
+        self.assertEqual(self.said(ann), ["prove 1+2"])
+        self.assertEqual(self.asked(ann, "proof 3", "subscribe 1 x"), ["hello new", "ok 1"])
+        self.asked(ann, "proof 3")
+        eve = self.client("pad", "eve")
+        self.asked(eve, "proof 4")
+        self.assertEqual((ann.ended, eve.ended), ("half", "half"))
+        # Who never answers is cut off by the handshake time-out.
+        bob = self.client("tab", "bob")
+        self.core.pass_time(11)
+        self.assertEqual(bob.ended, "half")
+        self.assertEqual(self.core.hub.sessions, {})
+
+    def test_wills(self) -> None:
+        """Published when the client is lost, at once or when it was not back in time; never after it said bye."""
+        native = self.core.guest("eve")
+        native.send(kinds.SUBSCRIBE, "gone")
+
+        def wills(delay: float, *then: str) -> list[bytes]:
+            native.take()
+            transport = self.client()
+            self.asked(transport, f"will {delay} gone ann is", *then)
+            if then:
+                self.assertEqual(transport.ended, "half")
+            transport.lose()
+            return [each.body for each in native.take(kinds.EVENT)]
+
+        self.assertEqual(wills(0), [b"ann is"])
+        self.assertEqual(wills(0, "bye"), [])
+        self.assertEqual(wills(5), [])
+        self.core.pass_time(6)
+        self.assertEqual(len(native.take(kinds.EVENT)), 1)
+        self.assertEqual(wills(5), [])
+        back = self.client()  # in time
+        self.core.pass_time(6)
+        self.assertEqual(native.take(kinds.EVENT), [])
+        back.lose()
+        self.assertEqual(wills(math.inf), [])
+        self.core.pass_time(31)  # the end of the session
+        self.assertEqual(len(native.take(kinds.EVENT)), 1)
+        # Another connection of the same client takes the place of the first.
+        self.asked(self.client(), "will 0 gone ann was here")
+        self.client()
+        self.assertEqual([each.body for each in native.take(kinds.EVENT)], [b"ann was here"])
+        # Closed by the server.
+        self.asked(self.client(), "will 0 gone ann was kicked")
+        (session,) = self.core.hub.realms["default"].users["ann"]
+        self.core.sessions.close(session, kinds.KICKED)
+        self.assertEqual([each.body for each in native.take(kinds.EVENT)], [b"ann was kicked"])
+        self.assertEqual(len(self.core.sessions.wills), 0)
+
+    def test_calls(self) -> None:
+        """A call reaches its provider and the reply its caller, in either protocol."""
+        ann, bob = self.client(), self.client("pad", "bob")
+        self.assertEqual(self.asked(ann, "offer 1 math/add"), ["hello new", "ok 1"])
+        self.assertEqual(self.asked(bob, "call 5 math/add 1 2", "call 6 math/sub 1 2"), ["hello new", "no 6 31"])
+        self.assertEqual(self.said(ann), ["asked 1 math/add 1 2"])
+        self.assertEqual(self.asked(ann, "answer 1 3"), [])
+        self.assertEqual(self.said(bob), ["result 5 3"])
+        native = self.core.guest("eve")
+        seq = native.send(kinds.PULL, "math.add", b"2 2")
+        self.assertEqual(self.asked(ann, "answer 2 4"), ["asked 2 math/add 2 2"])
+        self.assertEqual(native.answer(seq).body, b"4")
+
+    def test_on_a_websocket(self) -> None:
+        """By its subprotocol on the listener's path, or on its own path without one; each line is a message."""
+        for path, subprotocol in (("/ws", "toy.1"), ("/toy", ""), ("/toy", "toy.1")):
+            transport = self.door.connect()
+            transport.feed(request_head(path, subprotocol))
+            response = transport.take().decode()
+            self.assertTrue(response.startswith("HTTP/1.1 101 "), response)
+            self.assertEqual("sec-websocket-protocol: toy.1" in response.lower(), bool(subprotocol))
+            transport.feed(client_frame(TEXT, b"hello tab ann\n", MASK))
+            self.door.turn()
+            self.assertIn(transport.take(), (b"\x81\x0ahello new\n", b"\x81\x0chello known\n"))
+        refused = self.door.connect()
+        refused.feed(request_head("/ws", "toy.2"))
+        self.assertIn(b"toy.1", refused.take())
+
+    def test_over_kcp(self) -> None:
+        """Whatever carries a stream carries it."""
+        world = World()
+        world.entrance.use(msgspec.structs.replace(world.entrance.listener, protocols=("toy",)))
+        world.entrance.gate = self.core.gate
+        client = KcpClient(world)
+        client.say(b"hello phone ann\nsubscribe 1 x\n")
+        self.core.guest("bob").send(kinds.PUBLISH, "x", b"y" * 5000)
+        world.settle()
+        self.assertEqual(client.got, b"hello new\nok 1\nevent 1 x " + b"y" * 5000 + b"\n")
+
+    def test_silence(self) -> None:
+        """A client lives as long as it says anything, also what the core never hears of; else it is lost in time."""
+        for connect in (self.client, self.websocket):
+            transport = connect()
+            for _ in range(5):
+                self.core.pass_time(20)
+                transport.feed(b"ack 9\n" if connect == self.client else client_frame(TEXT, b"ack 9\n", MASK))
+            self.assertEqual(transport.ended, "")
+            self.core.pass_time(80)
+            self.assertNotEqual(transport.ended, "")
+
+    def test_terms(self) -> None:
+        """A dialect says how long a silence is one, and how long a session waits; both may differ from relay's own."""
+        self.patch(Toy, "silence_s", 200.0)
+        self.patch(Toy, "window_s", 500.0)
+        transport = self.client()
+        self.core.pass_time(190)
+        self.assertEqual(transport.ended, "")
+        self.core.pass_time(60)
+        self.assertEqual(transport.ended, "half")
+        self.core.pass_time(490)
+        self.patch(Toy, "silence_s", 0.0)
+        transport = self.client()
+        self.assertEqual(self.said(transport), ["hello known"])
+        self.core.pass_time(1000)
+        self.assertEqual(transport.ended, "")
+
+    def test_known_everywhere(self) -> None:
+        """Configuration and metrics know it by its row."""
+        self.client()
+        self.assertEqual([each.peer.dialect for each in self.core.gate.connections], ["toy"])
+        self.assertIn("toy", registry.protocols())
+        listener = read_config(None, {"RELAY_LISTENERS": '[{"address": "tcp:0", "protocols": ["toy"]}]'}).listeners[0]
+        self.assertEqual(listener.protocols, ("toy",))
+        with self.assertRaisesRegex(ConfigError, "did you mean toy"):
+            read_config(None, {"RELAY_LISTENERS": '[{"address": "tcp:0", "protocols": ["toys"]}]'})

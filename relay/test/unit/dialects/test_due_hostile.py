@@ -1,0 +1,49 @@
+"""A link of due carries the frames of many clients: neither they nor a failing instance cost the others."""
+
+from __future__ import annotations
+
+from relay.config import Limits
+from relay.dialects.due import link
+from relay.dialects.due.link import Request
+from relay.test.interop.dialects.test_due_cluster import HI, LinkedCase
+
+
+class NodeTests(LinkedCase):
+    """Gates of due before relay."""
+
+    role = "node"
+
+    def test_large_frame(self) -> None:
+        """It is dropped, in whichever pieces it comes, and the next one is served."""
+        self.join(Limits(frame_bytes_max=2000))
+        self.provide("due.1")
+        large = (3005).to_bytes(4) + HI[4:9] + bytes(3000)
+        data = b"".join(link.write(Request(link.DELIVER, target=3, frame=each)) for each in (large, HI))
+        for step in (1, 1000, len(data)):
+            for at in range(0, len(data), step):
+                self.theirs.feed(data[at : at + step])
+            self.assertEqual((self.theirs.ended, self.reply().body), ("", b"hi"))
+        self.assert_logged("limits.frame_bytes_max")
+
+    def test_cid_again(self) -> None:
+        """After a gate's restart a new client does not get the session of the one that had its cid."""
+        self.ask(link.TRIGGER, link.CONNECTED, 3)
+        old = self.core.hub.sessions[self.session()]
+        self.core.node.bind(old, "ann")
+        self.ask(link.TRIGGER, link.CONNECTED, 3)
+        self.assertEqual((old.ended, self.core.hub.sessions[self.session()].user, self.heard()), (True, "", []))
+
+
+class GateTests(LinkedCase):
+    """Nodes of due behind relay."""
+
+    role = "gate"
+
+    def test_node_never_reads(self) -> None:
+        """The link to one that has left the registry ends, also when it does not take the last bytes."""
+        self.door.connect()
+        self.heard()
+        self.patch(self.ours[0], "loseConnection", lambda: None)
+        self.member._peers.use(())
+        self.pass_time(3.1)
+        self.assertEqual(self.ours[0].ended, "aborted")

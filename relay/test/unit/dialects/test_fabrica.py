@@ -1,0 +1,227 @@
+"""Clients of Fabrica Net and of Janus."""
+
+from __future__ import annotations
+
+import base64
+import zlib
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
+from hypothesis import given
+from hypothesis import strategies as st
+
+from relay import errors
+from relay.config import Config, Listener
+from relay.config.auth import JanusTokens
+from relay.config.fabrica import Fabrica, Janus
+from relay.core.auth.janus import JanusAuthenticator
+from relay.core.identity import Identity
+from relay.dialects.fabrica import packets
+from relay.dialects.fabrica.keys import keys_of, sealed, unsealed
+from relay.dialects.fabrica.packets import Packet
+from relay.node.checks.config import problems
+from relay.protocols.listener_context import ListenerContext
+from relay.test.support.fakes import WireTransport
+from relay.test.support.fixtures.length_prefixed import FramedCase
+from relay.test.support.strategies import runs
+from relay.wire import kinds
+from relay.wire.handshake import Hello
+from relay.wire.protobuf_fields import FlatMessage, flat
+
+REST = b'"data_version":0,"conn_id":0,"frag_id":0,"frag_count":0,"frag_index":0}'
+NUMBERS = st.integers(-(2**63), 2**63 - 1)
+NOW = 1_900_000_000
+TOKEN_KEY = "0123456789abcdef0123456789abcdef"
+TOKEN = b"BQUFBQUFBQUFBQUF8Uzi5lZ7cfBTjOjgwYgMRi2FymDtsXzzwzA="
+CLIENT_SIGNS, SERVER_SIGNS = (Ed25519PrivateKey.from_private_bytes(bytes([each]) * 32) for each in (3, 4))
+KEYS = Janus(client_key=CLIENT_SIGNS.public_key().public_bytes_raw().hex(), server_key="04" * 32)
+SHARED = AESGCM(bytes.fromhex("2ed76ab549b1e73c031eb49c9448f0798aea81b698279a0c3dc3e49fbfc4b953"))
+HANDSHAKE = bytes.fromhex(
+    "000000a9 0aa201 0a20 a4e09292b651c278b9772c569f5fa9bb13d906b46ab68c9df9dc2b4409f8a209 1240"
+    "1e05439a5ff9ff5a9ab5aa3c0fd390437bf6608c9e38571d0be976676ae576f9"
+    f"8aad9b05558590df13ca975f1a5aa7695a7bc50cc8ff3d1aafa2d63e95cc0d09 1a34 {TOKEN.hex()} 2001 2880e6fe8907 2001 2801"
+)
+ANSWER = bytes.fromhex(
+    "00000072 0a6c 0a20 ce8d3ad1ccb633ec7b70c17814a5c76ecd029685050d344745ba05870e587d59 1240"
+    "0f0aa11591eb8607fecca48eb8f3e7de7cd790504a1baee2e609d61b19411662"
+    "693bf58d74f501d4b18b530e8c00b5825484768b06a16f845a46370950fb7003 1880e6fe8907 2801 2001 2801"
+)
+HEARTBEAT = bytes.fromhex(
+    "0000002a 060606060606060606060606 e55202c8794ed3aa7e5c84fb213388b40a9d6e4aeff6bc09366249e2ac37"
+)
+
+
+def framed(pack: bytes) -> bytes:
+    """Behind its length."""
+    return len(pack).to_bytes(4) + pack
+
+
+def secret(packet: Packet) -> bytes:
+    """Sealed by the key of the vectors."""
+    return framed(sealed(SHARED, bytes(12), packets.to_protobuf(packet)))
+
+
+def example(mod: int, index: int, data: bytes) -> bytes:
+    """As the library's examples write a packet."""
+    return framed(b'{"mod":%d,"seq":0,"obj":1,"index":%d,"data":"%b",%b' % (mod, index, base64.b64encode(data), REST))
+
+
+class FabricaTests(FramedCase):
+    """Plain packs."""
+
+    protocol = "fabrica"
+
+    def test_example(self) -> None:
+        """Login and echo are calls of their modules, with the object as key; pushes go by name."""
+        self.provide("fabrica.**")
+        client = self.door.connect()
+        client.feed(example(1, 0, b"Hi! 100"))
+        self.native.send(kinds.PUSH, "fabrica.2.0", b"too early", session=self.session())
+        call = self.reply(b"auth success")
+        self.assertEqual((call.name, call.body, call.get(kinds.ORDERING_KEY)), ("fabrica.1.0", b"Hi! 100", "player:1"))
+        self.assertEqual(self.said(client, example(2, 5, b"Hello Alice!")), example(1, 0, b"auth success"))
+        self.assertEqual(self.reply(b"Hello Bob!").get(kinds.METADATA), {"obj": "1", "index": "5"})
+        for name in ("fabrica.2.0", "other"):
+            self.native.send(kinds.PUSH, name, b"news", session=self.session(), metadata={"obj": "1"})
+        self.assertEqual(self.said(client), example(2, 5, b"Hello Bob!") + example(2, 0, b"news"))
+        self.assert_logged("'other' is no packet")
+
+    def test_login_decides(self) -> None:
+        """An error ends the connection, and so does a pack that does not wait for the answer."""
+        self.provide("fabrica.**")
+        refused, hasty = self.door.connect(), self.door.connect()
+        refused.feed(example(1, 0, b"wrong"))
+        self.reply(b"no", kinds.ERROR, error=errors.Denied.code)
+        self.assertEqual((self.said(refused), refused.ended), (b"", "half"))
+        self.said(hasty, example(1, 0, b"") + example(2, 0, b""))
+        self.assertEqual(([each.name for each in self.native.take(kinds.PULL)], hasty.ended), (["fabrica.1.0"], "half"))
+
+    def test_raw(self) -> None:
+        """Packs as they are; those that no client takes are not sent; who is silent for a minute is closed."""
+        self.use(fabrica=Fabrica(packets="raw"))
+        self.provide("fabrica.*")
+        client = self.door.connect()
+        for name, answer in (("fabrica.auth", b"yes"), ("fabrica.pack", b""), ("fabrica.pack", bytes(16_385))):
+            client.feed(framed(b"hi"))
+            self.assertEqual(self.reply(answer).name, name)
+        self.assertEqual(self.said(client), framed(b"yes"))
+        self.assert_logged("a pack of 16385 bytes is not sent")
+        self.core.pass_time(59)
+        self.assertEqual(client.ended, "")
+        self.core.pass_time(14)
+        self.assertEqual(client.ended, "half")
+
+    @given(st.builds(Packet, *[NUMBERS] * 4, st.binary() | st.just(bytes(11_000)), ver=NUMBERS))
+    @runs(100)
+    def test_round_trip(self, packet: Packet) -> None:
+        """Of both forms of a packet, and of its name."""
+        self.assertEqual(packets.from_protobuf(packets.to_protobuf(packet), 11_000), packet)
+        self.assertEqual(packets.from_json(msgspec.json.encode(packet)), packet)
+        self.assertEqual(packets.place_of("p", packets.name_of("p", packet.mod, packet.seq)), (packet.mod, packet.seq))
+
+    def test_parser(self) -> None:
+        """See ``assert_parses``."""
+        self.assert_parses(lambda: (example(1, 0, b"Hi! 100"),), (16_385).to_bytes(4))
+
+
+class JanusTests(FramedCase):
+    """The gateway's handshake, and sealed packets."""
+
+    protocol = "janus"
+
+    def options(self) -> dict[str, Any]:
+        """The keys of the vectors."""
+        return {"janus": KEYS}
+
+    def use(self, *more: str, config: Config | None = None, **options: Any) -> None:
+        """With the time, the server's key and the tokens of the vectors."""
+        super().use(*more, config=config, **options)
+        self.core.ahead = NOW - self.core.hub.wall()
+        self.patch(ListenerContext, "random_bytes", lambda _, size: b"\x02" * size)
+        tokens = JanusAuthenticator(JanusTokens(key=TOKEN_KEY), self.core.hub.wall)
+
+        def identify(hello: Hello, peer: Any) -> Identity:
+            found = tokens.authenticate(hello, peer)
+            if found is None:
+                raise errors.Unauthenticated
+            return Identity(found.user, "default", found.permissions, found.method)
+
+        self.core.identify = identify
+
+    def client(self) -> WireTransport:
+        """One behind its handshake."""
+        found = self.door.connect()
+        self.assertEqual(self.said(found, HANDSHAKE), ANSWER)
+        return found
+
+    def packets(self, client: WireTransport, *data: bytes) -> Iterator[Packet]:
+        """Those that have come."""
+        said = self.said(client, *data)
+        while said:
+            end = 4 + int.from_bytes(said[:4])
+            yield packets.from_protobuf(unsealed(SHARED, said[4:end]) or b"", 10**6)
+            said = said[end:]
+
+    def test_heartbeat(self) -> None:
+        """It is answered here where no application does; sent again, its index ends the connection."""
+        client = self.client()
+        self.assertEqual(list(self.packets(client, HEARTBEAT)), [Packet(1, 2, 42, 1, flat((1, NOW), (2, 1)), ver=0)])
+        self.assertEqual(([each.seq for each in self.packets(client, HEARTBEAT)], client.ended), ([4], "half"))
+
+    def test_calls(self) -> None:
+        """For the account, or for a room; large data are compressed; an error, a push and the end are packets."""
+        self.provide("janus.3.*", "janus.6.*")
+        client = self.client()
+        for index, (mod, obj, key) in enumerate(((3, 0, "player:42"), (6, 9, "room:9")), 1):
+            client.feed(secret(Packet(mod, 1, obj, index, bytes(30_000))))
+            call = self.reply(bytes(40_000))
+            self.assertEqual((call.get(kinds.ORDERING_KEY), len(call.body)), (key, 30_000))
+            self.assertEqual(list(self.packets(client)), [Packet(mod, 1, obj or 42, index, bytes(40_000), ver=0)])
+        client.feed(secret(Packet(5, 1, 0, 3)))
+        self.native.send(kinds.PUSH, "janus.3.9", b"news", user="42")
+        self.core.sessions.close(self.core.hub.sessions[self.session()], kinds.KICKED)
+        got = [(each.mod, each.seq, each.data) for each in self.packets(client)]
+        self.assertEqual(got, [(1, 3, b""), (3, 9, b"news"), (1, 4, b"\x08\x04")])
+
+    def test_refused(self) -> None:
+        """A wrong signature, token or clock, and a token that has expired: the end, without an answer."""
+        for data, ahead_s in (
+            (HANDSHAKE.replace(b"\x1e\x05", b"\x1e\x06"), 0), (HANDSHAKE.replace(b"8Uzi", b"9Uzi"), 0), (HANDSHAKE, 6),
+            (HANDSHAKE.replace(flat((5, NOW)), flat((5, NOW + 10**8 + 1))), 10**8 + 1), (HEARTBEAT, 0),
+        ):  # fmt: skip
+            self.use()
+            self.core.ahead += ahead_s
+            client = self.door.connect()
+            self.assertEqual((self.said(client, data), client.ended), (b"", "half"))
+
+    def test_plain(self) -> None:
+        """Without encryption keys and indexes are not looked at; what unpacks to too much ends the connection."""
+        self.use(janus=Janus(encrypted=False))
+        client = self.door.connect()
+        answer = FlatMessage(packets.from_protobuf(self.said(client, HANDSHAKE)[4:], 0).data or b"")
+        self.assertEqual((answer.data(1), answer.data(2)), (bytes(32), b""))
+        self.assertEqual(packets.from_protobuf(self.said(client, framed(flat((4, 1), (5, 2))))[4:], 0).seq, 2)
+        self.said(client, framed(flat((1, zlib.compress(bytes(2**21))), (20, 1))))
+        self.assertEqual(client.ended, "half")
+
+    def test_keys(self) -> None:
+        """They may be in PEM; what is none is a mistake of the configuration."""
+        client = CLIENT_SIGNS.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
+        server = SERVER_SIGNS.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode()
+        found = keys_of(Janus(client_key=client, server_key=server))
+        self.assertEqual((found.client, found.server.private_bytes_raw()), (keys_of(KEYS).client, b"\x04" * 32))
+        for options, words in (
+            (Janus(), "are needed"), (Janus(client_key="x", server_key=server), "client_key: expected"),
+            (Janus(client_key=client, server_key=client), "server_key: expected"),
+        ):  # fmt: skip
+            listener = Listener(address="tcp:0:interface=127.0.0.1", protocols=("janus",), janus=options)
+            self.assertIn(words, "".join(problems(Config(listeners=(listener,)))))
+        self.assertRaises(errors.ConfigError, JanusAuthenticator, JanusTokens(key="short"), self.core.hub.wall)
+
+    def test_parser(self) -> None:
+        """See ``assert_parses``."""
+        self.assert_parses(lambda: (HANDSHAKE,), b"\xff" * 4)

@@ -1,0 +1,232 @@
+"""Peers of Teleport and erpc, with the bytes that were captured of their own."""
+
+from __future__ import annotations
+
+import hashlib
+import zlib
+from typing import Any
+
+from hypothesis import given
+from hypothesis import strategies as st
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay import errors
+from relay.config.teleport import Naming, Teleport
+from relay.core.identity import Identity
+from relay.dialects.teleport import frames
+from relay.dialects.teleport.frames import CALL, PUSH, REPLY, V3, V6, VERSIONS, Frame, Status, Version
+from relay.dialects.teleport.mapping import JSON, PLAIN, name_of, route_of
+from relay.test.support.fixtures.length_prefixed import FramedCase
+from relay.test.support.strategies import runs
+from relay.wire import kinds
+from relay.wire.handshake import Hello
+
+ROUTE = b"/group/home/test".hex()
+PULL_3 = bytes.fromhex(f"0000002f 66 00 0000000000000008 01 00000010 {ROUTE} 00000003 613d62 70 080a1002")
+REPLY_3 = bytes.fromhex(f"0000002c 66 00 0000000000000008 02 00000010 {ROUTE} 00000000 70 080c1008")
+NOT_FOUND_3 = b"%b/group/home/nosuch\0\0\0\x48%bj" % (
+    bytes.fromhex("00000072 66 00 0000000000000007 02 00000012"),
+    b"X-Reply-Error=%7B%22code%22%3A404%2C%22message%22%3A%22Not%20Found%22%7D",
+)
+PUSH_3 = bytes.fromhex("00000049 66 00 0000000000000000 03 0000001d")
+PUSH_3 += b'/push/test?tag=from home-test\0\0\0\0j{"your_id":"call-1"}'
+OK = "0006 636f64653d30"
+ADD = bytes.fromhex(f"00000035 00 0131 01 09 2f6d6174682f616464 {OK} 000d") + b"author=andeyaj[1,2,3,4,5]"
+STATUS = bytes.fromhex(f"00000023 00 0131 03 0c 2f707573682f737461747573 {OK} 0000 6a 227822")
+NOT_FOUND = bytes.fromhex("0000002d 00 0137 02 00 001f") + b"code=404&msg=Not%20Found&cause=\0\0\0"
+BAD = bytes.fromhex("0000003f 00 0139 02 00 0031") + b"code=400&msg=Bad%20Message&cause=unexpected%20EOF\0\0\0"
+AUTH = bytes.fromhex(f"0000002a 00 0131 04 00 {OK} 0000 73") + b"client-auth-info-12345"
+PASS = bytes.fromhex(f"00000018 00 0131 05 00 {OK} 0000 73") + b"pass"
+HEARTBEAT = bytes.fromhex(f"00000023 00 0132 01 0a 2f686561727462656174 {OK} 0005 68625f3d33 6a")
+SAY = bytes.fromhex(f"00000262 00 0131 01 09 48656c6c6f2e536179 {OK} 0000 70") + bytes(581)
+BYTES_MAX = 100_000
+
+
+def read(data: bytes, version: Version = V6) -> Frame:
+    """One frame."""
+    return frames.read(version, data, BYTES_MAX)
+
+
+def call(route: str, body: bytes = b"", type_: int = CALL, **meta: str) -> bytes:
+    """A frame of version 7; ``meta`` begin with ``relay.``."""
+    return frames.write(V6, Frame(type_, b"1", route, JSON, body, {f"relay.{k}": v for k, v in meta.items()}))
+
+
+class Frames(FramedCase):
+    """The bytes."""
+
+    protocol = "teleport"
+
+    def test_captured(self) -> None:
+        """Each is of its version, and is written again as it was."""
+        for version, some in (
+            (V3, (PULL_3, REPLY_3, NOT_FOUND_3, PUSH_3)),
+            (V6, (ADD, STATUS, NOT_FOUND, BAD, AUTH, PASS, HEARTBEAT, SAY)),
+        ):  # fmt: skip
+            for data in some:
+                self.assertIs(frames.version_of(data, BYTES_MAX), version)
+                self.assertEqual(frames.write(version, read(data, version)), data)
+        self.assertEqual(read(BAD).status, Status(400, "Bad Message", "unexpected EOF"))
+        self.assertEqual(read(NOT_FOUND_3, V3).status, Status(404, "Not Found"))
+
+    @given(
+        st.sampled_from(list(VERSIONS.values())), st.integers(1, 2**31 - 1), st.text(max_size=40), st.binary(),
+        st.dictionaries(st.text("a &=~é", min_size=1), st.text(), max_size=3),
+        st.sampled_from((b"", b"g", b"mg", b"gm")),
+        st.none() | st.builds(Status, st.integers(1, 2000), st.text(), st.text()),
+    )  # fmt: skip
+    @runs(200)
+    def test_round_trip(
+        self, version: Version, seq: int, route: str, body: bytes, meta: dict[str, str], pipe: bytes, status: Any
+    ) -> None:
+        """What is written is read, and its version is recognized."""
+        frame = Frame(REPLY, version.seq_of(seq), route, JSON, body, meta or None, status, pipe)
+        data = frames.write(version, frame)
+        self.assertEqual((read(data, version), frames.version_of(data, BYTES_MAX)), (frame, version))
+        self.assertEqual(int(V6.seq_of(seq), 36), seq)
+
+    def test_pipe(self) -> None:
+        """A gzip without its end is taken; one that unpacks to too much, a wrong MD5 and other filters are not."""
+
+        def piped(ids: bytes, data: bytes) -> bytes:
+            return (6 + len(ids) + len(data)).to_bytes(4) + b"f%c%b%b" % (len(ids), ids, data)
+
+        packing = zlib.compressobj(5, wbits=31)
+        endless = packing.compress(PULL_3[6:]) + packing.flush(zlib.Z_SYNC_FLUSH)
+        summed = PULL_3[6:] + hashlib.md5(PULL_3[6:]).digest()
+        for ids, data in ((b"g", endless), (b"m", summed)):
+            self.assertEqual(read(piped(ids, data), V3).body, b"\x08\x0a\x10\x02")
+        self.assertRaises(errors.FrameTooLarge, read, piped(b"g", zlib.compress(bytes(BYTES_MAX + 1), wbits=31)), V3)
+        for ids, data in ((b"m", summed + b"x"), (b"x", PULL_3[6:]), (b"g", b"no gzip"), (b"ggggg", endless)):
+            self.assertRaises(errors.RemoteProtocolError, read, piped(ids, data), V3)
+
+    @given(st.sampled_from(("http", "rpc")), st.text("/.a%*$2E", max_size=20))
+    @runs(300)
+    def test_names(self, naming: Naming, text: str) -> None:
+        """No two routes of one naming have the same name."""
+        route = f"/{text}" if naming == "http" else text.lstrip("/")
+        self.assertEqual(route_of(name_of(route), naming), route)
+
+    def test_parser(self) -> None:
+        """See ``assert_parses``."""
+        packed = frames.write(V6, Frame(CALL, b"2", "/a", JSON, b"[]", pipe=b"mg"))
+        self.assert_parses(lambda: (ADD, STATUS, HEARTBEAT, packed, BAD, AUTH), b"\xff" * 4)
+        self.assert_parses(lambda: (PULL_3, PUSH_3, NOT_FOUND_3), b"\x01\0\0\0")
+
+
+class FastPaths(SynchronousTestCase):
+    """Beside their plain twins."""
+
+    @given(st.binary(max_size=3), st.text(max_size=3), st.integers(0, 255), st.binary(max_size=3), st.data())
+    @runs(300)
+    def test_plain(self, seq: bytes, route: str, codec: int, body: bytes, more: st.DataObject) -> None:
+        """Plain frames are read and written alike; an injured one is read alike, or left to the twin."""
+        reply = frames.write(V6, Frame(REPLY, seq, "", codec, body))
+        self.assertEqual(frames.plain_reply(seq, codec, len(body)) + body, reply)
+        call = Frame(CALL, seq, route, codec, body)
+        data = bytearray(frames.write(V6, call))
+        self.assertEqual(frames.read_plain(bytes(data)), call)
+        data[more.draw(st.integers(4, len(data) - 1))] = more.draw(st.integers(0, 255))
+        injured = bytes(data[: more.draw(st.just(len(data)) | st.integers(5, len(data)))])
+        found = frames.read_plain(injured)
+        self.assertTrue(found is None or found == frames.read(V6, injured, 1000))
+
+
+class Peers(FramedCase):
+    """What they do."""
+
+    protocol = "teleport"
+
+    def test_calls(self) -> None:
+        """A call reaches its procedure with codec and metadata, and is answered in its own version."""
+        self.provide("group.home.test", "math.add", "Hello.Say")
+        old, new = self.door.connect(), self.door.connect()
+        old.feed(PULL_3)
+        asked = self.reply(b"\x08\x0c\x10\x08")
+        self.assertEqual((asked.codec, asked.get(kinds.METADATA)), (kinds.PROTOBUF, {"a": "b"}))
+        self.assertEqual(self.said(old), REPLY_3)
+        new.feed(ADD)
+        self.assertEqual(self.reply(15, metadata={"x": "y"}).body, b"[1,2,3,4,5]")
+        self.assertEqual(read(self.said(new)), Frame(REPLY, b"1", "", JSON, b"15", {"x": "y"}))
+        new.feed(SAY)
+        self.assertEqual(len(self.reply(b"\x91\x01", codec=kinds.MSGPACK).body), 581)
+        self.assertEqual(read(self.said(new)), Frame(REPLY, b"1", "", JSON, b"[1]"))
+
+    def test_errors(self) -> None:
+        """Each version is told in its own way, through the pipe of the call; applications keep their numbers."""
+        for name, version in VERSIONS.items():
+            self.use(teleport=Teleport(version=name))  # type: ignore[arg-type]  # they are those of the setting
+            frame = Frame(CALL, version.seq_of(7), "/no/such", JSON, pipe=b"gm")
+            reply = read(self.said(self.door.connect(), frames.write(version, frame)), version)
+            wanted = Status(404, "Not Found", "no provider is registered for procedure no.such")
+            self.assertEqual((reply.seq, reply.status, reply.pipe), (frame.seq, wanted, b"gm"))
+        self.provide("math.add")
+        client = self.door.connect()
+        client.feed(ADD)
+        self.reply({"message": "too many", "data": 1}, kinds.ERROR, error=1404)
+        self.assertEqual(read(self.said(client)).status, Status(1404, "too many"))
+        self.said(client, PULL_3)
+        self.assertNotEqual(client.ended, "")
+
+    def test_pushes(self) -> None:
+        """Both ways; the query of a route is metadata. A heartbeat is answered, and nobody is closed for silence."""
+        self.provide("push.*")
+        old, new = self.door.connect(), self.door.connect()
+        self.said(old, PUSH_3)
+        self.assertEqual(read(self.said(new, STATUS, HEARTBEAT)), Frame(REPLY, b"2", "", JSON, b"null"))
+        got = [(each.name, each.get(kinds.METADATA)) for each in self.native.take(kinds.PUSH)]
+        self.assertEqual(got, [("push.test", {"tag": "from home-test"}), ("push.status", None)])
+        self.core.pass_time(300)
+        self.core.guest("bob").send(kinds.PUSH, "push.status", "x", session=list(self.core.hub.sessions)[-2])
+        self.assertEqual(self.said(new), STATUS)
+
+    def test_packed_too_well(self) -> None:
+        """A small frame does not make the node unpack a large one."""
+        client = self.door.connect()
+        self.said(client, frames.write(V6, Frame(PUSH, b"1", "/heartbeat", JSON, bytes(500_000), pipe=b"g")))
+        self.assertEqual(client.ended, "half")
+
+    def test_channels_and_users(self) -> None:
+        """By routes and metadata of relay's own."""
+        client = self.door.connect()
+        self.assertIsNone(read(self.said(client, call("/relay/subscribe", b"null", channel="room.*"))).status)
+        event = read(self.said(client, call("/relay/publish", b"[1]", PUSH, channel="room.1")))
+        self.assertEqual((event.type, event.route, event.body), (PUSH, "/room/1", b"[1]"))
+        self.said(client, call("/note", b"[2]", PUSH, user="eve"))
+        self.assertEqual([(each.name, each.body) for each in self.native.take(kinds.PUSH)], [("note", b"[2]")])
+
+    def test_peers_that_serve(self) -> None:
+        """A procedure that the listener names is called at its peers; their errors are relay's."""
+        self.use(teleport=Teleport(provides=("Math.*",), naming="rpc"))
+        client = self.door.connect()
+        for status, code in ((None, None), (Status(404), errors.NotFound.code), (Status(1200, "no", "why"), 1200)):
+            seq = self.native.send(kinds.PULL, "Math.Add", [1, 2])
+            asked = read(self.said(client))
+            self.assertEqual((asked.type, asked.route, asked.body), (CALL, "Math.Add", b"[1,2]"))
+            client.feed(frames.write(V6, Frame(REPLY, asked.seq, "", JSON, b"3", None, status)))
+            self.assertEqual(self.native.answer(seq).get(kinds.ERROR_CODE), code)
+        self.assertEqual(self.native.answer(seq).body, b"no: why")
+        seq = self.native.send(kinds.PULL, "Math.Add", b"\xc1", codec=kinds.MSGPACK)
+        self.assertEqual((self.said(client), self.native.answer(seq).kind), (b"", kinds.ERROR))
+
+    def test_auth(self) -> None:
+        """AUTH_CALL brings a token or a password, where the listener wants it; it is always answered."""
+        self.assertEqual(read(self.said(self.door.connect(), AUTH)).status.code, 401)  # type: ignore[union-attr]
+        self.use(teleport=Teleport(auth=True))
+        identify = self.core.identify
+
+        def checked(hello: Hello, peer: Any) -> Identity:
+            if (hello.token, hello.password) not in (("client-auth-info-12345", ""), ("", "se:cret")):
+                raise errors.Unauthenticated("wrong")
+            return identify(hello, peer)  # type: ignore[return-value]  # it never waits
+
+        self.core.identify = checked
+        self.assertEqual(self.said(self.door.connect(), AUTH), PASS)
+        login = frames.write(V6, Frame(frames.AUTH_CALL, b"1", "", JSON, b'"ann:se:cret"'))
+        self.assertEqual(read(self.said(self.door.connect(), login)).codec, PLAIN)
+        self.assertIn("ann", self.core.hub.realms["default"].users)
+        for data, cause in ((AUTH[:-1] + b"6", "wrong"), (ADD, "AUTH_CALL is expected first (teleport.auth)")):
+            client = self.door.connect()
+            reply = read(self.said(client, data))
+            self.assertEqual((reply.type, reply.status), (frames.AUTH_REPLY, Status(401, "Unauthorized", cause)))
+            self.assertNotEqual(client.ended, "")

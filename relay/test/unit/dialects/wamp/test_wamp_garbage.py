@@ -1,0 +1,115 @@
+"""WAMP's parser: what is written is read, and what is broken costs nothing but its connection."""
+
+from __future__ import annotations
+
+import random
+
+import msgspec
+from hypothesis import given
+from hypothesis import strategies as st
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.dialects.wamp import payload, serializers
+from relay.errors import RemoteProtocolError
+from relay.test.campaigns import wamp_garbage
+from relay.test.campaigns.garbage_inputs import mutated
+from relay.test.support.fixtures.wamp import WampNode
+from relay.test.support.strategies import runs
+from relay.wire import kinds
+from relay.wire.message import Message
+
+VALUES = st.recursive(
+    st.one_of(
+        st.none(), st.booleans(), st.integers(-(2**63), 2**64 - 1), st.floats(allow_nan=False, allow_infinity=False),
+        st.text(max_size=8).filter(lambda text: not text.startswith("\0")), st.binary(min_size=1, max_size=8),
+    ),
+    lambda inner: st.one_of(
+        st.lists(inner, max_size=3), st.dictionaries(st.text(max_size=4), inner, max_size=3),
+    ),
+    max_leaves=6,
+)  # fmt: skip
+FORMS = st.sampled_from(list(wamp_garbage.FORMS.values()))
+
+
+class Parsing(SynchronousTestCase):
+    """The forms."""
+
+    @given(st.lists(VALUES, max_size=3), st.dictionaries(st.text(max_size=4), VALUES, max_size=2), FORMS, FORMS)
+    @runs(400)
+    def test_round_trip(
+        self, args: list[object], kwargs: dict[str, object], one: serializers.Serializer, other: serializers.Serializer
+    ) -> None:
+        """args and kwargs are the same at the other side, whatever form each side has."""
+        parts = msgspec.json.encode(payload.written(args)), msgspec.json.encode(payload.written(kwargs))
+        sent = one.write([16, 1, {}, "x"], one.tail(parts))
+        read = one.read(sent)
+        message = Message(kinds.EVENT, "x", *one.body(read.args, read.kwargs))
+        got = other.read(other.write([16, 1, {}, "x"], serializers.tail_of(other, message)))
+        found = [
+            payload.restored(msgspec.json.decode(each)) if each else None for each in other.parts(got.args, got.kwargs)
+        ]
+        self.assertEqual((found[0] or [], found[1] or {}), (args, kwargs))
+
+    @given(FORMS, st.one_of(st.binary(max_size=60), st.integers(0, 2**32)))
+    @runs(600)
+    def test_garbage(self, form: serializers.Serializer, data: bytes | int) -> None:
+        """A message, or one kind of error; an int is the seed of a mutation."""
+        if isinstance(data, int):
+            rng = random.Random(data)
+            data = mutated(form.write(rng.choice(wamp_garbage.SEEDS)), rng)
+        try:
+            message = form.read(data)
+            if hasattr(message, "args"):
+                form.body(message.args, message.kwargs)
+        except RemoteProtocolError as error:
+            self.assertTrue(str(error))
+
+
+class Again(SynchronousTestCase):
+    """What has just come is written as it came."""
+
+    def test_again(self) -> None:
+        """Later it is made of the body, and says the same."""
+        for args, kwargs in (
+            (b"[1]", b""), (b'["\\u0000eA=="]', b"{}"), (b'[1, "a"]', b"{}"), (b"[ ]", b""), (b"null", b'{"a":1}'),
+            (b"[]", b'{"a":1}'), (b'[{"a":[]}]', b'{"a":1}'), (b"", b""),
+        ):  # fmt: skip
+            message = Message(kinds.EVENT, "x", *serializers.JSON.body(msgspec.Raw(args), msgspec.Raw(kwargs)))
+            at_once = serializers.JSON.write([36], serializers.tail_of(serializers.JSON, message))
+            serializers.JSON.body(msgspec.Raw(b"[2]"), msgspec.Raw(b""))
+            later = serializers.JSON.write([36], serializers.tail_of(serializers.JSON, message))
+            self.assertEqual(msgspec.json.decode(at_once), msgspec.json.decode(later))
+
+
+class Keys(SynchronousTestCase):
+    """What JSON cannot say."""
+
+    def test_keys(self) -> None:
+        """A map in args whose keys are no texts is refused as other broken messages are."""
+        args = msgspec.Raw(msgspec.msgpack.encode([{(1, 2): 3}]))
+        self.assertRaises(RemoteProtocolError, serializers.MSGPACK.body, args, msgspec.Raw(b""))
+
+
+class Behind(SynchronousTestCase):
+    """A valid login."""
+
+    def test_mutated(self) -> None:
+        """Others go on, and nothing is logged as a mistake of ours."""
+        node = WampNode()
+        witness = node.client()
+        id_ = witness.subscribe("fine")
+        rng = random.Random(11)
+        ended = 0
+        for number in range(600):
+            form = number % 3 + 1
+            transport = node.door.connect()
+            transport.feed(wamp_garbage.login(form))
+            for unit in wamp_garbage.units(form, rng, 12):
+                transport.feed(unit)
+            node.door.turn()
+            ended += bool(transport.ended)
+            transport.lose()
+        self.assertGreater(ended, 300)
+        node.client().say(16, 1, {}, "fine", ["still"])
+        self.assertEqual([event[4] for event in witness.heard() if event[1] == id_], [["still"]])
+        self.assertEqual(len(node.core.hub.sessions), 2)

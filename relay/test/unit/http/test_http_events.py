@@ -1,0 +1,73 @@
+"""Server-sent events, and files that clients may have already."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+
+from twisted.internet.defer import Deferred
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.http.message import Request, Response
+from relay.http.site import Route
+from relay.http.sse import BEAT, ServerSentEvent, encode, events
+from relay.http.static_memory import file
+from relay.test.support.fixtures.http import Talk
+
+
+class EventTests(SynchronousTestCase):
+    """An answer that goes on."""
+
+    def test_lines(self):
+        """Users' text stays text: each of its lines is data, however it ends; ids and names have one line."""
+        self.assertEqual(encode(ServerSentEvent("one")), b"data: one\n\n")
+        self.assertEqual(
+            encode(ServerSentEvent("a\nid: 9\r\n\rb", "7", "news", 250)),
+            b"event: news\nid: 7\nretry: 250\ndata: a\ndata: id: 9\ndata: \ndata: b\n\n",
+        )
+        for event in (ServerSentEvent("", "1\n2"), ServerSentEvent("", "", "a\rb"), ServerSentEvent("", "\0")):
+            self.assertRaises(ValueError, encode, event)
+
+    def test_stream(self):
+        """The head and each event leave at once; in silence a comment goes out; the source ends with the client."""
+        news: list[Deferred[str]] = []
+        closed: list[bool] = []
+
+        async def source() -> AsyncGenerator[ServerSentEvent, None]:
+            try:
+                while True:
+                    news.append(Deferred())
+                    yield ServerSentEvent(await news[-1])
+            finally:
+                closed.append(True)
+
+        async def follow(request: Request) -> Response:
+            return events(source(), beat_s=3.0)
+
+        talk = Talk(Route("GET", "/", follow), idle_s=1.0)
+        talk.transport.feed(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+        head = talk.transport.take()
+        self.assertIn(b"Content-Type: text/event-stream\r\n", head)
+        news[-1].callback("one")
+        self.assertEqual(talk.transport.take(), b"b\r\ndata: one\n\n\r\n")
+        talk.pass_time(6.5)
+        self.assertEqual(talk.transport.take(), b"%x\r\n%b\r\n" % (len(BEAT), BEAT) * 2)
+        talk.transport.lose()
+        self.assertEqual((closed, self.flushLoggedErrors()), ([True], []))
+
+
+class FileTests(SynchronousTestCase):
+    """Files kept in memory."""
+
+    def test_versions(self):
+        """Who has the version that there is gets no body; another version, or none, is sent whole."""
+        talk = Talk(Route("GET", "/", file(b"text", "text/plain", [(b"X-A", b"b")])))
+        get = b"GET / HTTP/1.1\r\nHost: x\r\n%b\r\n"
+        (answer,) = talk.ask(get % b"")
+        tag = answer.headers[b"etag"]
+        self.assertEqual((answer.status, answer.body, answer.headers[b"x-a"]), (200, b"text", b"b"))
+        for known, status in (
+            (tag, 304), (b'"other", ' + tag, 304), (b"W/" + tag, 304), (b"*", 304), (b'"other"', 200), (tag[1:-1], 200),
+        ):  # fmt: skip
+            (answer,) = talk.ask(get % (b"If-None-Match: %b\r\n" % known))
+            self.assertEqual((answer.status, answer.headers[b"etag"]), (status, tag), known)
+            self.assertEqual(answer.body, b"text" if status == 200 else b"")

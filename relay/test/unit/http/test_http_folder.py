@@ -1,0 +1,67 @@
+"""The files of a directory over HTTP."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from twisted.internet.task import Clock
+from twisted.internet.testing import StringTransport
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.http import static_directory
+from relay.http.connection import HttpFactory
+from relay.http.site import Site
+from relay.util.timer_wheel import TimerWheel
+
+
+class FolderTests(SynchronousTestCase):
+    """A directory, and beside it a secret."""
+
+    def setUp(self) -> None:
+        self.root = Path(self.mktemp()).absolute() / "public"
+        for name in ("index.html", "a b.js", "sub/index.html", "plain/x.png", ".git/config", "../secret"):
+            (self.root / name).parent.mkdir(parents=True, exist_ok=True)
+            (self.root / name).write_text(name)
+        (self.root / "out").symlink_to("../secret")
+        (self.root / "loop").symlink_to("loop")
+
+    def get(self, path: str, line: str = "Accept: */*") -> str:
+        """The whole answer."""
+        clock, transport = Clock(), StringTransport()
+        connection = HttpFactory(Site(static_directory.routes(str(self.root))), clock, TimerWheel(clock)).buildProtocol(
+            None
+        )
+        connection.makeConnection(transport)
+        connection.dataReceived(f"GET {path} HTTP/1.1\r\nHost: h\r\n{line}\r\n\r\n".encode())
+        return str(transport.value().decode())
+
+    def test_served(self):
+        """With their types; a directory by its page."""
+        for path, wanted in (
+            ("/", "text/html.*\nindex.html"), ("/a%20b.js", "text/javascript.*\na b.js"), ("/sub/", "\nsub/index.html"),
+            ("/plain/x.png", "image/png\r"), ("//sub?a", r" 308 .*Location: \./sub/\?a\r"),
+        ):  # fmt: skip
+            self.assertRegex(self.get(path), "(?s)" + wanted)
+
+    def test_changed(self):
+        """Who has a file is told so, until it changes."""
+        known = "If-None-Match: " + self.get("/").partition("ETag: ")[2].partition("\r")[0]
+        self.assertIn(" 304 ", self.get("/", known))
+        (self.root / "index.html").write_text("new")
+        self.assertTrue(self.get("/", known).endswith("\nnew"))
+
+    def test_not_served(self):
+        """Nothing outside, nothing hidden, no list."""
+        beside = f"/{self.root.parent}/secret"
+        for path in (
+            "/../secret",
+            "/%2e%2e%2fsecret",
+            beside,
+            "/out",
+            "/loop",
+            "/.git/config",
+            "/plain/",
+            "/%00",
+            "/" + "x" * 300,
+        ):
+            self.assertIn(" 404 ", self.get(path), path)

@@ -1,0 +1,127 @@
+"""Where bodies end: any way of cutting them gives the same, and no other reader disagrees."""
+
+from __future__ import annotations
+
+import itertools
+
+import httptools
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.http.framing import (
+    EXTENSION_BYTES_MAX,
+    LINE_BYTES_MAX,
+    BadFraming,
+    ChunkedFraming,
+    ContentLengthFraming,
+    Framing,
+)
+
+NEXT = b"GET /next HTTP/1.1\r\n\r\n"
+
+
+def taken(framing: Framing, data: bytes, cuts: list[int]) -> tuple[bytes, bytes]:
+    """The body and the rest of ``data``, which comes in pieces."""
+    body, rest = [], []
+    places = [0, *sorted(cut % (len(data) + 1) for cut in cuts), len(data)]
+    for start, end in itertools.pairwise(places):
+        piece = data[start:end]
+        if not framing.done:
+            found, piece = framing.take(piece)
+            body.append(found)
+        rest.append(piece)
+    return b"".join(body), b"".join(rest)
+
+
+def encoded(pieces: list[bytes], extension: bytes = b"", trailers: bytes = b"") -> bytes:
+    """A body in chunks."""
+    chunks = [b"%x%b\r\n%b\r\n" % (len(piece), extension, piece) for piece in pieces]
+    return b"".join(chunks) + b"0\r\n" + trailers + b"\r\n"
+
+
+class Reader:
+    """What httptools reads of a request with a body in chunks: the plain twin."""
+
+    def __init__(self) -> None:
+        self.body = b""
+        self.done = False
+        self.parser = httptools.HttpRequestParser(self)
+        self.parser.feed_data(b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n")
+
+    def on_body(self, data: bytes) -> None:
+        """Keep it."""
+        self.body += data
+
+    def on_message_complete(self) -> None:
+        """The end."""
+        self.done = True
+
+
+CUTS = st.lists(st.integers(0, 10_000), max_size=8)
+
+
+class FramingTests(SynchronousTestCase):
+    """Both framings."""
+
+    @settings(deadline=None)
+    @given(st.binary(max_size=50), CUTS)
+    def test_sized(self, body, cuts):
+        """A body of a length, however it is cut; what follows is not taken."""
+        self.assertEqual(taken(ContentLengthFraming(len(body)), body + NEXT, cuts), (body, NEXT))
+
+    @settings(max_examples=300, deadline=None)
+    @given(
+        st.lists(st.binary(min_size=1, max_size=40), max_size=6),
+        st.sampled_from([b"", b";a=b", b';quoted="x y"']),
+        st.sampled_from([b"", b"X-Sum: 1\r\n", b"Authorization: late\r\nHost: other\r\n"]),
+        CUTS,
+    )
+    def test_chunked(self, pieces, extension, trailers, cuts):
+        """A body in chunks, however it is cut; extensions and trailers are read over."""
+        data = encoded(pieces, extension, trailers)
+        self.assertEqual(taken(ChunkedFraming(), data + NEXT, cuts), (b"".join(pieces), NEXT))
+
+    @settings(max_examples=500, deadline=None)
+    @given(
+        st.lists(
+            st.sampled_from(
+                [b"0", b"1", b"5", b"a", b"F", b"10", b"\r\n", b"\r", b"\n", b";", b"x", b" ", b"\t", b"-", b"+", b"0x",
+                 b"hello", b"X: y", b":", b'"', b"\0"]
+            ),
+            max_size=14,
+        ).map(b"".join),
+        CUTS,
+    )  # fmt: skip
+    @example(b"5\r\nhello\r\n0\r\n\r\n", [])
+    @example(b"1\n\nx\r\n0\r\n\r\n", [])
+    def test_never_more_than_others(self, data, cuts):
+        """Whatever is taken for a whole body here is the same body for llhttp: no request hides in the difference."""
+        framing = ChunkedFraming()
+        try:
+            body, rest = taken(framing, data, cuts)
+        except BadFraming:
+            return
+        if framing.done:
+            twin = Reader()
+            twin.parser.feed_data(data[: len(data) - len(rest)])
+            self.assertEqual((twin.done, twin.body), (True, body))
+
+    def test_refused(self):
+        """The lines that deceived other servers."""
+        for data in (
+            b"0x5\r\nhello\r\n", b"+5\r\nhello\r\n", b"-5\r\n", b" 5\r\nhello\r\n", b"5 \r\nhello\r\n", b"5_0\r\n",
+            b"\r\n5\r\nhello\r\n", b"5\nhello\r\n", b"5\r\nhello!\r\n", b"5\r\nhello0\r\n\r\n", b"5;\n0\r\n\r\n",
+            b"fffffffffffffffff\r\n", b"\r\n", b"0\r\nno trailer\r\n\r\n", b"0\r\n X: folded\r\n\r\n", b"5\rhello",
+        ):  # fmt: skip
+            for cuts in ([], list(range(len(data)))):
+                with self.assertRaises(BadFraming, msg=str(data)):
+                    taken(ChunkedFraming(), data, cuts)
+
+    def test_bounded(self):
+        """Extensions and trailers have limits, on one line and together (CVE-2023-39326)."""
+        self.assertRaises(BadFraming, ChunkedFraming().take, b"5;" + b"x" * LINE_BYTES_MAX)
+        chunk = b"1;" + b"x" * 200 + b"\r\ny\r\n"
+        self.assertRaises(BadFraming, ChunkedFraming().take, chunk * (EXTENSION_BYTES_MAX // 200 + 1))
+        self.assertRaises(BadFraming, ChunkedFraming().take, b"0\r\n" + b"X: y\r\n" * EXTENSION_BYTES_MAX)
+        self.assertRaises(BadFraming, ChunkedFraming().take, b"0\r\nX: " + b"y" * (EXTENSION_BYTES_MAX + 1))

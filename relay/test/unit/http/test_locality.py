@@ -1,0 +1,245 @@
+"""Who is on this machine, and whom a trusted proxy speaks for."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from twisted.internet.address import IPv4Address, UNIXAddress
+from twisted.internet.interfaces import IAddress
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.admin.site import local_only
+from relay.config import Limits, Proxies, WebSocket
+from relay.http.client_address import PROXY_HEADERS, ClientAddress, ClientAddressResolver, Headers, on_this_machine
+from relay.http.site import Route, Site
+from relay.test.support.fakes import WireTransport
+from relay.test.support.fixtures.http import saying
+from relay.test.support.fixtures.listener import Door, request_head
+from relay.wire import kinds
+
+HOST = (b"host", b"localhost:8080")
+HERE = IPv4Address("TCP", "127.0.0.1", 5)
+CHAIN = Proxies(trusted=("127.0.0.1", "10.0.0.0/8"), hops_max=3)
+
+
+def behind(proxies: Proxies, *values: str, address: str = "127.0.0.1") -> str:
+    """The address of a client whose request came with these lines of the proxies' header."""
+    headers = [HOST, *((proxies.header.encode(), each.encode("latin-1")) for each in values)]
+    return ClientAddressResolver(proxies).client(address, headers).address
+
+
+class MachineTests(SynchronousTestCase):
+    """On this machine is who is so by address, Host, Origin, and without a proxy."""
+
+    def assert_local(self, local: bool, *headers: tuple[bytes, bytes], address: str = "127.0.0.1") -> None:
+        """Whether a request with these headers is from this machine."""
+        self.assertIs(on_this_machine(address, headers), local, (address, headers))
+
+    def test_address(self):
+        """Loopback addresses and Unix sockets; also without HTTP."""
+        for address, local in (
+            ("127.0.0.1", True), ("127.8.8.8", True), ("::1", True), ("", True),
+            ("192.0.2.7", False), ("10.0.0.1", False), ("::", False), ("nonsense", False),
+        ):  # fmt: skip
+            self.assert_local(local, HOST, address=address)
+            self.assertIs(on_this_machine(address, None), local)
+
+    def test_host(self):
+        """Host names this machine, once; the address of another one came through something on this one."""
+        for host, local in (
+            (b"localhost", True), (b"127.0.0.1:8080", True), (b"[::1]:8080", True), (b"0.0.0.0:8080", True),
+            (b"chat.example.org", False), (b"203.0.113.7", False), (b"", False), (b"localhost.evil.example", False),
+        ):  # fmt: skip
+            self.assert_local(local, (b"host", host))
+        self.assert_local(False)
+        self.assert_local(False, HOST, HOST)
+
+    def test_proxies(self):
+        """Whatever a proxy has left says that there is one, also when it is empty or names this machine."""
+        for name in (*PROXY_HEADERS, b"x-forwarded-for", b"x-forwarded-host", b"x-forwarded-proto", b"x-forwarded"):
+            for value in (b"", b"127.0.0.1"):
+                self.assert_local(False, HOST, (name, value))
+        self.assert_local(True, HOST, (b"x-request-id", b"7"), (b"user-agent", b"via a proxy"))
+
+    def test_origin(self):
+        """The node's own page, or one on this machine that is listed; a listed site is somewhere else."""
+        pages = ("http://localhost:3000", "https://chat.example.org", "null")
+        for origin, local, listed in (
+            (b"http://localhost:8080", True, True),
+            (b"http://localhost:3000", False, True),
+            (b"http://localhost:4000", False, False),
+            (b"https://chat.example.org", False, False),
+            (b"null", False, False),
+        ):
+            headers = (HOST, (b"origin", origin))
+            self.assertIs(on_this_machine("127.0.0.1", headers), local, origin)
+            self.assertIs(on_this_machine("127.0.0.1", headers, pages), listed, origin)
+
+
+class ProxiesTests(SynchronousTestCase):
+    """The address of a client behind trusted proxies."""
+
+    def test_nobody_is_trusted(self):
+        """Without configuration a client's word for its address is worth nothing."""
+        self.assertEqual(behind(Proxies(), "192.0.2.7"), "127.0.0.1")
+        self.assertEqual(behind(CHAIN, "192.0.2.7", address="198.51.100.1"), "198.51.100.1")
+
+    def test_nearest_first(self):
+        """The last address that is no proxy's; what a client wrote before it is not believed."""
+        for values, address in (
+            (("192.0.2.7",), "192.0.2.7"),
+            (("6.6.6.6, 192.0.2.7",), "192.0.2.7"),
+            (("6.6.6.6", "192.0.2.7"), "192.0.2.7"),
+            (("6.6.6.6, 192.0.2.7, 10.0.0.9",), "192.0.2.7"),
+            (("192.0.2.7:4711",), "192.0.2.7"),
+            (("2001:db8::1",), "2001:db8::1"),
+            (("[2001:db8::1]:4711",), "2001:db8::1"),
+            (("::ffff:192.0.2.7",), "192.0.2.7"),
+        ):
+            self.assertEqual(behind(CHAIN, *values), address, values)
+
+    def test_unix_socket(self):
+        """A proxy that comes over a Unix socket is trusted as 127.0.0.1 is."""
+        self.assertEqual(behind(CHAIN, "192.0.2.7", address=""), "192.0.2.7")
+        self.assertEqual(behind(Proxies(trusted=("10.0.0.0/8",)), "192.0.2.7", address=""), "")
+
+    def test_what_is_no_address(self):
+        """The nearest proxy that is known holds, when it says nothing that can be read."""
+        for values in ((), ("",), ("unknown",), ("192.0.2.7, ",), ("192.0.2.7, _hidden",), ("fe80::1%eth0",)):
+            self.assertEqual(behind(CHAIN, *values), "127.0.0.1", values)
+        self.assertEqual(behind(CHAIN, "unknown, 10.0.0.9"), "10.0.0.9")
+
+    def test_hops(self):
+        """No more proxies are followed than the limit says."""
+        self.assertEqual(behind(CHAIN, "192.0.2.7, 10.0.0.2, 10.0.0.1"), "192.0.2.7")
+        self.assertEqual(behind(CHAIN, "192.0.2.7, 10.0.0.3, 10.0.0.2, 10.0.0.1"), "10.0.0.3")
+
+    def test_forwarded(self):
+        """RFC 7239, where that is what the proxies write; a quote that a client opened swallows nothing."""
+        rule = Proxies(trusted=("127.0.0.1",), header="forwarded")
+        for values, address in (
+            (("for=192.0.2.7;proto=https;by=10.0.0.1",), "192.0.2.7"),
+            (('proto=https; For="[2001:db8::1]:4711"',), "2001:db8::1"),
+            (("for=6.6.6.6, for=192.0.2.7",), "192.0.2.7"),
+            (('for="6.6.6.6, for=192.0.2.7',), "192.0.2.7"),
+            (("for=192.0.2.7, for=_hidden",), "127.0.0.1"),
+            (("proto=https",), "127.0.0.1"),
+            (("for=192.0.2.7;for=192.0.2.8",), "127.0.0.1"),
+        ):
+            self.assertEqual(behind(rule, *values), address, values)
+
+    def test_the_other_header(self):
+        """What the proxies do not write is the client's own."""
+        headers = (HOST, (b"forwarded", b"for=6.6.6.6"), (b"x-forwarded-for", b"192.0.2.7"))
+        self.assertEqual(ClientAddressResolver(CHAIN).client("127.0.0.1", headers), ClientAddress("192.0.2.7", False))
+
+    @settings(max_examples=200, deadline=None)
+    @given(
+        st.lists(st.text(st.characters(max_codepoint=255)), max_size=4),
+        st.sampled_from(("x-forwarded-for", "forwarded")),
+    )
+    def test_the_nearest_proxy_counts(self, values, header):
+        """Whatever a client sends along: the address is the one that the proxy appended."""
+        rule = Proxies(trusted=("127.0.0.1",), header=header)
+        own = "for=192.0.2.7" if header == "forwarded" else "192.0.2.7"
+        self.assertEqual(behind(rule, *values, own), "192.0.2.7")
+        self.assertEqual(behind(rule, ", ".join([*values, own])), "192.0.2.7")
+
+
+class ListenerTests(SynchronousTestCase):
+    """A listener asks, for WebSockets and for pages."""
+
+    def door(self, trusted: tuple[str, ...] = ("127.0.0.1",), **options: Any) -> Door:  # Any: of Door
+        """A listener with both, behind a proxy on this machine."""
+        site = Site([Route("GET", "/metrics", local_only(saying(b"relay_sessions 1\n")))])
+        return Door("http", "websocket", site=site, proxies=Proxies(trusted=trusted), **options)
+
+    def opened(self, door: Door, headers: Mapping[str, str], at: IAddress = HERE) -> WireTransport:
+        """The transport after a WebSocket's handshake with these headers."""
+        transport = door.connect(at)
+        transport.feed(request_head(headers={"Host": "localhost:8080", **headers}))
+        return transport
+
+    def get(self, door: Door, headers: Headers) -> bytes:
+        """The status line of ``/metrics``."""
+        transport = door.connect(HERE)
+        transport.feed(b"GET /metrics HTTP/1.1\r\n" + b"".join(b"%b: %b\r\n" % each for each in headers) + b"\r\n")
+        return transport.take().partition(b"\r\n")[0]
+
+    def test_websocket(self):
+        """The peer has the client's address; it is local only when nothing speaks against it. Autobahn's way, too."""
+        for more in ({}, {"X-Odd": "\xe9"}):
+            for headers, address, local in (
+                ({}, "127.0.0.1", True),
+                ({"Host": "chat.example.org"}, "127.0.0.1", False),
+                ({"X-Real-IP": "203.0.113.7"}, "127.0.0.1", False),
+                ({"X-Forwarded-For": "203.0.113.7"}, "203.0.113.7", False),
+                ({"X-Forwarded-For": "127.0.0.1"}, "127.0.0.1", False),
+                ({"Origin": "http://localhost:8080"}, "127.0.0.1", True),
+            ):
+                door = self.door()
+                transport = self.opened(door, {**headers, **more})
+                self.assertIn(b" 101 ", transport.take(), headers)
+                transport.feed(b"\x81\x80\x00\x00\x00\x00")
+                peer = transport.protocol.peer
+                self.assertEqual((peer.address, peer.local), (address, local), headers)
+                transport.lose()
+                self.assertEqual((door.entrance.open, door.entrance.addresses.counts), (0, {}))
+
+    def test_unix_socket(self):
+        """A proxy's Unix socket makes nobody local."""
+        transport = self.opened(self.door(), {"X-Forwarded-For": "203.0.113.7"}, UNIXAddress(None))
+        self.assertEqual((transport.protocol.peer.address, transport.protocol.peer.local), ("203.0.113.7", False))
+
+    def test_limits(self):
+        """Connections are counted for the client, not for the proxy; networks are those of the client, too."""
+        for more in ({}, {"X-Odd": "\xe9"}):
+            door = self.door(trusted=("10.0.0.1",), limits=Limits(connections_per_address_max=2))
+            door.gate.refuse["203.0.113.9"] = kinds.UNAUTHORIZED
+            proxy = IPv4Address("TCP", "10.0.0.1", 5)
+            for address, status in (("1", 101), ("1", 101), ("1", 403), ("2", 101), ("3", 101), ("9", 403)):
+                transport = self.opened(door, {"X-Forwarded-For": f"203.0.113.{address}", **more}, proxy)
+                self.assertIn(b" %d " % status, transport.take()[:20], address)
+            self.assertEqual(door.entrance.refused, 2)
+            for transport in door.transports:
+                transport.lose()
+            self.assertEqual((door.entrance.open, door.entrance.addresses.counts), (0, {}))
+
+    def test_metrics(self):
+        """``/metrics`` is for this machine: not through nginx's defaults, X-Real-IP alone, or a foreign Host."""
+        for headers, status in (
+            ([(b"Host", b"localhost")], 200),
+            ([(b"Host", b"chat.example.org")], 403),
+            ([(b"Host", b"localhost"), (b"X-Real-IP", b"203.0.113.7")], 403),
+            ([(b"Host", b"localhost"), (b"X-Forwarded-For", b"127.0.0.1")], 403),
+            ([(b"Host", b"localhost"), (b"Via", b"1.1 proxy")], 403),
+            ([(b"Host", b"localhost"), (b"Origin", b"https://evil.example")], 403),
+        ):
+            self.assertEqual(self.get(self.door(), headers).split()[1], b"%d" % status, headers)
+
+    def test_pages_refuse_clients(self):
+        """A client that may not connect gets no page through a trusted proxy, on a connection of others either."""
+        door = self.door()
+        door.gate.refuse["203.0.113.9"] = kinds.UNAUTHORIZED
+        transport = door.connect(HERE)
+        for address, status in ((b"203.0.113.8", b"404"), (b"203.0.113.9", b"403"), (b"203.0.113.8", b"404")):
+            transport.feed(b"GET /x HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: " + address + b"\r\n\r\n")
+            self.assertEqual(transport.take().split()[1], status)
+
+    def test_reload(self):
+        """Other proxies are trusted for connections to come."""
+        door = self.door(trusted=())
+        self.assertEqual(self.opened(door, {"X-Forwarded-For": "203.0.113.7"}).protocol.peer.address, "127.0.0.1")
+        trusting = self.door().entrance.listener
+        door.entrance.use(trusting)
+        self.assertEqual(self.opened(door, {"X-Forwarded-For": "203.0.113.7"}).protocol.peer.address, "203.0.113.7")
+
+    def test_listed_pages(self):
+        """A site in ``websocket.origins`` may connect; that does not put it on this machine."""
+        listed = WebSocket(origins=("https://chat.example.org", "http://localhost:3000"))
+        for origin, local in (("https://chat.example.org", False), ("http://localhost:3000", True)):
+            transport = self.opened(self.door(websocket=listed), {"Origin": origin})
+            self.assertIs(transport.protocol.peer.local, local)

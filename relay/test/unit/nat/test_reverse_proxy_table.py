@@ -1,0 +1,282 @@
+"""The reverse proxy's table, in memory: routes, policies, health, what tunnels offer, versions."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from pathlib import Path
+
+import msgspec
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay import errors
+from relay.config.proxy import Acme, Pool, Route, Table
+from relay.config.proxy import Proxy as Options
+from relay.nat.proxy import validation as tables
+from relay.nat.proxy.connectors import DynamicBackend
+from relay.nat.proxy.versions import BY_FILE, TableHistory
+from relay.test.support.fixtures.reverse_proxy import OK, A, B, C, ProxyCase, status
+
+
+class RouteTests(ProxyCase):
+    """Which route takes a request."""
+
+    def routes(self, *routes) -> None:
+        """Each with a backend of its own: ``r0:1``, ``r1:1`` …"""
+        pools = [{"name": f"r{number}", "backends": [{"address": f"r{number}:1"}]} for number in range(len(routes))]
+        self.use([{**each, "pool": f"r{number}"} for number, each in enumerate(routes)], pools)
+
+    def test_order(self):
+        """Priority, then host, then path."""
+        self.routes(
+            {}, {"host": "*.example"}, {"host": "*.b.example"}, {"host": "a.b.example"},
+            {"host": "a.b.example", "path": "/api/"}, {"path": "/long/path"}, {"path": "/all", "priority": 1},
+        )  # fmt: skip
+        for host, path, wanted in (
+            ("example", "/", 0), ("x.y.example", "/", 1), ("x.b.example", "/", 2), ("A.b.example.:80", "/apis", 3),
+            ("a.b.example", "/api", 4), ("a.b.example", "//%61pi/x", 4), ("a.b.example", "/long/path", 3),
+            ("[::1]:80", "/long/path?x", 5), ("a.b.example", "/all/x", 6),
+        ):  # fmt: skip
+            self.assertEqual(self.served(path, host=host), f"r{wanted}:1", (host, path))
+
+    def test_guarded(self):
+        """No other spelling of a path leads around ``allow``."""
+        self.routes({"host": "h"}, {"host": "h", "path": "/admin", "allow": ["10.0.0.0/8"], "deny": ["10.1.0.0/16"]})
+        for path, wanted in (
+            ("/admin", 403), ("/%61dmin/x", 403), ("//admin", 403), ("/admin%2fx", 403), ("/x/../admin", 400),
+            ("/x/%2e%2E/admin", 400), ("/x/..;/admin", 400), ("/./admin", 400), ("/x\\..\\admin", 400),
+            ("http://other/", 404),
+        ):  # fmt: skip
+            self.assertEqual(status(self.get(path)), wanted, path)
+        self.assertEqual(status(self.get("/admin", address="10.1.0.1")), 403)
+        self.assertEqual((self.served("/admin", address="10.2.0.1"), self.served("/.x/a..b")), ("r1:1", "r0:1"))
+
+    def test_parameters(self):
+        """Some backends read ``/a;x/b`` as ``/a/b``. Behind a route's path they are the backend's matter."""
+        self.routes({}, {"path": "/a/b", "allow": ["10.0.0.0/8"]})
+        for path in ("/a/b;x", "/a/b;", "/a/b%3Bx/c", "/a;x/b", "/;x/a/b", "/a;x%2fy/b"):
+            self.assertEqual(status(self.get(path)), 400, path)
+        self.assertEqual((status(self.get("/a/b/c;x")), self.served("/a/c;x")), (403, "r0:1"))
+
+    def test_strip_prefix(self):
+        """The rest stays as it was written."""
+        self.routes({"path": "/api", "strip_prefix": True})
+        for path, wanted in (("/api", "/"), ("/api?a", "/?a"), ("/api/a%2Fb?c", "/a%2Fb?c"), ("/%61pi/%0a", "/%0A")):
+            self.get(path)
+            self.assertEqual(self.asked()[2].split(b" ")[1].decode(), wanted)
+
+    def test_https_only(self):
+        """Others are sent there, but an authority gets its challenge."""
+        root = Path(self.mktemp())
+        (root / ".well-known/acme-challenge").mkdir(parents=True)
+        (root / ".well-known/acme-challenge/t-1").write_text("proof")
+        (root / "secret").write_text("no")
+        self.options(acme=Acme(webroot=str(root)))
+        self.routes({"https_only": True})
+        self.assertRegex(self.get("/a?b", host="h:80").take(), rb"(?s) 308 .*Location: https://h/a\?b\r\n")
+        self.assertEqual(self.served(secure=True), "r0:1")
+        self.assertTrue(self.get("/.well-known/acme-challenge/t-1").take().endswith(b"\r\n\r\nproof"))
+        for token in ("t-2", "../../secret", ""):
+            self.assertEqual(status(self.get(f"/.well-known/acme-challenge/{token}")), 404)
+
+    def test_change(self):
+        """A request under way ends where it began; the next one of the same connection goes by the new table."""
+        client = self.get()
+        _, old, _ = self.asked()
+        self.pool(B)
+        old.say(OK)
+        client.say(b"GET / HTTP/1.1\r\nHost: h\r\n\r\n")
+        self.assertEqual((client.take(), old.disconnecting, self.asked()[0]), (OK, True, B))
+
+
+class PolicyTests(ProxyCase):
+    """Which backend does."""
+
+    def shares(self, count: int) -> dict[str, int]:
+        """Of so many requests."""
+        return dict(Counter(self.served() for _ in range(count)))
+
+    def test_round_robin(self):
+        """Weights count for ``weighted`` only, evenly mixed."""
+        self.pool({"address": A, "weight": 2}, B)
+        self.assertEqual(self.shares(6), {A: 3, B: 3})
+        self.pool({"address": A, "weight": 2}, B, policy="weighted")
+        self.assertEqual([self.served() for _ in range(6)], [A, B, A] * 2)
+
+    def test_by_load(self):
+        """A backend that is stuck gets nothing more."""
+        for policy in ("least_connections", "two_choices"):
+            self.pool(A, B, C, policy=policy)
+            client = self.get()
+            stuck = self.asked()[0]
+            self.assertNotIn(stuck, self.shares(20))
+            client.end()
+
+    def test_hash(self):
+        """Keys are spread by weight, and only those of a backend that goes move."""
+        self.pool(A, B, {"address": C, "weight": 2}, policy="hash", hash_by="header:X-User")
+        before = [self.served("/", f"X-User: {number}") for number in range(200)]
+        self.assertTrue(80 < before.count(C) < 120 and before.count(A) > 30, Counter(before))
+        self.pool(A, {"address": C, "weight": 2}, policy="hash", hash_by="header:X-User")
+        after = [self.served("/", f"X-User: {number}") for number in range(200)]
+        self.assertEqual({old for old, new in zip(before, after, strict=True) if old != new}, {B})
+        for by in ("address", "path"):
+            self.pool(A, B, C, policy="hash", hash_by=by)
+            self.assertEqual(len(self.shares(5)), 1)
+
+    def test_cookie(self):
+        """A client comes back to its backend, also while that drains; when it is gone, to another."""
+        self.pool(A, policy="cookie")
+        client = self.get(secure=True)
+        self.asked()[1].say(OK)
+        (cookie,) = re.findall(
+            r"Set-Cookie: (relay_backend=\w+); Path=/; HttpOnly; SameSite=Lax; Secure", str(client.take())
+        )
+        self.pool({"address": A, "draining": True}, B, policy="cookie")
+        self.assertEqual((self.served("/", f"Cookie: x=y; {cookie}"), self.shares(3)), (A, {B: 3}))
+        self.pool(B, policy="cookie")
+        self.assertEqual(self.served("/", f"Cookie: {cookie}"), B)
+
+    def test_full(self):
+        """Beyond ``requests_max``, and without backends, the answer is 503."""
+        self.pool(A, B, requests_max=1)
+        self.assertEqual([status(self.get()) for _ in range(3)], [0, 0, 503])
+        self.pool()
+        self.assertEqual(status(self.get()), 503)
+
+    def test_slow_start(self):
+        """The share of a new backend grows."""
+        self.pool(A, B, slow_start_s=10)
+        self.assertEqual((self.shares(22), self.states()[B]), ({A: 20, B: 2}, "starting"))
+        self.wait(5)
+        self.assertEqual(self.shares(30), {A: 20, B: 10})
+        self.wait(5)
+        self.assertEqual((self.shares(10), self.states()[B]), ({A: 5, B: 5}, "up"))
+
+    def test_rest(self):
+        """After ``fails_max`` failures a backend rests, also over a change, unless it is the last one."""
+        self.pool(A, B, fails_max=2, rest_s=3)
+        self.places[A].mode = "refuses"
+        self.shares(4)
+        self.places[A].mode = "accepts"
+        self.pool(B, A, fails_max=2, rest_s=3)
+        self.assertEqual((self.states()[A], self.shares(4)), ("resting", {B: 4}))
+        self.pool(A, {"address": B, "draining": True})
+        self.assertEqual(self.served(), A)
+        self.wait(3)
+        self.assertEqual(self.states()[A], "up")
+
+    def test_checks(self):
+        """Down after ``fall`` checks that fail in any way, up after ``rise``; a backend that goes is asked no more."""
+        self.pool(A, health={"path": "/ok", "every_s": 0.9, "timeout_s": 0.4, "fall": 3, "rise": 2})
+        self.wait(0.25)
+        found = []
+        for answer in (b"HTTP/1.1 500 No\r\n", OK, b"HTTP/1.1 404 No\r\n", b"what", None, OK, b"HTTP/1.0 302 X\r\n"):
+            _, wire, said = self.asked()
+            self.assertTrue(said.startswith(b"GET /ok HTTP/1.1\r\nHost: localhost\r\n"))
+            if answer is None:
+                self.wait(0.5)
+                self.assertEqual(status(self.get()), 503)
+            else:
+                wire.say(answer)
+                wire.end()
+            found.append(self.states()[A])
+            self.wait(1)
+        self.assertEqual(found, ["up", "up", "up", "up", "down", "down", "up"])
+        self.pool()
+        self.assertEqual(len(self.wheel), 1)  # the client that was refused
+
+
+class OfferTests(ProxyCase):
+    """Routes and backends of other parts of the node."""
+
+    def test_route(self):
+        """It comes and goes, whatever happens to the table; its ways hear of each request."""
+        seen = []
+        way = DynamicBackend("one", self.place(B), shared=False, seen=lambda *said: seen.append(said))
+        self.proxy.offer("demo", [way], Route(host="demo.example", pool="demo"))
+        self.pool(C)
+        self.assertEqual([self.served("/x", host=host) for host in ("demo.example", "h", "demo.example")], [B, C, B])
+        self.assertEqual(seen, [("GET", "/x", 200, 0.0, "192.0.2.1")] * 2)
+        self.assertEqual([each.host for each in self.places[B].clients], ["192.0.2.1"] * 2)
+        self.proxy.offer("demo", [], Route(host="demo.example", pool="demo"))
+        self.assertEqual(status(self.get(host="demo.example")), 503)
+        self.proxy.withdraw("demo")
+        self.assertEqual(self.served(host="demo.example"), C)
+
+    def test_backend(self):
+        """The table names it as ``tunnel:NAME``."""
+        self.pool("tunnel:demo")
+        self.assertEqual(status(self.get()), 503)
+        self.proxy.offer("demo", [DynamicBackend("one", self.place(A)), DynamicBackend("two", self.place(B))])
+        self.assertEqual({self.served(), self.served()}, {A, B})
+        self.proxy.withdraw("demo")
+        self.assertEqual((status(self.get()), self.places[A].wires[0].disconnecting), (503, True))
+
+    def test_refused(self):
+        """Nobody takes another's place, and there is a limit."""
+        self.use([{"host": "a", "pool": "p"}, {"host": "b", "path": "/api", "pool": "p"}], [{"name": "p"}])
+        self.options(routes_max=2)
+        self.proxy.offer("one", [], Route(host="b", path="/one", pool="one"))
+        for host, path, error in (
+            ("b", "/one/", errors.Conflict), ("a", "/", errors.Conflict), ("b", "/api/x", errors.Conflict),
+            ("a", "/login", errors.Conflict), ("-x", "/", errors.BadName), ("c", "/../x", errors.BadName),
+        ):  # fmt: skip
+            self.assertRaises(error, self.proxy.offer, "two", [], Route(host=host, path=path, pool="two"))
+        self.proxy.offer("two", [])
+        self.assertRaises(errors.LimitExceeded, self.proxy.offer, "three", [])
+
+    def test_the_table_comes_later(self):
+        """An offer gets no requests while the table has its place."""
+        self.proxy.offer("demo", [DynamicBackend("one", self.place(B))], Route(host="h", path="/login", pool="demo"))
+        for host, wanted in (("h", A), ("other", B)):
+            self.use([{"host": host, "pool": "p"}], [{"name": "p", "backends": [{"address": A}]}])
+            self.assertEqual(self.served("/login"), wanted)
+
+
+class ProblemTests(SynchronousTestCase):
+    """Tables that cannot be used."""
+
+    def test_problems(self):
+        """Each is told with its place; nothing passes that would mean something in another program's file."""
+        hosts, paths = ("A.example", "a:80", "a;b", "*", "a\n"), ("api", "/a b", "/a/..", '/"', "/a\n", "/a//b")
+        addresses = ("a", "a:0", "a;b:1", "a:1\n", "unix:x", "unix:/a b", "procedure:$admin.x", "tunnel:")
+        routes = [{"host": each} for each in hosts] + [{"path": each} for each in paths] + [{"allow": ["x"]}]
+        table = {
+            "routes": [*({**each, "pool": "p"} for each in routes), {"path": "/x", "pool": "q"}, {"pool": "p"}],
+            "pools": [{"name": "p", "backends": [{"address": each} for each in (*addresses, A, A)]}, {"name": "p"}],
+        }
+        found = [each.partition(":")[0] for each in tables.problems(msgspec.convert(table, Table), Options())]
+        self.assertEqual(
+            found,
+            [*(f"pools[0].backends[{number}].address" for number in (*range(8), 9)), "pools[1].name",
+             *(f"routes[{number}].{'host' if number < 5 else 'path'}" for number in range(11)),
+             "routes[11].allow[0]", "routes[12].pool", "routes[13]"],
+        )  # fmt: skip
+        limited = tables.problems(msgspec.convert(table, Table), Options(routes_max=13, backends_max=9))
+        self.assertRegex(next(limited) + next(limited), "routes_max.*backends_max")
+
+
+class VersionTests(SynchronousTestCase):
+    """Earlier tables."""
+
+    def test_kept(self):
+        """The one in force and ten before it, over a restart; the same table again is no version."""
+        file = Path(self.mktemp()) / "tables.json"
+        versions = TableHistory(file)
+        for number in (*range(1, 14), 13):
+            versions.add(Table(pools=(Pool(name=f"p{number}"),)), 0.0, BY_FILE if number == 1 else "ann", "set")
+        again = TableHistory(file)
+        self.assertEqual([each.number for each in again.kept.versions], list(range(3, 14)))
+        self.assertEqual((again.get(3).table.pools[0].name, again.kept.configured.pools[0].name), ("p3", "p1"))
+        self.assertRaises(errors.NotFound, again.get, 2)
+        file.write_text("{")
+        self.assertRaises(errors.ConfigError, TableHistory, file)
+
+    def test_not_written(self):
+        """A table that would be lost at a restart does not come into force."""
+        folder = Path(self.mktemp())
+        versions = TableHistory(folder / "tables.json")
+        folder.write_text("in the way")
+        self.assertRaises(errors.Unavailable, versions.add, Table(pools=(Pool(name="p"),)), 0.0, "ann", "set")
+        self.assertEqual(versions.newest.number, 0)

@@ -1,0 +1,99 @@
+"""``$config.…``: applications' configuration in the cluster's keys."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from twisted.internet.defer import maybeDeferred
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay import errors
+from relay.app import Application
+from relay.config import Handlers
+from relay.config.auth import Permit
+from relay.core.metrics import Metrics
+from relay.core.rpc.system_access import SystemProcedureGuard
+from relay.node.cluster.app_config import TEXT_LETTERS_MAX, AppConfig, Format, stored
+from relay.test.support.fakes_raft import FakeCluster
+from relay.test.support.fixtures.core import Core, Guest
+from relay.wire import kinds
+
+
+class Formats(SynchronousTestCase):
+    """Texts as values."""
+
+    def test_read(self):
+        """The same in each."""
+        texts: tuple[tuple[Format, str], ...] = (
+            ("json", '{"shop": {"tag": ["a", "b"]}}'), ("yaml", "shop:\n  tag: [a, b]"),
+            ("toml", '[shop]\ntag = ["a", "b"]'), ("xml", "<shop><tag>a</tag><tag>b</tag></shop>"),
+        )  # fmt: skip
+        for form, text in texts:
+            self.assertEqual(json.loads(stored(text, form))["value"], {"shop": {"tag": ["a", "b"]}})
+        self.assertEqual(json.loads(stored('<a n="1"> x </a>', "xml"))["value"], {"a": {"@n": "1", "#text": "x"}})
+
+    def test_refused(self):
+        """Mistakes, what would grow without bounds, and what JSON has no form for."""
+        for form, text in (
+            ("json", "{"), ("json", '{"a": 1, "a": 2}'), ("json", "[" * 60_000), ("toml", "a ="), ("xml", "<a>"),
+            ("yaml", "a: &x [1]\nb: *x"), ("yaml", "!!python/name:os.getpid"), ("yaml", "{null: 1}"),
+            ("xml", '<!DOCTYPE a [<!ENTITY e "x">]><a>&e;</a>'), ("xml", "<a>" * 9000 + "</a>" * 9000),
+        ):  # fmt: skip
+            self.assertRaises(errors.BadBody, stored, text, form)
+
+
+class Procedures(SynchronousTestCase):
+    """Clients on member 2 of a cluster."""
+
+    def setUp(self) -> None:
+        self.core = Core()
+        cluster = FakeCluster(self.core.clock, watches_max=1)
+        application = Application(self.core.node, Handlers(), self.core.clock, Metrics())
+        self.addCleanup(application.stop)
+        application.add(AppConfig(cluster.keys[2], maybeDeferred), own=True)
+        self.core.hub.provide(application.providers())
+        self.core.hub.doors["$config"] = SystemProcedureGuard("$config", local=False)
+        self.core.permit = Permit(call=("$config.*",), publish=("config.**",), subscribe=("config.**",))
+        self.ops = self.core.guest("ops")
+
+    def call(self, guest: Guest, verb: str, **arguments: Any) -> Any:  # Any: JSON
+        """The answer, or the number of its error."""
+        seq = guest.send(kinds.PULL, f"$config.{verb}", arguments)
+        self.core.pass_time(0.5)
+        found = guest.answer(seq)
+        return json.loads(found.body) if found.kind == kinds.REPLY else found.get(kinds.ERROR_CODE)
+
+    def test_put_and_get(self):
+        """With a revision only if nobody has changed it; a text that is refused changes nothing."""
+        self.assertEqual(self.call(self.ops, "get", name="shop"), errors.NotFound.code)
+        revision = self.call(self.ops, "put", name="shop", text="open: true", format="yaml", revision=0)["revision"]
+        self.assertEqual(self.call(self.ops, "put", name="shop", text="1", revision=0), errors.Conflict.code)
+        for text in ("{", "1" * (TEXT_LETTERS_MAX + 1)):
+            self.assertEqual(self.call(self.ops, "put", name="shop", text=text), errors.BadBody.code)
+        self.assertEqual(
+            self.call(self.ops, "get", name="shop"),
+            {"name": "shop", "revision": revision, "format": "yaml", "text": "open: true", "value": {"open": True}},
+        )
+
+    def test_watch(self):
+        """More clients than the node has watches hear of what there is, of changes and of the end, and nothing else."""
+        watchers = [self.core.guest(user) for user in ("ann", "bob")]
+        for each in watchers:
+            self.call(each, "watch", name="shop")
+        for name, text in (("shop", "1"), ("shop.other", "2"), ("shop", "3")):
+            self.call(self.ops, "put", name=name, text=text)
+        self.assertEqual(self.call(self.ops, "delete", name="shop"), {"deleted": True})
+        for each in watchers:
+            self.assertEqual([json.loads(reply.body)["value"] for reply in each.take(kinds.REPLY)], [None, 1, 3, None])
+
+    def test_rights(self):
+        """By name, and each realm has its own."""
+        self.call(self.ops, "put", name="shop", text="1")
+        self.assertEqual(self.call(self.core.guest("ops", realm="tenant"), "get", name="shop"), errors.NotFound.code)
+        self.core.permit = Permit(call=("$config.*",), subscribe=("config.shop",))
+        reader = self.core.guest("ann")
+        self.assertEqual(self.call(reader, "get", name="shop")["value"], 1)
+        self.assertEqual(self.call(reader, "watch", name="bank"), errors.Denied.code)
+        self.assertEqual(self.call(reader, "put", name="shop", text="2"), errors.Denied.code)
+        self.assertEqual(self.call(reader, "delete", name="shop"), errors.Denied.code)

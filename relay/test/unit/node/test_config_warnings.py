@@ -1,0 +1,70 @@
+"""What the start says about a configuration that works."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from twisted.logger import LogLevel, capturedLogs
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config import Config, Listener, Proxies
+from relay.config.auth import Anonymous, Auth, Jwt
+from relay.config.loader.load import load
+from relay.config.redis import Redis, RedisUsers
+from relay.core.auth.chain import asks_anonymous
+from relay.node.checks.warnings import advise
+
+TOKENS = (Jwt(name="shop", algorithms=("HS256",), secret="s" * 32),)
+ELSEWHERE = (Listener(name="web", address="tcp:8080", protocols=("http", "websocket")),)
+
+
+class AdviceTests(SynchronousTestCase):
+    """A line for each thing, with the setting that changes it, and silence where there is nothing to say."""
+
+    def said(self, **settings: object) -> list[str]:
+        """What is said about a configuration."""
+        with capturedLogs() as events:
+            advise(Config(**settings))  # type: ignore[arg-type]  # settings of Config
+        self.levels = [event["log_level"] for event in events]
+        return [event["sentence"] for event in events]
+
+    def test_defaults(self):
+        """Nothing."""
+        self.assertEqual(self.said(), [])
+
+    def test_anonymous_sessions(self):
+        """Tokens are configured: others are refused; the line that the log names lets them in again."""
+        (line,) = self.said(listeners=ELSEWHERE, auth=Auth(jwt=TOKENS))
+        self.assertIn("auth.jwt is configured", line)
+        self.assertEqual(self.levels, [LogLevel.warn])
+        file = Path(self.mktemp() + ".yaml")
+        file.write_text(f"auth:\n  {line.split('`')[1]}\n")
+        restored = load(str(file), {}).auth
+        self.assertTrue(asks_anonymous(Auth(jwt=TOKENS, order=restored.order)))
+        for auth in (
+            Auth(jwt=TOKENS, order=restored.order),
+            Auth(jwt=TOKENS, order=("jwt",)),
+            Auth(jwt=TOKENS, allow_anonymous=True),
+            Auth(jwt=TOKENS, anonymous=Anonymous(enabled=False)),
+        ):
+            self.assertEqual(self.said(listeners=ELSEWHERE, auth=auth), [])
+
+    def test_users_in_redis(self):
+        """A Redis with passwords is another way to come in."""
+        for users, count in ((RedisUsers(), 0), (RedisUsers(auth_prefix="auth:"), 1)):
+            lines = self.said(listeners=ELSEWHERE, redis=Redis(users=users))
+            self.assertEqual(["redis.users.auth_prefix is configured" in each for each in lines], [True] * count)
+
+    def test_proxies(self):
+        """A listener that a proxy on this machine may be in front of, until the proxy has a name."""
+        auth = Auth(jwt=TOKENS, order=("jwt",))
+        (line,) = self.said(auth=auth)
+        self.assertIn("listener web is reached from this machine only", line)
+        self.assertEqual(self.levels, [LogLevel.info])
+        (line,) = self.said(auth=Auth(jwt=TOKENS, order=("jwt", "anonymous")))
+        self.assertIn("listener web, stream is", line)  # who comes without proof may do it over TCP, too
+        self.assertEqual(self.levels, [LogLevel.warn])
+        named = Listener(
+            name="web", address="tcp:80:interface=127.0.0.1", protocols=("http",), proxies=Proxies(trusted=("::1",))
+        )
+        self.assertEqual(self.said(auth=auth, listeners=(named,)), [])

@@ -1,0 +1,362 @@
+"""The parts of a node with several workers, without processes."""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+from twisted.internet.defer import Deferred
+from twisted.internet.task import Clock
+from twisted.internet.testing import MemoryReactorClock
+from twisted.logger import capturedLogs
+from twisted.python.failure import Failure
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.cluster.routing import history_fanout, internal_rpc
+from relay.cluster.routing.history_fanout import HistoryFanout
+from relay.cluster.routing.internal_rpc import InternalRpc
+from relay.cluster.routing.remote_history import Told
+from relay.config import Config, Listener, Proxies
+from relay.config.auth import Auth, Jwt
+from relay.dialects.mqtt import codec
+from relay.dialects.mqtt.peek import outlives
+from relay.errors import Full, NotFound, RelayError, Unavailable
+from relay.interfaces.records import HistoryAppend, Retention
+from relay.node.workers import control_channel
+from relay.node.workers import supervisor as crews
+from relay.node.workers.control_channel import ControlMessage
+from relay.node.workers.http_handoff import LENGTH, TAKE_S, ClientEnd, HandoffHeader, HandoffReceiver, HttpHandoff
+from relay.node.workers.shared_tables import WorkerTables
+from relay.node.workers.sockets import SharedSockets
+from relay.node.workers.supervisor import Worker
+from relay.protocols.listener_context import PendingConnection
+from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.test.support.fakes import WireTransport
+from relay.test.support.fixtures.listener import Door, request_head
+from relay.wire import kinds
+
+
+class Heard(list[Any]):
+    """What came of questions."""
+
+    def __call__(self, found: object, error: RelayError | None) -> None:
+        self.append(found if error is None else (type(error), error.outcome))
+
+
+class WorkTests(SynchronousTestCase):
+    """Questions between workers."""
+
+    def setUp(self) -> None:
+        """Worker 1 asks worker 0, which doubles numbers."""
+        self.cluster = MessageCluster(2)
+        self.first, self.other = (InternalRpc(self.cluster.messages[node]) for node in (1, 2))
+        self.first.take("double", int, self.double)
+        self.heard = Heard()
+
+    def double(self, worker: int, number: int, answer: Any) -> None:
+        """Not of everything."""
+        if number < 0:
+            raise Full("no negative numbers")
+        answer(2 * number, None)
+
+    def ask(self, number: int, what: str = "double") -> None:
+        """One question."""
+        self.other.ask(0, what, number, int, self.heard)
+
+    def test_answers(self) -> None:
+        """Answers and errors come back in order; what nobody does is an error, too."""
+        self.cluster.settle()
+        self.ask(21)
+        self.ask(-1)
+        self.ask(1, "halve")
+        self.cluster.settle()
+        self.assertEqual(self.heard, [42, (Full, "not_done"), (NotFound, "not_done")])
+
+    def test_before_the_link(self) -> None:
+        """Who is asked early is asked when it is there; not more than so many wait."""
+        self.patch(internal_rpc, "EARLY_MAX", 2)
+        self.cluster.part(2)
+        for number in range(3):
+            self.ask(number)
+        self.assertEqual(self.heard, [(Unavailable, "not_done")])
+        self.cluster.join(2)
+        self.cluster.settle()
+        self.other.back(0)
+        self.cluster.settle()
+        self.assertEqual(self.heard[1:], [0, 2])
+
+    def test_lost(self) -> None:
+        """What was asked of a worker that is gone may have been done."""
+        self.cluster.settle()
+        self.ask(1)
+        self.other.lost(0)
+        self.assertEqual(self.heard, [(Unavailable, "unknown")])
+
+
+class TellingTests(SynchronousTestCase):
+    """What histories have stored is told to all workers."""
+
+    def setUp(self) -> None:
+        """Worker 1 has a member of the channel."""
+        self.cluster = MessageCluster(2)
+        self.first, self.other = (InternalRpc(self.cluster.messages[node]) for node in (1, 2))
+        self.here: list[Any] = []
+        wheel = self.cluster.cores[1].hub.wheel
+        self.telling = HistoryFanout(self.cluster.messages[1], self.first, wheel, lambda *row: self.here.append(row))
+        self.there: list[int] = []
+        self.other.take("stored", list[Told], lambda _, rows, answer: self.there.extend(row[3].offset for row in rows))
+        self.other.take("missed", None, lambda worker, _, answer: self.there.append(0))
+        self.cluster.guest(2, "ann").send(kinds.SUBSCRIBE, "room")
+        self.cluster.settle()
+
+    def tell(self, offset: int, size: int = 10) -> list[int]:
+        """One publication; whether its publisher has heard."""
+        heard: list[int] = []
+        append = HistoryAppend("default", "room", b"x" * size, 1, Retention(), offset=offset, epoch="e")
+        self.telling.tell([append], lambda: heard.append(offset))
+        return heard
+
+    def test_all_in_order(self) -> None:
+        """Whoever has members gets each, and the publisher hears at once while the link takes it."""
+        self.assertEqual([self.tell(offset) for offset in (1, 2, 3)], [[1], [2], [3]])
+        self.cluster.settle()
+        self.assertEqual((self.there, [row[3].offset for row in self.here]), ([1, 2, 3], [1, 2, 3]))
+
+    def test_a_slow_worker(self) -> None:
+        """It slows the publishers down, and loses nothing."""
+        self.patch(history_fanout, "CROWDED_BYTES", 1000)
+        self.cluster.transports[1].held.add(2)
+        self.tell(1, 2000)
+        self.cluster.settle()
+        heard = self.tell(2)
+        self.cluster.settle(0.2)
+        self.assertEqual((heard, self.there), ([], []))
+        self.cluster.transports[1].held.clear()
+        self.cluster.transports[1].carry(2)
+        self.cluster.settle(0.2)
+        self.assertEqual((heard, self.there), ([2], [1, 2]))
+
+    def test_given_up(self) -> None:
+        """One that was silent hears that it has missed something; one that comes for the first time does not."""
+        self.telling.back(1)
+        self.cluster.settle()
+        self.assertEqual(self.there, [])
+        self.telling.lost(1)
+        self.telling.back(1)
+        self.cluster.settle()
+        self.assertEqual(self.there, [0])
+
+    def test_when_known(self) -> None:
+        """Who reads is answered when it is known what it has."""
+        known: list[int] = []
+        version = self.cluster.messages[2].interest.version
+        self.telling.when_known(1, version, lambda: known.append(1))
+        self.telling.when_known(1, version + 1, lambda: known.append(2))
+        self.cluster.settle(0.1)
+        self.assertEqual(known, [1])
+        self.cluster.guest(2, "bob")
+        self.cluster.settle(0.1)
+        self.assertEqual(known, [1, 2])
+
+    def test_when_it_begins_anew(self) -> None:
+        """Nobody waits for what a worker had in an earlier life."""
+        known: list[int] = []
+        self.telling.when_known(1, 1_000_000, lambda: known.append(1))
+        self.cluster.settle(0.1)
+        self.assertEqual(known, [])
+        self.telling._neighbours.by_node[2].known.boot += 1
+        self.cluster.settle(0.1)
+        self.assertEqual(known, [1])
+
+
+class TableTests(SynchronousTestCase):
+    """What all workers have, as revoked tokens."""
+
+    def test_put(self) -> None:
+        """Each hears of each change, wherever it was made; one that comes later hears what is so then."""
+        cluster = MessageCluster(2)
+        heard: tuple[list[Any], list[Any]] = ([], [])
+        works = [InternalRpc(cluster.messages[node]) for node in (1, 2)]
+        first = WorkerTables(0, 2, {"t": lambda *change: heard[0].append(change)}, lambda: works[0])
+        other = WorkerTables(1, 2, {"t": lambda *change: heard[1].append(change)}, lambda: works[1])
+        first.serve(works[0])
+        other.serve(works[1])
+        done = Deferred.fromCoroutine(other.put("t", "a", b"1"))
+        self.assertNoResult(done)
+        cluster.settle()
+        self.successResultOf(done)
+        first.want("t", "a", b"2")
+        first.want("t", "b", b"3")
+        other.want("t", "b", None)
+        cluster.settle()
+        changes = [(b"1", None), (b"2", b"1"), (b"3", None), (None, b"3")]
+        self.assertEqual(heard, (changes, changes))
+        heard[1].clear()
+        late = WorkerTables(1, 2, {"t": lambda *change: heard[1].append(change)}, lambda: works[1])
+        late.serve(works[1])
+        first.greet(1)
+        cluster.settle()
+        self.assertEqual(heard[1], [(b"2", None)])
+
+
+class LineTests(SynchronousTestCase):
+    """What worker 0 tells a process that it has started."""
+
+    def test_configuration(self) -> None:
+        """It comes whole, with its secrets, however long it is."""
+        key = "k" * 100_000
+        config = Config(auth=Auth(jwt=(Jwt(algorithms=("HS256",), secret=key),)))
+        one, other = control_channel.pair()
+        self.addCleanup(one.close)
+        self.addCleanup(other.close)
+        file = control_channel.written(config)
+        control_channel.send(one, ControlMessage("configure", 3, listeners=(("web", "tcp:1"),)), [file])
+        os.close(file)
+        found = control_channel.receive(other)
+        assert found is not None
+        note, files = found
+        self.assertEqual((note.what, note.number, note.listeners), ("configure", 3, (("web", "tcp:1"),)))
+        read = control_channel.read(files[0])
+        self.assertEqual(read, config)
+        self.assertNotIn(key, repr(read))
+        one.close()
+        self.assertIsNone(control_channel.receive(other))
+
+
+class SocketTests(SynchronousTestCase):
+    """The listening sockets of all workers."""
+
+    def test_port(self) -> None:
+        """All have the port that the system chose for the first; the copies are closed with the listener."""
+        for transport, address in (("stream", "tcp:0:interface=127.0.0.1"), ("udp", "udp:127.0.0.1:0")):
+            listener = Listener(name="a", address=address, transport=transport)  # type: ignore[arg-type]  # as above
+            sockets = SharedSockets(3)
+            self.addCleanup(sockets.keep, ())
+            own = sockets.own(listener)
+            assert own is not None
+            others = [found for number in (1, 2) for found in sockets.of(number, [listener]).values()]
+            self.assertEqual(len({each.getsockname() for each in (own, *others)}), 1)
+            sockets.keep([listener])
+            self.assertGreater(own.fileno(), 0)
+            sockets.keep([])
+            self.assertEqual({each.fileno() for each in (own, *others)}, {-1})
+
+    def test_given_up(self) -> None:
+        """The port of a worker that is away goes to the others, and it gets one again."""
+        sockets = SharedSockets(2)
+        self.addCleanup(sockets.keep, ())
+        listener = Listener(name="a", address="tcp:0:interface=127.0.0.1")
+        own = sockets.own(listener)
+        assert own is not None
+        (other,) = sockets.of(1, [listener]).values()
+        sockets.give_up(1)
+        sockets.give_up(1)
+        self.assertEqual(other.fileno(), -1)
+        for _ in range(8):
+            with socket.create_connection(own.getsockname()):
+                own.setblocking(True)
+                own.accept()[0].close()
+        (again,) = sockets.of(1, [listener]).values()
+        self.assertEqual(again.getsockname(), own.getsockname())
+
+    def test_unix(self) -> None:
+        """One socket for all, whose file goes with it."""
+        path = Path(self.mktemp()).absolute()
+        sockets = SharedSockets(2)
+        listener = Listener(address=f"unix:{path}:mode=600")
+        (other,) = sockets.of(1, [listener]).values()
+        self.assertEqual(path.stat().st_mode & 0o777, 0o600)
+        with socket.socket(socket.AF_UNIX) as client:
+            client.connect(str(path))
+            other.accept()[0].close()
+        sockets.keep([])
+        self.assertFalse(path.exists())
+
+
+class MqttTests(SynchronousTestCase):
+    """Which sessions are the first worker's."""
+
+    def test_outlives(self) -> None:
+        """Those that are to be found again, as soon as that is known."""
+        old = b"\x00\x04MQTT\x04%b\x00\x00" + codec.text("me")
+        new = b"\x00\x04MQTT\x05%b\x00\x00%b" + codec.text("me")
+        expiry = codec.properties({codec.SESSION_EXPIRY: 60})
+        for body, expected in (
+            (old % b"\x00", True), (old % b"\x02", False),
+            (new % (b"\x02", b"\x00"), False), (new % (b"\x00", b"\x00"), True), (new % (b"\x02", expiry), True),
+        ):  # fmt: skip
+            packet = codec.packet(0x10, body)
+            self.assertEqual(outlives(packet), expected)
+            self.assertEqual({outlives(packet[:size]) for size in range(1, len(packet))}, {None})
+        self.assertFalse(outlives(codec.packet(0x10, b"nonsense")))
+
+
+class PageTests(SynchronousTestCase):
+    """Connections that another worker passes on to worker 0."""
+
+    def test_behind_a_proxy(self) -> None:
+        """They are counted for the proxy's clients, and never for the proxy, which would be refused one day."""
+        door = Door("relay", "websocket", proxies=Proxies(trusted=("10.0.0.1",)))
+        transport = WireTransport()
+        transport.protocol = HandoffReceiver({"test": door.entrance})
+        transport.protocol.makeConnection(transport)
+        head = msgspec.msgpack.encode(
+            HandoffHeader("test", "10.0.0.1", 4711, local=False, secure=False, certificate="")
+        )
+        transport.feed(LENGTH.pack(len(head)) + head + request_head(headers={"X-Forwarded-For": "203.0.113.7"}))
+        self.assertIn(b" 101 ", transport.take())
+        self.assertEqual(door.entrance.addresses.counts, {"203.0.113.7": 1})
+        transport.lose()
+        self.assertEqual((door.entrance.open, door.entrance.addresses.counts), (0, {}))
+
+    def test_worker_0_is_not_reached(self) -> None:
+        """The clients' connections end, and the log says why, once for many."""
+        door, reactor = Door(), MemoryReactorClock()
+        pages = HttpHandoff(door.entrance, reactor, "folder")
+        with capturedLogs() as lines:
+            for _ in range(3):
+                near = WireTransport()
+                door.entrance.arrive("10.0.0.1")
+                pages.serve(PendingConnection(door.entrance, None, "10.0.0.1")).makeConnection(near)
+                address, factory, *_ = reactor.unixClients.pop()
+                factory.clientConnectionFailed(None, Failure(FileNotFoundError("no such socket")))
+                self.assertEqual((address, near.ended), ("folder/pages", "lost"))
+        self.assertEqual([each["error"] for each in lines], ["no such socket"])
+
+    def test_a_client_that_takes_nothing(self) -> None:
+        """It is cut off a while after worker 0 has closed its side."""
+        door = Door()
+        passage, near, far = ClientEnd(b"head", door.entrance), WireTransport(), WireTransport()
+        passage.makeConnection(near)
+        passage.far.makeConnection(far)
+        passage.far.connectionLost()
+        door.pass_time(TAKE_S / 2)
+        self.assertEqual(near.ended, "lost")
+        door.pass_time(TAKE_S / 2)
+        self.assertEqual(near.ended, "aborted")
+
+
+class CrewTests(SynchronousTestCase):
+    """Worker 0 keeps the others running."""
+
+    def test_no_room(self) -> None:
+        """One that cannot be started, as there are too many files or processes, is started later."""
+
+        def full() -> Any:
+            raise OSError(errno.EMFILE, "Too many open files")
+
+        crew: Any = SimpleNamespace(reactor=Clock(), stopping=False)
+        worker = Worker(1, crew)
+        tried: list[int] = []
+        self.patch(crews, "pair", full)
+        worker.start()
+        self.patch(worker, "_run", lambda: tried.append(1))
+        crew.reactor.advance(crews.AGAIN_S / 2)
+        self.assertEqual(tried, [])
+        crew.reactor.advance(crews.AGAIN_S / 2)
+        self.assertEqual(tried, [1])

@@ -1,0 +1,49 @@
+"""How much a datagram port takes in one turn of the reactor: others are waiting, and so are all of its own clients."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.protocols.datagram.sockets import DATAGRAM_BYTES_MAX, READ_BYTES_MAX, READS_MAX, Batch, DatagramSocket
+
+
+class Kernel:
+    """Stands for a socket with ``left`` datagrams of ``size`` bytes."""
+
+    def __init__(self, size: int, left: int) -> None:
+        self.size = size
+        self.left = left
+
+    def setsockopt(self, *_: object) -> None:
+        """Everything is granted."""
+
+    def recvmsg_into(self, buffers: Any, _: int) -> tuple[int, list[Any], int, tuple[str, int]]:
+        """The next one."""
+        if not self.left:
+            raise BlockingIOError
+        self.left -= 1
+        return self.size, [], 0, ("127.0.0.1", 1)
+
+
+class Reading(SynchronousTestCase):
+    """One wake-up."""
+
+    def read(self, size: int, left: int) -> list[int]:
+        """The sizes of what one wake-up brings."""
+        batches: list[Batch] = []
+        made: Any = Kernel(size, left)
+        reactor: Any = None
+        DatagramSocket(made, reactor, batches.append).doRead()
+        (batch,) = batches
+        return [len(datagram) for datagram, _ in batch]
+
+    def test_bytes(self) -> None:
+        """One client that sends without a pause gets no more than one over TCP."""
+        self.assertLessEqual(sum(self.read(60_000, 10_000)), READ_BYTES_MAX + DATAGRAM_BYTES_MAX)
+
+    def test_many(self) -> None:
+        """Many clients with a little each are all heard in one turn; and there is an end to it."""
+        self.assertEqual(len(self.read(100, 500)), 500)
+        self.assertEqual(len(self.read(100, 10_000)), READS_MAX)

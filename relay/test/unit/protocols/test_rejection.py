@@ -1,0 +1,175 @@
+"""Who may not stay hears why, and the log has the cause; who types by hand, or asks the wrong port, is helped."""
+
+from __future__ import annotations
+
+import json
+
+from twisted.logger import ILogObserver, LogEvent, LogLevel, formatEvent, globalLogPublisher
+from twisted.trial.unittest import SynchronousTestCase
+from zope.interface import implementer
+
+from relay.config import Limits, WebSocket
+from relay.protocols.listener_context import HttpLocation
+from relay.test.support.fakes import WireTransport
+from relay.test.support.fixtures.core import Core
+from relay.test.support.fixtures.listener import LOCAL, Door, echo, opened, request_head
+from relay.test.unit.protocols.test_websocket import compressing
+from relay.wire import kinds
+from relay.wire.text import decode_json
+
+ASKED = b"GET /console?x=1 HTTP/1.1\r\nUser-Agent: curl\r\nHost: relay.example:8000\r\n\r\n"
+
+
+class LogCase(SynchronousTestCase):
+    """``warnings``: what was logged as one, as text."""
+
+    def setUp(self) -> None:
+        self.warnings: list[str] = []
+
+        @implementer(ILogObserver)
+        def observe(event: LogEvent) -> None:
+            if event["log_level"] is LogLevel.warn:
+                self.warnings.append(formatEvent(event))
+
+        globalLogPublisher.addObserver(observe)
+        self.addCleanup(globalLogPublisher.removeObserver, observe)
+
+
+class LimitTests(LogCase):
+    """Connections over a limit."""
+
+    def test_told(self) -> None:
+        """In the client's own protocol; the log has a line a second, with the setting."""
+        door = Door("relay", "http", "websocket", limits=Limits(connections_max=1))
+        door.connect()
+        said = []
+        for first in (b'{"kind":"hello"}\n', ASKED):
+            transport = door.connect()
+            transport.feed(first)
+            said.append(transport.take())
+            self.assertEqual(transport.ended, "lost")
+            transport.lose()
+        goodbye = json.loads(said[0])["body"]
+        self.assertEqual((goodbye["name"], goodbye["reconnect"]), ("limit", True))
+        self.assertIn("limits.connections_max", goodbye["text"])
+        self.assertTrue(said[1].startswith(b"HTTP/1.1 503 "))
+        self.assertEqual((door.entrance.open, door.entrance.told), (1, 0))
+        (line,) = self.warnings
+        self.assertIn("the node has as many connections as it may (limits.connections_max)", line)
+        door.clock.advance(1)
+        door.attempt()
+        self.assertIn("(and 1 more since the last such line)", self.warnings[1])
+
+    def test_not_for_long(self) -> None:
+        """Who says nothing, or comes with too many others, is cut off."""
+        door = Door(limits=Limits(connections_max=1))
+        door.connect()
+        transports = [door.connect() for _ in range(64)]
+        self.assertIsNone(door.attempt())
+        door.pass_time(2.1)
+        self.assertEqual({each.ended for each in transports}, {"aborted"})
+
+
+class WrongPortTests(LogCase):
+    """HTTP where there is none."""
+
+    def ask(self, door: Door, web: HttpLocation | None, local: bool = False) -> bytes:
+        """The answer to a request."""
+        door.entrance.web = web
+        transport = door.connect(LOCAL) if local else door.connect()
+        transport.feed(ASKED)
+        self.assertEqual(transport.ended, "lost")
+        return transport.take()
+
+    def test_directions(self) -> None:
+        """The answer leads to the same path where HTTP is, for those who can go there."""
+        answer = self.ask(Door(), HttpLocation("http", 8080, False))
+        self.assertTrue(answer.startswith(b"HTTP/1.1 307 "))
+        self.assertIn(b"\r\nLocation: http://relay.example:8080/console?x=1\r\n", answer)
+        self.assertIn(b"this port speaks relay's own protocol, not HTTP", answer)
+        inside = HttpLocation("http", 1, True)
+        for web, local, status in ((None, False, 400), (inside, False, 400), (inside, True, 307)):
+            self.assertTrue(self.ask(Door(), web, local).startswith(b"HTTP/1.1 %d " % status))
+
+
+class HandTests(SynchronousTestCase):
+    """Typed into ``nc``."""
+
+    def test_help(self) -> None:
+        """Words are answered once with what to type, and the connection goes on."""
+        door = Door(on_receive=echo)
+        transport = door.connect()
+        transport.feed(b"help\r\n")
+        said = transport.take()
+        self.assertEqual((said.count(b"\n"), transport.ended), (1, ""))
+        self.assertIn(b'{"kind":"hello"}', said)
+        transport.feed(b'{"kind":"hello"}\n')
+        self.assertEqual(len(door.gate.connections), 1)
+        other = door.connect()
+        other.feed(b"help\n")
+        other.feed(b"help\n")
+        self.assertEqual(other.ended, "lost")
+        self.assertEqual(self.first(b"\x00\x01\x02\n").take(), b"")
+
+    def test_help_in_a_session(self) -> None:
+        """Words between lines of JSON are answered, and the connection goes on; what is no word ends it."""
+        door = Door(on_receive=echo)
+        transport = door.connect()
+        transport.feed(b'{"kind":"hello"}\n')
+        transport.take()
+        for typed in (b"help\n", b"?\r\n"):
+            transport.feed(typed)
+            door.pass_time(0.1)
+            self.assertIn(b'{"kind":"publish"', transport.take())
+        transport.feed(b'{"kind":"ping","seq":7}\n')
+        door.pass_time(0.1)
+        self.assertIn(b'"seq":7', transport.take())
+        transport.feed(b"{help}\n")
+        self.assertNotEqual(transport.ended, "")
+
+    def test_enter(self) -> None:
+        """An empty line first is answered as words are."""
+        for typed in (b"\n", b"\r\n"):
+            transport = self.first(typed)
+            self.assertEqual((transport.take().count(b"\n"), transport.ended), (1, ""))
+
+    def first(self, data: bytes) -> WireTransport:
+        """A connection that begins so."""
+        transport = Door().connect()
+        transport.feed(data)
+        return transport
+
+    def test_unknown_kinds(self) -> None:
+        """Each with ``seq`` is answered, with the kind that was meant; errors have their name beside the number."""
+        client = Core().guest("ann")
+        for kind in (b'"publsh"', b"6", b"0", b"95"):
+            text = b'{"kind":%b,"seq":1,"name":"a"}' % kind
+            client.connection.receive(decode_json(text))
+            (error,) = client.take()
+            found = (error.kind, error.seq, error.get(kinds.ERROR_CODE), error.get(kinds.ERROR_NAME))
+            self.assertEqual(found, (kinds.ERROR, 1, 12, "unsupported"), text)
+            if b"publsh" in text:
+                self.assertIn(b"did you mean publish?", error.body)
+
+
+class RefusalTests(LogCase):
+    """Others who are refused."""
+
+    def test_foreign_page(self) -> None:
+        """A browser's page of another site: the origin and the setting are in the log and in the answer."""
+        door = Door("websocket")
+        for _ in range(3):
+            transport = door.connect()
+            transport.feed(request_head(headers={"Origin": "https://shop.example"}))
+            self.assertIn(b"websocket.origins", transport.take())
+        (line,) = self.warnings
+        self.assertIn("pages from https://shop.example may not connect here; websocket.origins", line)
+
+    def test_declined_compression(self) -> None:
+        """An offer of permessage-deflate that cannot be taken is declined, and the client comes in."""
+        for offer in (
+            "permessage-deflate; server_max_window_bits=8", "permessage-deflate; unheard_of", "x-unknown",
+            "permessage-deflate; client_max_window_bits=99, permessage-deflate",
+        ):  # fmt: skip
+            for door in (compressing(), Door("websocket", websocket=WebSocket())):
+                opened(door, headers={"Sec-WebSocket-Extensions": offer})

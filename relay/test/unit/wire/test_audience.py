@@ -1,0 +1,96 @@
+"""Publications for some of the subscribers (``relay.wire.audience``), on all nodes of a cluster."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config.auth import EVERYTHING
+from relay.core.identity import Identity
+from relay.core.permissions import permissions_for
+from relay.dialects.wamp.broker import audience_of
+from relay.dialects.wamp.messages import PublishOptions
+from relay.test.unit.cluster.test_messages import KEPT, MessageTestCase
+from relay.wire import kinds
+from relay.wire.audience import Audience, AudienceList, number_of
+from relay.wire.message import Message
+
+
+class Subscriber(msgspec.Struct):
+    """A session."""
+
+    id: str
+    user: str
+    own_role: str = ""
+
+    @property
+    def identity(self) -> Identity:
+        """As the core's session has it."""
+        return Identity(self.user, "default", permissions_for(EVERYTHING, self.user), "test", authrole=self.own_role)
+
+
+class WampOptions(SynchronousTestCase):
+    """What a WAMP publisher may say."""
+
+    def test_lists(self) -> None:
+        """Excluded is who is on any such list, eligible who is on all; an empty list excludes nobody, or makes nobody
+        eligible."""
+        ann, eve, guest = Subscriber("s1", "ann"), Subscriber("s2", "eve"), Subscriber("s3", "")
+        boss = Subscriber("s4", "boss", "admin")
+        one = number_of("s1")
+        cases: list[tuple[dict[str, Any], str]] = [  # Any: as options have them
+            ({"exclude": [one]}, "eve,,boss"), ({"eligible": [one]}, "ann"), ({"eligible": []}, "none"),
+            ({"exclude_authid": ["eve"]}, "ann,,boss"), ({"eligible_authid": ["ann", "eve"]}, "ann,eve"),
+            ({"exclude_authrole": ["anonymous"]}, "ann,eve,boss"), ({"eligible_authrole": ["anonymous"]}, ""),
+            ({"eligible_authrole": ["admin", "anonymous"]}, ",boss"), ({"exclude_authrole": ["admin"]}, "ann,eve,"),
+            ({"exclude_authrole": ["user"]}, ",boss"), ({"eligible_authrole": ["nosuch"]}, "none"),
+            ({"exclude": [one], "eligible_authrole": ["user"]}, "eve"),
+        ]  # fmt: skip
+        for options, wanted in cases:
+            audience = audience_of(PublishOptions(**options))
+            assert audience is not None
+            again = msgspec.msgpack.decode(msgspec.msgpack.encode(audience), type=Audience)
+            for each in (audience, again):
+                found = [session.user for session in (ann, eve, guest, boss) if each(session)]
+                self.assertEqual(",".join(found) if found else "none", wanted, options)
+        for nothing in (PublishOptions(), PublishOptions(exclude=[], exclude_authid=[], exclude_authrole=[])):
+            self.assertIsNone(audience_of(nothing))
+
+    def test_of_a_newer_node(self) -> None:
+        """What is not understood leaves everybody out."""
+        for wanted in (True, False):
+            self.assertFalse(Audience((AudienceList(77, wanted, frozenset((1,))),))(Subscriber("s1", "ann")))
+
+
+class AudienceInCluster(MessageTestCase):
+    """Subscribers on several nodes."""
+
+    def test_audience(self) -> None:
+        """Only who is meant gets it, wherever it is, from channels with history, too."""
+        cluster = self.cluster(3, KEPT)
+        ann, bob, eve = (cluster.guest(node, user) for node, user in enumerate(("ann", "bob", "eve"), 1))
+        here = cluster.guest(1, "eve")
+        audience = Audience((AudienceList(2, True, frozenset(("eve",))),))
+        for seq, name in enumerate(("plain", "mem.1", "disk.1"), 100):
+            for guest in (ann, bob, eve, here):
+                self.ask(guest, kinds.SUBSCRIBE, name)
+                guest.take()
+            ann.connection.receive(Message(kinds.PUBLISH, name, b"x", seq=seq, fields={kinds.AUDIENCE: audience}))
+            for _ in range(3):
+                cluster.settle()
+                for core in cluster.cores.values():
+                    core.store()
+            self.assertEqual(ann.answer(seq).get(kinds.REACHED), 2, name)
+            found = [self.bodies(guest, kinds.EVENT) for guest in (ann, bob, eve, here)]
+            self.assertEqual(found, [[], [], [b"x"], [b"x"]], name)
+
+    def test_function(self) -> None:
+        """One that only this process understands reaches nobody elsewhere."""
+        cluster = self.cluster(2)
+        ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
+        self.ask(bob, kinds.SUBSCRIBE, "a")
+        ann.connection.receive(Message(kinds.PUBLISH, "a", seq=7, fields={kinds.AUDIENCE: lambda session: True}))
+        cluster.settle()
+        self.assertEqual((ann.answer(7).get(kinds.REACHED), self.bodies(bob, kinds.EVENT)), (0, []))

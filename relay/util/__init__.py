@@ -1,0 +1,1 @@
+"""General-purpose helpers: timers, clocks, rate limits, log throttling and HTTP requests."""

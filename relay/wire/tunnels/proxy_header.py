@@ -1,0 +1,31 @@
+"""The header of the PROXY protocol, by which a service learns who has connected to its tunnel.
+
+Source: haproxy's doc/proxy-protocol.txt, sections 2.1 and 2.2. ``relay.protocols.proxy_protocol`` reads it.
+"""
+
+from __future__ import annotations
+
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from typing import Final
+
+from relay.wire.tunnels.frames import StreamOpenInfo
+
+V2_SIGNATURE: Final = b"\r\n\r\n\x00\r\nQUIT\n"
+
+
+def header(version: int, opening: StreamOpenInfo) -> bytes:
+    """Of version 1 or 2; where an address is not known, the header that says so."""
+    try:
+        source, target = (ip_address(each.partition("%")[0]) for each in (opening.host, opening.to_host))
+    except ValueError:
+        return b"PROXY UNKNOWN\r\n" if version == 1 else V2_SIGNATURE + b"\x20\x00\x00\x00"
+    if source.version != target.version:
+        source, target = _as_version_6(source), _as_version_6(target)
+    if version == 1:
+        return f"PROXY TCP{source.version} {source} {target} {opening.port} {opening.to_port}\r\n".encode()
+    body = source.packed + target.packed + opening.port.to_bytes(2) + opening.to_port.to_bytes(2)
+    return V2_SIGNATURE + (b"\x21\x11" if source.version == 4 else b"\x21\x21") + len(body).to_bytes(2) + body
+
+
+def _as_version_6(address: IPv4Address | IPv6Address) -> IPv6Address:
+    return address if isinstance(address, IPv6Address) else IPv6Address(f"::ffff:{address}")
