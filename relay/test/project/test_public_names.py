@@ -1,26 +1,45 @@
-"""What programs use goes on working: all names of revision 5983718, recorded in ``relay/test/data/public1.json``, are
-there, and what could be given to them still can."""
+"""Checks that every public name of earlier revisions still exists and still accepts the same arguments.
+
+``relay/test/tools/public_names.py`` wrote the records: ``public1.json`` for 5983718 and ``public2.json`` for f7e17f4.
+"""
 
 from __future__ import annotations
 
+import functools
+import importlib
 import inspect
 import json
+import subprocess
+import sys
 from collections.abc import Iterator
 from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.test.support.paths import DATA
-from relay.test.tools.public_names import Found, collect
+from relay._aliases import MOVED_MODULES, RENAMED_CLASSES
+from relay.test.support.paths import DATA, ROOT
+from relay.test.tools.public_names import Found, available, interfaces, resolves
 
-RECORDED = DATA / "public1.json"
 EXCUSED = (
     ".relay.client.queues.Consumption.settle(",  # what deliveries call; the number it took is nowhere to be had
 )
 """Methods without underscore that no program could call."""
+LOAD_PROGRAMS = """
+import importlib.util, sys
+from relay._aliases import MOVED_MODULES
+for name in sys.argv[1:]:
+    name = MOVED_MODULES.get(name, name)
+    if importlib.util.find_spec(name).submodule_search_locations:
+        name += ".__main__"
+    spec = importlib.util.find_spec(name)
+    assert '__name__ == "__main__"' in spec.loader.get_source(name), name
+    if not name.startswith("relay.test.interop.peers."):  # These need optional packages; their own tests run them.
+        importlib.import_module(name)
+"""
+"""Runs in a process of its own, because importing some of the programs installs a reactor."""
 
 
-def lost(was: Any, now: Any, path: str) -> Iterator[str]:  # Any: what ``collect`` gives of modules
+def lost(was: Any, now: Any, path: str) -> Iterator[str]:
     """What programs miss."""
     if isinstance(was, dict) and isinstance(now, dict):
         for key, value in was.items():
@@ -86,18 +105,22 @@ def refused(was: Found, now: Found) -> Iterator[str]:
                 yield f"{section}.{name} has to be there"
 
 
-class PublicNames(SynchronousTestCase):
-    """Against the record."""
+current_interfaces = functools.cache(interfaces)
+
+
+class RecordChecks:
+    """Compares today's names with the record in the file ``record``."""
+
+    record: str
 
     def setUp(self) -> None:
-        """Both."""
-        self.was: Found = json.loads(RECORDED.read_text("utf-8"))
-        self.now = collect(imported=True, recorded=tuple(self.was["modules"]))
+        self.was: Found = json.loads((DATA / self.record).read_text("utf-8"))
+        self.now = current_interfaces()
 
     def test_modules(self) -> None:
         """Modules, classes, functions, their arguments, and the numbers of the protocol."""
-        found = [each for each in lost(self.was["modules"], self.now["modules"], "") if not each.startswith(EXCUSED)]
-        self.assertEqual(found, [])
+        missing = lost(self.was["modules"], available(self.was["modules"]), "")
+        self.assertEqual([each for each in missing if not each.startswith(EXCUSED)], [])
 
     def test_settings(self) -> None:
         """A configuration file of then is one now."""
@@ -117,6 +140,61 @@ class PublicNames(SynchronousTestCase):
     def test_loggers(self) -> None:
         """Names that ``log.levels`` may say."""
         self.assertEqual(set(self.was["loggers"].split()) - set(self.now["loggers"].split()), set())
+
+
+class Record1Tests(RecordChecks, SynchronousTestCase):
+    """The names of revision 5983718."""
+
+    record = "public1.json"
+
+
+class Record2Tests(RecordChecks, SynchronousTestCase):
+    """The names of revision f7e17f4."""
+
+    record = "public2.json"
+
+    def test_documented_names(self) -> None:
+        """Every dotted name in that revision's documentation and examples can still be imported."""
+        self.assertEqual([name for name in self.was["documented"] if not resolves(name)], [])
+
+    def test_documented_programs(self) -> None:
+        """For every documented ``python -m`` command, Python finds a module that imports and has a main block."""
+        command = [sys.executable, "-c", LOAD_PROGRAMS, *self.was["programs"]]
+        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300)
+        self.assertEqual(done.returncode, 0, done.stderr)
+
+
+class AliasTests(SynchronousTestCase):
+    """Old module paths."""
+
+    def test_modules_are_shared(self) -> None:
+        """An old path offers the very same objects as the new one, under both their old and their new names."""
+        for old, new in MOVED_MODULES.items():
+            if not old.startswith("relay.test."):
+                alias, module = importlib.import_module(old), importlib.import_module(new)
+                for old_name, name in RENAMED_CLASSES.get(old, {}).items():
+                    self.assertIs(getattr(alias, old_name), getattr(module, name))
+                    self.assertIs(getattr(alias, name), getattr(module, name))
+
+    def test_from_package_import(self) -> None:
+        """An old module can be imported from its package, and an old package still has its submodules."""
+        from relay.client import link
+        from relay.client.protocol.connection import ClientConnection
+        from relay.core.lane import check
+
+        self.assertIs(link.Link, ClientConnection)
+        self.assertIs(check.main, importlib.import_module("relay.core.fastpath.check").main)
+
+    def test_run_as_program(self) -> None:
+        """``python -m`` with an old path runs the new module and passes on the arguments."""
+        command = [sys.executable, "-m", "relay.test.soak", "--help"]
+        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)
+        self.assertEqual(done.returncode, 0, done.stderr)
+        self.assertIn("usage:", done.stdout)
+
+    def test_unknown_module(self) -> None:
+        """A path that never existed is still an import error."""
+        self.assertRaises(ModuleNotFoundError, importlib.import_module, "relay.client.no_such_module")
 
 
 class RuleTests(SynchronousTestCase):

@@ -1,24 +1,24 @@
-"""Names that programs use, as a value to compare: modules with their classes and functions, protocol numbers, settings,
-commands with their options, the browser's modules, and names in the log.
+"""Records a revision's public names as JSON: modules with their classes and functions, protocol numbers, settings,
+commands and their options, the browser modules, logger names, and whatever the documentation refers to by name.
 
-Of modules in ``CALLED`` the arguments and the members of classes are taken, too: applications and plugins call those.
+To record a release, run this file against a checkout of it::
 
-``PYTHONPATH=CHECKOUT python -P relay/test/tools/public_names.py FILE`` writes those of a release; ``test_public_names``
-holds every later version to them.
+    PYTHONPATH=CHECKOUT python -P relay/test/tools/public_names.py relay/test/data/publicN.json
+
+``test_public_names`` then checks every later version against the record.
 """
 
 from __future__ import annotations
 
 import ast
 import contextlib
-import functools
 import importlib
 import inspect
 import json
 import pkgutil
 import re
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
@@ -29,41 +29,94 @@ from zope.interface.interface import InterfaceClass, Method
 
 import relay
 
+PACKAGE: Final = Path(relay.__file__).parent
 MODULES: Final = (
     "relay.app", "relay.hooks", "relay.interfaces", "relay.errors", "relay.client", "relay.wire", "relay.config",
-    "relay.config_auth", "relay.core.identity", "relay.core.permissions", "relay.reactor.uv", "relay.tap",
+    "relay.config_auth", "relay.core.identity", "relay.core.permissions", "relay.reactor.uv", "relay.rooms",
+    "relay.tap",
 )  # fmt: skip
+"""Public modules and packages. Every module directly under ``relay`` is recorded as well."""
 CALLED: Final = (
     "relay.app", "relay.hooks", "relay.interfaces", "relay.errors", "relay.client.tx", "relay.client.aio",
-    "relay.client.api", "relay.client.api_channels", "relay.client.queues", "relay.client.events",
-    "relay.client.options", "relay.client.taking", "relay.wire.kinds", "relay.wire.message", "relay.wire.names",
-    "relay.wire.filters", "relay.wire.bodies", "relay.wire.contracts", "relay.config", "relay.config_auth",
-    "relay.core.identity", "relay.core.permissions", "relay.reactor.uv", "relay.tap",
+    "relay.client.api", "relay.client.api_channels", "relay.client.api_direct", "relay.client.queues",
+    "relay.client.events", "relay.client.options", "relay.client.taking", "relay.client.tracing",
+    "relay.client.files.receiving", "relay.client.files.sending", "relay.client.tunnels.options",
+    "relay.client.tunnels.tunnels", "relay.wire.kinds", "relay.wire.message", "relay.wire.names", "relay.wire.filters",
+    "relay.wire.bodies", "relay.wire.contracts", "relay.wire.events", "relay.wire.handshake", "relay.config",
+    "relay.config_auth", "relay.core.identity", "relay.core.permissions", "relay.reactor.uv", "relay.rooms",
+    "relay.tap",
 )  # fmt: skip
-HANDS_ON: Final = ("relay.config",)
-"""What these import from relay is public under their names, too."""
+"""Modules that applications and plugins call. Their signatures and class members are recorded, not only their names."""
+REEXPORTING: Final = ("relay.config",)
+"""Modules whose imports from relay are public too."""
 DECLARED: Final = re.compile(
     r"^ *(?:export )?(?:declare )?(?:readonly |class |interface |function |type |const )*(\w+)[?(:< ]", re.MULTILINE
 )
-"""A name at the beginning of a declaration."""
-Found = dict[str, Any]  # Any: JSON
+"""Matches the name in a TypeScript declaration."""
+Found = dict[str, Any]
 
 
-@functools.cache
-def collect(imported: bool = False, recorded: tuple[str, ...] = ()) -> Found:
-    """All of it. ``imported``: also what modules have from others, as programs may take it from there."""
+def record() -> Found:
+    """Return the record of the checkout that ``relay`` was imported from."""
+    return {
+        "modules": {module.__name__: dict(names(module, _defined(module))) for module in public_modules()},
+        "documented": sorted(set(documented_names())),
+        "programs": sorted(set(documented_programs())),
+        **interfaces(),
+    }
+
+
+def available(modules: Iterable[str]) -> Found:
+    """Import ``modules`` and describe every name in them, including the names that they import themselves."""
+    return {module.__name__: dict(names(module, vars(module))) for module in map(importlib.import_module, modules)}
+
+
+def interfaces() -> Found:
+    """Return the public names other than Python's: settings, command lines, loggers and browser declarations."""
     from relay.cli.main import cli
     from relay.config import Config
     from relay.tap import Options
 
     return {
-        "modules": {module.__name__: dict(names(module, imported)) for module in modules(recorded)},
         "settings": {name: dict(settings(each)) for name, each in msgspec.json.schema(Config)["$defs"].items()},
         "commands": dict(commands(cli, "relay")),
         "twistd": " ".join(sorted(each[0] for each in (*Options.optParameters, *getattr(Options, "optFlags", ())))),
         "loggers": " ".join(sorted(set(loggers()))),
         "browser": dict(browser()),
     }
+
+
+def documented_names() -> Iterator[str]:
+    """Yield the dotted names of modules, classes and functions that the documentation and the examples refer to."""
+    for text in _documentation():
+        candidates = re.findall(r"\brelay(?:\.\w+)+", text)
+        for module, imported in re.findall(r"from (relay[\w.]*) import (\w+(?:, \w+)*)", text):
+            candidates += [f"{module}.{name}" for name in imported.split(", ")]
+        # Many candidates are file names, host names or JavaScript. Test modules are public only as programs.
+        yield from (name for name in set(candidates) if not name.startswith("relay.test") and resolves(name))
+
+
+def documented_programs() -> Iterator[str]:
+    """Yield each module that the documentation, or a module's docstring, tells the reader to run with ``-m``."""
+    docstrings = (ast.get_docstring(ast.parse(path.read_text("utf-8"))) or "" for path in PACKAGE.rglob("*.py"))
+    for text in (*_documentation(), *docstrings):
+        yield from re.findall(r"-m\s+(relay(?:\.\w+)+)", text)
+
+
+def _documentation() -> Iterator[str]:
+    root = PACKAGE.parent
+    for path in (root / "README.md", *(root / "docs").rglob("*")):
+        if path.suffix in (".md", ".py", ".yaml") and "node_modules" not in path.parts:
+            yield path.read_text("utf-8")
+
+
+def resolves(name: str) -> bool:
+    """Return whether a dotted name refers to a module, or to something inside one."""
+    try:
+        pkgutil.resolve_name(name)
+    except (ImportError, AttributeError):
+        return False
+    return True
 
 
 def settings(section: Found) -> Iterator[tuple[str, Found]]:
@@ -75,23 +128,22 @@ def settings(section: Found) -> Iterator[tuple[str, Found]]:
         yield name, found
 
 
-def modules(recorded: Iterable[str]) -> Iterator[ModuleType]:
-    """Import the modules named in ``recorded``, and every public module of today except the compiled ones."""
-    yield from map(importlib.import_module, recorded)
-    for name in MODULES:
+def public_modules() -> Iterator[ModuleType]:
+    """Import the modules directly under ``relay``, and those in ``MODULES`` with their public submodules."""
+    top_level = [f"relay.{path.stem}" for path in PACKAGE.glob("[!_]*.py")]
+    for name in {*MODULES, *top_level}:
         module = importlib.import_module(name)
         yield module
-        if hasattr(module, "__path__") and name not in HANDS_ON:
+        if hasattr(module, "__path__") and name not in REEXPORTING:
             for each in pkgutil.walk_packages(module.__path__, f"{name}."):
                 if not each.name.rpartition(".")[2].startswith("_"):
                     yield importlib.import_module(each.name)
 
 
-def names(module: ModuleType, imported: bool) -> Iterator[tuple[str, Any]]:  # Any: JSON
-    """What a module defines, without underscore; with ``imported`` all that it has."""
-    own = vars(module) if imported else _defined(module)
+def names(module: ModuleType, selected: Container[str]) -> Iterator[tuple[str, Any]]:
+    """Yield each public name of ``module`` that is in ``selected``, with its description."""
     for name, value in sorted(vars(module).items()):
-        if name in own and not name.startswith("_") and not isinstance(value, ModuleType):
+        if name in selected and not name.startswith("_") and not isinstance(value, ModuleType):
             yield name, described(value) if module.__name__ in CALLED else ""
 
 
@@ -104,7 +156,7 @@ def _defined(module: ModuleType) -> set[str]:
         elif isinstance(node, ast.Assign | ast.AnnAssign):
             targets = node.targets if isinstance(node, ast.Assign) else [node.target]
             found |= {each.id for target in targets for each in ast.walk(target) if isinstance(each, ast.Name)}
-        elif isinstance(node, ast.ImportFrom) and module.__name__ in HANDS_ON and "relay" in str(node.module):
+        elif isinstance(node, ast.ImportFrom) and module.__name__ in REEXPORTING and "relay" in str(node.module):
             found |= {each.asname or each.name for each in node.names}
     return found
 
@@ -159,15 +211,14 @@ def commands(command: click.Command, path: str) -> Iterator[tuple[str, str]]:
 
 def browser() -> Iterator[tuple[str, str]]:
     """What the browser's modules declare: exports, methods, options and fields."""
-    for path in Path(relay.__file__).parent.rglob("*.d.ts"):
+    for path in PACKAGE.rglob("*.d.ts"):
         yield path.name, " ".join(sorted(set(DECLARED.findall(path.read_text("utf-8")))))
 
 
 def loggers() -> Iterator[str]:
     """The names under which relay logs, which ``log.levels`` may say."""
-    package = Path(relay.__file__).parent
-    for path in package.rglob("*.py"):
-        parts = path.relative_to(package.parent).with_suffix("").parts
+    for path in PACKAGE.rglob("*.py"):
+        parts = path.relative_to(PACKAGE.parent).with_suffix("").parts
         if parts[1] in ("test", "bench"):
             continue
         for node in ast.walk(ast.parse(path.read_text("utf-8"))):
@@ -177,5 +228,5 @@ def loggers() -> Iterator[str]:
 
 
 if __name__ == "__main__":
-    text = json.dumps(collect(), indent=1, sort_keys=True, ensure_ascii=False, default=str)
+    text = json.dumps(record(), indent=1, sort_keys=True, ensure_ascii=False, default=str)
     Path(sys.argv[1]).write_text(text + "\n", "utf-8")
