@@ -53,7 +53,7 @@ from relay.cluster.multiraft.interfaces import RaftStores
 from relay.cluster.multiraft.manager import MultiRaft
 from relay.cluster.multiraft.options import GroupOptions, options_for
 from relay.cluster.multiraft.startup import mark_log, prepare
-from relay.cluster.routing.peer import MessageOptions
+from relay.cluster.routing.peers import MessageOptions
 from relay.config.cluster import MEMBERS, Cluster
 from relay.errors import RelayError
 from relay.interfaces import IRegistry, IStateMachine

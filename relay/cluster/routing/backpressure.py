@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, Final
 
 from relay.cluster.routing.batcher import RecordBatcher
-from relay.cluster.routing.peer import PeerNode
+from relay.cluster.routing.peers import PeerNode
 from relay.util.timer_wheel import TimerWheel
 from relay.wire.kinds import LATEST
 from relay.wire.message import Message, latest_key

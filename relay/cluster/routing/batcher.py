@@ -7,14 +7,16 @@ answer at once. It is told in steps, and only while the link takes it.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from twisted.internet.interfaces import IReactorTime
 
-from relay.cluster.routing.codec import BATCH_BYTES_MAX, HEARD, counts_record, frame_of, have_record, plain_record
+from relay.cluster.routing.codec import BATCH_BYTES_MAX, HEARD, LANE, counts_record, frame_of, have_record, plain_record
 from relay.cluster.routing.interest import InterestCursor, LocalInterest
-from relay.cluster.routing.peer import LANE, PeerNode
 from relay.interfaces import IRaftTransport
+
+if TYPE_CHECKING:
+    from relay.cluster.routing.peers import PeerNode
 
 CROWDED_S: Final = 0.05
 """A link that takes nothing now is told what this node has after so long."""

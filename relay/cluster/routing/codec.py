@@ -47,6 +47,8 @@ from relay.wire.binary import decode_frame, encode_frame, join_frame
 from relay.wire.message import Message, Sender
 from relay.wire.text import stamp_json
 
+LANE: Final = 0
+"""The link lane that carries every batch, so that all messages between two nodes stay in order."""
 BATCH: Final = 16
 BATCH_BYTES_MAX: Final = 262_144
 """A turn's records to one node are cut into frames of this; a record that is longer has one of its own."""

@@ -16,8 +16,7 @@ from relay.cluster.routing.inbound import InboundDispatcher
 from relay.cluster.routing.interest import OCCUPIED, STEP, Key, LocalInterest
 from relay.cluster.routing.interest_announcer import InterestAnnouncer
 from relay.cluster.routing.outbound import NOTHING, RemoteNodes
-from relay.cluster.routing.peer import MessageOptions, PeerNode
-from relay.cluster.routing.peers import PeerNodes
+from relay.cluster.routing.peers import MessageOptions, PeerNode, PeerNodes
 from relay.cluster.routing.remote_presence import RemotePresence
 from relay.interfaces import ILocalNode, IRaftTransport
 from relay.util.timer_wheel import TimerWheel

@@ -17,7 +17,7 @@ from twisted.python.failure import Failure
 
 from relay.cluster.routing import codec
 from relay.cluster.routing.inbound import InboundDispatcher
-from relay.cluster.routing.peer import PeerNode
+from relay.cluster.routing.peers import PeerNode
 from relay.errors import RemoteProtocolError
 from relay.wire.internode import USER, Target
 

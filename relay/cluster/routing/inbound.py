@@ -27,8 +27,7 @@ from relay.cluster.routing.codec import (
     told_record,
 )
 from relay.cluster.routing.device_claims import DeviceClaims
-from relay.cluster.routing.peer import PeerNode
-from relay.cluster.routing.peers import PeerNodes
+from relay.cluster.routing.peers import PeerNode, PeerNodes
 from relay.cluster.routing.queries import PendingQueries
 from relay.cluster.routing.remote_calls import RemoteCalls
 from relay.cluster.routing.remote_presence import RemotePresence, as_kept

@@ -23,8 +23,7 @@ from relay.cluster.routing.device_claims import DeviceClaims, Over
 from relay.cluster.routing.directory import InterestDirectory
 from relay.cluster.routing.interest import CHANNEL, HERE, OCCUPIED, SESSION, WATCHED
 from relay.cluster.routing.interest_announcer import InterestAnnouncer
-from relay.cluster.routing.peer import PeerNode
-from relay.cluster.routing.peers import PeerNodes
+from relay.cluster.routing.peers import PeerNode, PeerNodes
 from relay.cluster.routing.presence_resync import PresenceResync
 from relay.cluster.routing.provider_selection import ProviderSelector
 from relay.cluster.routing.queries import PendingQueries, PendingQuery

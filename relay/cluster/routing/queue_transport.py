@@ -17,7 +17,7 @@ import msgspec
 
 from relay.cluster.routing.codec import QUEUE_ASK, QUEUE_TELL, encode, told_record
 from relay.cluster.routing.exchange import MessageExchange
-from relay.cluster.routing.peer import PeerNode
+from relay.cluster.routing.peers import PeerNode
 from relay.errors import RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.internode import QueueRequest

@@ -13,7 +13,7 @@ from typing import Any
 
 from relay.cluster.routing.batcher import RecordBatcher
 from relay.cluster.routing.codec import FURTHER, PULL, REPLY, told_record
-from relay.cluster.routing.peer import PeerNode
+from relay.cluster.routing.peers import PeerNode
 from relay.core.hub import error_message
 from relay.errors import RelayError
 from relay.interfaces import ILocalNode

@@ -28,8 +28,7 @@ import msgspec
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from zope.interface import implementer
 
-from relay.cluster.routing.codec import BATCH, CREW, HANDED, WAYS, frame_of, plain_record
-from relay.cluster.routing.peer import LANE
+from relay.cluster.routing.codec import BATCH, CREW, HANDED, LANE, WAYS, frame_of, plain_record
 from relay.errors import RemoteProtocolError
 from relay.interfaces import IRaftReceiver, IRaftTransport
 from relay.wire.internode import WORKERS_MAX, node_of, process_of, worker_of

@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 from relay.admin.schema.cluster import ClusterShown, NodeSeen
 from relay.bridges.brokers.bus import BusConnection
 from relay.bridges.brokers.interfaces import ConnectionParams, module_of
-from relay.cluster.routing.peer import options_for
+from relay.cluster.routing.peers import options_for
 from relay.node.bridges.broker_metrics import BrokerCollector
 from relay.node.cluster.exchange import join
 from relay.node.cluster.routing_metrics import MessageCollector

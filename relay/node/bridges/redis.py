@@ -16,7 +16,7 @@ from relay.bridges.redis.history_subscriber import Place, RedisHistorySubscriber
 from relay.bridges.redis.transport import RedisTransport
 from relay.bridges.redis.users import RedisUserDirectory
 from relay.cluster.routing.exchange import MessageExchange
-from relay.cluster.routing.peer import options_for
+from relay.cluster.routing.peers import options_for
 from relay.core.channels.event_filters import receivers
 from relay.node.bridges.redis_stores import RedisStorageService
 from relay.node.cluster.exchange import join

@@ -21,7 +21,7 @@ from twisted.python.threadpool import ThreadPool
 from relay.cluster.identity import load_identity
 from relay.cluster.multiraft.interfaces import RaftStores
 from relay.cluster.multiraft.manager import MultiRaft
-from relay.cluster.routing.peer import MessageOptions
+from relay.cluster.routing.peers import MessageOptions
 from relay.cluster.service import ClusterService, ClusterStorage
 from relay.config.cluster import MEMBERS, Cluster
 from relay.errors import ConfigError, RelayError

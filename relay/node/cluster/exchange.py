@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 from relay.cluster.routing.exchange import MessageExchange
-from relay.cluster.routing.peer import MessageOptions
+from relay.cluster.routing.peers import MessageOptions
 from relay.core.internode.inbound import LocalNode
 from relay.interfaces import IRaftTransport, ISharedTables
 from relay.node.core import CoreService

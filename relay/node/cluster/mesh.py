@@ -15,7 +15,7 @@ from relay.cluster.links.transport import AcceptFactory
 from relay.cluster.mesh import Mesh, link_options
 from relay.cluster.routing.multihop.codec import HUB
 from relay.cluster.routing.multihop.router import MultiHopRouter
-from relay.cluster.routing.peer import options_for
+from relay.cluster.routing.peers import options_for
 from relay.errors import ConfigError
 from relay.node.cluster.discovery import registries
 from relay.node.cluster.exchange import join

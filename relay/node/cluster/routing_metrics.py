@@ -10,7 +10,7 @@ from prometheus_client.registry import Collector
 
 from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.routing.multihop.router import MultiHopRouter
-from relay.cluster.routing.peer import PeerNode
+from relay.cluster.routing.peers import PeerNode
 from relay.core.sessions.migration.manager import MigrationManager
 from relay.wire.internode import node_of
 

@@ -23,7 +23,7 @@ from relay.cluster.membership.dynamic_members import has_joined
 from relay.cluster.multiraft.manager import MultiRaft
 from relay.cluster.routing.multihop.codec import HUB, LEAF
 from relay.cluster.routing.multihop.router import MultiHopRouter
-from relay.cluster.routing.peer import MessageOptions, options_for
+from relay.cluster.routing.peers import MessageOptions, options_for
 from relay.cluster.routing.remote_history import READ_BYTES_MAX
 from relay.cluster.routing.worker_transport import PrimaryWorkerTransport
 from relay.config import Config

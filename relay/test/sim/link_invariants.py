@@ -25,7 +25,7 @@ from relay.wire.names import GROUP_PREFIX, is_pattern
 
 if TYPE_CHECKING:
     from relay.cluster.routing.exchange import MessageExchange
-    from relay.cluster.routing.peer import PeerNode
+    from relay.cluster.routing.peers import PeerNode
     from relay.test.sim.slow_links import SlowCluster
 
 REALM: Final = "default"

@@ -23,6 +23,7 @@ from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 from zope.interface import implementer
 
+from relay.cluster.routing.codec import LANE
 from relay.cluster.routing.multihop import codec
 from relay.cluster.routing.multihop.codec import OP_AT, PROBE, ForwardedHeader, LinkProbe, PathAdvertisement
 from relay.cluster.routing.multihop.shortest_paths import (
@@ -34,7 +35,6 @@ from relay.cluster.routing.multihop.shortest_paths import (
     differ,
     routes,
 )
-from relay.cluster.routing.peer import LANE
 from relay.errors import RemoteProtocolError
 from relay.interfaces import IRaftReceiver, IRaftTransport
 

@@ -12,7 +12,7 @@ from zope.interface import implementer
 
 from relay.cluster.routing.codec import records_of
 from relay.cluster.routing.exchange import MessageExchange
-from relay.cluster.routing.peer import MessageOptions
+from relay.cluster.routing.peers import MessageOptions
 from relay.config import Config
 from relay.core.internode.inbound import LocalNode
 from relay.interfaces import IRaftTransport
