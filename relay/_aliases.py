@@ -230,6 +230,11 @@ RENAMED_CLASSES: Final[dict[str, dict[str, str]]] = {
 }
 """For each old path in ``MOVED_MODULES``, maps old class names to the names in the current module."""
 
+MOVED_FUNCTIONS: Final[dict[str, dict[str, str]]] = {
+    "relay.config.load": {"check": "relay.node.checks.config"},
+}
+"""For an old path in ``MOVED_MODULES``, maps each function that went to a different module to that module."""
+
 
 class AliasImporter(Loader):
     """Finds and loads the old paths in ``MOVED_MODULES``.
@@ -254,6 +259,8 @@ class AliasImporter(Loader):
                 setattr(module, name, value)
         for old_name, name in RENAMED_CLASSES.get(module.__name__, {}).items():
             setattr(module, old_name, getattr(current, name))
+        for name, home in MOVED_FUNCTIONS.get(module.__name__, {}).items():
+            setattr(module, name, getattr(importlib.import_module(home), name))
 
     def get_code(self, name: str) -> CodeType:
         """Return code that runs the current module as a program. ``python -m OLD_PATH`` calls this."""

@@ -14,11 +14,13 @@ from typing import Any, Final
 from twisted.python import usage
 
 from relay.config import Config
-from relay.config.loader.load import centre_of, check, load
+from relay.config.loader.load import centre_of, load
 from relay.errors import ConfigError
+from relay.node.checks.config import check
 from relay.node.checks.preflight import folders, moved, ports
 from relay.node.process.banner import banner
 from relay.node.process.main import GC_THRESHOLDS, Node, log
+from relay.node.process.reactor import choose_reactor
 from relay.node.service import TICK_S
 
 __all__ = ["GC_THRESHOLDS", "TICK_S", "TWISTD_LOG", "Node", "Options", "banner", "choose_reactor", "log", "makeService"]
@@ -104,19 +106,3 @@ def makeService(options: Options) -> Node:
     if parent is not None:
         node.user, node.group = parent.get("uid"), parent.get("gid")
     return node
-
-
-def choose_reactor(name: str) -> None:
-    """Install the reactor of that name; ``auto``: ours where uvloop is, else Twisted's default."""
-    from twisted.application.reactors import NoSuchReactor, installReactor
-
-    if name == "auto":
-        try:
-            import uvloop  # noqa: F401 - only whether it is there
-        except ImportError:
-            return
-        name = "uv"
-    try:
-        installReactor(name)
-    except (NoSuchReactor, ImportError) as error:
-        raise usage.UsageError(f"reactor {name!r} is not available: {error}") from None

@@ -27,7 +27,8 @@ from relay.config.cluster import Cluster
 from relay.errors import ConfigError
 from relay.interfaces import IStateMachine
 from relay.node.cluster.builder import make_cluster
-from relay.tap import GC_THRESHOLDS, choose_reactor
+from relay.node.process.reactor import choose_reactor
+from relay.tap import GC_THRESHOLDS
 
 GROUP: Final = 1
 

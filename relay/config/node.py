@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta
@@ -44,13 +44,17 @@ from relay.config.types import NAME_BYTES_MAX, Count, Name, Positive, PositiveSe
 from relay.config.udp import Udp
 from relay.config.wamp import Wamp
 from relay.config.webhooks import Webhook
-from relay.dialects.registry import GRPC, protocols
 
 SlowPolicy = Literal["disconnect", "drop_oldest", "latest"]
 Level = Literal["debug", "info", "warn", "error", "critical"]
-Spoken = Annotated[str, Meta(extra_json_schema={"enum": sorted(protocols())})]
-"""One of the table of dialects; ``load`` checks it, as the table may grow."""
-_GRPC = (GRPC,) if GRPC_INSTALLED else ()
+PROTOCOLS: Final = (
+    "cable", "centrifuge", "due", "fabrica", "grpc", "http", "janus", "majula", "majula-signaling", "mqtt", "proxy",
+    "relay", "teleport", "wamp", "websocket",
+)  # fmt: skip
+"""The built-in protocols, for the JSON Schema. A test checks that ``relay.dialects.registry`` has the same ones."""
+Spoken = Annotated[str, Meta(extra_json_schema={"enum": list(PROTOCOLS)})]
+"""A protocol name. The loader validates it against the dialect registry, to which plugins may add."""
+_GRPC = ("grpc",) if GRPC_INSTALLED else ()
 
 
 class Secure(Section, frozen=True, kw_only=True):

@@ -3,10 +3,9 @@
     load(path, environ)     file ─▶ tree ─▶ with variables ─▶ Config ─▶ with secrets read
                             files           env               node      here; explained: mistakes
     review(path, environ)   the same, going on behind each mistake
-    check(config)           what no single setting can tell (``relay.node.checks.config``)
     differences(old, new)   what a running node can take over, and what needs a restart
 
-An empty file, or none, is the defaults.
+An empty file, or none, is the defaults. Checks across settings are in ``relay.node.checks.config``.
 """
 
 from __future__ import annotations
@@ -247,16 +246,6 @@ def _unspoken(config: Config, source: Callable[[Path], str]) -> Iterator[str]:
             if name not in protocols():
                 path = ("listeners", number, "protocols", place)
                 yield f"{source(path)}: {dotted(path)}: {not_one_of(protocols(), name)}"
-
-
-def check(config: Config) -> None:
-    """Raises ``ConfigError`` for what does not fit together, does not exist or would be unsafe."""
-    from relay.node.checks.config import problems  # it needs most of relay: only who checks waits for that
-
-    found = problems(config)
-    if found:
-        more = f" (and {len(found) - 1} more: relay config check lists them)" if len(found) > 1 else ""
-        raise ConfigError(found[0] + more)
 
 
 def _without_empty_sections(tree: dict[str, Tree], shape: inspect.StructType) -> dict[str, Tree]:

@@ -65,6 +65,14 @@ Place = tuple[str, str, str]
 """Kind, port and interface of an address."""
 
 
+def check(config: Config) -> None:
+    """Raise ``ConfigError`` for the first problem in ``config``, if there is one."""
+    found = problems(config)
+    if found:
+        more = f" (and {len(found) - 1} more: relay config check lists them)" if len(found) > 1 else ""
+        raise ConfigError(found[0] + more)
+
+
 def problems(config: Config) -> list[str]:
     """One sentence for each thing that is wrong, the settings of listeners first; none: the node can start."""
     found: list[str] = []
@@ -73,8 +81,8 @@ def problems(config: Config) -> list[str]:
         check_cluster, _redis, check_mesh, check_registry, _tracing, _numbers, _workers, _proxy, _others,
         _turn, _tunnels, _brokers, _due_cluster, check_majula,
     )  # fmt: skip
-    for check in checks:
-        found += check(config)
+    for each in checks:
+        found += each(config)
     return found
 
 

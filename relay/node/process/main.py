@@ -20,7 +20,7 @@ from twisted.logger import ILogObserver, Logger
 from relay.admin.dispatcher import Caller
 from relay.config import Config
 from relay.config.loader.error_messages import follows, sourced
-from relay.config.loader.load import check, differences, load, review
+from relay.config.loader.load import differences, load, review
 from relay.config.types import Sent
 from relay.errors import ConfigError
 from relay.node.admin import AdminService
@@ -233,7 +233,7 @@ class Node(MultiService):
         with all mistakes."""
         parts = self.parts
         assert parts is not None
-        from relay.node.checks.config import problems  # as in ``relay.config.loader.load.check``
+        from relay.node.checks.config import problems  # imported lazily: it loads most of relay
 
         found, mistakes, places, source = review(self.path, os.environ, sent)
         config = parts[ListenersService].run_time.switched.over(moved(found, self._ports))
@@ -263,6 +263,8 @@ class Node(MultiService):
 
     def _read(self, parts: NodeServices) -> tuple[Config, Config]:
         """What the file says, and that with what operators have changed over it."""
+        from relay.node.checks.config import check  # imported lazily: it loads most of relay
+
         whole = moved(load(self.path, os.environ), self._ports)
         config = parts[ListenersService].run_time.switched.over(whole)
         check(config)

@@ -24,12 +24,12 @@ from relay.node.process.fd_limit import take_all
 from relay.node.process.logs import LogLevelFilter, LogWriter, observer
 from relay.node.process.main import keep_what_is
 from relay.node.process.malloc_trim import share_heaps
+from relay.node.process.reactor import choose_reactor
 from relay.node.service import TICK_S, NodeServices
 from relay.node.workers.control_channel import ControlChannel, ControlMessage, read, receive, send
 from relay.node.workers.identity import WorkerIdentity
 from relay.node.workers.shared_state import SharedStateService
 from relay.node.workers.sockets import SharedSockets
-from relay.tap import choose_reactor
 from relay.util.monotonic_clock import make_steady
 
 log = Logger(namespace="relay.workers")

@@ -176,6 +176,13 @@ class AliasTests(SynchronousTestCase):
                     self.assertIs(getattr(alias, old_name), getattr(module, name))
                     self.assertIs(getattr(alias, name), getattr(module, name))
 
+    def test_moved_function(self) -> None:
+        """An old path still offers a function that did not move with the rest of its module."""
+        from relay.config.load import check
+        from relay.node.checks import config
+
+        self.assertIs(check, config.check)
+
     def test_from_package_import(self) -> None:
         """An old module can be imported from its package, and an old package still has its submodules."""
         from relay.client import link

@@ -19,13 +19,14 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.bridges.registries.base import Instance, ServiceCatalog, instance_in
 from relay.client.aio import connect
 from relay.config import Config
-from relay.config.loader.load import check, load
+from relay.config.loader.load import load
 from relay.config.mesh import Mesh
 from relay.config.registry import OutsideService, Registry, ServiceProcedure
 from relay.errors import ConfigError, Unavailable
 from relay.node.bridges.registry import catalog_for
 from relay.node.bridges.remote_config import fetch_at_start
 from relay.node.checks.cluster import check_mesh, check_registry
+from relay.node.checks.config import check
 from relay.test.support.fixtures.registry import WithServers
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import linked

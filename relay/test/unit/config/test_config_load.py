@@ -18,6 +18,7 @@ from relay.config.loader import load as config_load
 from relay.config.types import SecretRef
 from relay.dialects.registry import protocols
 from relay.errors import ConfigError
+from relay.node.checks.config import check
 from relay.test.support.fixtures.config import PROPERTY, ConfigCase, configs
 from relay.test.support.paths import EXAMPLES
 
@@ -343,7 +344,7 @@ class ExampleTests(ConfigCase):
         if not path.exists():
             self.skipTest("the documentation is not installed")
         loaded = config_load.load(str(path), {"RELAY_EXAMPLE_TOKEN_KEY": os.urandom(32).hex()})
-        config_load.check(loaded)
+        check(loaded)
         given = yaml.safe_load(path.read_text("utf-8"))
         self.assertEqual([name for name in given if getattr(loaded, name) == getattr(Config(), name)], ["data"])
 

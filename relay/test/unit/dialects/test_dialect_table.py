@@ -10,6 +10,7 @@ from twisted.internet.address import IPv4Address
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config, Listener, Slow
+from relay.config.node import PROTOCOLS
 from relay.core.sessions.outbox import Flusher, Outbox, WriteThroughOutbox
 from relay.dialects import registry
 from relay.dialects.base import DialectProtocol, InflightWindow, SharedEncoding
@@ -83,6 +84,14 @@ class Numbers(SynchronousTestCase):
 def row(name: str, **more: Any) -> DialectSpec:
     """A row of a protocol with that name."""
     return DialectSpec(name=name, protocol=name, **more)
+
+
+class BuiltInProtocolTests(SynchronousTestCase):
+    """The registry, without any added dialects."""
+
+    def test_config_lists_the_same_protocols(self) -> None:
+        """The JSON Schema offers exactly the protocols that the registry implements."""
+        self.assertEqual(list(PROTOCOLS), sorted(registry.protocols()))
 
 
 class Asked(SynchronousTestCase):

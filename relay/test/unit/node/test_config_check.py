@@ -10,13 +10,12 @@ from relay.config import ChannelRule, Config, Handlers, Http, Limits, Listener, 
 from relay.config.auth import Anonymous, Auth, CallOut, Jwt, Permit, StaticUser
 from relay.config.history import ChannelHistory
 from relay.config.kcp import Kcp
-from relay.config.loader import load as config_load
 from relay.config.mesh import Mesh
 from relay.config.queues import PushRule, QueueRule
 from relay.config.redis import Redis
 from relay.config.webhooks import Webhook
 from relay.errors import ConfigError
-from relay.node.checks.config import problems
+from relay.node.checks.config import check, problems
 from relay.node.endpoints import endpoint
 
 LOCAL = "tcp:8000:interface=127.0.0.1"
@@ -82,8 +81,8 @@ class SafeTests(SynchronousTestCase):
 
     def test_check_raises(self):
         """``check`` raises the first sentence and says how many more there are."""
-        config_load.check(Config())
-        error = self.assertRaises(ConfigError, config_load.check, Config(listeners=(), reactor="epol"))
+        check(Config())
+        error = self.assertRaises(ConfigError, check, Config(listeners=(), reactor="epol"))
         self.assertEqual(
             str(error), "listeners: at least one listener is needed (and 1 more: relay config check lists them)"
         )

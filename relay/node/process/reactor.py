@@ -1,0 +1,27 @@
+"""Installs the Twisted reactor that the configuration names."""
+
+from __future__ import annotations
+
+from twisted.python import usage
+
+
+def choose_reactor(name: str) -> None:
+    """Install the reactor called ``name``.
+
+    ``auto`` selects relay's own reactor if uvloop is installed, and Twisted's default otherwise.
+
+    Raises:
+        usage.UsageError: The reactor is unknown or cannot be imported.
+    """
+    from twisted.application.reactors import NoSuchReactor, installReactor
+
+    if name == "auto":
+        try:
+            import uvloop  # noqa: F401 - only checks that it is installed
+        except ImportError:
+            return
+        name = "uv"
+    try:
+        installReactor(name)
+    except (NoSuchReactor, ImportError) as error:
+        raise usage.UsageError(f"reactor {name!r} is not available: {error}") from None
