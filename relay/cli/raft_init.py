@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ipaddress
 import json
-import os
 import secrets
 from pathlib import Path
 from typing import Final
@@ -12,6 +11,7 @@ from typing import Final
 import click
 
 from relay.cli.exit_codes import USAGE
+from relay.util.atomic_write import PRIVATE_MODE, atomic_write
 
 WEB_PORT: Final = 80
 """The web listener is so much above the port for clients."""
@@ -86,10 +86,7 @@ def _write_secret(file: Path, force: bool) -> None:
     """A new secret that only the owner reads; one that is there stays, unless ``force``."""
     if file.exists() and not force:
         return
-    file.unlink(missing_ok=True)
-    descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    with os.fdopen(descriptor, "w") as out:
-        out.write(secrets.token_hex(SECRET_BYTES) + "\n")
+    atomic_write(file, f"{secrets.token_hex(SECRET_BYTES)}\n".encode(), mode=PRIVATE_MODE)
 
 
 def _is_local(host: str) -> bool:

@@ -24,9 +24,7 @@ each remembers all others from now on, and the cluster begins.
 
 from __future__ import annotations
 
-import contextlib
 import json
-import os
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, Final
@@ -34,6 +32,7 @@ from typing import Any, Final
 import attrs
 
 from relay.errors import ConfigError
+from relay.util.atomic_write import atomic_write, sync_parents
 
 FILE: Final = "identity.json"
 VERSION: Final = 1
@@ -100,13 +99,7 @@ class NodeIdentity:
             "used": self.used,
             "known": {str(node): known.hex() for node, known in sorted(self.known.items())},
         }
-        beside = self.path.with_suffix(".new")
-        with beside.open("w", encoding="utf-8") as out:
-            out.write(json.dumps(content, indent=1) + "\n")
-            out.flush()
-            os.fsync(out.fileno())
-        beside.rename(self.path)
-        _sync_directory(self.path.parent)
+        atomic_write(self.path, json.dumps(content, indent=1).encode() + b"\n")
 
 
 def load_identity(directory: Path, cluster: str, node: int, random_bytes: Callable[[int], bytes]) -> NodeIdentity:
@@ -116,7 +109,7 @@ def load_identity(directory: Path, cluster: str, node: int, random_bytes: Callab
     try:
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         if not path.exists():
-            _sync_names(directory)
+            sync_parents(directory)
             made = NodeIdentity(path, cluster, node, random_bytes(INCARNATION_BYTES))
             made.save()
             return made
@@ -133,24 +126,6 @@ def load_identity(directory: Path, cluster: str, node: int, random_bytes: Callab
     if found.node != node:
         raise ConfigError(f"cluster.node: {directory} belongs to node {found.node}, but the configuration says {node}")
     return found
-
-
-def _sync_names(directory: Path) -> None:
-    """Make the names of ``directory`` and of all above it on its file system durable, whoever made them."""
-    directory = directory.resolve()
-    for path in (directory, *directory.parents):
-        if path.is_mount():
-            return
-        with contextlib.suppress(PermissionError):  # it may not be read: somebody else made what is in it
-            _sync_directory(path.parent)
-
-
-def _sync_directory(path: Path) -> None:
-    directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
 
 
 def _parsed(path: Path, content: Any) -> NodeIdentity:  # Any: JSON

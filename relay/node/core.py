@@ -38,6 +38,7 @@ from relay.node.process.malloc_trim import HeapTrimmer, trimmer
 from relay.node.service import TICK_S, NodeService, NodeServices
 from relay.node.storage import StorageService
 from relay.protocols.listener_context import ListenerContext
+from relay.util.atomic_write import atomic_write, sync_parents
 from relay.util.iteration_end import at_turn_end
 from relay.util.version import release
 
@@ -229,12 +230,8 @@ def node_id(data: Path) -> str:
                 raise ConfigError(f"{file} does not hold a node id of 16 hexadecimal digits")
             return text
         text = os.urandom(NODE_ID_BYTES).hex()
-        beside = file.with_suffix(".new")
-        with beside.open("w") as out:
-            out.write(text + "\n")
-            out.flush()
-            os.fsync(out.fileno())
-        beside.rename(file)
+        sync_parents(data)
+        atomic_write(file, f"{text}\n".encode())
         return text
     except OSError as error:
         raise ConfigError(f"data: {error.filename or data}: {error.strerror or error}") from None

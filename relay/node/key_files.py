@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Iterator, MutableMapping
 from pathlib import Path
 from typing import Final
@@ -13,6 +12,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 
 from relay.errors import ConfigError
+from relay.util.atomic_write import PRIVATE_MODE, atomic_write, sync_parents
 from relay.wire.secure import private_identity
 
 IDENTITY_FILE: Final = "identity.key"
@@ -27,6 +27,7 @@ def load_identity(data: Path) -> bytes:
     try:
         if not file.exists():
             data.mkdir(parents=True, exist_ok=True)
+            sync_parents(data)
             return write_identity(file)
     except OSError as error:
         raise ConfigError(f"{error.filename or file}: {error.strerror or error}") from None
@@ -50,13 +51,7 @@ def write_identity(file: Path) -> bytes:
     """Make a key and keep it in ``file``, readable by its owner only; its 32 private bytes. Raises ``OSError``."""
     key = Ed25519PrivateKey.generate()
     pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    beside = file.with_name(file.name + ".new")
-    beside.unlink(missing_ok=True)
-    with os.fdopen(os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as out:
-        out.write(pem)
-        out.flush()
-        os.fsync(out.fileno())
-    beside.rename(file)
+    atomic_write(file, pem, mode=PRIVATE_MODE)
     return private_identity(key)
 
 
@@ -91,11 +86,9 @@ class KnownKeys(MutableMapping[str, str]):
         return len(self._known)
 
     def _write(self, known: dict[str, str]) -> None:
-        beside = self._file.with_name(f"{self._file.name}.{os.getpid()}")
         try:
             self._file.parent.mkdir(parents=True, exist_ok=True)
-            beside.write_text(json.dumps(known, indent=1) + "\n")
-            beside.rename(self._file)
+            atomic_write(self._file, json.dumps(known, indent=1).encode() + b"\n")
         except OSError as error:
             raise ConfigError(f"{error.filename or self._file}: {error.strerror or error}") from None
         self._known = known

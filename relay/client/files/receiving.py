@@ -24,7 +24,8 @@ from relay.client.api import Client
 from relay.client.events import Event
 from relay.client.files.sending import piece_bytes
 from relay.client.files.transfer import ChunkSender, FileTransfer, Progress, read_answer
-from relay.nat.files.partial_file import PartialFile, check_room, disk, hashes_of, open_plain, root_of, sync_folder
+from relay.nat.files.partial_file import PartialFile, check_room, disk, hashes_of, open_plain, root_of
+from relay.util.atomic_write import sync_directory
 from relay.wire import files
 from relay.wire.files import HASH_BYTES, PEER, STORE, WINDOW_BYTES, ChunkPart, Offer, OfferAccepted, StoredFileInfo
 
@@ -273,7 +274,7 @@ def _name(path: Path, final: Path) -> None:
                 raise
             path.rename(final)  # a file system without links, as FAT
         path.unlink(missing_ok=True)
-        sync_folder(final.parent)
+        sync_directory(final.parent)
 
 
 class _StoredSource:

@@ -23,6 +23,7 @@ from twisted.logger import Logger
 
 from relay.core.identity import Identity
 from relay.errors import ConfigError, LimitExceeded, Unauthenticated, Unavailable
+from relay.util.atomic_write import atomic_write, sync_directory
 
 FILE: Final = "revoked.jsonl"
 TABLE: Final = "revoked"
@@ -132,11 +133,8 @@ class Revocations:
     def _rewrite(self) -> None:
         kept = [Revocation(realm=realm, token=token, until=until) for (realm, token), until in self._tokens.items()]
         kept += [Revocation(realm=realm, user=user, issued_before=at) for (realm, user), at in self._users.items()]
-        beside = self._file.with_suffix(".new")
         try:
-            beside.unlink(missing_ok=True)
-            _append(beside, b"\n".join(map(msgspec.json.encode, kept)))
-            beside.rename(self._file)
+            atomic_write(self._file, b"".join(msgspec.json.encode(each) + b"\n" for each in kept))
         except OSError as error:
             raise ConfigError(f"{error.filename or self._file}: {error.strerror}") from None
 
@@ -149,9 +147,4 @@ def _append(file: Path, lines: bytes) -> None:
         out.flush()
         os.fsync(out.fileno())
     if new:
-        # Its name has to be on the disk, too.
-        folder = os.open(file.parent, os.O_RDONLY)
-        try:
-            os.fsync(folder)
-        finally:
-            os.close(folder)
+        sync_directory(file.parent)

@@ -68,15 +68,6 @@ def root_of(hashes: bytes | bytearray) -> str:
     return hashlib.sha256(hashes).hexdigest()
 
 
-def sync_folder(folder: Path) -> None:
-    """Put the names in it on the disk. Raises ``OSError``."""
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
 def _hash(descriptor: int, size: int, chunk: int) -> bytes:
     return hashlib.sha256(os.pread(descriptor, chunk_bytes(size, chunk), chunk * CHUNK_BYTES)).digest()
 

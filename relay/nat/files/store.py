@@ -21,7 +21,8 @@ from twisted.logger import Logger
 from relay import errors
 from relay.config.file_store import FileStore
 from relay.core.identity import Identity
-from relay.nat.files.partial_file import PartialFile, check_room, disk, open_plain, sync_folder
+from relay.nat.files.partial_file import PartialFile, check_room, disk, open_plain
+from relay.util.atomic_write import TEMPORARY_SUFFIX, atomic_write
 from relay.wire.files import StoredFileInfo, check_file_name
 
 log = Logger(namespace="relay.files")
@@ -96,7 +97,7 @@ class FileRepository:
     def load(self) -> None:
         """Read what the folder has. Raises ``OSError``."""
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        for path in self._folder.glob("*.new"):
+        for path in self._folder.glob(f"*{TEMPORARY_SUFFIX}"):
             path.unlink()
         for path in self._folder.glob("*.json"):
             try:
@@ -286,10 +287,4 @@ class FileRepository:
 
     def _save(self, record: FileMetadata) -> None:
         with disk():
-            beside = self._folder / f"{record.id}.new"
-            with beside.open("wb") as file:
-                file.write(msgspec.json.encode(record))
-                file.flush()
-                os.fsync(file.fileno())
-            beside.replace(beside.with_suffix(".json"))
-            sync_folder(self._folder)
+            atomic_write(self._folder / f"{record.id}.json", msgspec.json.encode(record))

@@ -6,7 +6,6 @@ a start or at a reload. Otherwise what an operator has set stays in force.
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import Final
 
@@ -14,6 +13,7 @@ import msgspec
 
 from relay import errors
 from relay.config.proxy import Table
+from relay.util.atomic_write import atomic_write
 
 VERSIONS_MAX: Final = 10
 BY_FILE: Final = "the configuration"
@@ -69,18 +69,8 @@ class TableHistory:
         kept = SavedVersions(table if by == BY_FILE else self.kept.configured, versions)
         if self._file is not None and kept != self.kept:
             try:
-                replace(self._file, msgspec.json.encode(kept))
+                self._file.parent.mkdir(parents=True, exist_ok=True)
+                atomic_write(self._file, msgspec.json.encode(kept))
             except OSError as error:
                 raise errors.Unavailable(f"{self._file} cannot be written: {error.strerror or error}") from None
         self.kept = kept
-
-
-def replace(file: Path, data: bytes) -> None:
-    """Write ``file`` so that a reader finds the old content or the new one. Raises ``OSError``."""
-    file.parent.mkdir(parents=True, exist_ok=True)
-    beside = file.with_name(f".{file.name}.new")
-    with beside.open("wb") as out:
-        out.write(data)
-        out.flush()
-        os.fsync(out.fileno())
-    beside.rename(file)

@@ -10,7 +10,6 @@ So a node starts without the registry once it has had the key, and a text with a
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
@@ -26,6 +25,7 @@ from relay.config.loader.load import central_copy
 from relay.config.registry import Registry
 from relay.errors import ConfigError, Unavailable
 from relay.node.checks.cluster import check_registry
+from relay.util.atomic_write import PRIVATE_MODE, atomic_write
 from relay.util.coroutines import run
 
 log = Logger(namespace="relay.registry")
@@ -80,12 +80,7 @@ class RemoteConfig:
             self._copy.unlink()
             return
         self._copy.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        beside = self._copy.with_suffix(".new")
-        with open(beside, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:  # it may have secrets
-            file.write(text)
-            file.flush()
-            os.fsync(file.fileno())
-        beside.replace(self._copy)
+        atomic_write(self._copy, text, mode=PRIVATE_MODE)  # The configuration may contain secrets.
 
 
 def fetch_at_start(section: Registry, data: str, apply: Callable[[], object]) -> str:

@@ -36,7 +36,7 @@ from relay.nat.proxy.drivers.base import (
     pattern_of,
 )
 from relay.nat.proxy.proxy import Proxy
-from relay.nat.proxy.versions import replace
+from relay.util.atomic_write import atomic_write
 
 MAP: Final = "haproxy.map"
 PAYLOAD_BYTES_MAX: Final = 8192
@@ -236,8 +236,9 @@ class HAProxy(ExternalProxyDriver):
         self._map, self._untidy = self._lines(plan), False
         lines = [line for slot, kind in self._kinds.items() for line in _backend(slot, kind, self._servers[slot])]
         file = self._folder / "haproxy.cfg"
-        replace(self._folder / MAP, "".join(self._map).encode())
-        replace(file, "\n".join([head, *lines, ""]).encode())
+        self._folder.mkdir(parents=True, exist_ok=True)
+        atomic_write(self._folder / MAP, "".join(self._map).encode())
+        atomic_write(file, "\n".join([head, *lines, ""]).encode())
         await self._run("-c", "-f", str(file))
         before = await self._process()
 

@@ -25,7 +25,7 @@ from relay.nat.proxy.drivers.base import (
     pattern_of,
 )
 from relay.nat.proxy.routes import patterns_of
-from relay.nat.proxy.versions import replace
+from relay.util.atomic_write import atomic_write
 
 RELOAD_S_MIN: Final = 1.0
 NODE_S: Final = 86_400
@@ -91,13 +91,15 @@ class Nginx(ExternalProxyDriver):
         file, arguments = Path(options.include), options.arguments
         if not options.include:
             file, arguments = folder / "nginx-table.conf", ("-p", f"{folder}/", "-c", "nginx.conf", "-e", "stderr")
-            replace(folder / "nginx.conf", MAIN.encode())
+        file.parent.mkdir(parents=True, exist_ok=True)
+        if not options.include:
+            atomic_write(folder / "nginx.conf", MAIN.encode())
         good = file.read_bytes() if file.exists() else b""
-        replace(file, text)
+        atomic_write(file, text)
         try:
             await self._run(*arguments, "-t", "-q")
         except DriverFailed:
-            replace(file, good)
+            atomic_write(file, good)
             raise
         if runs:
             await deferLater(self._reactor, max(0.0, self._loaded_at + RELOAD_S_MIN - self._reactor.seconds()))

@@ -385,7 +385,7 @@ class Shelves(SynchronousTestCase):
         def fail(*_: object) -> None:
             raise OSError(errno.EMFILE, "Too many open files")
 
-        patch = self.patch(Path, "open", fail)
+        patch = self.patch(os, "open", fail)
         refused = Deferred.fromCoroutine(shelf.finish(kept))
         patch.restore()
         self.failureResultOf(refused, errors.Refused)
