@@ -1,4 +1,4 @@
-"""Packaging that ``pyproject.toml`` cannot say: a file inside Twisted's own name space, and optional compiled code."""
+"""Declares what ``pyproject.toml`` cannot: the plugin in Twisted's namespace, and the optional C extensions."""
 
 from glob import glob
 
@@ -6,21 +6,22 @@ from setuptools import Extension, find_packages, setup
 
 
 def compiled(name: str, folder: str) -> Extension:
-    """The C files of ``folder`` as a module. Optional: without a C compiler Python does its work."""
+    """Build the C files in ``folder`` as one module. It is optional: without a compiler, relay uses Python instead."""
     headers = sorted({*glob(f"{folder}/*.h"), "relay/wire/frames.h"})
-    # Hidden: calls from one file to another need no table, and nothing but the module's entry is offered.
+    # Export only the module's entry point, so that calls between its files are direct.
     flags = ["-fvisibility=hidden"]
     return Extension(name, sorted(glob(f"{folder}/*.c")), depends=headers, extra_compile_args=flags, optional=True)
 
 
 setup(
-    # With the map given, an editable install adds this directory to the path instead of an import
-    # hook; only so does ``twisted.plugin`` find ``twisted/plugins/relay_plugin.py`` in a checkout.
+    # With package_dir set, an editable install adds this directory to sys.path instead of using an import hook.
+    # ``twisted.plugin`` needs that to find ``twisted/plugins/relay_plugin.py`` in a checkout.
     package_dir={"": "."},
     ext_modules=[
         compiled("relay.wire._plain", "relay/wire"),
         compiled("relay.core.fastpath._lane", "relay/core/fastpath"),
         compiled("relay.reactor._sending", "relay/reactor"),
     ],
-    packages=[*find_packages(include=["relay", "relay.*"]), "twisted.plugins"],
+    # The tests are in the source distribution only; see MANIFEST.in.
+    packages=[*find_packages(include=["relay", "relay.*"], exclude=["relay.test", "relay.test.*"]), "twisted.plugins"],
 )
