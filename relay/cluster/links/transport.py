@@ -38,7 +38,6 @@ from zope.interface import implementer
 from relay.cluster.links.frames import NOTHING
 from relay.cluster.links.handshake import (
     RAFT,
-    REFUSED_PROTOCOL,
     REFUSED_VERSION,
     VERSION,
     VERSION_MIN,
@@ -469,13 +468,6 @@ class Dialer:
         self._patient = patient
         transport = self._transport
         self._call = transport.reactor.callLater(transport.backoff(attempts), self.dial)
-
-
-def refuse_self(own: int, hello: Hello) -> tuple[int, str] | None:
-    """A check for every node: not oneself."""
-    if hello.node == own:
-        return REFUSED_PROTOCOL, f"another node with this node's id, {own}, connected: each node needs an id of its own"
-    return None
 
 
 def _host(address: object) -> str:
