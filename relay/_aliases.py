@@ -72,6 +72,7 @@ MOVED_MODULES: Final[dict[str, str]] = {
     "relay.config.files": "relay.config.loader.parsers",
     "relay.config.imports.old": "relay.config.imports.source_file",
     "relay.config.load": "relay.config.loader.load",
+    "relay.config.majula_web": "relay.config.majula",
     "relay.config.masks": "relay.config.loader.redaction",
     "relay.config.mistakes": "relay.config.loader.error_messages",
     "relay.config.paths": "relay.config.loader.paths",

@@ -1,4 +1,4 @@
-"""The section ``majula``."""
+"""Settings for Majula: the ``majula`` section, and a listener's ``majula_signaling`` section."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from relay.config.auth import Permit
-from relay.config.types import Name, Positive, PositiveSeconds, Secret, Section, Text
+from relay.config.types import Name, Positive, PositiveSeconds, Seconds, Secret, Section, Text
 
 NodeId = Annotated[str, Meta(pattern=r"^[^|\x00-\x1f\x7f-\x9f]{1,60}$")]
 ALL = ("**",)
@@ -83,3 +83,10 @@ class Majula(Section, frozen=True, kw_only=True):
     seen_max: Annotated[
         Positive, Meta(description="messages, and registers, that relay remembers in order to drop their copies")
     ] = 100_000
+
+
+class MajulaSignaling(Section, frozen=True, kw_only=True):
+    """Majula's signaling server: docs/majula.md."""
+
+    nodes_max: Annotated[Positive, Meta(description="nodes that `/api/nodes` lists, and that are remembered")] = 10_000
+    offline_s: Annotated[Seconds, Meta(description="how long a node that has left is listed as offline")] = 300.0

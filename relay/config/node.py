@@ -22,8 +22,7 @@ from relay.config.grpc import Grpc
 from relay.config.history import ChannelHistory, HistoryLimits
 from relay.config.kcp import Kcp
 from relay.config.last_values import LastValues
-from relay.config.majula import Majula
-from relay.config.majula_web import MajulaSignaling
+from relay.config.majula import Majula, MajulaSignaling
 from relay.config.mesh import Mesh
 from relay.config.mqtt import Mqtt
 from relay.config.proxy import Proxy

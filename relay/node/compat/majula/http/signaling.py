@@ -9,7 +9,7 @@ from typing import Final
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.schema import sessions
 from relay.admin.schema.base import PAGE_MAX
-from relay.config.majula_web import MajulaSignaling
+from relay.config.majula import MajulaSignaling
 from relay.dialects.majula.signaling import NAME, Signaling, moment
 from relay.http.message import Headers, Request, Response
 from relay.http.site import Route

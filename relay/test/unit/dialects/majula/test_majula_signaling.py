@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from relay.config import Config, Listener
 from relay.config.auth import Anonymous, Auth, Permit
 from relay.config.direct import Direct
-from relay.config.majula_web import MajulaSignaling
+from relay.config.majula import MajulaSignaling
 from relay.core.hub import Hub
 from relay.dialects.majula.address_echo import reflected
 from relay.dialects.majula.signaling import NAME
