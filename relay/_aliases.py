@@ -67,6 +67,8 @@ MOVED_MODULES: Final[dict[str, str]] = {
     "relay.clock": "relay.util.monotonic_clock",
     "relay.cluster.election_beats": "relay.cluster.coordination.heartbeat_elections",
     "relay.cluster.elections": "relay.cluster.coordination.raft_elections",
+    "relay.config.cluster_keys": "relay.config.cluster",
+    "relay.config.cluster_messages": "relay.config.cluster",
     "relay.config.corrections": "relay.config.loader.suggestions",
     "relay.config.env": "relay.config.loader.env",
     "relay.config.files": "relay.config.loader.parsers",

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from relay.config.cluster_messages import ClusterMessages
+from relay.config.cluster import ClusterMessages
 from relay.config.types import Count, Name, Percent, Positive, PositiveSeconds, Secret, Section, Text
 
 Word = Annotated[str, Meta(pattern="^[A-Za-z0-9][A-Za-z0-9_-]{0,47}$")]

@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from relay.config.auth import EVERYTHING, Permit
-from relay.config.cluster_messages import ClusterMessages
+from relay.config.cluster import ClusterMessages
 from relay.config.types import Name, PositiveSeconds, Secret, Section, Text
 
 

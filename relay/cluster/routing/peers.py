@@ -36,7 +36,7 @@ from relay.cluster.routing.codec import (
 from relay.cluster.routing.directory import InterestDirectory, PeerInterest
 from relay.cluster.routing.interest import InterestCursor, LocalInterest
 from relay.cluster.routing.multihop.codec import PASSED_BYTES_MAX
-from relay.config.cluster_messages import ClusterMessages
+from relay.config.cluster import ClusterMessages
 from relay.errors import RemoteProtocolError
 from relay.interfaces import IRaftReceiver, IRaftTransport
 

@@ -21,7 +21,7 @@ from relay.cluster.links.log_throttle import LinkLog
 from relay.cluster.links.transport import AcceptFactory, LinkOptions, TcpTransport
 from relay.cluster.routing.internal_rpc import InternalRpc
 from relay.cluster.routing.peers import options_for
-from relay.config.cluster_messages import ClusterMessages
+from relay.config.cluster import ClusterMessages
 from relay.core.lifecycle_events import LifecycleEvent, in_trace
 from relay.node.auth import AuthService
 from relay.node.cluster.exchange import join
