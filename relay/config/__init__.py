@@ -1,17 +1,11 @@
-"""The configuration: frozen, validated structs with every default and every limit, units in the names.
+"""The configuration, as frozen and validated structs that define every default and limit.
 
-node                                    ``Config``, the whole of it, and its small sections; handed on here
-api, auth, cluster, cluster_keys,       the large sections, one module each
-cluster_messages, direct, history, kcp,
-last_values, mqtt, queues, quic, redis,
-schedules, sessions, store, tracing, udp,
-webhooks
-types                                   the types of the values
-load                                    ``load``: a file and the environment become a ``Config``
-files, env, shape, mistakes             its parts: YAML, TOML and JSON; variables; what is expected; messages
+``node`` has ``Config``, the root. Most sections have a module of the same name, and ``types`` has the value types that
+they share. ``loader`` builds a ``Config`` from a file and the environment, and ``imports`` converts the files of other
+servers.
 
-Checks across settings are in ``relay.node.checks.config``. The page ``docs/configuration.md`` and the JSON Schema are
-made from the structs.
+Checks across settings are in ``relay.node.checks.config``. ``docs/configuration.md`` and the JSON Schema are generated
+from the structs.
 """
 
 from relay.config.api import Api
@@ -21,22 +15,10 @@ from relay.config.cluster import Cluster
 from relay.config.history import ChannelHistory, HistoryLimits
 from relay.config.kcp import Kcp
 from relay.config.last_values import LastValues
+from relay.config.limits import Limits, Slow, SlowPolicy
+from relay.config.listener import Http, Listener, Proxies, Secure, WebSocket
 from relay.config.mqtt import Mqtt
-from relay.config.node import (
-    ChannelRule,
-    Config,
-    Handlers,
-    Http,
-    Level,
-    Limits,
-    Listener,
-    Log,
-    Proxies,
-    Secure,
-    Slow,
-    SlowPolicy,
-    WebSocket,
-)
+from relay.config.node import ChannelRule, Config, Handlers, Level, Log
 from relay.config.queues import PushRule, QueueLimits, QueueRule
 from relay.config.quic import Quic
 from relay.config.redis import Redis

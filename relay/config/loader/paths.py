@@ -15,8 +15,9 @@ import msgspec
 
 from relay.config import Config
 from relay.config.auth import Jwt
+from relay.config.listener import Http
 from relay.config.majula import MajulaFiles
-from relay.config.node import Http, Log
+from relay.config.node import Log
 from relay.config.proxy import Acme
 from relay.config.registry import OutsideService, Registry
 from relay.config.tls import Tls

@@ -10,7 +10,7 @@ from twisted.internet.address import IPv4Address
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config, Listener, Slow
-from relay.config.node import PROTOCOLS
+from relay.config.listener import PROTOCOLS
 from relay.core.sessions.outbox import Flusher, Outbox, WriteThroughOutbox
 from relay.dialects import registry
 from relay.dialects.base import DialectProtocol, InflightWindow, SharedEncoding

@@ -1,0 +1,180 @@
+"""Settings of a listener: its address, transport and protocols, and the subsections for HTTP and WebSocket."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta
+
+from relay.config.cable import Cable
+from relay.config.centrifuge import Centrifuge
+from relay.config.due import Due
+from relay.config.fabrica import Fabrica, Janus
+from relay.config.grpc import Grpc
+from relay.config.kcp import Kcp
+from relay.config.limits import Slow
+from relay.config.majula import MajulaSignaling
+from relay.config.mqtt import Mqtt
+from relay.config.quic import Quic
+from relay.config.teleport import Teleport
+from relay.config.tls import Tls
+from relay.config.types import NAME_BYTES_MAX, Name, Positive, PositiveSeconds, Section, Text
+from relay.config.udp import Udp
+from relay.config.wamp import Wamp
+
+PROTOCOLS: Final = (
+    "cable", "centrifuge", "due", "fabrica", "grpc", "http", "janus", "majula", "majula-signaling", "mqtt", "proxy",
+    "relay", "teleport", "wamp", "websocket",
+)  # fmt: skip
+"""The built-in protocols, for the JSON Schema. A test checks that ``relay.dialects.registry`` has the same ones."""
+Spoken = Annotated[str, Meta(extra_json_schema={"enum": list(PROTOCOLS)})]
+"""A protocol name. The loader validates it against the dialect registry, to which plugins may add."""
+
+
+class Secure(Section, frozen=True, kw_only=True):
+    """The secure channel on a listener, where TLS is not used: docs/secure.md."""
+
+    plain: Annotated[bool, Meta(description="also accept connections without the secure channel on the same port")] = (
+        False
+    )
+
+
+class WebSocket(Section, frozen=True, kw_only=True):
+    """WebSocket on a listener."""
+
+    path: Annotated[str, Meta(description="URL path for WebSocket connections", pattern="^/[^?#\\s]*$")] = "/ws"
+    origins: Annotated[
+        tuple[Text, ...],
+        Meta(
+            description="pages of other sites that may connect: Origin values, with `*` as wildcard. Pages of the same "
+            "host always may"
+        ),
+    ] = ()
+    compression: Annotated[bool, Meta(description="offer permessage-deflate")] = False
+    message_bytes_max: Annotated[Positive, Meta(description="largest message, with all its fragments")] = 1_048_576
+
+
+class Http(Section, frozen=True, kw_only=True):
+    """HTTP on a listener."""
+
+    page: Annotated[bool, Meta(description="serve the page at / and the browser's module /relay.js")] = True
+    files: Annotated[
+        str,
+        Meta(description="directory whose files are served at /; its index.html replaces relay's page; empty: none"),
+    ] = ""
+    metrics: Annotated[
+        Literal["off", "local", "public"],
+        Meta(
+            description="who may read /metrics (Prometheus): nobody, this machine (not through a proxy), or everybody"
+        ),
+    ] = "local"
+    api: Annotated[bool, Meta(description="serve the HTTP API at /api/v1; who may use it says `api`")] = True
+    events: Annotated[
+        bool, Meta(description="serve channels to clients without a library at /events (docs/events.md)")
+    ] = True
+    event_channels_max: Annotated[Positive, Meta(description="channels and patterns in one request for /events")] = 50
+    poll_s_max: Annotated[
+        PositiveSeconds, Meta(description="longest wait of a request for /events that polls, and the default")
+    ] = 25.0
+    request_bytes_max: Annotated[Positive, Meta(description="largest request line and headers together")] = 16_384
+    idle_timeout_s: Annotated[
+        PositiveSeconds,
+        Meta(
+            description="an HTTP connection is closed after this long without a request, or with a client that reads "
+            "nothing"
+        ),
+    ] = 30.0
+
+
+class Proxies(Section, frozen=True, kw_only=True):
+    """HTTP proxies in front of a listener: the proxies whose client addresses relay trusts. docs/proxies.md."""
+
+    trusted: Annotated[
+        tuple[Text, ...],
+        Meta(description="networks (CIDR) of the trusted proxies; a proxy on a Unix socket counts as 127.0.0.1"),
+    ] = ()
+    header: Annotated[
+        Literal["x-forwarded-for", "forwarded"],
+        Meta(
+            description="header in which the proxies name the client; relay ignores the other one, which a client "
+            "could forge"
+        ),
+    ] = "x-forwarded-for"
+    hops_max: Annotated[Positive, Meta(description="longest chain of proxies that relay follows in the header")] = 8
+
+
+class Listener(Section, frozen=True, kw_only=True):
+    """An address, a transport and the protocols on it, with limits of its own."""
+
+    name: Annotated[
+        str, Meta(max_length=NAME_BYTES_MAX, description="name in logs and metrics; empty: the address")
+    ] = ""
+    address: Annotated[
+        Text,
+        Meta(
+            description="a Twisted endpoint string: `tcp:8000:interface=127.0.0.1`, `tcp6:8000`, "
+            "`unix:/run/relay.sock`, `systemd:domain=INET:index=0`; for datagrams `udp:HOST:PORT`"
+        ),
+    ]
+    transport: Annotated[
+        Literal["stream", "kcp", "udp", "quic", "stun"],
+        Meta(
+            description="transport below the protocols; `kcp`, `udp` and `quic` need a `udp:` address, which they may "
+            "share. `stun`, on UDP, TCP or TLS, tells clients their public address and carries TURN (`direct.turn`)"
+        ),
+    ] = "stream"
+    protocols: Annotated[
+        tuple[Spoken, ...],
+        Meta(
+            min_length=1,
+            description="protocols that clients may use on this port; relay recognises them by their first bytes. "
+            "`relay` is the stream protocol, binary or JSON; `websocket` carries it and the others in this list",
+        ),
+    ] = ("relay",)
+    tls: Annotated[Tls | None, Meta(description="TLS; without this section, connections are not encrypted")] = None
+    secure: Annotated[
+        Secure | None,
+        Meta(description="the secure channel, for relay's stream protocol; `relay key show` prints the node's key"),
+    ] = None
+    websocket: WebSocket = WebSocket()
+    http: Http = Http()
+    wamp: Wamp = Wamp()
+    mqtt: Mqtt = Mqtt()
+    centrifuge: Centrifuge = Centrifuge()
+    due: Due = Due()
+    teleport: Teleport = Teleport()
+    cable: Cable = Cable()
+    fabrica: Fabrica = Fabrica()
+    janus: Janus = Janus()
+    grpc: Grpc = Grpc()
+    majula_signaling: MajulaSignaling = MajulaSignaling()
+    kcp: Annotated[Kcp | None, Meta(description="options of `transport: kcp`, which needs this section")] = None
+    udp: Annotated[Udp, Meta(description="options of `transport: udp`")] = Udp()
+    quic: Annotated[Quic, Meta(description="options of `transport: quic`")] = Quic()
+    proxies: Proxies = Proxies()
+    proxy_protocol: Annotated[
+        bool, Meta(description="expect a PROXY protocol header, version 1 or 2, at the beginning of each connection")
+    ] = False
+    backlog: Annotated[
+        Annotated[int, Meta(gt=0, le=65_535)],
+        Meta(description="connections that may wait in the kernel until relay accepts them"),
+    ] = 4096
+    reuse_port: Annotated[bool, Meta(description="let several processes listen on the same port (SO_REUSEPORT)")] = (
+        False
+    )
+    realm: Annotated[
+        Name, Meta(description="realm of sessions that name none, neither in their token nor in their hello")
+    ] = "default"
+    allow: Annotated[tuple[Text, ...], Meta(description="networks (CIDR) that may connect; empty: all")] = ()
+    deny: Annotated[
+        tuple[Text, ...], Meta(description="networks (CIDR) that may not connect, even if `allow` has them")
+    ] = ()
+    slow: Annotated[
+        Slow | None, Meta(description="policy for slow receivers on this listener; replaces the node's `slow`")
+    ] = None
+    nodelay: Annotated[bool, Meta(description="send small packets at once (TCP_NODELAY)")] = True
+
+    @property
+    def label(self) -> str:
+        """The name used in logs and metrics: ``name``, or the address if there is none."""
+        return self.name or self.address
