@@ -26,7 +26,7 @@ import attrs
 
 from relay.config import Proxies
 from relay.http.origin import allows, names_this_machine, same_host
-from relay.util.limits import NetworkFilter, is_loopback
+from relay.util.addresses import NetworkFilter, is_loopback
 
 Headers = Sequence[tuple[bytes, bytes]]
 """Names, in lower case, and values of a request's headers, in their order."""

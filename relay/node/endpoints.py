@@ -17,7 +17,7 @@ from relay.config.loader.error_messages import nearest
 from relay.errors import ConfigError
 from relay.protocols.datagram.sockets import datagram_address
 from relay.protocols.listener import endpoint_words
-from relay.util.limits import is_loopback
+from relay.util.addresses import is_loopback
 
 ENDPOINT_OPTIONS: Final = {
     "tcp": ("port", "interface", "backlog"),

@@ -27,7 +27,7 @@ from relay.protocols.secure import SecureHandshakeProtocol
 from relay.protocols.stream import DialectStreamProtocol, StreamProtocol
 from relay.protocols.stun.stream import StunStream
 from relay.protocols.tls import common_name
-from relay.util.limits import TokenBucket
+from relay.util.token_bucket import TokenBucket
 from relay.wire import kinds
 from relay.wire.contracts import BINARY_STREAM, BoundedDialect
 

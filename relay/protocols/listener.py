@@ -46,7 +46,7 @@ from relay.protocols.systemd import SystemdEndpoint
 from relay.protocols.tls import TlsContexts, context_of
 from relay.protocols.udp.endpoint import UdpEndpoint
 from relay.protocols.websocket import AutobahnFactory
-from relay.util.limits import AddressCounter
+from relay.util.addresses import AddressCounter
 from relay.util.timer_wheel import TimerWheel
 
 if TYPE_CHECKING:

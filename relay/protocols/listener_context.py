@@ -34,7 +34,7 @@ from relay.http.client_address import ClientAddressResolver, on_this_machine
 from relay.interfaces import IAdmission
 from relay.protocols import sniff
 from relay.protocols.datagram.demux import DatagramDemuxRegistry
-from relay.util.limits import AddressCounter
+from relay.util.addresses import AddressCounter
 from relay.util.log_throttle import LogThrottle, and_others
 from relay.util.timer_wheel import TimerWheel
 

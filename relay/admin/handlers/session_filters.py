@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from relay.admin.schema.sessions import ListSessions, Sessions
 from relay.errors import BadBody
-from relay.util.limits import NetworkFilter
+from relay.util.addresses import NetworkFilter
 
 if TYPE_CHECKING:
     from relay.core.sessions.connection import Connection

@@ -23,7 +23,7 @@ from relay.core.sessions.connection import CHECKING, CLOSED, OPEN, Connection, L
 from relay.core.sessions.drain import Drain, GradualDisconnect
 from relay.core.sessions.manager import SessionManager
 from relay.interfaces import IAdmission, IConnection, IPeer
-from relay.util.limits import AddressCounter, NetworkFilter
+from relay.util.addresses import AddressCounter, NetworkFilter
 from relay.util.log_throttle import LogThrottle, and_others
 from relay.wire import kinds
 from relay.wire.handshake import BindOptions, Hello, RefreshOptions, SubscribeOptions, read, write

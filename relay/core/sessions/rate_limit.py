@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from relay.util.limits import TokenBucket
+from relay.util.token_bucket import TokenBucket
 
 if TYPE_CHECKING:
     from relay.config import Limits

@@ -16,7 +16,7 @@ from urllib.parse import quote, unquote
 from relay.config.proxy import Route
 from relay.http.message import HttpError
 from relay.nat.proxy.validation import place_of
-from relay.util.limits import NetworkFilter
+from relay.util.addresses import NetworkFilter
 
 if TYPE_CHECKING:
     from relay.nat.proxy.pool import Pool

@@ -11,7 +11,7 @@ from relay.errors import Denied, Full, RelayError, Unavailable
 from relay.nat.tunnels.metered_stream import MeteredStream
 from relay.nat.tunnels.mux_session import ServerMuxSession
 from relay.nat.tunnels.quotas import Account, buckets
-from relay.util.limits import NetworkFilter
+from relay.util.addresses import NetworkFilter
 from relay.util.timer_wheel import TimerWheel
 from relay.wire.tunnels.frames import StreamOpenInfo
 from relay.wire.tunnels.messages import TunnelRequest

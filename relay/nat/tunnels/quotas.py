@@ -8,7 +8,7 @@ from typing import Final
 from relay.config.tunnels import OwnQuota, Quota, Tunnels, port_range
 from relay.core.identity import Identity
 from relay.core.permissions import Rule
-from relay.util.limits import TokenBucket
+from relay.util.token_bucket import TokenBucket
 
 DAY_S: Final = 86_400
 BURST_S: Final = 0.25

@@ -20,7 +20,7 @@ from relay.nat.ice.stun import Place, is_stun, plain
 from relay.protocols.datagram.port import DatagramPort
 from relay.protocols.datagram.sockets import Address, Batch
 from relay.protocols.detection import ProtocolDetectorFactory
-from relay.util.limits import is_loopback
+from relay.util.addresses import is_loopback
 
 if TYPE_CHECKING:
     from relay.nat.ice.turn.allocation import Allocation

@@ -24,7 +24,7 @@ from relay.dialects.due.link import LinkFrameDecoder, Request
 from relay.dialects.due.protocol import SILENT_INTERVALS_MAX
 from relay.errors import FrameTooLarge, Full, RemoteProtocolError, Unavailable
 from relay.protocols.listener_context import host_of
-from relay.util.limits import NetworkFilter
+from relay.util.addresses import NetworkFilter
 from relay.util.log_throttle import LogThrottle, and_others
 
 log = Logger(namespace="relay.node.due.links")

@@ -18,7 +18,7 @@ from relay.nat.tunnels.endpoints import Tunnel, TunnelEndpoint
 from relay.nat.tunnels.metered_stream import MeteredStream
 from relay.protocols import proxy_protocol
 from relay.protocols.listener_context import host_of
-from relay.util.limits import AddressCounter
+from relay.util.addresses import AddressCounter
 from relay.util.timer_wheel import TimerEntry, TimerWheel
 
 BACKLOG: Final = 4096

@@ -1,4 +1,4 @@
-"""Token buckets and networks (``relay.util.limits``)."""
+"""Tests for ``relay.util.token_bucket`` and ``relay.util.addresses``."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.util.limits import NetworkFilter, TokenBucket, is_loopback
+from relay.util.addresses import NetworkFilter, is_loopback
+from relay.util.token_bucket import TokenBucket
 
 
 class Buckets(SynchronousTestCase):

@@ -1,4 +1,4 @@
-"""How much one session, one address and one listener may do: token buckets, connection counts, networks."""
+"""Client IP addresses: connection counts per address, allow and deny lists, and loopback detection."""
 
 from __future__ import annotations
 
@@ -8,35 +8,20 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 ADDRESSES_KNOWN_MAX: Final = 1024
-"""Addresses of which it is remembered whether they are loopback: parsing one takes 4 us, three times a connection."""
+"""Cache size of ``is_loopback``. Parsing an address takes 4 us, and each connection needs the result three times."""
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
-class TokenBucket:
-    """``rate`` tokens a second, at most ``depth`` saved up. Taking more than there is makes a debt, in seconds."""
-
-    __slots__ = ("_at", "_tokens", "depth", "rate")
-
-    def __init__(self, rate: float, depth: float, now: float) -> None:
-        assert rate > 0 and depth > 0
-        self.rate = rate
-        self.depth = depth
-        self._tokens = depth
-        self._at = now
-
-    def take(self, amount: float, now: float) -> float:
-        """Take ``amount``; returns how many seconds to wait until the debt is paid (0.0: none)."""
-        tokens = min(self.depth, self._tokens + (now - self._at) * self.rate) - amount
-        self._tokens = tokens
-        self._at = now
-        return 0.0 if tokens >= 0 else -tokens / self.rate
-
-
 class AddressCounter:
-    """How many connections each address has on the node, from their first byte on: its listeners share one of these.
-    Loopback and '' are not counted. ``total``: all of them; ``elsewhere``: those that other processes of the node have,
-    and ``others`` these by address."""
+    """Counts a node's open connections by client address. All listeners share one counter.
+
+    Attributes:
+        counts: This process's connections by address, except for loopback addresses and Unix sockets.
+        total: The number of connections in this process, from any address.
+        elsewhere: The number of connections in the node's other worker processes.
+        others: The ``counts`` of each of the other worker processes.
+    """
 
     __slots__ = ("_changed", "counts", "elsewhere", "others", "total")
 
@@ -47,16 +32,16 @@ class AddressCounter:
         self._changed: Callable[[str], object] | None = None
 
     def follow(self, changed: Callable[[str], object]) -> None:
-        """``changed(address)`` is called whenever there is one more, or one less."""
+        """Call ``changed(address)`` whenever a connection opens or closes."""
         self._changed = changed
 
     def of(self, address: str) -> int:
-        """How many an address has."""
+        """Return the number of connections from ``address`` across all worker processes."""
         count = self.counts.get(address, 0)
         return count + sum([each.get(address, 0) for each in self.others]) if self.others else count
 
     def arrive(self, address: str) -> None:
-        """One more."""
+        """Count a new connection."""
         self.total += 1
         if not is_loopback(address):
             self.counts[address] = self.counts.get(address, 0) + 1
@@ -64,7 +49,7 @@ class AddressCounter:
             self._changed(address)
 
     def leave(self, address: str) -> None:
-        """One less."""
+        """Stop counting a connection that has closed."""
         self.total -= 1
         if self._changed is not None:
             self._changed(address)
@@ -76,7 +61,10 @@ class AddressCounter:
 
 
 class NetworkFilter:
-    """Lists of networks: ``allow`` (empty: everything) less ``deny``; results are remembered for 4096 addresses."""
+    """Admits addresses that are in an ``allow`` network and in no ``deny`` network.
+
+    An empty ``allow`` list allows every network. Results are cached for up to 4096 addresses.
+    """
 
     __slots__ = ("_allow", "_deny", "_known")
 
@@ -86,7 +74,7 @@ class NetworkFilter:
         self._known: dict[str, bool] = {}
 
     def admits(self, address: str) -> bool:
-        """Whether ``address`` may connect. '' (a Unix socket) always may; what is no address may not."""
+        """Return whether ``address`` may connect. A Unix socket ('') always may."""
         if not address or not (self._allow or self._deny):
             return True
         known = self._known.get(address)
@@ -110,7 +98,7 @@ class NetworkFilter:
 
 @functools.lru_cache(maxsize=ADDRESSES_KNOWN_MAX)
 def is_loopback(address: str) -> bool:
-    """True for loopback addresses and for '' (a Unix socket)."""
+    """Return whether ``address`` is a loopback address or '' (a Unix socket)."""
     if not address:
         return True
     try:

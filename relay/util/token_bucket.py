@@ -1,0 +1,26 @@
+"""A token bucket for rate limiting."""
+
+from __future__ import annotations
+
+
+class TokenBucket:
+    """Refills at ``rate`` tokens per second, up to ``depth`` tokens.
+
+    The balance may go negative, and the caller is then told how long to wait.
+    """
+
+    __slots__ = ("_at", "_tokens", "depth", "rate")
+
+    def __init__(self, rate: float, depth: float, now: float) -> None:
+        assert rate > 0 and depth > 0
+        self.rate = rate
+        self.depth = depth
+        self._tokens = depth
+        self._at = now
+
+    def take(self, amount: float, now: float) -> float:
+        """Remove ``amount`` tokens. Return the seconds until the debt is repaid, or 0.0 if there is none."""
+        tokens = min(self.depth, self._tokens + (now - self._at) * self.rate) - amount
+        self._tokens = tokens
+        self._at = now
+        return 0.0 if tokens >= 0 else -tokens / self.rate
