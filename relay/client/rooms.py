@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final, TypedDict, Unpack
 import msgspec
 
 from relay import errors
-from relay.client.api_direct import Pulling
 from relay.client.events import Event
 from relay.client.room_snapshots import SnapshotBuffer
 from relay.client.runtime import OneShotEvent, Task
@@ -23,6 +22,7 @@ from relay.wire.message import Message
 from relay.wire.rooms import Input, JoinCriteria, Properties, RoomEvent, RoomListing, Seat, State, StateUpdate
 
 if TYPE_CHECKING:
+    from relay.client.api import Pulling
     from relay.client.driver import Driver
 
 CONFIRM_S: Final = 0.1

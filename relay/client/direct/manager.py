@@ -24,7 +24,7 @@ from relay.wire import handshake
 from relay.wire.signaling import PUNCH, CallAccepted, CallInvite
 
 if TYPE_CHECKING:
-    from relay.client.api_direct import Pulling
+    from relay.client.api import Pulling
 
 EARLY_MAX: Final = 8192
 """Pushes that are kept for calls whose answer the caller has not seen yet."""

@@ -15,7 +15,7 @@ from relay.wire import handshake, kinds
 from relay.wire.signaling import CallInvite, Credentials
 
 if TYPE_CHECKING:
-    from relay.client.api_direct import Pulling
+    from relay.client.api import Pulling
 
 
 def node_host(driver: Driver) -> str:
