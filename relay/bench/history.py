@@ -32,7 +32,6 @@ from relay.core.channels.histories import HistoryManager
 from relay.core.hub import Hub
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
-from relay.core.realm import LocalDirectory
 from relay.core.router import Router
 from relay.core.sessions.admission import ConnectionAdmission
 from relay.core.sessions.manager import SessionManager
@@ -107,7 +106,8 @@ class Node:
         config = Config(channels=rules)
         clock = Clock()
         flusher = Flusher(lambda function: clock.callLater(0, function))
-        self.hub = Hub(config, clock, flusher, LocalDirectory(), Hooks(clock), time.time)
+        self.hub = Hub(config, clock, flusher, Hooks(clock), time.time)
+        self.hub.resolve_collaborators()
         store = MemoryStore(config.store, lambda: int(time.time() * 1000), os.urandom)
         self.router = Router(
             self.hub, random.random, lambda behind: HistoryManager(self.hub, behind, lambda: store.history)

@@ -1,12 +1,14 @@
-"""What every part of the core shares: configuration, clock, counters, sessions and realms, and the one way out.
+"""The state that every part of the core shares, and the one path by which messages leave it.
 
     accepted ─▶ (a part of the router) ─▶ deliver(message, receivers) ─▶ session ─▶ peer
                                      └─▶ answer / refuse ─▶ the session that asked
 
-Everything that leaves goes through ``deliver`` (many receivers) or ``Session.send`` (one): encoded once per encoding,
-the same bytes for every receiver of that encoding. The seams are None or a callable: ``on_accepted``, ``on_stored``,
-``on_delivered`` and ``on_sent`` for who follows messages (``witnesses`` sets them), ``on_refused`` for the list of
-refusals, ``on_occurrence`` for webhooks.
+Every outgoing message goes through ``Hub.deliver`` (many receivers) or ``Session.send`` (one). It is encoded once per
+encoding, and all receivers of that encoding get the same bytes.
+
+The ``on_…`` attributes are observers, which come and go while the node runs and are None when there is none.
+``MessageObservers`` sets ``on_accepted``, ``on_stored``, ``on_delivered`` and ``on_sent`` for tracing; ``on_refused``
+feeds the rejection log, and ``on_occurrence`` the webhooks.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from relay import errors
 from relay.config import ChannelRule, Config
+from relay.core.collaborators import HubCollaborators
 from relay.core.fastpath.extension import spread
 from relay.core.metrics import Metrics
 from relay.core.observers import MessageObservers
@@ -34,7 +37,7 @@ from relay.core.sessions.outbox import (
     Flusher,
 )
 from relay.core.sessions.session import Session, kept_bytes
-from relay.interfaces import IDirectory, ILocalProvider, IRemoteAdmin, IRemoteNodes, IRooms, ISharedTables, ISignaling
+from relay.interfaces import ILocalProvider
 from relay.util.clock_watch import ClockWatch
 from relay.util.timer_wheel import TimerWheel
 from relay.wire import kinds, names
@@ -45,7 +48,6 @@ from relay.wire.message import Fields, Message, latest_key, place_of
 if TYPE_CHECKING:
     from relay.core.lifecycle_events import LifecycleEvent
     from relay.core.realm import IRealmObserver, Realm
-    from relay.core.sessions.migration.manager import MigrationManager
     from relay.hooks import Hooks
 
 NAMES_KNOWN_MAX: Final = 10_000
@@ -75,12 +77,19 @@ Accepted = Callable[["Session", Message, Callable[["Session", Message], object]]
 
 
 class Hub:
-    """Passed to all parts of the core. One per node. ``wall`` gives Unix time in seconds; ``clock`` monotonic time and
-    timers."""
+    """Holds the configuration, clocks, counters, sessions and realms of one node, and delivers its messages.
+
+    Args:
+        clock: Provides monotonic time and timers.
+        wall: Returns Unix time in seconds.
+        collaborators: Returns the objects outside the core that the hub calls. They need the hub themselves, so it is
+            called by ``start``; until then, reading one of the attributes that it fills raises ``AttributeError``.
+    """
 
     # More attributes than the interpreter keeps fast in a dict, and each message looks at some.
     __slots__ = (
         "__weakref__",
+        "_collaborators",
         "_rules",
         "apart",
         "calls",
@@ -119,14 +128,14 @@ class Hub:
     )  # fmt: skip
 
     def __init__(
-        self, config: Config, clock: IReactorTime, flusher: Flusher, directory: IDirectory, hooks: Hooks,
-        wall: Callable[[], float],
+        self, config: Config, clock: IReactorTime, flusher: Flusher, hooks: Hooks, wall: Callable[[], float],
+        collaborators: Callable[[], HubCollaborators] = HubCollaborators,
     ) -> None:  # fmt: skip
         self.config = config
         self.clock = clock
         self.wheel = TimerWheel(clock)
         self.flusher = flusher
-        self.directory = directory
+        self._collaborators = collaborators
         self.hooks = hooks
         self.wall = wall
         self.clock_watch = ClockWatch(clock, wall)
@@ -157,23 +166,29 @@ class Hub:
         """Told of what comes and goes in the realms, while clients want to hear of it."""
         self.topics: dict[str, Callable[[Session, bool], None]] = {}
         """The node's own channels, whose names begin with $: who subscribes (True) or not; raises ``Denied``."""
-        self.elsewhere: IRemoteNodes | None = None
-        """The other nodes of a cluster; None: there are none."""
-        self.moves: MigrationManager | None = None
-        """Sessions that go on at another node, or come from there."""
-        self.shared: ISharedTables | None = None
-        """What all of them have."""
-        self.features: tuple[str, ...] = ()
-        """What every welcome tells of this node, beside what both sides can."""
         self.apart = False
         """Some transport here has carried messages apart (``IPeer.apart``)."""
         self.grouped = False
         """There may be groups: each publication goes to them, too."""
-        self.operators: IRemoteAdmin | None = None
-        """Carries out what operators have asked other nodes. The administration puts it here."""
-        self.calls: ISignaling | None = None
-        self.rooms: IRooms | None = None
         self._rules: dict[str, ChannelRule] = {}
+
+    def start(self) -> None:
+        """Look up the collaborators and start the timers. Call this before the first session begins."""
+        self.resolve_collaborators()
+        self.wheel.start()
+
+    def resolve_collaborators(self) -> None:
+        """Copy the collaborators into slots, where the fast path reads them for every message."""
+        found = self._collaborators()
+        self.directory = found.directory
+        self.elsewhere = found.remote_nodes
+        self.moves = found.migrations
+        self.shared = found.shared_tables
+        self.features = found.features
+        self.operators = found.remote_admin
+        self.calls = found.signaling
+        self.rooms = found.rooms
+        self.grouped |= found.remote_nodes is not None
 
     def reconfigure(self, config: Config) -> None:
         """Use other limits and rules from now on."""
@@ -184,22 +199,6 @@ class Hub:
         """Have these procedures, too; ``unknown`` takes the names that nobody provides."""
         self.local.update(local)
         self.local_unknown = unknown or self.local_unknown
-
-    def join(
-        self,
-        directory: IDirectory,
-        elsewhere: IRemoteNodes,
-        shared: ISharedTables | None = None,
-        features: tuple[str, ...] = (),
-        moves: MigrationManager | None = None,
-    ) -> None:
-        """There are other nodes; before the first session begins."""
-        self.moves = moves
-        self.directory = directory
-        self.elsewhere = elsewhere
-        self.shared = shared
-        self.features = features
-        self.grouped = True
 
     # --- names ----------------------------------------------------------------------------------------------------
 

@@ -96,7 +96,6 @@ class SignalingService:
         self._calls: dict[str, dict[str, CallLeg]] = {}
         self._of: dict[Session, dict[str, CallLeg]] = {}
         hub.doors[PREFIX] = lambda session, name: None
-        hub.calls = self
 
     def __len__(self) -> int:
         return len(self._calls)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+import attrs
 from twisted.logger import LogEvent, PredicateResult, globalLogPublisher
 
 from relay.admin.auth import ApiKeyAuthenticator
@@ -32,6 +33,7 @@ from relay.admin.rpc import add_procedures
 from relay.admin.schema.catalog import PREFIX
 from relay.config import Config
 from relay.core.auth.chain import asks_anonymous, elsewhere
+from relay.core.collaborators import HubCollaborators
 from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.node.admission import AdmissionService
 from relay.node.auth import AuthService
@@ -58,7 +60,7 @@ class AdminService(NodeService):
             lambda: 0 if member is None else member.leader(), config.cluster is not None,
         )  # fmt: skip
         desk.join(self._everywhere)
-        hub.operators = RemoteRequestHandler(desk, workers)
+        self._remote_requests = RemoteRequestHandler(desk, workers)
         MessageOperations(desk, hub, core.router, asking)
         ChannelOperations(desk, hub, core.router, core.sessions.memberships, asking)
         QueueOperations(desk, hub, core.router.queues, asking)
@@ -98,6 +100,9 @@ class AdminService(NodeService):
         self.metrics = MetricsEndpoint(gate, self._doors, node[StorageService].stores.figures, of_workers)
         for collector in node.collectors():
             self.metrics.add(collector)
+
+    def collaborators(self, found: HubCollaborators) -> HubCollaborators:
+        return attrs.evolve(found, remote_admin=self._remote_requests)
 
     def reconfigure(self, config: Config) -> None:
         """Other keys, and perhaps another door."""

@@ -23,7 +23,6 @@ from relay.core.channels.histories import HistoryManager
 from relay.core.frame_order import FrameSequencer
 from relay.core.hub import Hub
 from relay.core.node_api import NodeApi
-from relay.core.realm import LocalDirectory
 from relay.core.router import Router
 from relay.core.sessions.manager import SessionManager
 from relay.core.sessions.outbox import Flusher
@@ -66,7 +65,7 @@ class CoreService(NodeService):
         self.plugins = load_plugins(config.handlers)
         self.hooks = Hooks(reactor, config.handlers.slow_operation_ms, self.plugins)
         self.flusher = Flusher(at_turn_end(reactor), reactor.seconds)
-        hub = self.hub = Hub(config, reactor, self.flusher, LocalDirectory(), self.hooks, time.time)
+        hub = self.hub = Hub(config, reactor, self.flusher, self.hooks, time.time, node.collaborators)
         worker = 0 if node.place is None else node.place.number
         owner = bytes.fromhex(self.node_id) + worker.to_bytes(1, "big") + os.urandom(INCARNATION_BYTES)
         prefix = self.prefix = base64.urlsafe_b64encode(owner).decode()
@@ -116,7 +115,7 @@ class CoreService(NodeService):
     def startService(self) -> None:
         """Tick, and read which queues there are."""
         super().startService()
-        self.hub.wheel.start()
+        self.hub.start()
         self.hub.clock_watch.start()
         if self._keeps_data:
             self.router.queues.open(self._queues(), self.router.queues.schedules.start)

@@ -6,10 +6,12 @@ import os
 from collections import Counter
 from collections.abc import Iterator
 
+import attrs
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 from twisted.internet.defer import Deferred
 
+from relay.core.collaborators import HubCollaborators
 from relay.core.rooms.host import RoomHost
 from relay.core.rooms.manager import RoomManager
 from relay.core.rooms.room_types import RoomTypes
@@ -32,6 +34,9 @@ class RoomService(NodeService):
         )  # fmt: skip
         self.collectors = (RoomCollector(self._rooms.host, classes),)
         core.provide(self._rooms.procedures)
+
+    def collaborators(self, found: HubCollaborators) -> HubCollaborators:
+        return attrs.evolve(found, rooms=self._rooms)
 
     def startService(self) -> None:
         """Begin to beat."""

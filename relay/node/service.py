@@ -15,6 +15,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from relay.config import Config
+from relay.core.collaborators import HubCollaborators
 from relay.errors import ConfigError
 from relay.node.process.logs import LogLevelFilter
 from relay.util.coroutines import MISTAKES
@@ -42,6 +43,10 @@ class NodeService(Service):
 
     def __init__(self, node: NodeServices) -> None:
         """``node`` has the configuration, the reactor, and the capabilities before this one."""
+
+    def collaborators(self, found: HubCollaborators) -> HubCollaborators:
+        """Return ``found`` with the objects of this service that the hub calls."""
+        return found
 
     def startService(self) -> None:
         """Begin to work."""
@@ -95,6 +100,13 @@ class NodeServices(MultiService):
         made = self._made[kind]
         assert isinstance(made, kind)
         return made
+
+    def collaborators(self) -> HubCollaborators:
+        """Collect the objects that the hub calls from all services."""
+        found = HubCollaborators()
+        for each in self._made.values():
+            found = each.collaborators(found)
+        return found
 
     def collectors(self) -> list[Collector]:
         """What all of them count that there are yet."""

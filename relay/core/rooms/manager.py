@@ -63,7 +63,6 @@ class RoomManager:
         self.host = RoomHost(RoomEnvironment(hub, node, nodes, operations, word), classes, draining)
         self.gateway = RoomGateway(hub, channels, nodes)
         self.procedures = RoomProcedures(hub, self.gateway, nodes, classes)
-        hub.rooms = self
         hub.doors[rooms.PREFIX] = _door
         hub.inlets[rooms.INPUT] = self.gateway.input
         hub.hooks.add(self.gateway)

@@ -12,8 +12,9 @@ from relay.admin.schema.cluster import ClusterShown, NodeSeen
 from relay.bridges.brokers.bus import BusConnection
 from relay.bridges.brokers.interfaces import ConnectionParams, module_of
 from relay.cluster.routing.peers import options_for
+from relay.core.collaborators import HubCollaborators
 from relay.node.bridges.broker_metrics import BrokerCollector
-from relay.node.cluster.exchange import join
+from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.routing_metrics import MessageCollector
 from relay.node.cluster.status import LeaderlessStatus, others
 from relay.node.core import CoreService
@@ -39,9 +40,16 @@ class BusService(LeaderlessStatus, NodeService):
         number = 1 + int.from_bytes(os.urandom(6), "big")
         site = ConnectionParams(node.reactor, config, "bus", core.node_id)
         self._bus = BusConnection(config, site, module_of(config.kind), number, options.room)
-        self._exchange = join(node, number, number, self._bus.links, options, features=(FEATURE,))
+        self._connector = NodeConnector(node, number, number, self._bus.links, options, features=(FEATURE,))
+        self._exchange = self._connector.exchange
         self._bus.links.use(self._exchange.neighbours)
-        self.collectors = (MessageCollector(self._exchange, core.hub.moves), BrokerCollector("bus", [self._bus]))
+        self.collectors = (
+            MessageCollector(self._exchange, self._connector.migrations),
+            BrokerCollector("bus", [self._bus]),
+        )
+
+    def collaborators(self, found: HubCollaborators) -> HubCollaborators:
+        return self._connector.extend(found)
 
     def seen(self) -> ClusterShown:
         """The nodes on the bus, for operators."""

@@ -18,8 +18,9 @@ from relay.bridges.redis.users import RedisUserDirectory
 from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.routing.peers import options_for
 from relay.core.channels.event_filters import receivers
+from relay.core.collaborators import HubCollaborators
 from relay.node.bridges.redis_stores import RedisStorageService
-from relay.node.cluster.exchange import join
+from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.routing_metrics import MessageCollector
 from relay.node.cluster.status import LeaderlessStatus, others
 from relay.node.core import CoreService
@@ -44,16 +45,21 @@ class RedisService(LeaderlessStatus, NodeService):
         self._config = config
         self._links: RedisTransport | None = None
         self._exchange: MessageExchange | None = None
+        self._connector: NodeConnector | None = None
         if node.config.cluster is None and node.config.mesh is None:
             self._links = self._link(node)
-            self._exchange = self._meet(self._links, node)
-            self.collectors = (MessageCollector(self._exchange, self._core.hub.moves),)
+            self._connector = self._connect(self._links, node)
+            self._exchange = self._connector.exchange
+            self.collectors = (MessageCollector(self._exchange, self._connector.migrations),)
         self.users: RedisUserDirectory | None = None
         if config.users is not None:
             memberships = self._core.sessions.memberships
             self.users = RedisUserDirectory(
                 config.users, self._stores.commands, memberships, self._online, node.reactor
             )
+
+    def collaborators(self, found: HubCollaborators) -> HubCollaborators:
+        return found if self._connector is None else self._connector.extend(found)
 
     def _link(self, node: NodeServices) -> RedisTransport:
         """To the other nodes. Each hears what is stored in histories, too, of whatever node."""
@@ -89,12 +95,12 @@ class RedisService(LeaderlessStatus, NodeService):
             if name in hub.realms and receivers(hub.realms[name], channel):
                 yield name, channel
 
-    def _meet(self, links: RedisTransport, node: NodeServices) -> MessageExchange:
+    def _connect(self, links: RedisTransport, node: NodeServices) -> NodeConnector:
         """Exchange messages with the other nodes."""
         options = options_for(self._config.messages, TOLD_S, node.config.limits.frame_bytes_max)
-        exchange = join(node, links.node, links.node, links, options, features=(FEATURE,))
-        links.use(exchange.neighbours)
-        return exchange
+        connector = NodeConnector(node, links.node, links.node, links, options, features=(FEATURE,))
+        links.use(connector.exchange.neighbours)
+        return connector
 
     def seen(self) -> ClusterShown:
         """The nodes that share the Redis, for operators."""

@@ -1,34 +1,59 @@
-"""Messages between this node's clients and those of other nodes, over whatever links there are."""
+"""Connects the core to other nodes, over whichever transport the configuration selects."""
 
 from __future__ import annotations
 
 import random
 
+import attrs
+
 from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.routing.peers import MessageOptions
+from relay.core.collaborators import HubCollaborators
 from relay.core.internode.inbound import LocalNode
 from relay.interfaces import IRaftTransport, ISharedTables
 from relay.node.core import CoreService
 from relay.node.service import NodeServices
 
 
-def join(
-    node: NodeServices,
-    number: int,
-    boot: int,
-    links: IRaftTransport,
-    options: MessageOptions,
-    shared: ISharedTables | None = None,
-    features: tuple[str, ...] = (),
-) -> MessageExchange:
-    """``number`` is the node's on the links, ``boot`` that of this life. What the links carry is for the exchange's
-    ``neighbours``. ``features``: for the welcome."""
-    core = node[CoreService]
-    hub = core.hub
-    here = LocalNode(hub, core.router, core.sessions, core.prefix)
-    exchange = MessageExchange(
-        number, boot, core.prefix, here, links, node.reactor, hub.wheel,
-        hub.flusher.at_turn_end, lambda: hub.on_occurrence is not None, random.random, options,
-    )  # fmt: skip
-    hub.join(exchange.announcements, exchange.delivery, shared, features, here.moves)
-    return exchange
+class NodeConnector:
+    """Builds the message exchange between this node's clients and those of other nodes.
+
+    The caller must pass what ``links`` receives to the exchange, and call ``extend`` from ``collaborators``.
+
+    Args:
+        number: This node's number on the links.
+        boot: Identifies this run of the node.
+        features: Feature names to add to every welcome frame.
+    """
+
+    def __init__(
+        self,
+        node: NodeServices,
+        number: int,
+        boot: int,
+        links: IRaftTransport,
+        options: MessageOptions,
+        shared_tables: ISharedTables | None = None,
+        features: tuple[str, ...] = (),
+    ) -> None:
+        core = node[CoreService]
+        hub = core.hub
+        local = LocalNode(hub, core.router, core.sessions, core.prefix)
+        self.migrations = local.moves
+        self.exchange = MessageExchange(
+            number, boot, core.prefix, local, links, node.reactor, hub.wheel,
+            hub.flusher.at_turn_end, lambda: hub.on_occurrence is not None, random.random, options,
+        )  # fmt: skip
+        self._shared_tables = shared_tables
+        self._features = features
+
+    def extend(self, collaborators: HubCollaborators) -> HubCollaborators:
+        """Return ``collaborators`` with the objects that reach the other nodes."""
+        return attrs.evolve(
+            collaborators,
+            directory=self.exchange.announcements,
+            remote_nodes=self.exchange.delivery,
+            migrations=self.migrations,
+            shared_tables=self._shared_tables,
+            features=self._features,
+        )

@@ -16,12 +16,12 @@ from relay.cluster.mesh import Mesh, link_options
 from relay.cluster.routing.multihop.codec import HUB
 from relay.cluster.routing.multihop.router import MultiHopRouter
 from relay.cluster.routing.peers import options_for
+from relay.core.collaborators import HubCollaborators
 from relay.errors import ConfigError
 from relay.node.cluster.discovery import registries
-from relay.node.cluster.exchange import join
+from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.routing_metrics import MessageCollector, RouteCollector
 from relay.node.cluster.status import MeshStatus
-from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 
 log = Logger(namespace="relay.mesh")
@@ -52,10 +52,14 @@ class MeshService(NodeService):
             number, number, mesh.links, node.reactor, address=mesh.links.address_of,
             passed_bytes_max=options.queue_bytes_max, role=HUB if section.hub else 0, learnt=mesh.finder.learn,
         )  # fmt: skip
-        self._exchange = join(node, number, number, routes, options)
+        self._connector = NodeConnector(node, number, number, routes, options)
+        self._exchange = self._connector.exchange
         mesh.links.use(routes)
         self.member = MeshStatus("mesh", section.name, self._exchange, routes)
-        self.collectors = (MessageCollector(self._exchange, node[CoreService].hub.moves), RouteCollector(routes))
+        self.collectors = (MessageCollector(self._exchange, self._connector.migrations), RouteCollector(routes))
+
+    def collaborators(self, found: HubCollaborators) -> HubCollaborators:
+        return self._connector.extend(found)
 
     def startService(self) -> None:
         """Take links, and look for others."""

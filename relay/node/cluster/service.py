@@ -29,6 +29,7 @@ from relay.cluster.routing.worker_transport import PrimaryWorkerTransport
 from relay.config import Config
 from relay.config.cluster import MEMBERS
 from relay.core.channels.replicated_last_values import ReplicatedLastValues
+from relay.core.collaborators import HubCollaborators
 from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.core.sessions.replication import ReplicatedSessions
 from relay.errors import NotFound, Unavailable
@@ -37,7 +38,7 @@ from relay.node.auth import AuthService
 from relay.node.cluster.app_config import PREFIX, AppConfig
 from relay.node.cluster.builder import log_bytes, make_cluster, new_member
 from relay.node.cluster.discovery import registries
-from relay.node.cluster.exchange import join
+from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.metrics import collector
 from relay.node.cluster.routing_metrics import MessageCollector, RouteCollector
 from relay.node.cluster.shared_tables import SharedTableSync
@@ -97,17 +98,20 @@ class ClusterNodeService(NodeService):
             role=LEAF if section.token else 0 if section.is_member else HUB,
         )  # fmt: skip
         self.processes = PrimaryWorkerTransport(section.node, routes, reactor, service.boot)
-        self.exchange = join(node, section.node, service.boot, self.processes, messages, shared)
+        self.connector = NodeConnector(node, section.node, service.boot, self.processes, messages, shared)
+        self.exchange = self.connector.exchange
         links.use(routes)
         if self.stores is not None:
             self.stores.share_queues(section.node, core, self.exchange)
             self._memory = self.stores.share_memory(core, self.exchange, node[StorageService].stores.moving_history)
             self._sessions = self.stores.share_sessions(core, self.exchange, node[StorageService].sessions)
-            assert hub.moves is not None
-            hub.moves.share(self.stores.catch_up)
+            self.connector.migrations.share(self.stores.catch_up)
         self.collectors = (
-            collector(service), MessageCollector(self.exchange, hub.moves), RouteCollector(routes),
+            collector(service), MessageCollector(self.exchange, self.connector.migrations), RouteCollector(routes),
         )  # fmt: skip
+
+    def collaborators(self, found: HubCollaborators) -> HubCollaborators:
+        return self.connector.extend(found)
 
     def startService(self) -> None:
         """Look for the other nodes."""

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import attrs
 from msgspec import structs
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
@@ -16,6 +17,7 @@ from twisted.internet.defer import Deferred
 
 from relay.config import Config, Listener
 from relay.config.direct import Turn
+from relay.core.collaborators import HubCollaborators
 from relay.errors import ConfigError, Unsupported
 from relay.nat.ice.strategies import StrategyStats
 from relay.nat.procedures import DirectProcedures, TurnProcedures
@@ -55,6 +57,9 @@ class DirectPathService(NodeService):
         core.hooks.add(self._calls)
         core.provide(DirectProcedures(self._calls, experience))
         core.provide(TurnProcedures(core.hub, self._credentials))
+
+    def collaborators(self, found: HubCollaborators) -> HubCollaborators:
+        return attrs.evolve(found, signaling=self._calls)
 
     def startService(self) -> None:
         """Raises ``ConfigError`` for addresses that the machine does not have."""

@@ -22,9 +22,10 @@ from relay.cluster.links.transport import AcceptFactory, LinkOptions, TcpTranspo
 from relay.cluster.routing.internal_rpc import InternalRpc
 from relay.cluster.routing.peers import options_for
 from relay.config.cluster import ClusterMessages
+from relay.core.collaborators import HubCollaborators
 from relay.core.lifecycle_events import LifecycleEvent, in_trace
 from relay.node.auth import AuthService
-from relay.node.cluster.exchange import join
+from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.routing_metrics import MessageCollector
 from relay.node.cluster.shared_tables import SharedTableSync
 from relay.node.cluster.status import MeshStatus
@@ -71,7 +72,8 @@ class WorkerLinkService(NodeService):
         """Whether the exchange is not the cluster's member's."""
         self._meet: Callable[[], object] = _nothing
         if section is None:
-            self.exchange = join(node, self._node, self._boot, links, options, self.tables)
+            self.connector = NodeConnector(node, self._node, self._boot, links, options, self.tables)
+            self.exchange = self.connector.exchange
             self.work = InternalRpc(self.exchange)
             self.tables.serve(self.work)
             links.use(self.exchange.neighbours)
@@ -82,7 +84,10 @@ class WorkerLinkService(NodeService):
         self.exchange.follow(partial(_each, self.work, self._lost), partial(_each, self.work, self._back))
         self.member = MeshStatus("workers", "", self.exchange)
         if self._owns:
-            self.collectors = (MessageCollector(self.exchange, node[CoreService].hub.moves),)
+            self.collectors = (MessageCollector(self.exchange, self.connector.migrations),)
+
+    def collaborators(self, found: HubCollaborators) -> HubCollaborators:
+        return self.connector.extend(found)
 
     def _join_cluster(self, node: NodeServices) -> None:
         """The workers of all nodes are neighbours."""
@@ -94,12 +99,15 @@ class WorkerLinkService(NodeService):
         if self._owns:
             processes = SecondaryWorkerTransport(place.node, self._links)
             number = process_of(place.node, place.number)
-            self.exchange = join(node, number, self._boot, processes, message_options(node.config), self.tables)
+            options = message_options(node.config)
+            self.connector = NodeConnector(node, number, self._boot, processes, options, self.tables)
+            self.exchange = self.connector.exchange
             processes.start(self.exchange.neighbours)
             self._meet = partial(self.exchange.delivery.meeting.begin, processes.expected, section.messages.meeting_s)
             self._links.use(processes.workers)
         else:
-            self.exchange = node[ClusterNodeService].exchange
+            self.connector = node[ClusterNodeService].connector
+            self.exchange = self.connector.exchange
             place.node = self.exchange.delivery.node
             self._links.use(node[ClusterNodeService].processes.join(self._links))
         self.work = InternalRpc(

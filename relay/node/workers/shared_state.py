@@ -94,9 +94,8 @@ class SharedStateService(NodeService):
         if not self._shares:
             desk = core.router.queues.desk
             self._share_queues(PrimaryQueueRouting(work.node_of(0), links.exchange, lambda: desk.is_open))
-        assert core.hub.moves is not None
         if self._number or not self._shares:
-            core.hub.moves.share(lambda then: self._settle(partial(self._catch_up, then)))
+            links.connector.migrations.share(lambda then: self._settle(partial(self._catch_up, then)))
 
     def tick(self, now_s: float) -> None:
         """Tell the workers what has changed in the cluster."""

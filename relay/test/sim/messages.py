@@ -231,7 +231,7 @@ class World:
     def operate(self) -> None:
         """A node asks another for something that is answered at once, as operators do."""
         source, target = self.link()
-        self.cluster.cores[target].hub.operators = _Operators()  # type: ignore[assignment]  # as far as it is used
+        self.cluster.cores[target].add_collaborators(remote_admin=_Operators())
         delivery = self.cluster.messages[source].delivery
         for other in delivery.others():
             if other.node == target and other.bit:

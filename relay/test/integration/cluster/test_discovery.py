@@ -130,7 +130,7 @@ class Finding(ReactorTestCase):
         self.patch(mesh_module, "LOOK_S", LOOK_S)
         self.patch(reactor, "LIMIT_S", 120.0)
         self.away_s = 0.0  # passes only when a test wants it: nobody is forgotten for a slow handshake
-        self.patch(peer_finder, "Absences", lambda now_s, forget_s: AbsenceTracker(lambda: self.away_s, forget_s))
+        self.patch(peer_finder, "AbsenceTracker", lambda now_s, forget_s: AbsenceTracker(lambda: self.away_s, forget_s))
 
     async def forgets(self, node: Mesh) -> None:
         """Time passes until it dials nobody."""

@@ -36,7 +36,7 @@ def administer(cluster: MessageCluster, node: int, config: Api) -> AdminDispatch
     hub, desk = core.hub, AdminDispatcher(cluster.clock)
     everywhere = FanoutCoordinator(hub, config, lambda: cluster.cores)
     desk.join(everywhere)
-    hub.operators = RemoteRequestHandler(desk)
+    core.add_collaborators(remote_admin=RemoteRequestHandler(desk))
     asking, memberships = RouterRequester(hub), core.sessions.memberships
     revocations = Revocations(Path(tempfile.mkdtemp(prefix="relay")), hub.wall, maybeDeferred)
     SessionOperations(desk, hub, core.sessions, revocations)

@@ -112,7 +112,7 @@ class MessageCluster:
             lambda: core.hub.on_occurrence is not None, core.rng.random, self.options,
         )  # fmt: skip
         transport.receiver = messages.neighbours
-        core.hub.join(messages.announcements, messages.delivery, moves=here.moves)
+        core.add_collaborators(directory=messages.announcements, remote_nodes=messages.delivery, migrations=here.moves)
         self.cores[node], self.messages[node], self.transports[node] = core, messages, transport
         messages.start()
 

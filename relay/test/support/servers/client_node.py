@@ -22,7 +22,6 @@ from relay.core.frame_order import FrameSequencer
 from relay.core.hub import Hub
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
-from relay.core.realm import LocalDirectory
 from relay.core.router import Router
 from relay.core.sessions.admission import ConnectionAdmission
 from relay.core.sessions.manager import SessionManager
@@ -60,7 +59,7 @@ class ClientNode:
         self.token = "good"
         self.permit = Permit(publish=("open.**",), subscribe=("open.**",), call=("open.**",))
         self.flusher = Flusher(lambda function: reactor.callLater(0, function), reactor.seconds)
-        self.hub = Hub(self.config, reactor, self.flusher, LocalDirectory(), Hooks(reactor), time.time)
+        self.hub = Hub(self.config, reactor, self.flusher, Hooks(reactor), time.time)
         store = MemoryStore(self.config.store, lambda: int(time.time() * 1000), os.urandom)
 
         def histories(behind: FrameSequencer) -> HistoryManager:
@@ -100,7 +99,7 @@ class ClientNode:
             listeners.append(Listener(name="quic", address=datagrams, transport="quic", tls=secure))
             listeners.append(Listener(name="tls", address=local, protocols=("relay", "websocket"), tls=secure))
         pages = site(False, MetricsEndpoint(self.gate).serve, self._fine, self._fine)
-        self.hub.wheel.start()
+        self.hub.start()
         self.router.queues.open(self.queue_store)
         for listener in listeners:
             service = self.services[listener.name] = ListenerService(

@@ -52,7 +52,7 @@ class SharedTests(SynchronousTestCase):
         shared = self.shared[node] = ReplicatedTables(
             clock, SharedTableSync(core.hub, core.sessions, self.revocations[node]).tables
         )
-        core.hub.shared = shared
+        core.add_collaborators(shared_tables=shared)
         shared.start(KeyValueClient(machine, member.group(), clock, write_timeout_s=2.0))
 
     def wait(self, coroutine: Any) -> Any:

@@ -286,7 +286,7 @@ class ChangeTests(LaneCase):
     def test_other_nodes(self) -> None:
         """They are asked and told; of a push, whether they have the user."""
         elsewhere = mock.Mock(grouped=False, **{f"{name}.return_value": 0 for name in ("choose", "find", "publish")})
-        joined = self.after(lambda side: side.core.hub.join(side.core.hub.directory, elsewhere))
+        joined = self.after(lambda side: side.core.add_collaborators(remote_nodes=elsewhere))
         self.assertEqual(joined, {"pull", "publish"})
         self.assertEqual([each.call_count for each in (elsewhere.choose, elsewhere.find, elsewhere.publish)], [2] * 3)
 

@@ -89,7 +89,7 @@ def transcript(script: str, later: list[str], pull: type[HandlerCall], case: Syn
     ann: Guest = core.guest("ann")
     session = ann.connection.session
     before = len(core.hub.wheel)
-    case.patch(procedures, "LocalPull", pull)
+    case.patch(procedures, "HandlerCall", pull)
     seq = ann.send(kinds.PULL, "do", script.encode())
     for step in later:
         if step == "then":

@@ -1,0 +1,38 @@
+"""The objects outside the core that the hub calls."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import attrs
+
+from relay.core.realm import LocalDirectory
+
+if TYPE_CHECKING:
+    from relay.core.sessions.migration.manager import MigrationManager
+    from relay.interfaces import IDirectory, IRemoteAdmin, IRemoteNodes, IRooms, ISharedTables, ISignaling
+
+
+@attrs.frozen(kw_only=True)
+class HubCollaborators:
+    """Connects a hub to other nodes and to optional services. The defaults describe a node that runs alone.
+
+    Attributes:
+        directory: Is notified when a user, channel or procedure appears on this node or leaves it.
+        remote_nodes: Sends messages and requests to the other nodes.
+        migrations: Moves sessions to and from the other nodes.
+        shared_tables: The tables that all nodes share, such as token revocations.
+        features: Feature names to add to every welcome frame.
+        remote_admin: Handles admin operations that other nodes forward.
+        signaling: Handles direct-path invitations from other nodes.
+        rooms: Handles room messages from other nodes.
+    """
+
+    directory: IDirectory = attrs.Factory(LocalDirectory)
+    remote_nodes: IRemoteNodes | None = None
+    migrations: MigrationManager | None = None
+    shared_tables: ISharedTables | None = None
+    features: tuple[str, ...] = ()
+    remote_admin: IRemoteAdmin | None = None
+    signaling: ISignaling | None = None
+    rooms: IRooms | None = None
