@@ -156,6 +156,8 @@ def _words(shape: inspect.Type) -> str:
         case inspect.LiteralType():
             return f"one of {', '.join(map(str, shape.values))}"
         case inspect.VarTupleType():
+            if shape.max_length is not None:
+                return f"a list of {shape.min_length or 0} to {shape.max_length} entries"
             return f"a list{' with at least one entry' if shape.min_length else ''}"
         case inspect.StructType() | inspect.DictType():
             return "a section of settings"
