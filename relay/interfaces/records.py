@@ -21,9 +21,9 @@ from typing import Any, Final
 import msgspec
 
 from relay.errors import RelayError
+from relay.wire import kinds
 
-PRIORITIES: Final = 3
-"""Levels of a queue: 0 is served first, 1 is what a message without ``priority`` has, 2 comes last."""
+PRIORITIES: Final = kinds.PRIORITY_LEVELS
 PRIORITY_DEFAULT: Final = 1
 LOAD_BYTES_MIN: Final = 1_048_576
 """``IQueueStore.load`` gives fewer messages than were asked for only at the end, or when their frames have so many

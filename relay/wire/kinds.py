@@ -283,4 +283,6 @@ CLOSE_REASONS: Final[dict[int, tuple[str, bool]]] = {
     VERSION_MISMATCH: ("version_mismatch", False),
     UNAVAILABLE: ("unavailable", True),
 }
+PRIORITY_LEVELS: Final = 3
+"""The number of queue priorities: 0 is served first, 1 is the default, and 2 is served last."""
 WEBSOCKET_CLOSE_BASE: Final = 4000

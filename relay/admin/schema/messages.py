@@ -8,7 +8,7 @@ from msgspec import UNSET, Meta, UnsetType, structs
 
 from relay.admin.schema.base import Codec, Failed, Label, Operation, Reply, Request, field, name, packed
 from relay.config.types import WHOLE_MAX
-from relay.interfaces.records import PRIORITIES
+from relay.wire.kinds import PRIORITY_LEVELS
 
 YEAR_2001_MS: Final = 1_000_000_000_000
 MANY_MAX: Final = 1000
@@ -28,7 +28,6 @@ class Content(Request, frozen=True, kw_only=True):
         str,
         field(7, "in queues, inboxes and histories: a repeated request with this key stores nothing new"),
     ] = ""
-
 
     def shown(self) -> Content:
         """Without what is said."""
@@ -74,7 +73,7 @@ class Push(Content, frozen=True, kw_only=True):
             extra_json_schema={"anyOf": [{"const": 0}, {"minimum": YEAR_2001_MS}]},
         ),
     ] = 0  # fmt: skip
-    priority: Annotated[Annotated[int, Meta(ge=0, lt=PRIORITIES)] | None, field(28, "0 is delivered first")] = None
+    priority: Annotated[Annotated[int, Meta(ge=0, lt=PRIORITY_LEVELS)] | None, field(28, "0 is delivered first")] = None
     ordering_key: Annotated[str, field(29, "messages with the same key are handled one after the other")] = ""
 
 
