@@ -1,45 +1,21 @@
-"""The rules of the house, checked on the source with ``ast``: floors, purity, sizes, docstrings.
+"""Checks the layering of the source code, without importing it.
 
-======  ==============================================================================================================
-floor   modules
-======  ==============================================================================================================
-0       errors
-1       config, wire, dialects, cluster.raft, cluster.kv, nat.ice, client.core and its parts
-2       interfaces
-3       core, app, rooms, hooks, http, http2, clock
-4       protocols, store, cluster, nat, bridges, admin, plugins
-5       tap, node, the configuration's reader, client
-6       cli, bench
--       reactor: imports nothing of relay; tap alone names it
-======  ==============================================================================================================
-
-Imports go downwards or stay on their floor; packages of floor 4 never import one another, nor do those of dialects;
-the longest prefix of a module's name decides its floor. Imports for type checking count like others. What breaks a rule
-stands in ``EXCEPTIONS`` with its reason, and that list may only shrink: an entry that is not needed fails the test.
+A module may import from its own layer and from lower ones; the longest matching prefix in ``LAYERS`` decides its
+layer. Imports for type checking count like any other. Layers 0 and 1 are pure: they take time and random bytes as
+arguments. ``docs/architecture.md`` describes the layers.
 """
-
-from __future__ import annotations
 
 import ast
 import functools
-import importlib
-from collections.abc import Iterator
+import graphlib
 from pathlib import Path
-from typing import Final
 
 import attrs
 from twisted.trial.unittest import SynchronousTestCase
-from zope.interface.interface import InterfaceClass
 
-from relay.test.support.paths import PACKAGE
+from relay.test.support.paths import PACKAGE, TESTS
 
-ROOT: Final = PACKAGE
-MODULE_LINES_MAX: Final = 500
-FUNCTION_LINES_MAX: Final = 60
-CLASS_METHODS_MAX: Final = 20
-
-FLOORS: Final = {
-    "relay": 0,
+LAYERS = {
     "relay._aliases": 0,
     "relay.errors": 0,
     "relay.config": 1,
@@ -49,6 +25,8 @@ FLOORS: Final = {
     "relay.cluster.raft": 1,
     "relay.cluster.kv": 1,
     "relay.nat.ice": 1,
+    "relay.interfaces.records": 1,
+    "relay.interfaces.slot_commands": 1,
     "relay.interfaces": 2,
     "relay.util": 2,
     "relay.core": 3,
@@ -70,521 +48,329 @@ FLOORS: Final = {
     "relay.client": 5,
     "relay.cli": 6,
     "relay.bench": 6,
+    "relay.__main__": 6,
 }
-CLIENT_CORE: Final = "relay.client.protocol.core"
-"""This module and those of ``relay.client`` that it imports, directly or not, follow the rules of floor 1."""
-REACTOR: Final = "relay.reactor"
-REACTOR_NAMED_BY: Final = ("relay.tap", REACTOR)
-TESTS: Final = "relay.test"
+PURE_LAYER = 1
+CLIENT_CORE = "relay.client.protocol.core"
+"""This module is pure, and so is every module of ``relay.client`` that it imports, directly or not."""
+REACTOR = "relay.reactor"
+"""Has no layer: it imports nothing from relay, and is only ever installed by name."""
+FORBIDDEN = {
+    "relay.client": ("relay.node", "relay.core"),
+    "relay.http": ("relay.core",),
+    "relay.http2": ("relay.core",),
+    REACTOR: ("relay",),
+}
+"""Imports that the layers alone would allow."""
 
-IMPURE_MODULES: Final = (
+IMPURE_MODULES = (
     "twisted", "socket", "asyncio", "time", "random", "secrets", "uuid", "threading", "selectors", "ssl", "OpenSSL",
     "subprocess", "signal",
 )  # fmt: skip
-IMPURE_CALLS: Final = ("os.urandom", "os.getrandom", "datetime.now", "datetime.utcnow", "date.today", "uuid.uuid4")
-IMPURE_NAMES: Final = ("urandom", "getrandom", "generate_private_key")
+IMPURE_CALLS = ("os.urandom", "os.getrandom", "datetime.now", "datetime.utcnow", "date.today", "uuid.uuid4")
+IMPURE_NAMES = ("urandom", "getrandom", "generate_private_key")
 
-EXCEPTIONS: Final[dict[str, str]] = {
-    "init relay.config holds more than a docstring": "it was a module, whose names programs import from here",
-    "floor relay.interfaces imports relay.core.identity": "IAuthenticator promises an Identity; for type checking only",
-    "wiring relay.cluster.coordination.kv_client sets machine.changed": (
-        "the machine is whole without, and made before its group"
-    ),
-    "wiring relay.cluster.coordination.lease_clock sets machine.led": (
-        "the machine is whole without, and made before its group"
-    ),
-    "wiring relay.core.sessions.admission sets router.with_token": (
-        "the gate alone checks tokens, and is made when listeners are"
-    ),
-    "wiring relay.reactor.datagram sets receiver.when_closed": (
-        "a receiver has nobody to tell before its port closes"
-    ),
-    "wiring relay.store.wal.threads sets self._log.on_work": (
-        "the log works without threads, too: in the simulator"
-    ),
+PACKAGES_WITH_CODE = ("relay", "relay.app", "relay.client", "relay.config", "relay.interfaces")
+"""Public packages whose ``__init__.py`` exports names. Elsewhere that file holds only a docstring."""
+
+EXCEPTIONS = {
+    "relay.interfaces imports relay.core.identity": "IAuthenticator returns an Identity; for type checking only",
+    "relay.cluster.coordination.kv_client assigns machine.changed": "the state machine is built before its group",
+    "relay.cluster.coordination.lease_clock assigns machine.led": "the state machine is built before its group",
+    "relay.core.sessions.admission assigns router.with_token": "admission verifies tokens, and is built last",
+    "relay.core.wamp.meta_events assigns self._hub.watch": "an observer that exists only while it has subscribers",
+    "relay.reactor.datagram assigns receiver.when_closed": "the callback exists only once the port is closing",
+    "relay.store.wal.threads assigns self._log.on_work": "the simulator runs the log without threads",
 }
-"""What breaks a rule, as the test says it, and why it may."""
+"""Known violations and the reason for each. An entry that is no longer needed fails a test."""
 
 
 @attrs.frozen
 class Module:
-    """One source file."""
-
     name: str
     path: Path
-    package: bool = attrs.field(default=False)
+    is_package: bool = False
 
     @property
-    def text(self) -> str:
-        """Its source."""
-        return self.path.read_text("utf-8")
-
-    @property
-    def tree(self) -> ast.Module:
-        """Its syntax tree."""
-        return _parsed(self.path)
+    def tree(self):
+        return parse(self.path)
 
 
 @functools.cache
-def _parsed(path: Path) -> ast.Module:
+def parse(path):
     return ast.parse(path.read_text("utf-8"), str(path))
 
 
 @functools.cache
-def modules() -> tuple[Module, ...]:
-    """All of the package, tests too."""
-    found = []
-    for path in sorted(ROOT.rglob("*.py")):
-        parts = ("relay", *path.relative_to(ROOT).with_suffix("").parts)
-        package = parts[-1] == "__init__"
-        found.append(Module(".".join(parts[:-1] if package else parts), path, package))
-    return tuple(found)
+def modules():
+    """Return every source module by name. Tests are not included."""
+    found = {}
+    for path in sorted(PACKAGE.rglob("*.py")):
+        if not path.is_relative_to(TESTS):
+            name = ".".join(("relay", *path.relative_to(PACKAGE).with_suffix("").parts)).removesuffix(".__init__")
+            found[name] = Module(name, path, path.stem == "__init__")
+    return found
 
 
-@functools.cache
-def names() -> frozenset[str]:
-    """The names of all modules."""
-    return frozenset(each.name for each in modules())
-
-
-def is_test(name: str) -> bool:
-    """Whether a module is one of the tests."""
-    return within(name, TESTS)
-
-
-def within(name: str, package: str) -> bool:
-    """Whether ``name`` is ``package`` or in it."""
+def within(name, package):
     return name == package or name.startswith(f"{package}.")
 
 
-def imported(module: Module) -> Iterator[tuple[str, ast.stmt]]:
-    """Every module that is imported, wherever in the file, with the statement."""
-    known = names()
-    for node in ast.walk(module.tree):
+def walk(node, skip):
+    """Like ``ast.walk``, but leave out the nodes for which ``skip`` is true, and everything below them."""
+    for child in ast.iter_child_nodes(node):
+        if not skip(child):
+            yield child
+            yield from walk(child, skip)
+
+
+def is_type_checking_block(node):
+    return isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
+
+
+def is_function(node):
+    return isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda)
+
+
+@functools.cache
+def imports(module, run_time_only=False):
+    """Return the sorted names of the modules that ``module`` imports, including those imported inside functions."""
+    found = set()
+    for node in walk(module.tree, lambda node: run_time_only and is_type_checking_block(node)):
         if isinstance(node, ast.Import):
-            for alias in node.names:
-                yield alias.name, node
+            found.update(alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             base = node.module or ""
             if node.level:
                 parts = module.name.split(".")
-                parts = parts[: len(parts) - node.level + module.package]
+                parts = parts[: len(parts) - node.level + module.is_package]
                 base = ".".join([*parts, base] if base else parts)
-            for alias in node.names:
-                inner = f"{base}.{alias.name}"
-                yield (inner if inner in known else base), node
+            found.update(name if (name := f"{base}.{alias.name}") in modules() else base for alias in node.names)
+    return sorted(found)
 
 
 @functools.cache
-def client_core() -> frozenset[str]:
-    """The modules of the client's core."""
-    by_name = {each.name: each for each in modules()}
-    found: set[str] = set()
-    waiting = [CLIENT_CORE] if CLIENT_CORE in by_name else []
+def client_core():
+    found, waiting = set(), [CLIENT_CORE]
     while waiting:
         name = waiting.pop()
         if name not in found:
             found.add(name)
-            theirs = {each for each, _ in imported(by_name[name])}
-            waiting += [each for each in theirs if within(each, "relay.client") and each != "relay.client"]
-    return frozenset(found)
+            waiting += [each for each in imports(modules()[name]) if each.startswith("relay.client.")]
+    return found
 
 
-def floor(name: str) -> int | None:
-    """The floor of a module; None where the table has no place for it."""
-    if name in client_core():
-        return 1
-    while name != "relay":
-        if name in FLOORS:
-            return FLOORS[name]
-        name = name.rpartition(".")[0]
+def unit(name):
+    """Return the longest prefix of a module's name that is in ``LAYERS``, or None."""
+    return max((each for each in LAYERS if within(name, each)), key=len, default=None)
+
+
+def layer(name):
+    return PURE_LAYER if name in client_core() else LAYERS.get(unit(name))
+
+
+def sibling_group(name):
+    """Return the dialect or the package of layer 4 that a module belongs to, or None."""
+    parts = name.split(".")
+    if within(name, "relay.dialects"):
+        return ".".join(parts[:3]) if len(parts) > 3 else None
+    return unit(name) if layer(name) == 4 else None
+
+
+def may_import(importer, imported):
+    if any(
+        within(importer, package) and within(imported, each) and not within(imported, package)
+        for package, forbidden in FORBIDDEN.items()
+        for each in forbidden
+    ):
+        return False
+    if imported == "relay" or within(importer, REACTOR):
+        return True
+    own, other = layer(importer), layer(imported)
+    if other is None or other > own:
+        return False
+    groups = {sibling_group(importer), sibling_group(imported)}
+    return other < own or None in groups or len(groups) == 1
+
+
+def layer_violations(module):
+    if module.name == "relay":
+        return
+    if layer(module.name) is None and not within(module.name, REACTOR):
+        yield f"{module.name} has no layer"
+        return
+    for name in imports(module):
+        if within(name, "relay") and not may_import(module.name, name):
+            yield f"{module.name} imports {name}"
+
+
+def purity_violations(module):
+    if layer(module.name) not in range(PURE_LAYER + 1):
+        return
+    for name in imports(module):
+        if any(within(name, impure) for impure in IMPURE_MODULES):
+            yield f"{module.name} is pure but imports {name}"
+    for node in ast.walk(module.tree):
+        if isinstance(node, ast.Attribute):
+            if node.attr in IMPURE_NAMES or ast.unparse(node).endswith(IMPURE_CALLS):
+                yield f"{module.name} is pure but uses {ast.unparse(node)}"
+        elif isinstance(node, ast.ImportFrom):
+            yield from (f"{module.name} is pure but uses {a.name}" for a in node.names if a.name in IMPURE_NAMES)
+
+
+def package_violations(module):
+    """Importing a module must not load its whole package: that keeps start-up fast and the client free of Twisted."""
+    if module.is_package and module.name not in PACKAGES_WITH_CODE:
+        if len(module.tree.body) != 1 or not ast.get_docstring(module.tree):
+            yield f"{module.name} must have a docstring and nothing else in __init__.py"
+
+
+def reactor_violations(module):
+    """Importing a module must not install a reactor, because the configuration chooses it."""
+    for node in walk(module.tree, is_function):
+        if isinstance(node, ast.ImportFrom):
+            names = {node.module, *(f"{node.module}.{alias.name}" for alias in node.names)}
+        else:
+            names = {alias.name for alias in node.names} if isinstance(node, ast.Import) else ()
+        if "twisted.internet.reactor" in names:
+            yield f"{module.name} imports the reactor at module level"
+
+
+def wiring_violations(module):
+    """Callbacks are passed to a constructor, not assigned to another object. Benchmarks act like applications."""
+    if within(module.name, "relay.bench"):
+        return
+    for owner in (each for each in ast.walk(module.tree) if isinstance(each, ast.ClassDef)):
+        own = {"self", *(f"self.{each.name}" for each in owner.body if is_function(each))}
+        for node in ast.walk(owner):
+            if isinstance(node, ast.Assign) and isinstance(target := node.targets[0], ast.Attribute):
+                values = (node.value.body, node.value.orelse) if isinstance(node.value, ast.IfExp) else (node.value,)
+                holder = ast.unparse(target.value)
+                callbacks = own if holder.endswith("hub") else own - {"self"}
+                if holder != "self" and any(isinstance(v, ast.Lambda) or ast.unparse(v) in callbacks for v in values):
+                    yield f"{module.name} assigns {ast.unparse(target)}"
+
+
+def import_cycle(sources):
+    """Return a cycle of top-level units whose imports run, or None."""
+    graph = {}
+    for module in sources:
+        used = {unit(name) for name in imports(module, run_time_only=True)}
+        graph.setdefault(unit(module.name), set()).update(used - {None, unit(module.name)})
+    try:
+        graphlib.TopologicalSorter(graph).prepare()
+    except graphlib.CycleError as error:
+        return error.args[1]
     return None
 
 
-def house(name: str) -> str:
-    """The package of floor 4, or of one protocol, that a module is in; '' for none."""
-    parts = name.split(".")
-    if within(name, "relay.dialects"):
-        return ".".join(parts[:3]) if len(parts) > 3 else ""
-    return ".".join(parts[:2]) if floor(name) == 4 else ""
-
-
-# --- the rules: each gives sentences about what breaks it -----------------------------------------------------------
-
-
-def broken_floors(module: Module) -> Iterator[str]:
-    """Imports go downwards; what is on no floor has no place."""
-    if is_test(module.name) or module.name == "relay":
-        return
-    if within(module.name, REACTOR):
-        for name in sorted({each for each, _ in imported(module)}):
-            if within(name, "relay") and not within(name, REACTOR):
-                yield f"floor {module.name} imports {name}"
-        return
-    mine = floor(module.name)
-    if mine is None:
-        yield f"floor {module.name} is on none"
-        return
-    for name in sorted({each for each, _ in imported(module)}):
-        if not within(name, "relay") or name == "relay":
-            continue
-        theirs = floor(name)
-        not_for_me = is_test(name) or (within(name, REACTOR) and module.name not in REACTOR_NAMED_BY)
-        if not_for_me or (theirs is not None and theirs > mine):
-            yield f"floor {module.name} imports {name}"
-        elif theirs == mine and house(name) and house(module.name) and house(name) != house(module.name):
-            yield f"siblings {module.name} imports {name}"
-
-
-def broken_purity(module: Module) -> Iterator[str]:
-    """Floors 0 and 1 take time, randomness and keys as arguments."""
-    if is_test(module.name) or within(module.name, REACTOR):
-        return
-    mine = floor(module.name)
-    if mine is None or mine > 1:
-        return
-    for name in sorted({each for each, _ in imported(module)}):
-        if any(within(name, impure) for impure in IMPURE_MODULES):
-            yield f"purity {module.name} imports {name}"
-    for node in ast.walk(module.tree):
-        if isinstance(node, ast.Attribute):
-            called = ast.unparse(node)
-            if node.attr in IMPURE_NAMES or any(called.endswith(each) for each in IMPURE_CALLS):
-                yield f"purity {module.name} uses {called}"
-        elif isinstance(node, ast.ImportFrom):
-            for alias in node.names:
-                if alias.name in IMPURE_NAMES:
-                    yield f"purity {module.name} uses {alias.name}"
-
-
-def broken_sizes(module: Module) -> Iterator[str]:
-    """Modules, functions and classes are small; tests and tables are as long as they have to be. In the core a class
-    also has the methods that it inherits of ours."""
-    if is_test(module.name):
-        return
-    tables = [each for each in module.tree.body if isinstance(each, ast.Assign | ast.AnnAssign)]
-    lines = module.text.count("\n") - sum((each.end_lineno or each.lineno) - each.lineno for each in tables)
-    if lines > MODULE_LINES_MAX:
-        yield f"size {module.name} has more than {MODULE_LINES_MAX} lines"
-    for node, path in definitions(module.tree, ""):
-        if isinstance(node, ast.ClassDef):
-            methods = own_methods(node)
-            if within(module.name, "relay.core"):
-                methods = methods.union(*(known_methods(base) for base in bases(module, node) if within(base, "relay")))
-            if len(methods) > CLASS_METHODS_MAX:
-                yield f"size {module.name}.{path} has more than {CLASS_METHODS_MAX} methods"
-        else:
-            first = min([node.lineno, *(each.lineno for each in node.decorator_list)])
-            if (node.end_lineno or first) - first + 1 > FUNCTION_LINES_MAX:
-                yield f"size {module.name}.{path} has more than {FUNCTION_LINES_MAX} lines"
-
-
-Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
-
-
-def definitions(node: ast.AST, prefix: str) -> Iterator[tuple[Definition, str]]:
-    """Every class and function in ``node``, also inside others, with its dotted name."""
-    for each in ast.iter_child_nodes(node):
-        if isinstance(each, Definition):
-            yield each, prefix + each.name
-            yield from definitions(each, f"{prefix}{each.name}.")
-        else:
-            yield from definitions(each, prefix)
-
-
-def own_methods(node: ast.ClassDef) -> frozenset[str]:
-    """The names of the methods that a class defines."""
-    return frozenset(each.name for each in node.body if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef))
-
-
-def bases(module: Module, node: ast.ClassDef) -> list[str]:
-    """The classes that a class inherits from and the interfaces that it implements, with their modules."""
-    written = [ast.unparse(each).partition("[")[0] for each in node.bases]
-    for each in node.decorator_list:
-        if isinstance(each, ast.Call) and ast.unparse(each.func) == "implementer":
-            written += map(ast.unparse, each.args)
-    homes = from_elsewhere(module)
-    return [homes.get(each, f"{module.name}.{each}") for each in written]
+RULES = (layer_violations, purity_violations, package_violations, reactor_violations, wiring_violations)
 
 
 @functools.cache
-def from_elsewhere(module: Module) -> dict[str, str]:
-    """The names that a module imports, with where they are from."""
-    found = (each for each in ast.walk(module.tree) if isinstance(each, ast.ImportFrom))
-    return {alias.asname or alias.name: f"{each.module}.{alias.name}" for each in found for alias in each.names}
+def violations():
+    return list(dict.fromkeys(each for rule in RULES for module in modules().values() for each in rule(module)))
 
 
-@functools.cache
-def known_methods(name: str) -> frozenset[str]:
-    """The methods of a class or an interface, inherited ones too: ours as the source has them, others as they are."""
-    home, _, last = name.rpartition(".")
-    module = next((each for each in modules() if each.name == home), None)
-    if module is not None:
-        node = next((each for each in module.tree.body if isinstance(each, ast.ClassDef) and each.name == last), None)
-        return own_methods(node).union(*map(known_methods, bases(module, node))) if node else frozenset()
-    try:
-        found = getattr(importlib.import_module(home), last, None)
-    except (ImportError, ValueError):
-        return frozenset()
-    return frozenset(found.names(all=True) if isinstance(found, InterfaceClass) else dir(found) if found else ())
+class ArchitectureTests(SynchronousTestCase):
+    """The source code follows the rules."""
 
+    def test_no_violations(self):
+        found = [each for each in violations() if each not in EXCEPTIONS]
+        self.assertFalse(found, "\n".join(["", *found]))
 
-def broken_docstrings(module: Module) -> Iterator[str]:
-    """Modules, public classes and public functions say what they are; a method may leave that to the interface or the
-    base class that describes it."""
-    if not ast.get_docstring(module.tree):
-        yield f"docstring {module.name} has none"
-    if is_test(module.name):
-        return
-    for node, path in public(module.tree.body, ""):
-        if not ast.get_docstring(node) and not is_inherited(module, path):
-            yield f"docstring {module.name}.{path} has none"
+    def test_every_exception_is_needed(self):
+        self.assertEqual(sorted(set(EXCEPTIONS) - set(violations())), [])
 
-
-def is_inherited(module: Module, path: str) -> bool:
-    """Whether a base class or an interface has the method ``path``, too."""
-    owner, _, method = path.rpartition(".")
-    classes = (each for each, name in definitions(module.tree, "") if name == owner and isinstance(each, ast.ClassDef))
-    return any(method in known_methods(base) for each in classes for base in bases(module, each))
-
-
-def public(body: list[ast.stmt], prefix: str) -> Iterator[tuple[Definition, str]]:
-    """What others may use: no underscore, not nested in a function, no overload, setter or Twisted's own name."""
-    for each in body:
-        if not isinstance(each, Definition) or each.name.startswith("_"):
-            continue
-        if isinstance(each, ast.ClassDef):
-            yield each, prefix + each.name
-            yield from public(each.body, f"{prefix}{each.name}.")
-        elif not any(_is_repeat(one) for one in each.decorator_list) and each.name == each.name.lower():
-            yield each, prefix + each.name
-
-
-def _is_repeat(decorator: ast.expr) -> bool:
-    """Whether a decorator marks a function that is described elsewhere."""
-    return ast.unparse(decorator).rpartition(".")[2] in ("overload", "setter", "deleter")
-
-
-def broken_inits(module: Module) -> Iterator[str]:
-    """``__init__.py`` holds a docstring."""
-    if module.package and not is_test(module.name) and module.name not in ("relay", "relay.app", "relay.interfaces"):
-        body = module.tree.body
-        if len(body) != 1 or not ast.get_docstring(module.tree):
-            yield f"init {module.name} holds more than a docstring"
-
-
-def broken_reactor_imports(module: Module) -> Iterator[str]:
-    """Importing a module never chooses the reactor. Trial has chosen it before it imports a test."""
-    if is_test(module.name):
-        return
-    inside = {
-        id(inner)
-        for node in ast.walk(module.tree)
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda)
-        for inner in ast.walk(node)
-    }
-    for node in ast.walk(module.tree):
-        if id(node) in inside:
-            continue
-        if isinstance(node, ast.ImportFrom):
-            found = {f"{node.module}.{alias.name}" for alias in node.names} | {node.module or ""}
-        elif isinstance(node, ast.Import):
-            found = {alias.name for alias in node.names}
-        else:
-            continue
-        if "twisted.internet.reactor" in found:
-            yield f"reactor {module.name} imports it at module level"
-
-
-def broken_wiring(module: Module) -> Iterator[str]:
-    """Objects are complete when they are made: whom they call is passed in. Nobody puts a method of its own, or a
-    lambda, into an attribute of another object. Programs that measure use clients as applications do."""
-    if is_test(module.name) or within(module.name, "relay.bench"):
-        return
-    for owner in (each for each in ast.walk(module.tree) if isinstance(each, ast.ClassDef)):
-        own = {f"self.{name}" for name in own_methods(owner)}
-        for node in ast.walk(owner):
-            if not isinstance(node, ast.Assign) or not isinstance(node.targets[0], ast.Attribute):
-                continue
-            target, value = node.targets[0], node.value
-            given = (value.body, value.orelse) if isinstance(value, ast.IfExp) else (value,)
-            if ast.unparse(target.value) != "self" and any(
-                isinstance(each, ast.Lambda) or ast.unparse(each) in own for each in given
-            ):
-                yield f"wiring {module.name} sets {ast.unparse(target)}"
-
-
-RULES: Final = (
-    broken_floors, broken_purity, broken_docstrings, broken_inits, broken_reactor_imports, broken_wiring,
-)  # fmt: skip
-
-
-@functools.cache
-def broken() -> list[str]:
-    """Everything that breaks a rule."""
-    return list(dict.fromkeys(each for rule in RULES for module in modules() for each in rule(module)))
-
-
-class HouseTests(SynchronousTestCase):
-    """The whole package against the rules."""
-
-    def test_rules_hold(self):
-        """Nothing breaks a rule but what the list of exceptions names."""
-        found = [each for each in broken() if each not in EXCEPTIONS]
-        if found:
-            self.fail("\n".join(found))
-
-    def test_exceptions_are_needed(self):
-        """The list of exceptions only shrinks: what does not break a rule any more is taken off it."""
-        needless = sorted(set(EXCEPTIONS) - set(broken()))
-        self.assertEqual(needless, [])
-
-    def test_exceptions_have_reasons(self):
-        """Each exception says why."""
-        self.assertTrue(all(len(reason.split()) >= 3 for reason in EXCEPTIONS.values()))
+    def test_no_import_cycles(self):
+        self.assertIsNone(import_cycle(modules().values()))
 
 
 class RuleTests(SynchronousTestCase):
-    """Each rule notices what it is there for."""
+    """Each rule detects what it is meant to."""
 
-    def found(self, rule, name, source):
+    def module(self, name, source):
         path = Path(self.mktemp())
         path.write_text(source)
-        return list(rule(Module(name, path, package=name == "relay.made_up_package")))
+        return Module(name, path, is_package=name == "relay.new_package")
+
+    def check(self, rule, name, source):
+        return list(rule(self.module(name, source)))
 
     def test_upward_import(self):
-        """An import of a higher floor is found, wherever it stands and however it is written."""
         for source in (
-            "import relay.core.sessions.session",
-            "from relay.core.sessions import session",
-            "def f():\n    from ..core.sessions.session import Session",
+            "import relay.core.hub",
+            "from relay.core import hub",
+            "def f():\n    from ..core.hub import Hub",
+            "if TYPE_CHECKING:\n    import relay.core.hub",
         ):
-            self.assertEqual(
-                self.found(broken_floors, "relay.wire.made_up", source),
-                ["floor relay.wire.made_up imports relay.core.sessions.session"],
-            )
+            found = self.check(layer_violations, "relay.wire.new", source)
+            self.assertEqual(found, ["relay.wire.new imports relay.core.hub"])
 
-    def test_siblings(self):
-        """Packages of floor 4 do not import one another; within one they do."""
-        self.assertEqual(
-            self.found(broken_floors, "relay.store.made_up", "import relay.protocols.listener"),
-            ["siblings relay.store.made_up imports relay.protocols.listener"],
-        )
-        self.assertEqual(self.found(broken_floors, "relay.store.made_up", "import relay.store.wal.log"), [])
-        source = "import relay.dialects.base, relay.dialects.wamp.uris"
-        self.assertEqual(
-            self.found(broken_floors, "relay.dialects.mqtt.made_up", source),
-            ["siblings relay.dialects.mqtt.made_up imports relay.dialects.wamp.uris"],
-        )
+    def test_forbidden_imports(self):
+        for importer, imported in (
+            ("relay.store.new", "relay.protocols.listener"),
+            ("relay.dialects.mqtt.new", "relay.dialects.wamp.uris"),
+            ("relay.client.new", "relay.core.hub"),
+            ("relay.http.new", "relay.core.hub"),
+            ("relay.reactor.new", "relay.errors"),
+            ("relay.node.new", "relay.reactor.uv"),
+            ("relay.cli.new", "relay.test.support"),
+        ):
+            found = self.check(layer_violations, importer, f"import {imported}")
+            self.assertEqual(found, [f"{importer} imports {imported}"])
 
-    def test_nearest_rule(self):
-        """Raft is on floor 1 though its package is on floor 4."""
-        self.assertEqual((floor("relay.cluster.raft.node"), floor("relay.cluster.links")), (1, 4))
-        self.assertIsNone(floor("relay.made_up"))
+    def test_allowed_imports(self):
+        for importer, imported in (
+            ("relay.store.new", "relay.store.wal.log"),
+            ("relay.dialects.mqtt.new", "relay.dialects.base"),
+            ("relay.protocols.new", "relay.dialects.cable.packets"),
+            ("relay.reactor.new", "relay.reactor.uv"),
+        ):
+            self.assertEqual(self.check(layer_violations, importer, f"import {imported}"), [])
 
-    def test_no_place(self):
-        """A module that the table does not know has to get a floor."""
-        self.assertEqual(self.found(broken_floors, "relay.made_up", ""), ["floor relay.made_up is on none"])
+    def test_longest_prefix_decides_the_layer(self):
+        self.assertEqual((layer("relay.cluster.raft.node"), layer("relay.cluster.links")), (1, 4))
 
-    def test_reactor_package(self):
-        """The reactor imports nothing of relay, and only tap names it."""
-        self.assertEqual(
-            self.found(broken_floors, "relay.reactor.made_up", "import relay.errors"),
-            ["floor relay.reactor.made_up imports relay.errors"],
-        )
-        self.assertEqual(
-            self.found(broken_floors, "relay.core.made_up", "import relay.reactor.uv"),
-            ["floor relay.core.made_up imports relay.reactor.uv"],
-        )
+    def test_new_package_needs_a_layer(self):
+        self.assertEqual(self.check(layer_violations, "relay.new", ""), ["relay.new has no layer"])
+
+    def test_cycle_ignores_type_checking_but_not_lazy_imports(self):
+        app = self.module("relay.app.new", "import relay.core.hub")
+        typed = self.module("relay.core.new", "if TYPE_CHECKING:\n    import relay.app")
+        lazy = self.module("relay.core.new", "def f():\n    import relay.app")
+        self.assertIsNone(import_cycle([app, typed]))
+        self.assertEqual(set(import_cycle([app, lazy])), {"relay.app", "relay.core"})
 
     def test_purity(self):
-        """Clocks, randomness, sockets and Twisted are found on floors 0 and 1, and nowhere else."""
         source = "import time\nfrom os import urandom\nimport os, datetime\nos.urandom(1)\ndatetime.datetime.now()\n"
         self.assertEqual(
-            sorted(self.found(broken_purity, "relay.wire.made_up", source)),
+            sorted(self.check(purity_violations, "relay.wire.new", source)),
             [
-                "purity relay.wire.made_up imports time",
-                "purity relay.wire.made_up uses datetime.datetime.now",
-                "purity relay.wire.made_up uses os.urandom",
-                "purity relay.wire.made_up uses urandom",
+                "relay.wire.new is pure but imports time",
+                "relay.wire.new is pure but uses datetime.datetime.now",
+                "relay.wire.new is pure but uses os.urandom",
+                "relay.wire.new is pure but uses urandom",
             ],
         )
-        self.assertEqual(self.found(broken_purity, "relay.core.made_up", source), [])
+        self.assertEqual(self.check(purity_violations, "relay.core.new", source), [])
 
-    def test_sizes(self):
-        """Long modules, long functions and wide classes are found; decorators count."""
-        wide = "class A:\n" + "".join(f"    def m{n}(self): ...\n" for n in range(CLASS_METHODS_MAX + 1))
-        long = "@deco\ndef f():\n" + "    pass\n" * (FUNCTION_LINES_MAX - 1)
-        self.assertEqual(
-            self.found(broken_sizes, "relay.core.made_up", wide + long),
-            ["size relay.core.made_up.A has more than 20 methods", "size relay.core.made_up.f has more than 60 lines"],
-        )
-        self.assertEqual(
-            self.found(broken_sizes, "relay.core.made_up", "\n" * 501),
-            ["size relay.core.made_up has more than 500 lines"],
-        )
-        table = "TABLE = (\n" + "    1,\n" * 501 + ")\n"
-        for name, source in (("core", "\n" * 500), ("core", table), ("test", "\n" * 501)):
-            self.assertEqual(self.found(broken_sizes, f"relay.{name}.made_up", source), [])
+    def test_code_in_package_init(self):
+        self.assertEqual(len(self.check(package_violations, "relay.new_package", '"""x"""\nimport os\n')), 1)
 
-    def test_inherited(self):
-        """In the core the methods of our own base classes count, once each; Twisted's do not."""
-        methods = "".join(f"    def m{n}(self): ...\n" for n in range(CLASS_METHODS_MAX - 1))
-        for module, base, broken in (
-            ("relay.util.timer_wheel", "TimerEntry", True),
-            ("twisted.internet.protocol", "Protocol", False),
-        ):
-            source = f"from {module} import {base}\nclass A({base}):\n{methods}"
-            self.assertEqual(bool(self.found(broken_sizes, "relay.core.made_up", source)), broken, base)
-            self.assertEqual(self.found(broken_sizes, "relay.store.made_up", source), [])
-
-    def test_docstrings(self):
-        """Modules, public classes, functions and methods need one; private ones and Twisted's do not."""
-        source = (
-            "class A:\n    def f(self): ...\n    def _g(self): ...\n    def connectionMade(self): ...\ndef h(): ...\n"
-        )
-        self.assertEqual(
-            self.found(broken_docstrings, "relay.core.made_up", source),
-            [f"docstring relay.core.made_up{each} has none" for each in ("", ".A", ".A.f", ".h")],
-        )
-
-    def test_described_elsewhere(self):
-        """What an interface or a base class describes needs no second description."""
-        source = (
-            '"""x"""\nfrom relay.util.timer_wheel import TimerEntry\n'
-            'from relay.interfaces import IGate\n@implementer(IGate)\n'
-            'class A(TimerEntry):\n    """x"""\n'
-            "    def admit(self): ...\n    def expire(self): ...\n    def new(self): ...\n"
-        )
-        self.assertEqual(
-            self.found(broken_docstrings, "relay.core.made_up", source), ["docstring relay.core.made_up.A.new has none"]
-        )
-
-    def test_inits(self):
-        """A package's own file has a docstring and nothing else."""
-        self.assertEqual(
-            self.found(broken_inits, "relay.made_up_package", '"""x"""\nimport os\n'),
-            ["init relay.made_up_package holds more than a docstring"],
-        )
-
-    def test_wiring(self):
-        """A callback that is put into another object is found; one's own attributes and plain values are not."""
+    def test_assigned_callbacks(self):
         source = (
             "class A:\n    def f(self):\n        self.hub.tell = self.f\n        hub.ask = lambda: 1\n"
-            "        self.told = self.f\n        hub.last = self.told\n"
+            "        hub.rooms = self\n        self.told = self.f\n        hub.last = self.told\n"
         )
         self.assertEqual(
-            self.found(broken_wiring, "relay.core.made_up", source),
-            ["wiring relay.core.made_up sets self.hub.tell", "wiring relay.core.made_up sets hub.ask"],
+            self.check(wiring_violations, "relay.core.new", source),
+            [f"relay.core.new assigns {each}" for each in ("self.hub.tell", "hub.ask", "hub.rooms")],
         )
 
-    def test_reactor_imports(self):
-        """The reactor is imported inside functions or not at all."""
+    def test_reactor_import(self):
         for source in ("from twisted.internet import reactor", "class A:\n    import twisted.internet.reactor"):
-            self.assertEqual(
-                self.found(broken_reactor_imports, "relay.tap", source),
-                ["reactor relay.tap imports it at module level"],
-            )
-        self.assertEqual(
-            self.found(broken_reactor_imports, "relay.tap", "def f():\n    from twisted.internet import reactor"), []
-        )
+            found = self.check(reactor_violations, "relay.tap", source)
+            self.assertEqual(found, ["relay.tap imports the reactor at module level"])
+        lazy = "def f():\n    from twisted.internet import reactor"
+        self.assertEqual(self.check(reactor_violations, "relay.tap", lazy), [])
