@@ -1,20 +1,24 @@
-"""What code in this node may do: ``INode`` over the router and the sessions."""
+"""The API for code that runs inside the node, such as handlers and plugins. It implements ``INode``."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, succeed
+from twisted.internet.task import deferLater
 from zope.interface import implementer
 
 from relay import errors
-from relay.core.node_api_channels import REALM, NodeChannels
+from relay.core.channels.histories import event_of
+from relay.core.channels.history_requests import next_of
 from relay.core.rpc.pending_calls import NodeCall
+from relay.core.timestamps import check_ms
 from relay.interfaces import INode
+from relay.interfaces.records import HistoryQuery, HistoryResult
 from relay.wire import internode, kinds
-from relay.wire.events import History
+from relay.wire.events import Event, History, compose
 from relay.wire.handshake import SubscribeOptions
 from relay.wire.internode import Target
 from relay.wire.message import Message
@@ -28,29 +32,34 @@ if TYPE_CHECKING:
 
 
 Operate = Callable[[str, Mapping[str, Any], str], Coroutine[Any, Any, Any]]  # Any: what the operation takes and gives
-"""Carries out an operation, by name, with its request, in a realm."""
+"""Executes an admin operation, given its name, its request and a realm."""
 
 
 async def no_operations(name: str, request: Mapping[str, Any], realm: str) -> Any:  # Any: as above
-    """For a core without an administration."""
+    """Reject every admin operation. Used when the core runs without the admin service."""
     raise errors.NotFound(f"there is no operation {name!r}")
 
+
+REALM: Final = "default"
+"""The realm of listeners that do not set one."""
 FRESH: Final = frozenset((kinds.TTL_MS, kinds.CONFLATION_KEY))
-"""What a push may have that is not worth sending for ever."""
+"""Fields that allow a push to be dropped once it is stale."""
 MEMBERS: Final = "members"
-"""The table of users' memberships that all nodes of a cluster have."""
+"""The name of the cluster-wide table of users' subscriptions."""
 
 
 @implementer(INode)
 class NodeApi:
-    """One per node. Messages come from nobody: a receiver sees no ``from_…``, unless the caller stamped a sender."""
+    """Lets code in the node publish, push, call clients and manage subscriptions. There is one per node.
+
+    Its messages have no sender, so receivers see no ``from_…`` fields unless the caller sets one.
+    """
 
     def __init__(self, hub: Hub, router: Router, sessions: SessionManager, operate: Operate = no_operations) -> None:
         self._hub = hub
         self._operate = operate
         self._router = router
         self._sessions = sessions
-        self._channels = NodeChannels(hub, router)
 
     def push_session(self, session: Session, message: Message) -> None:
         """Send a push to one session. Raises ``NoReceiver`` when it has ended."""
@@ -63,7 +72,7 @@ class NodeApi:
             session.send(push)
 
     def pull_session(self, session: Session, message: Message, deadline_s: float | None) -> Deferred[Message]:
-        """Ask one session; see ``INode``."""
+        """Call a procedure on one session and return its response."""
         limits = self._hub.config.limits
         if session.ended:
             raise errors.NoReceiver("the session has ended")
@@ -84,7 +93,7 @@ class NodeApi:
         return pending.deferred
 
     def push_user(self, realm: str, user: str, device: str, message: Message) -> tuple[int, int]:
-        """Send a push to a user's sessions, or to one device; how many were addressed, reached."""
+        """Push to a user's sessions, or to one device. Return how many were addressed and how many reached."""
         push = msgspec.structs.replace(self._hub.check_made(message), kind=kinds.PUSH, seq=0)
         addressed = self._sessions_of(realm, user, device)
         others = 0
@@ -98,52 +107,103 @@ class NodeApi:
         return [each for each in sessions if not device or each.device == device]
 
     def publish(self, *given: Any, **options: Any) -> Any:  # Any: see ``INode``, it has two forms
-        """Publish on a channel; how many sessions it reached. Later, where it is stored on the disk first."""
+        """Publish to a channel, given either ``(realm, message)`` or ``(channel, value, **options)``.
+
+        Returns:
+            The number of sessions reached. It is a Deferred in the second form, or if the message is stored first.
+        """
         message = given[1] if len(given) == 2 else options.get("message")
         if not isinstance(message, Message):
-            return self._channels.publish(*given, **options)
+            return self._publish_value(*given, **options)
         realm = given[0] if given else options["realm"]
         return self._router.channels.send(realm, self._hub.check_made(message))
+
+    def _publish_value(
+        self,
+        channel: str,
+        value: Any = b"",  # Any: whatever the codec can carry
+        *,
+        realm: str = REALM,
+        sender: Session | None = None,
+        codec: str | int | None = None,
+        flags: Iterable[str] = (),
+        **extras: Any,  # Any: the fields of ``Extras``
+    ) -> Deferred[int]:
+        """Encode ``value`` and publish it, with the same options that clients have."""
+        message = compose(kinds.PUBLISH, channel, value, extras, codec, flags)
+        if sender is not None:
+            message.sender = sender.sender
+        reached = self._router.channels.send(realm, self._hub.check_made(message))
+        return reached if isinstance(reached, Deferred) else succeed(reached)
 
     def history(
         self, channel: str, after: int = 0, before: int = 0, since_time: int = 0, limit: int = 100,
         backwards: bool = False, realm: str = REALM,
     ) -> Deferred[History]:  # fmt: skip
-        """Read what was published; see ``INode``."""
-        return Deferred.fromCoroutine(
-            self._channels.history(channel, after, before, since_time, limit, backwards, realm)
-        )
+        """Read a channel's history."""
+        return Deferred.fromCoroutine(self._read_history(channel, after, before, since_time, limit, backwards, realm))
+
+    async def _read_history(
+        self, channel: str, after: int, before: int, since_time: int, limit: int, backwards: bool, realm: str
+    ) -> History:
+        """Read up to ``limit`` publications from the store, one page at a time."""
+        histories = self._router.histories
+        plan = histories.plan(channel)
+        if plan is None:
+            raise errors.Unsupported(f"channel {channel} keeps no history; set `history` in its rule in `channels`")
+        check_ms("since_time", since_time)
+        store = histories.store(plan)
+        limits = self._hub.config.history
+        events: list[Event] = []
+        while True:
+            most = min(limit - len(events), limits.page_messages_max)
+            wanted = HistoryQuery(realm, channel, after, before, since_time, most, limits.page_bytes_max, backwards)
+            read: Deferred[HistoryResult] = Deferred()
+            store.read(wanted, read.callback)
+            page = await read
+            if page.error is not None:
+                raise page.error
+            now_ms = int(self._hub.wall() * 1000)
+            events += [Event(event_of(each, page.epoch, now_ms)) for each in page.publications]
+            following = next_of(wanted, page)
+            if not following or len(events) >= limit:
+                return History(tuple(events), page.epoch, page.first, page.last, following)
+            if backwards:
+                before = following
+            else:
+                after = following
+            await deferLater(self._hub.clock, 0)  # let other work run between pages
 
     def operate(self, operation: str, request: Mapping[str, Any], realm: str = "") -> Deferred[Any]:  # Any: as above
-        """Do what an operator may; see ``INode``."""
+        """Execute an admin operation."""
         return Deferred.fromCoroutine(self._operate(operation, request, realm))
 
     def bind(self, session: Session, user: str) -> None:
-        """Bind a session to a user, to another one, or with '' unbind it."""
+        """Bind a session to ``user``, replacing any earlier binding. An empty ``user`` unbinds it."""
         if session.ended:
             raise errors.NoReceiver("the session has ended")
         self._sessions.bind(session, user)
 
     def subscribe(self, session: Session, channel: str, role: str = "") -> None:
-        """Make a session a member of a channel or pattern."""
+        """Subscribe a session to a channel or pattern."""
         if session.ended:
             raise errors.NoReceiver("the session has ended")
         check_pattern(channel)
         self._router.channels.join(session, channel, SubscribeOptions(role=role))
 
     def unsubscribe(self, session: Session, channel: str) -> bool:
-        """End a session's membership; False when there was none."""
+        """Unsubscribe a session. Return False if it was not subscribed."""
         return self._router.channels.part(session, channel)
 
     def subscribe_user(self, realm: str, user: str, channel: str, role: str = "") -> None:
-        """Make a user a member: all sessions, present and future."""
+        """Subscribe all of a user's current and future sessions."""
         self._sessions.memberships.join(realm, user, channel, role)
         if self._hub.shared is not None:
             value = msgspec.json.encode((realm, user, channel, role))
             self._hub.shared.want(MEMBERS, _membership(realm, user, channel), value)
 
     def unsubscribe_user(self, realm: str, user: str, channel: str) -> bool:
-        """End a user's membership; False when there was none."""
+        """Remove a user's subscription. Return False if there was none."""
         found = self._sessions.memberships.part(realm, user, channel)
         if found and self._hub.shared is not None:
             self._hub.shared.want(MEMBERS, _membership(realm, user, channel), None)
