@@ -30,7 +30,7 @@ from relay.core.lifecycle_events import LifecycleEvent
 from relay.core.realm import Realm
 from relay.core.sessions.persistence import SessionPersistence
 from relay.core.sessions.session import NOTHING_KEPT, Session, kept_bytes, skip_frame
-from relay.core.sessions.token_index import TokenIndex
+from relay.core.sessions.tokens import TokenIndex
 from relay.core.sessions.welcome import filters_of, welcome
 from relay.core.sessions.wills import Wills
 from relay.wire import kinds

@@ -1,0 +1,96 @@
+"""Tracks the credentials of sessions: which sessions use a token, and when their credentials expire."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import attrs
+
+from relay.wire import kinds
+from relay.wire.handshake import write
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.sessions.session import Session
+
+
+class TokenIndex:
+    """Finds sessions by token, and closes sessions whose credentials expire. There is one per node.
+
+    A client is asked to refresh its credentials ``auth.expiry_warning_s`` before they expire.
+    """
+
+    def __init__(self, hub: Hub) -> None:
+        self._hub = hub
+        self._tokens: dict[tuple[str, str], dict[Session, None]] = {}
+        hub.clock_watch.tell.append(self._clock_set)
+
+    def of_token(self, realm: str, token_id: str) -> list[Session]:
+        """Return the sessions that authenticated with a token."""
+        return list(self._tokens.get((realm, token_id), ()))
+
+    def watch(self, session: Session) -> None:
+        """Start tracking a session. Call this whenever it gets a new identity."""
+        identity = session.identity
+        if identity.token_id:
+            self._tokens.setdefault((identity.realm, identity.token_id), {})[session] = None
+        self._start_timer(session)
+
+    def unwatch(self, session: Session) -> None:
+        """Stop tracking a session. Call this before its identity changes, and when it ends."""
+        self._cancel_timer(session)
+        key = (session.identity.realm, session.identity.token_id)
+        sessions = self._tokens.get(key)
+        if sessions is not None:
+            sessions.pop(session, None)
+            if not sessions:
+                del self._tokens[key]
+
+    def expire(self, session: Session, within_s: float) -> None:
+        """Require new credentials within ``within_s`` seconds, unless the current ones expire sooner."""
+        before, until = session.identity.expires_at, self._hub.clock_watch.now() + within_s
+        if before is None or until < before:
+            self._cancel_timer(session)
+            session.identity = attrs.evolve(session.identity, expires_at=until, expires_in=True)
+            self._start_timer(session)
+
+    def _start_timer(self, session: Session, left_s_min: float = 0.0) -> None:
+        """Schedule the refresh request and the expiry, leaving the client at least ``left_s_min`` seconds."""
+        expires_at = session.identity.expires_at
+        if expires_at is None:
+            return
+        left_s = max(expires_at - self._hub.clock_watch.now(), left_s_min)
+        warning_s = self._hub.config.auth.expiry_warning_s
+        if left_s > warning_s:
+            session.expiry = self._hub.wheel.after(left_s - warning_s, lambda: self._warn(session, warning_s))
+        else:
+            self._warn(session, left_s)
+
+    def _cancel_timer(self, session: Session) -> None:
+        if session.expiry is not None:
+            session.expiry.cancel()
+            session.expiry = None
+
+    def _warn(self, session: Session, left_s: float) -> None:
+        session.send(write(kinds.REFRESH, {"expires_in_ms": int(left_s * 1000)}))
+        session.expiry = self._hub.wheel.after(left_s, lambda: self._close_expired(session))
+
+    def _close_expired(self, session: Session) -> None:
+        session.close(kinds.EXPIRED, "the credentials have expired")
+
+    def _clock_set(self, by_s: float) -> None:
+        """Adjust to a jump of the wall clock by ``by_s`` seconds.
+
+        An absolute expiry time follows the new clock, but the client still gets the usual warning. A relative expiry
+        and the age of a session keep their length.
+        """
+        for session in list(self._hub.sessions.values()):
+            session.started_at += by_s
+            identity = session.identity
+            if identity.expires_at is None:
+                continue
+            if identity.expires_in:
+                session.identity = attrs.evolve(identity, expires_at=identity.expires_at + by_s)
+            else:
+                self._cancel_timer(session)
+                self._start_timer(session, self._hub.config.auth.expiry_warning_s)
