@@ -72,7 +72,7 @@ class QueueRegistry:
         self.settling = 0
         self._stalled: dict[Queue, None] = {}
         self.memory = MemoryUsage()
-        hub.clock_watch.tell.append(partial(_clock_set, self))
+        hub.clock_watch.tell.append(self._clock_set)
         self._crowd: dict[Queue, None] = {}
         self._looking: TimerCall | None = None
         self._recounts: dict[Queue, Recount] = {}
@@ -93,11 +93,30 @@ class QueueRegistry:
     def open(self, store: IQueueStore, states: Sequence[QueueState]) -> None:
         """Begin with what the store holds."""
         self._store = store
-        take_over(self, states)
+        self.take_over(states)
+
+    def take_over(self, states: Sequence[QueueState]) -> list[Queue]:
+        """Start serving the queues that the store reports in ``states``, and return them."""
+        taken = []
+        for state in states:
+            if state.queue.startswith((WEBHOOKS, SINKS)):
+                continue
+            queue = Queue(self, state.realm, state.queue, self.rule(state.queue))
+            queue.waiting = state.waiting
+            queue.dead = state.dead
+            queue.bytes = state.bytes
+            queue.paused = state.paused
+            self.queues[state.realm, state.queue] = queue
+            taken.append(queue)
+        return taken
 
     def now_ms(self) -> int:
         """Unix time in ms."""
         return int(self._hub.clock_watch.now() * 1000)
+
+    def _clock_set(self, by_s: float) -> None:
+        for queue in list(self.queues.values()):
+            self.reading.clock_set(queue, int(by_s * 1000))
 
     # --- queues ---------------------------------------------------------------------------------------------------
 
@@ -243,7 +262,7 @@ class QueueRegistry:
                 if error.temporary and done is None and settle.action != RETRY:
                     # Nobody hears that it could not be stored, so it is for us to try again.
                     self.settling += 1
-                    self.wheel.after(SETTLE_AGAIN_S, partial(_settle_again, self, settle))
+                    self.wheel.after(SETTLE_AGAIN_S, partial(self._settle_again, settle))
                     continue
             self.outcomes.settled(settle, entry)
             if done is not None:
@@ -256,21 +275,11 @@ class QueueRegistry:
             for queue in stalled:
                 queue.run()
 
-
-def take_over(desk: QueueRegistry, states: Sequence[QueueState]) -> list[Queue]:
-    """Queues are ``desk``'s from now on, as the store has them."""
-    taken = []
-    for state in states:
-        if state.queue.startswith((WEBHOOKS, SINKS)):
-            continue
-        queue = Queue(desk, state.realm, state.queue, desk.rule(state.queue))
-        queue.waiting = state.waiting
-        queue.dead = state.dead
-        queue.bytes = state.bytes
-        queue.paused = state.paused
-        desk.queues[state.realm, state.queue] = queue
-        taken.append(queue)
-    return taken
+    def _settle_again(self, settle: QueueSettlement) -> None:
+        """Retry a settlement that failed with a temporary store error."""
+        self.settling -= 1
+        settle.error = None
+        self.settle(settle)
 
 
 def rule_of(rules: Sequence[QueueRule], name: str) -> QueueRule:
@@ -281,18 +290,6 @@ def rule_of(rules: Sequence[QueueRule], name: str) -> QueueRule:
     else:
         wanted = name
     return next((each for each in rules if names.matches(each.pattern, wanted)), NO_RULE)
-
-
-def _clock_set(desk: QueueRegistry, by_s: float) -> None:
-    for queue in list(desk.queues.values()):
-        desk.reading.clock_set(queue, int(by_s * 1000))
-
-
-def _settle_again(desk: QueueRegistry, settle: QueueSettlement) -> None:
-    """The store had no room for it before."""
-    desk.settling -= 1
-    settle.error = None
-    desk.settle(settle)
 
 
 def _report(seldom: LogThrottle, queue: Queue, error: errors.RelayError) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from relay.core.queues.registry import take_over
 from relay.interfaces.records import ACKED, DEAD, QueuePut, QueueSettlement, QueueState
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -33,7 +32,7 @@ class QueueFailover:
 
     def take_over(self, states: Sequence[QueueState]) -> None:
         """They are this node's from now on."""
-        taken = take_over(self._queues.desk, states)
+        taken = self._queues.desk.take_over(states)
         for queue in taken:
             queue.waits = True
         self._wait(taken, CLAIMS_S)
