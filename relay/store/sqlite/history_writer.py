@@ -15,7 +15,7 @@ from relay.store.quota import OVERHEAD_BYTES
 from relay.store.sqlite.bulk_statements import INSERT, BulkStatement
 from relay.store.sqlite.free_space import FreeSpace
 from relay.store.sqlite.idempotency import IdempotencyKeys
-from relay.store.sqlite.prune import ROWS_MAX, PruneTarget, prune
+from relay.store.sqlite.retention import ROWS_MAX, PruneTarget, prune
 from relay.store.sqlite.row_cache import ChannelRow, RowCache
 
 _WRITE: Final = BulkStatement(

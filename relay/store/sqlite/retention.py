@@ -1,13 +1,11 @@
-"""Removes what is over its limits, has expired or was purged: a few rows along with each commit.
+"""Deletes rows that exceed a retention limit, have expired or were purged, a few with each commit.
 
-::
+Every transaction trims the channels that appends have pushed over their limit by more than a margin. A periodic tick
+schedules the rest: exact trimming; expired publications, last values, queue messages and idempotency keys; purged rows;
+old or idle channels; empty queues; and surplus users.
 
-    always      channels with more than their retention says, as the appends noticed, and some slack
-    at a tick   the same exactly · expired publications, last values and messages · keys · garbage · the next channels
-                (age, long idle) · users
-
-A tick puts every kind of work on the list; each transaction does the first of them up to ``store.trim_rows`` rows, and
-a kind leaves the list when it found nothing. A transaction that found nothing to do writes nothing and costs no sync.
+Each transaction works through that list until it has deleted ``store.trim_rows`` rows, and a task leaves the list when
+it finds nothing. A transaction that deletes nothing writes nothing and needs no sync.
 """
 
 from __future__ import annotations
@@ -17,19 +15,23 @@ import sqlite3
 from collections import deque
 from collections.abc import Callable
 from itertools import islice
-from typing import Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from relay.config.store import Store
 from relay.interfaces.records import Retention
 from relay.store.age_clock import AgeClock
 from relay.store.memory.queues import EXPIRED_GRACE_MS
 from relay.store.quota import FORGET_SHARE, OVERHEAD_BYTES
-from relay.store.sqlite.history_writer import ChannelWriter
+from relay.store.sqlite.bulk_statements import BulkStatement
 from relay.store.sqlite.idempotency import IdempotencyKeys
-from relay.store.sqlite.prune import PruneTarget, cut, prune
 from relay.store.sqlite.row_cache import ChannelRow, RowCache
 from relay.store.sqlite.schema import MESSAGES, PUBLICATIONS
 
+if TYPE_CHECKING:
+    from relay.store.sqlite.history_writer import ChannelWriter
+
+ROWS_MAX: Final = 500
+"""Rows to delete in one step while an append is waiting for space."""
 SLACK_SHARE: Final = 8
 SLACK_MIN: Final = 16
 SLACK_MAX: Final = 1000
@@ -62,10 +64,39 @@ _EMPTY: Final = (
     " AND NOT EXISTS (SELECT 1 FROM keys k WHERE k.realm = n.realm AND k.owner = n.queue AND k.until_ms > ?)"
     " FROM page n JOIN queues q ON q.realm = n.realm AND q.queue = n.queue ORDER BY n.realm, n.name"
 )
+# The result is a single string, so the query takes one step (see relay.store.sqlite.bulk_statements). SQLite knows the
+# length of a frame without reading it.
+_OLDEST: Final = (
+    "SELECT group_concat(offset || ',' || at_ms || ',' || size) FROM (SELECT offset, at_ms, length(frame) AS size"
+    " FROM publications WHERE realm = ? AND channel = ? ORDER BY offset LIMIT ?)"
+)
+_REMOVE: Final = "DELETE FROM publications WHERE realm = ? AND channel = ? AND offset <= ?"
+# A LIMIT cannot differ from row to row, so these take a range of offsets.
+_MEASURE: Final = BulkStatement(
+    "WITH w (realm, channel, count) AS (VALUES {rows}) SELECT group_concat(channel || ',' || ("
+    "SELECT count(*) || ',' || ifnull(sum(length(frame)), 0) || ',' || ifnull(max(offset), 0) FROM publications p"
+    " WHERE p.realm = w.realm AND p.channel = w.channel AND offset < w.count"
+    " + (SELECT min(offset) FROM publications q WHERE q.realm = w.realm AND q.channel = w.channel))) FROM w",
+    3,
+)
+_CUT: Final = BulkStatement(
+    "DELETE FROM publications WHERE id IN (WITH w (realm, channel, last) AS (VALUES {rows}) SELECT id FROM w"
+    " CROSS JOIN publications p ON p.realm = w.realm AND p.channel = w.channel AND offset <= last)",
+    3,
+)
+
+
+class PruneTarget(NamedTuple):
+    """A channel's retention limits, with the count and size of the publications that are about to be appended."""
+
+    retention: Retention
+    more: int
+    more_bytes: int
+    now_ms: int
 
 
 class Trimmer:
-    """See the module. Everything happens in the writer, inside a transaction."""
+    """Schedules and performs the deletions. It is called by the writer, inside a transaction."""
 
     def __init__(
         self,
@@ -93,11 +124,11 @@ class Trimmer:
 
     @property
     def busy(self) -> bool:
-        """Whether a transaction of its own is worth while."""
+        """Whether there is enough work to justify a transaction of its own."""
         return bool(self._exact or self._work)
 
     def tick(self) -> None:
-        """Look at everything again."""
+        """Schedule every periodic task."""
         self._exact = dict(self._channels.over)
         self._sweep_due = True
         self._work = deque((
@@ -109,7 +140,7 @@ class Trimmer:
             self._work.append(self._users)
 
     def give_up(self) -> None:
-        """The transaction failed: leave it until the next tick."""
+        """Drop the scheduled work until the next tick, after a transaction has failed."""
         self._work.clear()
         self._exact.clear()
 
@@ -134,7 +165,7 @@ class Trimmer:
         return prune(self._connection, self._names, channel, nothing, rows_max)
 
     def _over(self, over: dict[ChannelRow, None], rows_max: int, *, exact: bool) -> int:
-        """Trim the next channels of ``over``; those that stay over go behind the others."""
+        """Trim the next channels in ``over``. Those that still exceed their limit move to the end."""
         channels = list(islice(over, OVER_MAX))
         due = exact or not all(map(_within_slack, channels))
         surplus = sum(map(_surplus, channels))
@@ -168,7 +199,7 @@ class Trimmer:
         return rows_max - left
 
     def _sweep(self, now_ms: int, rows_max: int) -> int:
-        """Look at the next channels, once a tick."""
+        """Check the next batch of channels for old publications and idleness, once per tick."""
         if not self._sweep_due:
             return 0
         self._sweep_due = False
@@ -237,7 +268,7 @@ class Trimmer:
     def _take_expired(
         self, table: str, key: str, owner: str, generation: str, until_ms: int, rows_max: int
     ) -> list[tuple[int, int, int, int]]:
-        """Remove rows that have expired: realm, owner, generation and length of the frame of each."""
+        """Delete expired rows, and return the realm, owner, generation and frame length of each."""
         expired = _EXPIRED.format(table=table)
         text = self._connection.execute(
             f"SELECT group_concat(realm || ',' || owner || ',' || generation || ',' || size) FROM (SELECT realm,"
@@ -273,7 +304,7 @@ class Trimmer:
         return max(1, removed)  # there may be more
 
     def _empty_queues(self, now_ms: int, rows_max: int) -> int:
-        """Forget the empty ones of the next queues, once a tick, when there are nearly too many."""
+        """Delete the empty queues in the next batch, once per tick, if there are nearly too many queues."""
         names = self._names
         if names.queues < self._options.queues_max * FORGET_SHARE:
             return 0
@@ -298,6 +329,67 @@ class Trimmer:
         return execute(sql, (realm, min(rows_max, count - users_max))).rowcount
 
 
+def prune(
+    connection: sqlite3.Connection, names: RowCache, channel: ChannelRow, coming: PruneTarget, rows_max: int
+) -> int:
+    """Delete up to ``rows_max`` publications that exceed a channel's retention, and return how many were deleted.
+
+    Earlier appends to the channel must have been written.
+    """
+    retention = coming.retention
+    surplus = channel.kept + coming.more - retention.messages_max if retention.messages_max else 0
+    surplus_bytes = channel.bytes + coming.more_bytes - retention.bytes_max if retention.bytes_max else 0
+    oldest_ms = coming.now_ms - retention.age_ms_max if retention.age_ms_max else 0
+    if surplus <= 0 and surplus_bytes <= 0 and not oldest_ms:
+        return 0
+    key = channel.realm.number, channel.number
+    text = connection.execute(_OLDEST, (*key, rows_max)).fetchone()[0]
+    if not text:
+        return 0
+    numbers = [int(each) for each in text.split(",")]
+    removed = removed_bytes = last = 0
+    for place in range(0, len(numbers), 3):
+        offset, at_ms, size = numbers[place : place + 3]
+        if removed >= surplus and removed_bytes >= surplus_bytes and at_ms >= oldest_ms:
+            break
+        removed += 1
+        removed_bytes += size
+        last = offset
+    if removed:
+        connection.execute(_REMOVE, (*key, last))
+        _count_out(names, channel, removed, removed_bytes)
+    return removed
+
+
+def cut(connection: sqlite3.Connection, names: RowCache, counts: dict[ChannelRow, int]) -> dict[ChannelRow, int]:
+    """Delete the oldest ``counts[channel]`` publications of each channel, using two statements in total.
+
+    Earlier appends to the channels must have been written.
+
+    Returns:
+        The number deleted per channel. It is lower than requested if some in the range had already expired.
+    """
+    channels = {each.number: each for each in counts}
+    wanted = [(each.realm.number, each.number, count) for each, count in counts.items()]
+    numbers = map(int, _MEASURE.texts(connection, wanted))
+    removed, ends = {}, []
+    for number, count, size, last in zip(numbers, numbers, numbers, numbers, strict=True):
+        channel = channels[number]
+        removed[channel] = count
+        ends.append((channel.realm.number, number, last))
+        _count_out(names, channel, count, size)
+    _CUT.run(connection, ends)
+    return removed
+
+
+def _count_out(names: RowCache, channel: ChannelRow, count: int, size: int) -> None:
+    if not channel.changed:
+        names.touch_channel(channel)
+    channel.kept -= count
+    channel.bytes -= size
+    names.budget.add(channel.realm.name, -size - count * OVERHEAD_BYTES)
+
+
 def _is_over(channel: ChannelRow, retention: Retention) -> bool:
     return bool(
         (retention.messages_max and channel.kept > retention.messages_max)
@@ -306,13 +398,13 @@ def _is_over(channel: ChannelRow, retention: Retention) -> bool:
 
 
 def _surplus(channel: ChannelRow) -> int:
-    """Publications that it has more than its ``messages_max``."""
+    """Return the number of publications by which a channel exceeds ``messages_max``."""
     most = channel.retention.messages_max
     return max(0, channel.kept - most) if most else 0
 
 
 def _within_slack(channel: ChannelRow) -> bool:
-    """Whether it is not worth while to trim the channel yet."""
+    """Return whether the channel is so close to its limit that trimming it is not worthwhile yet."""
     retention = channel.retention
     slack = min(max(retention.messages_max // SLACK_SHARE, SLACK_MIN), SLACK_MAX)
     slack_bytes = max(retention.bytes_max // SLACK_SHARE, SLACK_BYTES_MIN)
