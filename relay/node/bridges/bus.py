@@ -15,7 +15,7 @@ from relay.cluster.routing.peers import options_for
 from relay.core.collaborators import HubCollaborators
 from relay.node.bridges.broker_metrics import BrokerCollector
 from relay.node.cluster.exchange import NodeConnector
-from relay.node.cluster.routing_metrics import MessageCollector
+from relay.node.cluster.metrics import MessageCollector
 from relay.node.cluster.status import LeaderlessStatus, others
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices

@@ -21,7 +21,7 @@ from relay.core.channels.event_filters import receivers
 from relay.core.collaborators import HubCollaborators
 from relay.node.bridges.redis_stores import RedisStorageService
 from relay.node.cluster.exchange import NodeConnector
-from relay.node.cluster.routing_metrics import MessageCollector
+from relay.node.cluster.metrics import MessageCollector
 from relay.node.cluster.status import LeaderlessStatus, others
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices

@@ -20,7 +20,7 @@ from relay.core.collaborators import HubCollaborators
 from relay.errors import ConfigError
 from relay.node.cluster.discovery import registries
 from relay.node.cluster.exchange import NodeConnector
-from relay.node.cluster.routing_metrics import MessageCollector, RouteCollector
+from relay.node.cluster.metrics import MessageCollector, RouteCollector
 from relay.node.cluster.status import MeshStatus
 from relay.node.service import NodeService, NodeServices
 

@@ -1,32 +1,33 @@
-"""The cluster's part of ``/metrics``: groups, elections, snapshots, links and the log, read when somebody looks.
+"""Prometheus collectors for the ``relay_cluster_`` metrics: Raft groups, the log, links and messages between nodes.
 
-Nothing is counted here and nothing is kept: attributes of the running parts are read. Names begin with
-``relay_cluster_``. Sums and counts by state are over all groups, however many there are; lines of their own have only
-the ``groups_max`` groups with the lowest numbers (``cluster.metrics_groups_max``). The same ones each time: series that
-come and go spoil every rate and every alert that waits.
+The collectors keep no state; they read the running services at scrape time. Totals cover all Raft groups, but only the
+``cluster.metrics_groups_max`` groups with the lowest numbers get series of their own. These are the same groups in
+every scrape, because series that come and go break rates and alerts.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from prometheus_client.metrics_core import (
-    CounterMetricFamily,
-    GaugeMetricFamily,
-    HistogramMetricFamily,
-    Metric,
-)
+from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from relay.cluster.links.frames import BULK, SNAPSHOT, URGENT
-from relay.cluster.links.transport import TcpTransport
-from relay.cluster.multiraft.manager import MultiRaft
-from relay.cluster.multiraft.replica import Replica
 from relay.cluster.raft.types import LEADER, NONE
-from relay.cluster.service import ClusterService
+from relay.cluster.routing.exchange import MessageExchange
+from relay.cluster.routing.multihop.router import MultiHopRouter
+from relay.cluster.routing.peers import PeerNode
 from relay.config.cluster import MEMBERS
-from relay.store.wal.log import WriteAheadLog
+from relay.core.sessions.migration.manager import MigrationManager
+from relay.wire.internode import node_of
+
+if TYPE_CHECKING:
+    from relay.cluster.links.transport import TcpTransport
+    from relay.cluster.multiraft.manager import MultiRaft
+    from relay.cluster.multiraft.replica import Replica
+    from relay.cluster.service import ClusterService
+    from relay.store.wal.log import WriteAheadLog
 
 LANE_NAMES: Final = {URGENT: "urgent", BULK: "bulk", SNAPSHOT: "snapshots"}
 
@@ -40,11 +41,19 @@ GROUP_GAUGES: Final[tuple[tuple[str, str, Callable[[Replica], int]], ...]] = (
     ("proposals_waiting", "Proposals of this node that wait.", lambda each: each.proposals.count),
     ("reads_waiting", "Reads of this node that wait.", lambda each: each.reads.count),
 )
-"""Of one group: name behind ``relay_cluster_group_``, text, value."""
+"""Gauges for each Raft group: the name after ``relay_cluster_group_``, the help text and a getter."""
+
+ByPeer = type[CounterMetricFamily] | type[GaugeMetricFamily]
+
+BY_PEER: Final[tuple[tuple[ByPeer, str, str, Callable[[PeerNode], int]], ...]] = (
+    (CounterMetricFamily, "sent", "Records sent to a peer: events, pushes, requests.", lambda each: each.sent),
+    (CounterMetricFamily, "dropped", "Messages dropped because the link was full.", lambda each: each.dropped),
+    (GaugeMetricFamily, "names", "Channels and users that a peer has.", lambda each: len(each.known.bits)),
+)
 
 
 class ClusterCollector(Collector):
-    """Reads one node's cluster when asked. ``groups()`` is None until they have begun."""
+    """Collects the metrics of Raft groups, links and the log. ``groups()`` is None until the groups have started."""
 
     def __init__(
         self, groups: Callable[[], MultiRaft | None], transport: TcpTransport, log: WriteAheadLog, groups_max: int
@@ -55,7 +64,7 @@ class ClusterCollector(Collector):
         self._groups_max = groups_max
 
     def collect(self) -> Iterator[Metric]:
-        """All families. Until the groups have begun those of the log and the links."""
+        """Yield the metric families. Those about groups are left out until the groups have started."""
         groups = self._groups()
         yield GaugeMetricFamily(
             "relay_cluster_begun", "1 once this node takes part in its groups.", value=groups is not None
@@ -219,8 +228,89 @@ class ClusterCollector(Collector):
         )
 
 
+class MessageCollector(Collector):
+    """Collects the metrics of messages and sessions that pass between this node and its peers."""
+
+    def __init__(self, exchange: MessageExchange, moves: MigrationManager | None) -> None:
+        self._exchange = exchange
+        self._moves = moves
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the metric families."""
+        exchange = self._exchange
+        neighbours = exchange.neighbours
+        up = GaugeMetricFamily(
+            "relay_cluster_messages_up", "1 while messages pass to and from a peer.", labels=["peer"]
+        )
+        waiting = GaugeMetricFamily(
+            "relay_cluster_messages_waiting_bytes", "Bytes that wait for the link to a peer.", labels=["peer"]
+        )
+        peers: dict[str, list[PeerNode]] = {}  # a node of a cluster stands for its workers
+        for each in sorted(neighbours.all, key=lambda each: each.node):
+            if node_of(each.node) != node_of(exchange.delivery.node):
+                peers.setdefault(str(node_of(each.node)), []).append(each)
+        for peer, (first, *_) in peers.items():
+            up.add_metric([peer], int(bool(first.known.bit & neighbours.usable)))
+            waiting.add_metric([peer], neighbours.post.waiting_bytes(first))
+        yield from (up, waiting)
+        for type_, name, text, value in BY_PEER:
+            family = type_(f"relay_cluster_messages_{name}", text, labels=["peer"])
+            for peer, processes in peers.items():
+                family.add_metric([peer], sum(map(value, processes)))
+            yield family
+        questions, arrivals = exchange.delivery.questions, exchange.arrivals
+        yield GaugeMetricFamily(
+            "relay_cluster_messages_unanswered", "Messages whose receivers are being counted.", value=len(questions)
+        )
+        for name, text, count in (
+            ("unsure", "Answers that other nodes did not give in time.", questions.unsure),
+            ("paced", "How often a full link paused reading from a client.", exchange.delivery.crowding.paced),
+            ("failed", "Messages of other nodes that could not be delivered.", arrivals.failed),
+        ):
+            yield CounterMetricFamily(f"relay_cluster_messages_{name}", text, value=count)
+        if self._moves is not None:
+            moved = CounterMetricFamily(
+                "relay_cluster_sessions_moved", "Sessions that came from another node, or went there.", labels=["way"]
+            )
+            moved.add_metric(["in"], self._moves.came)
+            moved.add_metric(["out"], self._moves.went)
+            yield moved
+
+
+class RouteCollector(Collector):
+    """Collects the metrics of multi-hop routes."""
+
+    def __init__(self, routes: MultiHopRouter) -> None:
+        self._routes = routes
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the metric families."""
+        routes = self._routes
+        trips = GaugeMetricFamily(
+            "relay_cluster_messages_round_trip_seconds", "Shortest recent round trip to a peer.", labels=["peer"]
+        )
+        detours = 0
+        for node in sorted(routes.peers):
+            cost_us, hops = routes.route(node)
+            detours += len(hops) > 1 and bool(routes.address(node))
+            if cost_us:
+                trips.add_metric([str(node)], cost_us / 1e6)
+        yield trips
+        yield GaugeMetricFamily(
+            "relay_cluster_messages_detours", "Peers reached through others, as their link is lost.", value=detours
+        )
+        passed = CounterMetricFamily(
+            "relay_cluster_messages_passed", "Frames of other nodes that came to be passed on.", labels=["outcome"]
+        )
+        passed.add_metric(["passed"], routes.passed)
+        passed.add_metric(["dropped"], routes.not_passed)
+        yield passed
+
+
 def collector(service: ClusterService) -> ClusterCollector:
-    """For the cluster of a node."""
+    """Create the collector for a node's cluster service."""
+    from relay.store.wal.log import WriteAheadLog  # imported lazily: nodes without Raft use this module too
+
     log = service.kept.stores.log
     assert isinstance(log, WriteAheadLog)
     return ClusterCollector(lambda: service.groups, service.transport, log, service.config.metrics_groups_max)
@@ -241,7 +331,7 @@ def _members(groups: MultiRaft) -> Iterator[Metric]:
 
 
 def _behind(replica: Replica) -> Iterator[tuple[int, int]]:
-    """Of a group that this node leads: how many entries each other member lacks."""
+    """Yield each member of a group that this node leads, with the number of entries by which it lags."""
     raft = replica.raw.raft
     last = raft.log.last_index
     for node, progress in raft.peers:

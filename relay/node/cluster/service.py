@@ -39,8 +39,7 @@ from relay.node.cluster.app_config import PREFIX, AppConfig
 from relay.node.cluster.builder import log_bytes, make_cluster, new_member
 from relay.node.cluster.discovery import registries
 from relay.node.cluster.exchange import NodeConnector
-from relay.node.cluster.metrics import collector
-from relay.node.cluster.routing_metrics import MessageCollector, RouteCollector
+from relay.node.cluster.metrics import MessageCollector, RouteCollector, collector
 from relay.node.cluster.shared_tables import SharedTableSync
 from relay.node.cluster.slot_stores import SlotStores
 from relay.node.cluster.status import cluster_seen

@@ -26,7 +26,7 @@ from relay.core.collaborators import HubCollaborators
 from relay.core.lifecycle_events import LifecycleEvent, in_trace
 from relay.node.auth import AuthService
 from relay.node.cluster.exchange import NodeConnector
-from relay.node.cluster.routing_metrics import MessageCollector
+from relay.node.cluster.metrics import MessageCollector
 from relay.node.cluster.shared_tables import SharedTableSync
 from relay.node.cluster.status import MeshStatus
 from relay.node.core import CoreService

@@ -19,8 +19,7 @@ from relay.cluster.links.handshake import HELLO_BYTES_MAX, Handshake
 from relay.cluster.links.link import Deframer
 from relay.cluster.links.transport import AcceptFactory, TcpTransport
 from relay.cluster.routing.multihop.router import MultiHopRouter
-from relay.node.cluster.metrics import ClusterCollector, collector
-from relay.node.cluster.routing_metrics import MessageCollector, RouteCollector
+from relay.node.cluster.metrics import ClusterCollector, MessageCollector, RouteCollector, collector
 from relay.store.wal.log import WriteAheadLog
 from relay.store.wal.sync_histogram import BOUNDS_S, SyncHistogram
 from relay.test.support.clusters.group_cluster import LOG_OPTIONS, GroupCluster, Member, others
