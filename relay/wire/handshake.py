@@ -1,25 +1,36 @@
-"""Bodies of the protocol's own kinds: hello, welcome, goodbye, subscribe, register and the like.
+"""Bodies of the frames that open, authenticate and close a session: hello, welcome, bind, refresh and goodbye.
 
-Source: ``docs/protocol.md`` sections 3, 5 and 8. They are JSON or MessagePack objects; unknown keys are ignored, so
-that a newer peer can say more.
+``docs/protocol.md`` specifies them in sections 3, 5 and 8. They are JSON or MessagePack objects. Unknown keys are
+ignored, so that newer peers can add fields. The bodies in ``relay.wire.control`` are re-exported here.
 """
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
 from relay.errors import BadBody
 from relay.wire import kinds
+from relay.wire.control import EPOCH_MAX as EPOCH_MAX
+from relay.wire.control import LABELS_MAX as LABELS_MAX
+from relay.wire.control import WHOLE_MAX as WHOLE_MAX
+from relay.wire.control import HistoryEnd as HistoryEnd
+from relay.wire.control import HistoryOptions as HistoryOptions
+from relay.wire.control import Label as Label
+from relay.wire.control import LastValuesEnd as LastValuesEnd
+from relay.wire.control import LastValuesOptions as LastValuesOptions
+from relay.wire.control import Member as Member
+from relay.wire.control import Members as Members
+from relay.wire.control import Position as Position
+from relay.wire.control import PresenceOptions as PresenceOptions
+from relay.wire.control import RegisterOptions as RegisterOptions
+from relay.wire.control import Subscribed as Subscribed
+from relay.wire.control import SubscribeOptions as SubscribeOptions
+from relay.wire.control import UserPresence as UserPresence
 from relay.wire.message import Message
 
 Body = TypeVar("Body")
-
-WHOLE_MAX: Final = 2**53 - 1
-"""The largest whole number that every JSON parser reads exactly."""
-EPOCH_MAX: Final = 255
-"""Characters of an epoch; a server gives shorter ones."""
 
 
 class Resume(msgspec.Struct, frozen=True):
@@ -105,95 +116,6 @@ class Goodbye(msgspec.Struct, frozen=True, omit_defaults=True):
     text: str = ""
 
 
-class Position(msgspec.Struct, frozen=True):
-    """A place in a channel's history: behind the publication with that offset."""
-
-    offset: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
-    epoch: Annotated[str, msgspec.Meta(max_length=EPOCH_MAX)] = ""
-
-
-class SubscribeOptions(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Body of subscribe. ``presence``: joined and left, and the list of members, are wanted.
-
-    At most one of ``since``, ``last`` and ``since_time`` (Unix time in ms) says what to recover; ``retained``: the last
-    value first, for a pattern that of each channel. ``skip_own``: nothing that this session has published. ``token``: a
-    proof that allows this subscription, for as long as it holds. ``tags``: events that have them all; ``max_rate``: at
-    most so many events a second (0: no limit), with ``latest`` the newest of each conflation key when there are more.
-    """
-
-    presence: bool = False
-    role: str = ""
-    info: Any = None  # Any: a small JSON value shown to other members
-    since: Position | None = None
-    last: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
-    since_time: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
-    retained: bool = False
-    tags: dict[str, str] | None = None
-    max_rate: Annotated[float, msgspec.Meta(ge=0)] = 0
-    latest: bool = False
-    skip_own: bool = False
-    token: str = ""
-
-
-class Subscribed(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Body of the reply to subscribe, beside presence. ``offset`` and ``epoch`` (where the channel keeps history): the
-    position behind which the subscription's events begin. ``recovered``: None when nothing was to be recovered."""
-
-    recovered: bool | None = None
-    offset: int | None = None
-    epoch: str = ""
-
-
-class HistoryOptions(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Body of history: offsets over ``after`` and under ``before`` (0: no bound), accepted at or after ``since_time``
-    (Unix time in ms), from the oldest on or ``backwards``; ``limit`` 0: the ends only. ``epoch``: '' for any."""
-
-    after: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
-    before: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
-    since_time: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
-    limit: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 100
-    backwards: bool = False
-    epoch: str = ""
-    tags: dict[str, str] | None = None
-
-
-class HistoryEnd(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Body of the last reply to history. ``first``: the oldest offset kept (``last`` + 1: none), ``last``: the newest
-    ever given. ``next``: what ``after`` (``backwards``: ``before``) is for the next page; 0: this was all."""
-
-    epoch: str = ""
-    first: int = 0
-    last: int = 0
-    next: int = 0
-
-
-class LastValuesOptions(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Body of last_values: in the order of the names, those over ``after``, at most ``limit``."""
-
-    after: str = ""
-    limit: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 1000
-
-
-class LastValuesEnd(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Body of the last reply to last_values. ``next``: what ``after`` is for the next page; '': this was all."""
-
-    next: str = ""
-
-
-LABELS_MAX: Final = 16
-Label = Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
-
-
-class RegisterOptions(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Body of register. ``concurrency``: how many calls the provider answers at a time; 0: as many as come.
-    ``labels``: calls with the field ``label`` go to providers that have it."""
-
-    policy: str = "single"
-    weight: int = 1
-    concurrency: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
-    labels: Annotated[tuple[Label, ...], msgspec.Meta(max_length=LABELS_MAX)] = ()
-
-
 class BindOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     """Body of bind: a token, or (with the permission) a user's name, or neither to unbind."""
 
@@ -205,45 +127,6 @@ class RefreshOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     """Body of refresh from a client."""
 
     token: str
-
-
-class Member(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One member of a channel. ``since``: Unix time in ms. ``id``: what joined, left and lists have in common; absent
-    where it is the session."""
-
-    session: str
-    user: str = ""
-    device: str = ""
-    role: str = ""
-    info: Any = None  # Any: a small JSON value
-    since: int = 0
-    id: str = ""
-
-    @property
-    def key(self) -> str:
-        """Its ``id``, whether it was said or not."""
-        return self.id or self.session
-
-
-class PresenceOptions(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Body of presence of a channel. ``count_only``: how many, and no list."""
-
-    count_only: bool = False
-
-
-class Members(msgspec.Struct, frozen=True):
-    """Reply to presence of a channel."""
-
-    count: int
-    members: tuple[Member, ...] = ()
-
-
-class UserPresence(msgspec.Struct, frozen=True):
-    """Reply to presence of a user. ``last_seen``: Unix time in ms; 0 for one who is here, or was never."""
-
-    online: bool
-    sessions: int = 0
-    last_seen: int = 0
 
 
 class ErrorDetail(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -1,0 +1,173 @@
+"""Bodies of the control requests and their replies: subscribe, history, last values, register and presence.
+
+``docs/protocol.md`` specifies them. ``read`` and ``write`` in ``relay.wire.handshake`` decode and encode them.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final
+
+import msgspec
+
+WHOLE_MAX: Final = 2**53 - 1
+"""The largest whole number that every JSON parser reads exactly."""
+EPOCH_MAX: Final = 255
+"""The maximum length of an epoch, in characters. The server generates shorter ones."""
+LABELS_MAX: Final = 16
+Label = Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
+
+
+class Position(msgspec.Struct, frozen=True):
+    """A position in a channel's history: just after the publication with this offset."""
+
+    offset: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
+    epoch: Annotated[str, msgspec.Meta(max_length=EPOCH_MAX)] = ""
+
+
+class SubscribeOptions(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The body of a subscribe request. At most one of ``since``, ``last`` and ``since_time`` may be set.
+
+    Attributes:
+        presence: Also send the member list, and join and leave events.
+        since: Recover the publications after this position.
+        last: Recover this many of the most recent publications.
+        since_time: Recover the publications since this Unix time in ms.
+        retained: Start with the channel's last value or, for a pattern, that of each matching channel.
+        tags: Deliver only events that have all of these tags.
+        max_rate: The maximum number of events per second, or 0 for no limit.
+        latest: When ``max_rate`` is exceeded, deliver the newest event of each conflation key.
+        skip_own: Do not deliver this session's own publications.
+        token: A token that authorizes this subscription until it expires.
+    """
+
+    presence: bool = False
+    role: str = ""
+    info: Any = None  # Any: a small JSON value shown to other members
+    since: Position | None = None
+    last: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
+    since_time: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
+    retained: bool = False
+    tags: dict[str, str] | None = None
+    max_rate: Annotated[float, msgspec.Meta(ge=0)] = 0
+    latest: bool = False
+    skip_own: bool = False
+    token: str = ""
+
+
+class Subscribed(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The body of the reply to a subscribe request, apart from presence.
+
+    Attributes:
+        recovered: Whether recovery succeeded, or None if none was requested.
+        offset: With ``epoch``, the position after which the events start, if the channel has a history.
+    """
+
+    recovered: bool | None = None
+    offset: int | None = None
+    epoch: str = ""
+
+
+class HistoryOptions(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The body of a history request.
+
+    Attributes:
+        after: Return only offsets above this one.
+        before: Return only offsets below this one, or 0 for no bound.
+        since_time: Return only publications accepted at or after this Unix time in ms.
+        limit: The maximum number of publications. With 0, only the first and last offsets are reported.
+        backwards: Start with the newest publication instead of the oldest.
+        epoch: The expected epoch, or '' for any.
+    """
+
+    after: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
+    before: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
+    since_time: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
+    limit: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 100
+    backwards: bool = False
+    epoch: str = ""
+    tags: dict[str, str] | None = None
+
+
+class HistoryEnd(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The body of the final reply to a history request.
+
+    Attributes:
+        first: The oldest stored offset, or ``last + 1`` if the history is empty.
+        last: The highest offset ever assigned.
+        next: The ``after`` (when reading backwards, ``before``) for the next page, or 0 if there is none.
+    """
+
+    epoch: str = ""
+    first: int = 0
+    last: int = 0
+    next: int = 0
+
+
+class LastValuesOptions(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The body of a last_values request, for up to ``limit`` channels whose names sort after ``after``."""
+
+    after: str = ""
+    limit: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 1000
+
+
+class LastValuesEnd(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The body of the final reply to last_values. ``next`` is the next page's ``after``, or '' if there is none."""
+
+    next: str = ""
+
+
+class RegisterOptions(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The body of a register request.
+
+    Attributes:
+        concurrency: How many calls the provider handles at once, or 0 for no limit.
+        labels: A call with a ``label`` field goes only to providers that list that label.
+    """
+
+    policy: str = "single"
+    weight: int = 1
+    concurrency: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
+    labels: Annotated[tuple[Label, ...], msgspec.Meta(max_length=LABELS_MAX)] = ()
+
+
+class Member(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A member of a channel.
+
+    Attributes:
+        since: When it joined, as Unix time in ms.
+        id: Identifies the member in join and leave events and in lists. It is omitted if it equals ``session``.
+    """
+
+    session: str
+    user: str = ""
+    device: str = ""
+    role: str = ""
+    info: Any = None  # Any: a small JSON value
+    since: int = 0
+    id: str = ""
+
+    @property
+    def key(self) -> str:
+        """The member's ``id``, which defaults to its session."""
+        return self.id or self.session
+
+
+class PresenceOptions(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The body of a presence request for a channel. ``count_only`` leaves the member list out of the reply."""
+
+    count_only: bool = False
+
+
+class Members(msgspec.Struct, frozen=True):
+    """The reply to a presence request for a channel."""
+
+    count: int
+    members: tuple[Member, ...] = ()
+
+
+class UserPresence(msgspec.Struct, frozen=True):
+    """The reply to a presence request for a user. ``last_seen`` is Unix time in ms, or 0 if online or never seen."""
+
+    online: bool
+    sessions: int = 0
+    last_seen: int = 0
