@@ -1,0 +1,37 @@
+"""Checks the ``auth`` section."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from relay.config import Config
+from relay.core.auth.chain import AuthenticatorChain, asks_anonymous, elsewhere
+from relay.dialects.registry import PROXY
+from relay.errors import ConfigError
+from relay.node.checks.common import errors_from
+from relay.node.endpoints import endpoint
+
+
+def check_anonymous(config: Config) -> Iterator[str]:
+    """Reject anonymous access on addresses that other machines can reach, unless ``auth.allow_anonymous`` is set."""
+    auth = config.auth
+    if auth.allow_anonymous or not asks_anonymous(auth, not elsewhere(config)):
+        return
+    for index, listener in enumerate(config.listeners):
+        try:
+            found = endpoint(listener.address)
+        except ConfigError:
+            continue  # check_listeners reports it
+        if not found.local and listener.protocols not in ((PROXY,), ("majula",)) and listener.transport != "stun":
+            yield (
+                f"listeners[{index}].address: other machines can reach {listener.address}, and anonymous sessions are "
+                "allowed. Listen on 127.0.0.1, set auth.anonymous.enabled: false, or confirm it with "
+                "auth.allow_anonymous: true"
+            )
+
+
+def check_authentication(config: Config) -> Iterator[str]:
+    """Build the authenticators as the node would, to report bad keys and files before start-up."""
+    nothing: Any = object()  # the reactor, HTTP client and thread pool are not used until a client connects
+    yield from errors_from("", AuthenticatorChain, config.auth, nothing, nothing, nothing, (), lambda: 0.0)

@@ -1,0 +1,26 @@
+"""Helpers that several configuration checks share."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from relay.errors import ConfigError
+
+HTTP_URL: Final = re.compile(r"https?://[A-Za-z0-9._:\[\]-]+([/?][!-~]*)?")
+
+
+def bad_url(url: str) -> str:
+    """Describe an invalid URL. One that may contain a password is not quoted, because the message is logged."""
+    if "@" in url:
+        return "expected an http:// or https:// URL without user and password"
+    return f"expected an http:// or https:// URL, got {url!r}"
+
+
+def errors_from(path: str, make: Callable[..., object], *arguments: object) -> Iterator[str]:
+    """Call ``make(*arguments)``, and yield the message of any ``ConfigError``, prefixed with the setting's ``path``."""
+    try:
+        make(*arguments)
+    except ConfigError as error:
+        yield f"{path}: {error}" if path else str(error)

@@ -1,0 +1,255 @@
+"""Checks the ``listeners`` section: addresses, protocols, transports and certificates."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from relay.config import Config, Http, Listener, Proxies, WebSocket
+from relay.config.direct import turn_problems
+from relay.config.grpc import INSTALLED as GRPC_INSTALLED
+from relay.config.grpc import Grpc
+from relay.config.quic import Quic
+from relay.config.udp import Udp
+from relay.dialects.registry import (
+    CABLE,
+    GRPC,
+    JANUS,
+    MQTT,
+    PROXY,
+    RELAY,
+    SIGNALING,
+    conflicts,
+    on_streams,
+    on_websocket,
+)
+from relay.errors import BadName, ConfigError
+from relay.node.checks.common import errors_from
+from relay.node.endpoints import endpoint
+from relay.protocols.kcp.endpoint import cipher_for, options_of
+from relay.protocols.quic.endpoint import check_package
+from relay.protocols.tls import context_of
+from relay.wire.names import check_name
+
+OWN_PATHS: Final = ("/", "/healthz", "/readyz", "/metrics", "/relay.js", "/relay-queues.js")
+"""Paths that the HTTP server uses, so that they are not available for WebSocket."""
+Place = tuple[str, str, str]
+"""Kind, port and interface of an address."""
+
+
+def check_listeners(config: Config) -> Iterator[str]:
+    """Check each listener's settings, and that no two listeners have the same name or address."""
+    labels: dict[str, int] = {}
+    places: dict[Place, int] = {}
+    if not config.listeners:
+        yield "listeners: at least one listener is needed"
+    for index, listener in enumerate(config.listeners):
+        path = f"listeners[{index}]"
+        label = listener.label
+        first = labels.setdefault(label, index)
+        if first != index:
+            yield f"{path}.name: {label!r} is the name of listeners[{first}] too"
+        try:
+            found = endpoint(listener.address)
+        except ConfigError as error:
+            yield f"{path}.address: {error}"
+            continue
+        if found.kind in ("tcp", "tcp6", "udp") and found.options["port"] != "0":
+            place = (found.kind, found.options["port"], found.interface)
+            first = places.setdefault(place, index)
+            if first != index and found.kind == "udp":
+                yield from _shared(config, index, first)
+            elif first != index:
+                yield f"{path}.address: {listener.address} is the address of listeners[{first}] too"
+            elif not listener.reuse_port:
+                yield from _covered(path, listener.address, place, places)
+        if listener.reuse_port and found.kind not in ("tcp", "tcp6", "udp"):
+            yield f"{path}.reuse_port: needs a tcp, tcp6 or udp address, not {listener.address}"
+        if listener.transport != "stun" and (listener.transport == "stream") is (found.kind == "udp"):
+            wanted = "udp:HOST:PORT" if found.kind != "udp" else "one for streams, such as tcp:8000"
+            yield f"{path}.address: transport {listener.transport} needs {wanted}, the address is {listener.address}"
+        yield from _spoken(listener, path)
+        yield from _dialects(listener, path)
+        yield from _carried(listener, path)
+        yield from _signaling(listener, path)
+
+
+def check_certificates(config: Config) -> Iterator[str]:
+    """Load each certificate as the node would, to report unreadable files and mismatched keys before start-up."""
+    for index, listener in enumerate(config.listeners):
+        if listener.tls is not None:
+            yield from errors_from(f"listeners[{index}].tls", context_of, listener.tls)
+
+
+def check_turn(config: Config) -> Iterator[str]:
+    """Check ``direct.turn``, which needs a STUN listener."""
+    if config.direct.turn is not None:
+        yield from turn_problems(config.direct.turn)
+        if all(each.transport != "stun" for each in config.listeners):
+            yield "direct.turn: has no effect without a listener with transport: stun"
+
+
+def _both_versions() -> bool:
+    """Return whether IPv6 sockets also accept IPv4 connections, which is the default on Linux."""
+    try:
+        return Path("/proc/sys/net/ipv6/bindv6only").read_text().strip() == "0"
+    except OSError:
+        return False
+
+
+def _covered(path: str, address: str, mine: Place, places: dict[Place, int]) -> Iterator[str]:
+    """Report listeners that overlap because one binds all interfaces. ``tcp6`` also covers the IPv4 addresses."""
+    kind, port, interface = mine
+    if {kind, *(each[0] for each in places)} >= {"tcp", "tcp6"} and not _both_versions():
+        return
+    for (other, its_port, its_interface), index in places.items():
+        if its_port != port or "udp" in (kind, other) or (other, its_interface) == (kind, interface):
+            continue
+        if (other == "tcp6" and not its_interface) or (kind == "tcp6" and not interface):
+            yield (
+                f"{path}.address: {address} and listeners[{index}] are one port: tcp6:{port} also takes connections "
+                "of IPv4. Keep that one, with the protocols of both"
+            )
+        elif kind == other and not (its_interface and interface):
+            yield f"{path}.address: {address} and listeners[{index}] are one port: one of them is on all addresses"
+
+
+def _shared(config: Config, index: int, first: int) -> Iterator[str]:
+    """Check a shared UDP address. This is allowed for different transports in a single-process node."""
+    listener, before = config.listeners[index], config.listeners[:index]
+    same = [each for each in before if each.address == listener.address]
+    taken = f"listeners[{index}].address: {listener.address} is the address of listeners[{first}] too"
+    if not same or any(each.transport == listener.transport for each in same):
+        yield taken
+    elif config.workers != 1:
+        yield f"{taken}; transports can share a port only with workers: 1"
+    elif any(each.label == listener.label for each in same):
+        yield f"{taken}; give each of them a name"
+
+
+def _is_own(path: str) -> bool:
+    return path in OWN_PATHS or path.startswith("/api/")
+
+
+def _spoken(listener: Listener, path: str) -> Iterator[str]:
+    """Check a listener's protocols and their settings, and its lists of networks."""
+    if len(set(listener.protocols)) != len(listener.protocols):
+        yield f"{path}.protocols: a protocol is given twice"
+    if "websocket" not in listener.protocols:
+        on_stream = {row.protocol for row in on_streams(listener.protocols)}
+        for name in sorted({row.protocol for row in on_websocket(listener.protocols)} - on_stream - {RELAY}):
+            yield f"{path}.protocols: {name} needs WebSocket: add websocket"
+    for one, other in conflicts(listener.protocols):
+        yield (f"{path}.protocols: relay cannot tell {one} from {other}; each of them needs a listener of its own")
+    if listener.websocket != WebSocket() and "websocket" not in listener.protocols:
+        yield f"{path}.websocket: has no effect without websocket in {path}.protocols"
+    if GRPC in listener.protocols and not GRPC_INSTALLED:
+        yield f"{path}.protocols: grpc needs h2 and protobuf: pip install 'relay-messaging[grpc]'"
+    if listener.grpc != Grpc() and GRPC not in listener.protocols:
+        yield f"{path}.grpc: has no effect without grpc in {path}.protocols"
+    if listener.http != Http() and not {"http", PROXY} & set(listener.protocols):
+        yield f"{path}.http: has no effect without http in {path}.protocols"
+    if listener.http.files and not Path(listener.http.files).is_dir():
+        yield f"{path}.http.files: there is no directory {listener.http.files}"
+    if {"http", "websocket"} <= set(listener.protocols) and _is_own(listener.websocket.path):
+        yield f"{path}.websocket.path: {listener.websocket.path} is used by http; choose another path, such as /ws"
+    if listener.secure is not None and listener.tls is not None:
+        yield f"{path}.secure: the listener has tls already; use one of the two"
+    if listener.secure is not None and "relay" not in listener.protocols:
+        yield f"{path}.secure: needs relay's stream protocol, which is not in {path}.protocols"
+    try:
+        check_name(listener.realm)
+    except BadName as error:
+        yield f"{path}.realm: {error}"
+    if listener.proxies != Proxies() and not {"http", "websocket", GRPC, PROXY} & set(listener.protocols):
+        yield f"{path}.proxies: has no effect without http, websocket or grpc in {path}.protocols; see proxy_protocol"
+    networks = {"allow": listener.allow, "deny": listener.deny, "proxies.trusted": listener.proxies.trusted}
+    for name, found in networks.items():
+        for index, network in enumerate(found):
+            try:
+                ipaddress.ip_network(network, strict=False)
+            except ValueError:
+                yield f"{path}.{name}[{index}]: expected a network such as 10.0.0.0/8 or ::1/128, got {network!r}"
+
+
+def _dialects(listener: Listener, path: str) -> Iterator[str]:
+    """Check the subsections that apply only if their protocol is enabled."""
+    plain = Listener(address=listener.address)
+    for name in ("due", "teleport", CABLE, "fabrica", JANUS):
+        if getattr(listener, name) != getattr(plain, name) and name not in listener.protocols:
+            yield f"{path}.{name}: has no effect without {name} in {path}.protocols"
+    for key, values in (
+        ("due.routes: a route", [each.route for each in listener.due.routes]),
+        ("due.routes: a name", [each.name for each in listener.due.routes]),
+        ("cable.kinds: a kind", [each.kind for each in listener.cable.kinds]),
+    ):
+        if len(set(values)) < len(values):
+            yield f"{path}.{key} is given twice"
+    if JANUS in listener.protocols and listener.janus.encrypted:
+        from relay.dialects.fabrica.keys import keys_of
+
+        yield from errors_from(f"{path}.janus", keys_of, listener.janus)
+
+
+def _signaling(listener: Listener, path: str) -> Iterator[str]:
+    """Check the settings of Majula's signaling server."""
+    if SIGNALING not in listener.protocols:
+        if listener.majula_signaling != Listener(address=listener.address).majula_signaling:
+            yield f"{path}.majula_signaling: has no effect without {SIGNALING} in {path}.protocols"
+    elif "http" not in listener.protocols and not listener.address.startswith("udp:"):
+        yield f"{path}.protocols: {SIGNALING} needs HTTP: add http"
+    elif "websocket" in listener.protocols and listener.websocket.path == "/ws":
+        yield f"{path}.websocket.path: /ws is used by {SIGNALING}; choose another path, or remove websocket"
+
+
+def _carried(listener: Listener, path: str) -> Iterator[str]:
+    """Check that a datagram transport supports the listener's protocols and has the settings it needs."""
+    carrier = listener.transport
+    if carrier != "kcp" and listener.kcp is not None:
+        yield f"{path}.kcp: has no effect without {path}.transport: kcp"
+    if carrier != "udp" and listener.udp != Udp():
+        yield f"{path}.udp: has no effect without {path}.transport: udp"
+    if carrier != "quic" and listener.quic != Quic():
+        yield f"{path}.quic: has no effect without {path}.transport: quic"
+    if carrier == "stream" or (carrier == "stun" and not listener.address.startswith("udp:")):
+        return
+    if carrier == "kcp":
+        yield from _kcp(listener, path)
+    carried = {row.protocol for row in on_streams(listener.protocols)} if carrier == "kcp" else {RELAY}
+    if carrier == "quic":
+        carried.add(MQTT)
+    if listener.protocols == (CABLE,) and carrier != "stun":
+        carried.add(CABLE)
+    if carrier == "stun":
+        carried.add(SIGNALING)
+    for name in listener.protocols:
+        if name not in carried:
+            yield f"{path}.protocols: {carrier} does not carry {name}"
+    if carrier == "quic":
+        yield from _quic(listener, path)
+    elif listener.tls is not None:
+        yield f"{path}.tls: works for streams only; {carrier} has encryption of its own"
+    if listener.proxy_protocol:
+        yield f"{path}.proxy_protocol: works for streams only"
+
+
+def _kcp(listener: Listener, path: str) -> Iterator[str]:
+    if listener.secure is not None:
+        yield f"{path}.secure: kcp has ciphers of its own"
+    if listener.kcp is None:
+        yield f"{path}.kcp: transport kcp needs this section, with a key or a cipher that has none"
+    else:
+        yield from errors_from(f"{path}.kcp", options_of, listener.kcp)
+        yield from errors_from(f"{path}.kcp", cipher_for, listener.kcp)
+
+
+def _quic(listener: Listener, path: str) -> Iterator[str]:
+    yield from errors_from(f"{path}.transport", check_package)
+    if listener.tls is None:
+        yield f"{path}.tls: transport quic needs this section, with a certificate"
+    elif listener.tls.directory:
+        yield f"{path}.tls.directory: QUIC has one certificate; remove this setting"
+    elif listener.tls.plain:
+        yield f"{path}.tls.plain: QUIC always uses TLS; remove this setting"

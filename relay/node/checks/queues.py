@@ -1,0 +1,46 @@
+"""Checks the ``queues``, ``pushes`` and ``schedules`` sections."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from relay.config import Config
+from relay.core.queues.schedules import CronTimes
+from relay.errors import BadName, ConfigError, Denied
+from relay.wire.names import check_name, check_pattern, refuse_own
+
+
+def check_queues(config: Config) -> Iterator[str]:
+    """Check the names, patterns and time ranges in queue and push rules."""
+    named = [(f"pushes[{index}].pattern", rule.pattern, check_pattern) for index, rule in enumerate(config.pushes)]
+    for index, queue in enumerate(config.queues):
+        path = f"queues[{index}]"
+        named.append((f"{path}.pattern", queue.pattern, check_pattern))
+        if queue.dead_letter:
+            named.append((f"{path}.dead_letter", queue.dead_letter, check_name))
+        for least, most in (("lease_s", "lease_s_max"), ("backoff_s_min", "backoff_s_max")):
+            if getattr(queue, least) > getattr(queue, most):
+                yield f"{path}.{least}: {getattr(queue, least)} is more than {most}, which is {getattr(queue, most)}"
+    for setting, name, check_ in named:
+        try:
+            check_(name)
+        except BadName as error:
+            yield f"{setting}: {error}"
+
+
+def check_schedules(config: Config) -> Iterator[str]:
+    """Check each schedule's name, queue and cron expression."""
+    first: dict[str, int] = {}
+    for index, schedule in enumerate(config.schedules):
+        path = f"schedules[{index}]"
+        if first.setdefault(schedule.name, index) != index:
+            yield f"{path}.name: {schedule.name!r} is the name of schedules[{first[schedule.name]}] too"
+        try:
+            check_name(schedule.queue)
+            refuse_own(schedule.queue)
+        except (BadName, Denied) as error:
+            yield f"{path}.queue: {error}"
+        try:
+            CronTimes(schedule.cron, schedule.timezone)
+        except ConfigError as error:
+            yield f"{path}.{error}"

@@ -1,0 +1,20 @@
+"""Checks the ``tracing`` section."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from importlib.util import find_spec
+
+from relay.config import Config
+from relay.node.checks.common import HTTP_URL, bad_url
+
+
+def check_tracing(config: Config) -> Iterator[str]:
+    """Check the collector's URL, and that OpenTelemetry is installed."""
+    tracing = config.tracing
+    if tracing is None:
+        return
+    if not HTTP_URL.fullmatch(tracing.url):
+        yield f"tracing.url: {bad_url(tracing.url)}"
+    if find_spec("opentelemetry") is None or find_spec("opentelemetry.exporter.otlp.proto.http") is None:
+        yield "tracing: the SDK of OpenTelemetry is not installed: pip install 'relay-messaging[otel]'"

@@ -1,0 +1,36 @@
+"""Checks the ``webhooks`` section."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from relay.config import Config
+from relay.core.queues.registry import WEBHOOKS
+from relay.errors import BadName
+from relay.node.checks.common import HTTP_URL, bad_url
+from relay.wire.names import check_name, check_pattern
+
+WEBHOOK_SECRET_BYTES_MIN: Final = 16
+
+
+def check_webhooks(config: Config) -> Iterator[str]:
+    """Check each webhook's name, URL, secret, retry delays and channels."""
+    first: dict[str, int] = {}
+    for index, webhook in enumerate(config.webhooks):
+        path = f"webhooks[{index}]"
+        if first.setdefault(webhook.name, index) != index:
+            yield f"{path}.name: {webhook.name!r} is the name of webhooks[{first[webhook.name]}] too"
+        if not HTTP_URL.fullmatch(webhook.url):
+            yield f"{path}.url: {bad_url(webhook.url)}"
+        if isinstance(webhook.secret, str) and len(webhook.secret.encode()) < WEBHOOK_SECRET_BYTES_MIN:
+            yield f"{path}.secret: expected at least {WEBHOOK_SECRET_BYTES_MIN} bytes"
+        if webhook.retry_s_min > webhook.retry_s_max:
+            yield f"{path}.retry_s_min: {webhook.retry_s_min} is more than retry_s_max, which is {webhook.retry_s_max}"
+        named = [("name", WEBHOOKS + webhook.name, check_name), ("realm", webhook.realm, check_name)]
+        named += [(f"channels[{number}]", each, check_pattern) for number, each in enumerate(webhook.channels)]
+        for setting, name, check_ in named:
+            try:
+                check_(name)
+            except BadName as error:
+                yield f"{path}.{setting}: {error}"
