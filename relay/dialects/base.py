@@ -8,12 +8,9 @@ The contract is in ``docs/architecture.md``, "Dialects"; the rows are in ``relay
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import count
-from typing import Any, ClassVar, Final, Generic, Protocol, Self, TypeVar, runtime_checkable
-
-import msgspec
+from typing import Any, ClassVar, Final, Protocol, runtime_checkable
 
 from relay.config import Limits, Listener, Timing
 from relay.errors import RelayError, RemoteProtocolError, Unsupported
@@ -23,14 +20,6 @@ from relay.wire.message import Message
 
 ENCODINGS_FROM: Final = 8
 """Lower numbers are those of relay's own forms (``relay.wire.contracts``)."""
-NUMBERS_MAX: Final = 0xFFFF
-WAITING_MAX: Final = 1000
-WAITING_BYTES_MAX: Final = 16_777_216
-
-T = TypeVar("T")
-
-WINDOW: Final = "window"
-_dumped: Final = msgspec.msgpack.Decoder(tuple[int, int, list[tuple[int, int]]]).decode
 
 _encodings = count(ENCODINGS_FROM)
 
@@ -268,167 +257,3 @@ class DialectProtocol:
     def close_code(self, reason: int) -> int:
         """The code of the last WebSocket frame for a close reason of relay's."""
         return 1000 if reason == kinds.NORMAL else kinds.WEBSOCKET_CLOSE_BASE + reason
-
-
-class InflightWindow(Generic[T]):
-    """Numbers for the frames that a client acknowledges, and those that wait for their turn; a ``SessionState``.
-
-    Each session frame is either given to ``number``, or passed over by ``unnumbered``. At most ``under_way_max`` are
-    unacknowledged at a time (MQTT's receive maximum); what ``released`` gives after an acknowledgement is next. After a
-    resume the core hands over again what ``received`` does not count: what was under way keeps its number, what wanted
-    none is not repeated.
-    """
-
-    __slots__ = (
-        "_bytes", "_expected", "_last", "_open", "_place", "_places", "_seen", "_under_way", "_waiting", "full",
-        "under_way_max", "waiting_bytes_max", "waiting_max",
-    )  # fmt: skip
-
-    def __init__(
-        self,
-        under_way_max: int = NUMBERS_MAX,
-        waiting_max: int = WAITING_MAX,
-        waiting_bytes_max: int = WAITING_BYTES_MAX,
-    ) -> None:
-        self.under_way_max = under_way_max
-        self.waiting_max = waiting_max
-        self.waiting_bytes_max = waiting_bytes_max
-        self._bytes = 0
-        """Of those that wait, but for the expected ones: the session keeps these itself."""
-        self._expected = 0
-        self._last = 0
-        self._open: dict[int, int] = {}
-        """The places, among the session's frames, of those that are not acknowledged, in order; with their numbers, 0
-        while they have none."""
-        self._places: dict[int, int] = {}
-        self._waiting: deque[tuple[int, T, int]] = deque()
-        self._under_way: set[int] = set()
-        """The places of those that were written on this connection."""
-        self._place = 0
-        self._seen = 0
-        self.full = False
-        """More wait than may: nothing is taken until the session is resumed, so the connection has to end."""
-
-    @property
-    def unacknowledged(self) -> int:
-        """How many frames the client has not acknowledged, those that wait among them."""
-        return len(self._open)
-
-    @property
-    def received(self) -> int:
-        """As ``SessionState`` has it."""
-        return next(iter(self._open)) - 1 if self._open else self._seen
-
-    @property
-    def seen(self) -> int:
-        """As ``PersistentSessionState`` has it."""
-        return self._seen
-
-    def waiting(self) -> Iterator[T]:
-        """Those that wait for their turn."""
-        return (frame for _, frame, _ in self._waiting)
-
-    def knows(self, number: int) -> bool:
-        """Whether a frame has ``number`` that is not acknowledged."""
-        return number in self._places
-
-    @property
-    def expected(self) -> bool:
-        """Whether the next frame has a number already, and is not acknowledged."""
-        return self._place + 1 in self._open
-
-    def expect(self, frames: int) -> None:
-        """As ``PersistentSessionState`` has it."""
-        self._expected = frames
-
-    def skip(self, place: int) -> None:
-        """As ``PersistentSessionState`` has it."""
-        self._seen = max(self._seen, place)
-        for each in [each for each in self._open if each <= place]:
-            number = self._open.pop(each)
-            self._places.pop(number, None)
-            self._under_way.discard(each)
-
-    def hand_over(self) -> Mapping[str, bytes]:
-        """As ``PersistentSessionState`` has it."""
-        return self.dump()
-
-    def dump(self) -> Mapping[str, bytes]:
-        """As ``PersistentSessionState`` has it."""
-        return {WINDOW: msgspec.msgpack.encode((self._last, self._seen, list(self._open.items())))}
-
-    def restored(self, parts: Mapping[str, bytes]) -> Self:
-        """Be as the one was that gave ``parts``."""
-        self._last, self._seen, found = _dumped(parts[WINDOW])
-        self._open = dict(found)
-        self._places = {number: place for place, number in found if number}
-        return self
-
-    def resumed(self) -> None:
-        """The next frame is the first that ``received`` does not count."""
-        self._place = self.received
-        self._waiting.clear()
-        self._bytes = 0
-        self._under_way.clear()
-        self.full = False
-
-    def unnumbered(self) -> bool:
-        """The next frame wants no acknowledgement; False: it is not to be written, as it was before."""
-        if self.full:
-            return False
-        self._place += 1
-        if self._place <= self._seen:
-            return False
-        self._seen = self._place
-        return True
-
-    def number(self, frame: T, size: int = 0) -> tuple[int, bool]:
-        """The number of ``frame``, the next one, and whether it was sent with it before; 0: it is not to be written, as
-        it has to wait or the client has it. ``size``: what it takes while it waits."""
-        if self.full:
-            return 0, False
-        place = self._place = self._place + 1
-        if place > self._seen:
-            self._seen = place
-            self._open[place] = 0
-        elif place not in self._open:
-            return 0, True
-        # Fast path: there is room.
-        if len(self._under_way) < self.under_way_max and not self._waiting:
-            return self._numbered(place)
-        if len(self._waiting) < self._expected:
-            size = 0
-        self._waiting.append((place, frame, size))
-        self._bytes += size
-        self.full = len(self._waiting) > self.waiting_max + self._expected or self._bytes > self.waiting_bytes_max
-        return 0, False
-
-    def acknowledge(self, number: int) -> bool:
-        """The client has the frame of that number; False when none is under way with it."""
-        place = self._places.pop(number, None)
-        if place is None:
-            return False
-        del self._open[place]
-        self._under_way.discard(place)
-        return True
-
-    def released(self) -> Iterator[tuple[int, bool, T]]:
-        """Frames that have waited and may be written now, with their numbers as from ``number``."""
-        while self._waiting and len(self._under_way) < self.under_way_max:
-            place, frame, size = self._waiting.popleft()
-            self._bytes -= size
-            self._expected -= self._expected > 0
-            if place in self._open:
-                yield *self._numbered(place), frame
-
-    def _numbered(self, place: int) -> tuple[int, bool]:
-        self._under_way.add(place)
-        number = self._open[place]
-        if number:
-            return number, True
-        number = self._last % NUMBERS_MAX + 1
-        while number in self._places:
-            number = number % NUMBERS_MAX + 1
-        self._last = self._open[place] = number
-        self._places[number] = place
-        return number, False

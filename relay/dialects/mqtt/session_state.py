@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from relay.dialects.base import InflightWindow
+from relay.dialects.inflight import InflightWindow
 from relay.dialects.mqtt.packets import SubscriptionRequest
 from relay.dialects.mqtt.payload import EncodedPublish
 from relay.dialects.mqtt.subscriptions import MqttSubscription, Subscriptions

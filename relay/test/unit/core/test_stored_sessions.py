@@ -16,7 +16,7 @@ from relay import errors
 from relay.config import Config, StoredSessions
 from relay.config import Limits as CoreLimits
 from relay.dialects import registry
-from relay.dialects.base import InflightWindow
+from relay.dialects.inflight import InflightWindow
 from relay.errors import RelayError
 from relay.interfaces import ISessionStore
 from relay.interfaces.records import SessionChange, StoredSession

@@ -13,7 +13,8 @@ from relay.config import Config, Listener, Slow
 from relay.config.listener import PROTOCOLS
 from relay.core.sessions.outbox import Flusher, Outbox, WriteThroughOutbox
 from relay.dialects import registry
-from relay.dialects.base import DialectProtocol, InflightWindow, SharedEncoding
+from relay.dialects.base import DialectProtocol, SharedEncoding
+from relay.dialects.inflight import InflightWindow
 from relay.dialects.registry import DialectSpec, SubprotocolSelector
 from relay.node.checks.config import problems
 from relay.protocols.dialect_output import COPIED_BYTES_MAX, StreamOutput, WebSocketOutput

@@ -27,7 +27,8 @@ from relay.config.loader.load import read as read_config
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.dialects import registry
-from relay.dialects.base import DialectProtocol, InflightWindow, ListenerSettings, SessionState, SharedEncoding
+from relay.dialects.base import DialectProtocol, ListenerSettings, SessionState, SharedEncoding
+from relay.dialects.inflight import InflightWindow
 from relay.errors import ConfigError, FrameTooLarge, RemoteProtocolError, Unauthenticated
 from relay.interfaces import IPeer
 from relay.test.support.fakes import WireTransport

@@ -1,0 +1,188 @@
+"""Tracks the frames that a client must acknowledge, and limits how many are in flight."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator, Mapping
+from typing import Final, Generic, Self, TypeVar
+
+import msgspec
+
+NUMBERS_MAX: Final = 0xFFFF
+WAITING_MAX: Final = 1000
+WAITING_BYTES_MAX: Final = 16_777_216
+
+T = TypeVar("T")
+
+WINDOW: Final = "window"
+_dumped: Final = msgspec.msgpack.Decoder(tuple[int, int, list[tuple[int, int]]]).decode
+
+
+class InflightWindow(Generic[T]):
+    """Assigns packet numbers to frames that need an acknowledgement, and queues them while the window is full.
+
+    Call either ``number`` or ``unnumbered`` for each session frame, in order. At most ``under_way_max`` frames are in
+    flight at a time (MQTT's Receive Maximum). After an acknowledgement, ``released`` yields the frames to send next.
+
+    After a resume, the core replays every frame that ``received`` does not count. Frames that were in flight keep their
+    numbers, and frames that needed no acknowledgement are not sent again.
+
+    This class implements ``relay.dialects.base.PersistentSessionState``.
+    """
+
+    __slots__ = (
+        "_bytes", "_expected", "_last", "_open", "_place", "_places", "_seen", "_under_way", "_waiting", "full",
+        "under_way_max", "waiting_bytes_max", "waiting_max",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        under_way_max: int = NUMBERS_MAX,
+        waiting_max: int = WAITING_MAX,
+        waiting_bytes_max: int = WAITING_BYTES_MAX,
+    ) -> None:
+        self.under_way_max = under_way_max
+        self.waiting_max = waiting_max
+        self.waiting_bytes_max = waiting_bytes_max
+        self._bytes = 0
+        """The size of the queued frames, except for an expected backlog, which the session buffers itself."""
+        self._expected = 0
+        self._last = 0
+        self._open: dict[int, int] = {}
+        """Maps the position of each unacknowledged frame, in order, to its packet number (0 until it has one)."""
+        self._places: dict[int, int] = {}
+        self._waiting: deque[tuple[int, T, int]] = deque()
+        self._under_way: set[int] = set()
+        """The positions of the frames that are in flight on this connection."""
+        self._place = 0
+        self._seen = 0
+        self.full = False
+        """Whether the queue has overflowed. No frame is accepted until a resume, so the connection must close."""
+
+    @property
+    def unacknowledged(self) -> int:
+        """The number of unacknowledged frames, including the queued ones."""
+        return len(self._open)
+
+    @property
+    def received(self) -> int:
+        """The number of session frames that need not be replayed after a resume."""
+        return next(iter(self._open)) - 1 if self._open else self._seen
+
+    @property
+    def seen(self) -> int:
+        """The number of session frames that the window has been given."""
+        return self._seen
+
+    def waiting(self) -> Iterator[T]:
+        """Iterate over the queued frames."""
+        return (frame for _, frame, _ in self._waiting)
+
+    def knows(self, number: int) -> bool:
+        """Return whether ``number`` belongs to an unacknowledged frame."""
+        return number in self._places
+
+    @property
+    def expected(self) -> bool:
+        """Whether the next frame is a replay of one that is still unacknowledged."""
+        return self._place + 1 in self._open
+
+    def expect(self, frames: int) -> None:
+        """Allow a backlog of ``frames`` frames to be queued in addition to the usual limits."""
+        self._expected = frames
+
+    def skip(self, place: int) -> None:
+        """Abandon the session frames up to position ``place``, counting them as received."""
+        self._seen = max(self._seen, place)
+        for each in [each for each in self._open if each <= place]:
+            number = self._open.pop(each)
+            self._places.pop(number, None)
+            self._under_way.discard(each)
+
+    def hand_over(self) -> Mapping[str, bytes]:
+        """Serialize the state for migration to another node."""
+        return self.dump()
+
+    def dump(self) -> Mapping[str, bytes]:
+        """Serialize the state for storage."""
+        return {WINDOW: msgspec.msgpack.encode((self._last, self._seen, list(self._open.items())))}
+
+    def restored(self, parts: Mapping[str, bytes]) -> Self:
+        """Load the state that ``dump`` returned, and return self."""
+        self._last, self._seen, found = _dumped(parts[WINDOW])
+        self._open = dict(found)
+        self._places = {number: place for place, number in found if number}
+        return self
+
+    def resumed(self) -> None:
+        """Prepare for a replay that starts at the first frame that ``received`` does not count."""
+        self._place = self.received
+        self._waiting.clear()
+        self._bytes = 0
+        self._under_way.clear()
+        self.full = False
+
+    def unnumbered(self) -> bool:
+        """Record a frame that needs no acknowledgement. Return False if it was already sent or ``full`` is set."""
+        if self.full:
+            return False
+        self._place += 1
+        if self._place <= self._seen:
+            return False
+        self._seen = self._place
+        return True
+
+    def number(self, frame: T, size: int = 0) -> tuple[int, bool]:
+        """Record a frame that needs an acknowledgement. ``size`` counts against the byte limit while it is queued.
+
+        Returns:
+            The packet number, and whether the frame was sent before. The number is 0 if the frame must not be written
+            now, because it was queued, the client already has it, or the window is ``full``.
+        """
+        if self.full:
+            return 0, False
+        place = self._place = self._place + 1
+        if place > self._seen:
+            self._seen = place
+            self._open[place] = 0
+        elif place not in self._open:
+            return 0, True
+        # Fast path: there is room.
+        if len(self._under_way) < self.under_way_max and not self._waiting:
+            return self._numbered(place)
+        if len(self._waiting) < self._expected:
+            size = 0
+        self._waiting.append((place, frame, size))
+        self._bytes += size
+        self.full = len(self._waiting) > self.waiting_max + self._expected or self._bytes > self.waiting_bytes_max
+        return 0, False
+
+    def acknowledge(self, number: int) -> bool:
+        """Record an acknowledgement. Return False if no unacknowledged frame has that number."""
+        place = self._places.pop(number, None)
+        if place is None:
+            return False
+        del self._open[place]
+        self._under_way.discard(place)
+        return True
+
+    def released(self) -> Iterator[tuple[int, bool, T]]:
+        """Yield ``(number, sent_before, frame)`` for each queued frame that may be written now."""
+        while self._waiting and len(self._under_way) < self.under_way_max:
+            place, frame, size = self._waiting.popleft()
+            self._bytes -= size
+            self._expected -= self._expected > 0
+            if place in self._open:
+                yield *self._numbered(place), frame
+
+    def _numbered(self, place: int) -> tuple[int, bool]:
+        self._under_way.add(place)
+        number = self._open[place]
+        if number:
+            return number, True
+        number = self._last % NUMBERS_MAX + 1
+        while number in self._places:
+            number = number % NUMBERS_MAX + 1
+        self._last = self._open[place] = number
+        self._places[number] = place
+        return number, False
