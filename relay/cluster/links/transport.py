@@ -46,7 +46,7 @@ from relay.cluster.links.handshake import (
     LinkRefused,
 )
 from relay.cluster.links.link import IncomingLink, OutgoingLink
-from relay.cluster.links.log_throttle import LinkLog
+from relay.cluster.links.link_log import LinkLog
 from relay.errors import RemoteProtocolError
 from relay.interfaces import IRaftReceiver, IRaftTransport
 from relay.wire.secure import KEY_BYTES
@@ -113,7 +113,7 @@ class TcpTransport:
         self._random = random
         self._random_bytes = random_bytes
         self._stopped = False
-        self.lines = LinkLog(reactor.seconds, self.options.repeat_s, "" if purpose == RAFT else " for messages")
+        self.lines = LinkLog(reactor, self.options.repeat_s, "" if purpose == RAFT else " for messages")
         self._look_call = LoopingCall(self._look)
         self._look_call.clock = reactor
 

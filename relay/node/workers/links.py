@@ -17,7 +17,7 @@ from twisted.internet.protocol import Factory
 
 from relay.cluster.links.frames import LANES
 from relay.cluster.links.handshake import MESSAGES, NONCE_BYTES, REFUSED_NODE, VERSION, Hello
-from relay.cluster.links.log_throttle import LinkLog
+from relay.cluster.links.link_log import LinkLog
 from relay.cluster.links.transport import AcceptFactory, LinkOptions, TcpTransport
 from relay.cluster.routing.internal_rpc import InternalRpc
 from relay.cluster.routing.peers import options_for
@@ -176,7 +176,7 @@ class _Transport(TcpTransport):
 
     def __init__(self, *parts: Any) -> None:  # Any: as there
         super().__init__(*parts)
-        self.lines = _Lines(self.reactor.seconds, self.options.repeat_s)
+        self.lines = _Lines(self.reactor, self.options.repeat_s)
 
 
 class _Lines(LinkLog):

@@ -1,4 +1,4 @@
-"""Tests of ``relay.cluster.links.log_throttle``: what the log has of links."""
+"""Tests of ``relay.cluster.links.link_log``: what the log has of links."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from twisted.internet.task import Clock
 from twisted.logger import formatEvent, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.links.log_throttle import NODES_MAX, STRANGERS_MAX, LinkLog
+from relay.cluster.links.link_log import NODES_MAX, STRANGERS_MAX, LinkLog
 from relay.errors import RemoteProtocolError
 
 
@@ -30,7 +30,7 @@ class LinesTests(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.clock = Clock()
-        self.said = LinkLog(self.clock.seconds, 60.0)
+        self.said = LinkLog(self.clock, 60.0)
 
     def test_many_strangers(self):
         """Strangers of many addresses have so many lines in a while, and one that says how many were left out."""
@@ -45,7 +45,7 @@ class LinesTests(SynchronousTestCase):
             "cluster link with h2 refused: link to node 2: why",
             f"{1000 - STRANGERS_MAX} more lines about refused cluster links were left out",
         ])  # fmt: skip
-        self.assertEqual(len(said._strangers._said), STRANGERS_MAX)
+        self.assertEqual(len(said._strangers._logged_at), STRANGERS_MAX)
         self.clock.advance(60)
         said.look()
         for number in range(5):
@@ -53,7 +53,7 @@ class LinesTests(SynchronousTestCase):
         self.assertEqual(len(lines), STRANGERS_MAX + 2 + 5)
         for number in range(NODES_MAX + 10):
             said.refused(number, "h", RemoteProtocolError("why"))
-        self.assertEqual(len(said._nodes._said), NODES_MAX)
+        self.assertEqual(len(said._nodes._logged_at), NODES_MAX)
 
     def test_comes_and_goes(self):
         """A link that comes and goes has a line for either, and then one for all that happened since."""

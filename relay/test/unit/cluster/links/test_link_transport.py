@@ -24,7 +24,7 @@ from relay.cluster.links.handshake import (
     Refusal,
 )
 from relay.cluster.links.link import LENGTH, Deframer, IncomingLink
-from relay.cluster.links.log_throttle import LinkLog
+from relay.cluster.links.link_log import LinkLog
 from relay.cluster.links.transport import LIVED_S, WAITING_MAX, AcceptFactory, LinkOptions, TcpTransport
 from relay.errors import RemoteProtocolError
 from relay.interfaces import IRaftReceiver, IRaftTransport
@@ -59,8 +59,8 @@ class Receiver:
 class NotedLines(LinkLog):
     """Notes reasons, also those that are not said again."""
 
-    def __init__(self, seconds: Any, repeat_s: float) -> None:
-        super().__init__(seconds, repeat_s)
+    def __init__(self, clock: Any, repeat_s: float) -> None:
+        super().__init__(clock, repeat_s)
         self.noted: list[str] = []
 
     def stranger(self, host: str, error: RemoteProtocolError | str) -> None:
@@ -93,7 +93,7 @@ class TransportTests(SynchronousTestCase):
             self.random_bytes,
             LinkOptions(links_max=2),
         )
-        self.transport.lines = NotedLines(self.reactor.seconds, 60.0)
+        self.transport.lines = NotedLines(self.reactor, 60.0)
         self.complaints = self.transport.lines.noted
         self.transport.use(self.receiver)
         self.transport.add(2, "tcp:h2:7400")
