@@ -23,6 +23,7 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from relay.errors import RelayError
+from relay.util.backoff import Backoff
 
 PIECE_BYTES: Final = 512
 """A pipe that has any room takes so much at once (POSIX, PIPE_BUF)."""
@@ -111,13 +112,11 @@ class Output:
                 raise cannot_write(error) from None
 
     async def _until(self, is_so: Callable[[], bool]) -> None:
-        pause_s = PAUSE_S_MIN
+        backoff = Backoff(PAUSE_S_MIN, PAUSE_S_MAX)
         for turn in range(sys.maxsize):
             if is_so():
                 return
-            await asyncio.sleep(0 if turn < TURNS else pause_s)
-            if turn >= TURNS:
-                pause_s = min(2 * pause_s, PAUSE_S_MAX)
+            await asyncio.sleep(0 if turn < TURNS else backoff.next_s())
 
     def _has_room(self) -> bool:
         return bool(self._poll.poll(0))  # also when nobody reads: writing says so

@@ -25,6 +25,7 @@ from relay.bridges.brokers.interfaces import (
     RecordRejection,
 )
 from relay.config.bridges import Route, Sink, Source
+from relay.util.backoff import Backoff
 
 T = TypeVar("T")
 
@@ -85,14 +86,14 @@ class _Client:
 
     def _reach_there(self, client: Any) -> None:  # Any: a Producer or a Consumer
         """Until a broker answers."""
-        wait_s = POLL_S
+        backoff = Backoff(POLL_S, self._site.broker.timeout_s)
         while not self._closed.is_set():
             try:
-                client.list_topics("__consumer_offsets", wait_s)
+                client.list_topics("__consumer_offsets", backoff.delay_s)
             except KafkaException:
                 client.poll(0)
                 self.check()
-                wait_s = min(2 * wait_s, self._site.broker.timeout_s)
+                backoff.increase()
             else:
                 return
 

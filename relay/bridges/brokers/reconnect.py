@@ -15,8 +15,8 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from relay.bridges.brokers.interfaces import IDLE_S, BrokerError, BrokerRecord, ConnectionParams
-from relay.bridges.outbox.outbox import backoff_s
 from relay.core.metrics import DeliveryCounts
+from relay.util.backoff import backoff_s, equal_jitter
 from relay.util.log_throttle import LogThrottle, and_others
 
 log = Logger(namespace="relay.bridges.brokers")
@@ -78,7 +78,7 @@ class ReconnectingService(Service):
 
     def pause(self, failures: int) -> Deferred[None]:
         """Wait after so many failures in a row."""
-        return deferLater(self.site.reactor, backoff_s(*self._retry_s, failures, random.random()))
+        return deferLater(self.site.reactor, equal_jitter(backoff_s(*self._retry_s, failures - 1), random.random()))
 
     def report(self, about: str, text: str) -> None:
         """Say what is wrong, seldom for each ``about``."""

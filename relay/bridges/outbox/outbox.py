@@ -27,6 +27,7 @@ from relay.core.queues.registry import WEBHOOKS
 from relay.errors import NotFound, RelayError, RemoteProtocolError
 from relay.interfaces import IQueueStore
 from relay.interfaces.records import ACKED, RETRY, QueueItem, QueuePut, QueueSettlement, is_end
+from relay.util.backoff import backoff_s, equal_jitter
 from relay.util.timer_wheel import TimerWheel
 from relay.wire import kinds
 from relay.wire.binary import decode_frame, encode_frame
@@ -40,8 +41,6 @@ RELOAD_S: Final = 5.0
 """After this a store that could not be read is asked again."""
 FAILURES_MAX: Final = 3
 """After so many a group that nothing is known of is looked at in parts, if others were taken since the first."""
-DOUBLINGS_MAX: Final = 30
-"""After so many the wait is longer than any that can be configured."""
 
 
 class Destination(Protocol):
@@ -82,12 +81,6 @@ class Destination(Protocol):
     @property
     def retry_s_max(self) -> float:
         """Longest wait after one."""
-
-
-def backoff_s(least_s: float, most_s: float, failures: int, random: float) -> float:
-    """How long to wait after so many failures in a row. ``random``: a number in [0, 1)."""
-    longest: float = min(most_s, least_s * 2.0 ** min(failures - 1, DOUBLINGS_MAX))
-    return longest * (0.5 + random / 2)
 
 
 class OutboxUsage:
@@ -301,7 +294,7 @@ class DurableOutbox:
 
     def wait_s(self, failures: int) -> float:
         """How long to wait after so many failures in a row, in seconds."""
-        return backoff_s(self.config.retry_s_min, self.config.retry_s_max, failures, self._random())
+        return equal_jitter(backoff_s(self.config.retry_s_min, self.config.retry_s_max, failures - 1), self._random())
 
     def _over(self, group: OutboxBatch) -> None:
         self.refused.discard(group)

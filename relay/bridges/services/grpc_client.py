@@ -31,6 +31,7 @@ from relay.bridges.services.provider import InstanceUnreachable
 from relay.config.addresses import host_and_port
 from relay.config.registry import OutsideService
 from relay.http2 import status
+from relay.util.backoff import Backoff
 from relay.wire import kinds
 from relay.wire.grpc_lengths import PREFIX, framed, taken
 from relay.wire.message import Message
@@ -243,15 +244,14 @@ class GrpcServiceClient:
     async def _ask(self, address: str, path: str, more: dict[bytes, bytes], body: bytes) -> bytes:
         """A server counts a stream until its handler has ended, which is later than its answer; and many end each
         connection after a time. Neither says that it is not well."""
-        wait_s = AGAIN_S
+        backoff = Backoff(AGAIN_S)
         while True:
             try:
                 return await self._ask_once(address, path, more, body)
             except _NotBegun:
-                if 2 * wait_s > self._service.timeout_s:
+                if 2 * backoff.delay_s > self._service.timeout_s:
                     raise
-            await deferLater(self._reactor, wait_s)
-            wait_s *= 2
+            await deferLater(self._reactor, backoff.next_s())
 
     async def _ask_once(self, address: str, path: str, more: dict[bytes, bytes], body: bytes) -> bytes:
         service = self._service

@@ -17,6 +17,7 @@ import msgspec
 from relay import errors
 from relay.client.events import Event
 from relay.errors import RelayError
+from relay.util.backoff import Backoff
 from relay.wire.files import CHUNK_BYTES, HASH_BYTES, ChunkPart, Offer, OfferAccepted, chunk_bytes, chunks_of
 
 T = TypeVar("T")
@@ -106,22 +107,23 @@ class FileTransfer:
 
     async def run(self) -> None:
         """Until the destination has the file. Raises ``RelayError``."""
-        most, stuck_at, damaged, again_s = -1, time.monotonic(), 0, AGAIN_S_MIN
+        most, stuck_at, damaged = -1, time.monotonic(), 0
+        backoff = Backoff(AGAIN_S_MIN, AGAIN_S_MAX)
         while True:
             try:
                 return await self._attempt()
             except RelayError as error:
                 whole = self._done // CHUNK_BYTES
                 if whole > most:
-                    most, stuck_at, damaged, again_s = whole, time.monotonic(), 0, AGAIN_S_MIN
+                    most, stuck_at, damaged = whole, time.monotonic(), 0
+                    backoff.reset()
                 damaged += isinstance(error, errors.BadBody)
                 passing = error.temporary or isinstance(error, errors.ConnectionClosed)
                 late = time.monotonic() - stuck_at > self._patience_s
                 if not passing or not (self.transfer or self._wait) or late or damaged > DAMAGED_MAX or self._over():
                     raise
                 self._tell("waiting", str(error))
-            await asyncio.sleep(again_s)
-            again_s = min(2 * again_s, AGAIN_S_MAX)
+            await asyncio.sleep(backoff.next_s())
 
     async def _attempt(self) -> None:
         size = self._source.offer.size

@@ -29,6 +29,7 @@ import msgspec
 
 from relay.client.options import ClientOptions
 from relay.errors import ConfigError
+from relay.util.backoff import backoff_s
 from relay.wire import kinds, udp_link, udp_packets
 
 DEFAULT_PORTS = {"tcp": 8000, "tls": 8443, "udp": 8000, "kcp": 8000, "quic": 8443, "ws": 80, "wss": 443}
@@ -47,7 +48,6 @@ AUTO = ("udp", "tcp")
 """What ``auto`` stands for, the best first; all of them are protected alike."""
 _FINGERPRINT = re.compile("SHA256:[A-Za-z0-9+/]{43}")
 REDIRECTS_MAX = 4  # attempts in a row that a server may send elsewhere
-_DOUBLINGS_MAX = 30  # beyond it every back-off is at its limit: keeps the power small
 
 
 class Address(msgspec.Struct, frozen=True):
@@ -241,8 +241,7 @@ class ReconnectPolicy:
             self._worked = address, way, now + REMEMBER_S
 
     def _backoff_s(self) -> float:
-        doubled = self._options.backoff_s_min * 2.0 ** min(self.rounds, _DOUBLINGS_MAX)
-        return self._draw() * min(self._options.backoff_s_max, doubled)
+        return self._draw() * backoff_s(self._options.backoff_s_min, self._options.backoff_s_max, self.rounds)
 
     def failed(self) -> float:
         """The attempt failed before the welcome: how long to wait, in seconds, until the next one."""

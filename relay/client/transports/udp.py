@@ -16,6 +16,7 @@ from relay.client.options import SecureChannel
 from relay.client.protocol.reconnect import FIRST_USE, Address
 from relay.client.runtime import Runtime, Task
 from relay.errors import FrameTooLarge, RelayError, RemoteProtocolError
+from relay.util.backoff import Backoff
 from relay.wire import kinds
 from relay.wire import udp_packets as packets
 from relay.wire.binary import LENGTH_BYTES, decode_frame, is_loose_frame
@@ -59,7 +60,7 @@ class UdpConnection:
             ClientHandshake(runtime.random_bytes(32), self._trusts, options.private) if address.key else None
         )
         self._finish = b""
-        self._again_s = HELLO_AGAIN_S
+        self._backoff = Backoff(HELLO_AGAIN_S)
         self._head = b""
         self._sealer: DatagramSealer | None = None
         self._opener: DatagramOpener | None = None
@@ -148,12 +149,12 @@ class UdpConnection:
         else:
             self._timer = None
             return
-        self._timer = self._runtime.call_at(self._runtime.now() + self._again_s, self._say_again)
+        self._timer = self._runtime.call_at(self._runtime.now() + self._backoff.delay_s, self._say_again)
 
     def _say_again(self) -> None:
         self._timer = None
         if not self._over:
-            self._again_s *= 2
+            self._backoff.increase()
             self._say()
 
     def _accepted(self, accept: packets.Accept) -> None:
@@ -172,7 +173,7 @@ class UdpConnection:
             self._finish = bytes((packets.FINISH,)) + accept.connection + finish
         self._head = head
         self.link = UdpLink(packets.MTU_BYTES_DEFAULT - overhead)
-        self._again_s = HELLO_AGAIN_S
+        self._backoff.reset()
         self._heard = self._handshake is None
         self._say()
         self._line.opened(self)

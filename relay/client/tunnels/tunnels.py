@@ -25,6 +25,7 @@ from relay.client.tunnels.options import LOOPBACK, Exposure, target_of
 from relay.client.tunnels.service import AccessRecord, LocalService, Tasks, reason_of
 from relay.client.tunnels.udp_flows import UdpFlows, place_of
 from relay.errors import RelayError
+from relay.util.backoff import Backoff
 from relay.wire.tunnels.frames import StreamOpenInfo
 from relay.wire.tunnels.messages import PREFIX, Lease, OpenTunnelCommand, TunnelClosedNotice, TunnelGrant, TunnelRequest
 from relay.wire.tunnels.stream import Stream
@@ -144,16 +145,16 @@ class Tunnels:
     # --- keeping it up ----------------------------------------------------------------------------------------------
 
     async def _keep(self) -> None:
-        wait_s = LOOK_S
+        backoff = Backoff(LOOK_S, AGAIN_S_MAX)
         while self._client.state != "closed":
             try:
                 async with self._stepping:
                     await self._step()
-                wait_s = LOOK_S
+                backoff.reset()
             except RelayError as error:
                 log.info("tunnels: %s", error)
-                wait_s = min(2 * wait_s, AGAIN_S_MAX)
-            await asyncio.sleep(wait_s)
+                backoff.increase()
+            await asyncio.sleep(backoff.delay_s)
         why = await self._client.wait_closed()
         for tunnel in list(self.tunnels.values()):
             self._end(tunnel, why or errors.ConnectionClosed("the client is closed"))

@@ -26,6 +26,7 @@ from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.kv.state import KeyValueState
 from relay.cluster.kv.watch_history import WHOLE_BYTES
 from relay.interfaces import IRaftGroup, IStateMachine
+from relay.util.backoff import Backoff
 from relay.util.coroutines import MISTAKES
 
 classImplements(KeyValueMachine, IStateMachine)  # said here: the machine is below the interfaces
@@ -143,7 +144,7 @@ class KeyValueClient:
             )
         self._writes += 1
         unknown = False
-        retry_s = RETRY_S
+        backoff = Backoff(RETRY_S, RETRY_S_MAX)
         try:
             while True:
                 try:
@@ -152,12 +153,11 @@ class KeyValueClient:
                     unknown = unknown or error.outcome == "unknown"
                     # A session too many does no harm: the state lets the idle ones go.
                     may_repeat = error.temporary and (client or not unknown or isinstance(operation, OpenSession))
-                    if not may_repeat or self.clock.seconds() + retry_s >= until_s:
+                    if not may_repeat or self.clock.seconds() + backoff.delay_s >= until_s:
                         if unknown and error.outcome != "unknown":
                             raise errors.Unavailable(str(error), outcome="unknown") from None
                         raise
-                await deferLater(self.clock, retry_s)
-                retry_s = min(retry_s * 2, RETRY_S_MAX)
+                await deferLater(self.clock, backoff.next_s())
         finally:
             self._writes -= 1
 

@@ -49,6 +49,7 @@ from relay.cluster.links.link import IncomingLink, OutgoingLink
 from relay.cluster.links.link_log import LinkLog
 from relay.errors import RemoteProtocolError
 from relay.interfaces import IRaftReceiver, IRaftTransport
+from relay.util.backoff import backoff_s, equal_jitter
 from relay.wire.secure import KEY_BYTES
 
 LOOK_S: Final = 1.0
@@ -280,8 +281,7 @@ class TcpTransport:
     def backoff(self, attempts: int) -> float:
         """Seconds before the next attempt, after so many that failed."""
         options = self.options
-        longest = min(options.retry_s_max, options.retry_s_min * 2 ** min(attempts, 16))
-        return float(longest * (1.0 - 0.5 * self._random()))
+        return equal_jitter(backoff_s(options.retry_s_min, options.retry_s_max, attempts), 1.0 - self._random())
 
     # --- both ---------------------------------------------------------------------------------------------------------
 

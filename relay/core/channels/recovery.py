@@ -32,6 +32,7 @@ from relay.core.channels.event_filters import has_tags, is_from, reconsider
 from relay.core.channels.histories import event_of, is_own
 from relay.core.sessions.session import kept_bytes
 from relay.interfaces.records import HistoryQuery, HistoryResult
+from relay.util.backoff import backoff_s
 from relay.wire import kinds
 from relay.wire.handshake import Subscribed, write
 from relay.wire.message import Message
@@ -75,15 +76,13 @@ class RecoveryLimiter:
         peer = session.peer
         return peer is None or peer.queued_bytes() <= max(free, self._hub.config.history.page_bytes_max)
 
-    def take_for(
-        self, session: Session, begin: Callable[[], None], free: int = 0, wait_s: float = PEER_WAIT_S_MIN
-    ) -> None:
+    def take_for(self, session: Session, begin: Callable[[], None], free: int = 0, polls: int = 0) -> None:
         """As ``take``, once the peer of ``session`` has taken what it was given."""
         if session.ended or self.takes(session, free):
             self.take(begin)
         else:
-            later = partial(self.take_for, session, begin, free, min(2 * wait_s, PEER_WAIT_S_MAX))
-            self._hub.clock.callLater(wait_s, later)
+            later = partial(self.take_for, session, begin, free, polls + 1)
+            self._hub.clock.callLater(backoff_s(PEER_WAIT_S_MIN, PEER_WAIT_S_MAX, polls), later)
 
     def give(self) -> None:
         """A reader is done."""

@@ -16,6 +16,7 @@ from relay import errors
 from relay.core.queues.cluster.claims import prevails
 from relay.core.queues.window import DELAYED, LEASED, READY, RETRYING, SETTLING, WindowEntry
 from relay.interfaces.records import ACKED, DEAD, RETRY, QueueSettlement
+from relay.util.backoff import backoff_s
 
 if TYPE_CHECKING:
     from relay.core.queues.consumers import Consumer
@@ -150,7 +151,7 @@ class SettlementHandler:
             self.bury(entry, f"{why}, delivery {entry.deliveries}", done)
             return
         if delay_s is None:
-            delay_s = min(rule.backoff_s_max, rule.backoff_s_min * 2.0 ** min(entry.deliveries - 1, 60))
+            delay_s = backoff_s(rule.backoff_s_min, rule.backoff_s_max, entry.deliveries - 1)
         desk = self._desk
         desk.metrics.queue_returned += 1
         queue.counts.returned += 1

@@ -23,6 +23,7 @@ from relay.errors import ConfigError
 from relay.node.service import NodeService, NodeServices
 from relay.node.workers.control_channel import ControlChannel, ControlMessage, pair, written
 from relay.node.workers.identity import WorkerIdentity
+from relay.util.backoff import Backoff
 
 log = Logger(namespace="relay.workers")
 
@@ -46,7 +47,7 @@ class Worker:
         self._crew = crew
         self._line: ControlChannel | None = None
         self._began = 0.0
-        self._again_s = AGAIN_S
+        self._backoff = Backoff(AGAIN_S, AGAIN_S_MAX)
         self._call: IDelayedCall | None = None
 
     def start(self) -> None:
@@ -55,7 +56,7 @@ class Worker:
         try:
             self._run()
         except OSError as error:
-            wait_s = self._wait_s()
+            wait_s = self._backoff.next_s()
             log.error(
                 "worker {number} cannot be started; tried again in {wait_s:g} s: {error}",
                 number=self.number, wait_s=wait_s, error=str(error),
@@ -113,11 +114,6 @@ class Worker:
             self._call.cancel()
             self._call = None
 
-    def _wait_s(self) -> float:
-        """Until it is started again."""
-        wait_s, self._again_s = self._again_s, min(2 * self._again_s, AGAIN_S_MAX)
-        return wait_s
-
     def _heard(self, note: ControlMessage, files: list[int]) -> None:
         if note.what == "up":
             self.up = True
@@ -136,10 +132,10 @@ class Worker:
         status = process.wait()
         self.process = None
         if crew.reactor.seconds() - self._began >= LIVED_S:
-            self._again_s = AGAIN_S
+            self._backoff.reset()
             wait_s = 0.0
         else:
-            wait_s = self._wait_s()
+            wait_s = self._backoff.next_s()
             crew.place.sockets.give_up(self.number)
         log.error(
             "worker {number} ended ({how}); its clients reconnect, and it starts again{later}",

@@ -16,6 +16,7 @@ from relay.dialects.majula.link import MajulaLinkProtocol
 from relay.protocols.listener_context import ListenerContext, PendingConnection
 from relay.protocols.peer import Peer
 from relay.protocols.stream import DialectStreamProtocol
+from relay.util.backoff import Backoff
 
 REDIAL_S_MIN: Final = 0.1
 """Doubled after each failure, up to ``majula.idle_timeout_s``."""
@@ -106,7 +107,7 @@ class PeerDialer:
         self._runtime = runtime
         self._address = replace(parse(peer), kcp=KCP)
         self._timeout_s = timeout_s
-        self._wait_s = REDIAL_S_MIN
+        self._backoff = Backoff(REDIAL_S_MIN, timeout_s)
         self._timer: Task | None = None
         self._attempt: Task | None = None
         self._open: tuple[MajulaLinkProtocol, _Outside] | None = None
@@ -157,11 +158,10 @@ class PeerDialer:
             transport.end(reason)
             reason = str(link.failed or reason)
             if link.heard:
-                self._wait_s = REDIAL_S_MIN
+                self._backoff.reset()
         if not self._stopped:
             self._entrance.warn(str(self._address), f"no link to {self._address}, dialling again: {reason}")
-            self._after(self._wait_s, self.dial)
-            self._wait_s = min(2 * self._wait_s, self._timeout_s)
+            self._after(self._backoff.next_s(), self.dial)
 
     def _late(self) -> None:
         assert self._attempt is not None
