@@ -35,6 +35,7 @@ from typing import Any, Final
 from relay.test.campaigns.crash_clients import Bare, Consumer, Publisher, Putter, Reader, Source, Subscriber
 from relay.test.campaigns.crash_record import ChannelRecord, QueueRecord
 from relay.test.support.faults import power_cut
+from relay.test.support.requirements import missing
 from relay.test.support.servers.node_process import NodeProcess, report
 
 PUBLISHERS: Final = 4
@@ -151,8 +152,8 @@ class Campaign:
             self.library = power_cut.build(self.folder)
         elif options.how == "full":
             subprocess.run(["mount", "-t", "tmpfs", "tmpfs", str(self.data)], check=True)
-        elif options.how == "sync" and shutil.which("strace") is None:
-            raise SystemExit("crash: strace is not installed")
+        elif options.how == "sync" and missing("strace"):
+            raise SystemExit(f"crash: {missing('strace')}")
 
     def _clear(self) -> None:
         self.node.close()

@@ -27,21 +27,19 @@ import os
 import random
 import signal
 import sys
-import tempfile
 import time
 import traceback
 from collections import Counter, defaultdict
-from pathlib import Path
 from typing import Any, Final
 
 from relay.errors import RelayError
-from relay.test.campaigns import faults_network
 from relay.test.campaigns.faults_clients import Traffic
 from relay.test.campaigns.faults_cluster import FaultCluster
-from relay.test.campaigns.faults_kinds import FAULTS, Fault, missing_mount, missing_strace
+from relay.test.campaigns.faults_kinds import FAULTS, Fault
 from relay.test.campaigns.faults_logs import log_differences
 from relay.test.campaigns.faults_messages import Messages
 from relay.test.campaigns.faults_scene import Scene
+from relay.test.support.requirements import missing
 from relay.test.support.servers.cluster_processes import keep_logs
 
 SAME: Final = ("revision", "keys", "bytes", "leases", "sessions", "applied", "voters")
@@ -100,12 +98,11 @@ class Campaign:
 
     def _chosen(self) -> list[Fault]:
         """The faults of all rounds, without those that cannot be here."""
-        with tempfile.TemporaryDirectory(prefix="relay-faults-") as folder:
-            why = {
-                "network": "--no-namespaces" if self.options.no_namespaces else faults_network.missing(),
-                "strace": missing_strace(Path(folder)),
-                "mount": missing_mount(Path(folder)),
-            }
+        why = {
+            "network": "--no-namespaces" if self.options.no_namespaces else missing("namespaces"),
+            "strace": missing("strace"),
+            "mount": missing("mount"),
+        }
         self.skipped = {need: reason for need, reason in why.items() if reason}
         names = self.options.how.split(",") if self.options.how else list(FAULTS)
         possible = [FAULTS[name] for name in names if FAULTS[name].needs not in self.skipped]

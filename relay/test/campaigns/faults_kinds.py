@@ -9,7 +9,6 @@ import signal
 import subprocess
 from collections.abc import Awaitable, Callable
 from functools import partial
-from pathlib import Path
 from typing import Any, Final
 
 import attrs
@@ -454,23 +453,3 @@ FAULTS: Final[dict[str, Fault]] = {
     )
 }
 """``leader``, ``follower``: who it was when the round began. ``deaf`` hears nobody, nobody hears ``mute``."""
-
-
-def missing_strace(folder: Path) -> str:
-    """Why system calls cannot be injected into; '' if they can."""
-    if shutil.which("strace") is None:
-        return "strace is not installed"
-    argv = ["strace", "-q", "-o", str(folder / "probe"), "-e", "inject=fsync:error=EIO", "true"]
-    done = subprocess.run(argv, capture_output=True, text=True, check=False)
-    return "" if done.returncode == 0 else f"strace: {done.stderr.strip() or done.returncode}"
-
-
-def missing_mount(folder: Path) -> str:
-    """Why no small disk can be mounted; '' if one can."""
-    at = folder / "mount"
-    at.mkdir()
-    done = subprocess.run(["mount", "-t", "tmpfs", "tmpfs", str(at)], capture_output=True, text=True, check=False)
-    if done.returncode:
-        return done.stderr.strip() or "mount failed"
-    subprocess.run(["umount", str(at)], check=True)
-    return ""

@@ -15,13 +15,11 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
-import shutil
 import subprocess
 from collections.abc import Iterator, Sequence
 from typing import Final
 
 NETWORK: Final = "198.18.0"
-TOOLS: Final = ("ip", "nft", "nsenter", "tc")
 NODES_MAX: Final = 250
 """Addresses of the network."""
 BRIDGE: Final = "02:00:00:00:00:01"
@@ -37,23 +35,15 @@ def run(*argv: str) -> None:
         raise OSError(f"{' '.join(argv)}: {done.stderr.strip()}")
 
 
-def missing() -> str:
-    """Why there can be no namespaces here; '' if there can."""
-    lacking = [tool for tool in TOOLS if shutil.which(tool) is None]
-    if lacking:
-        return f"not installed: {', '.join(lacking)}"
+def can_create_network() -> bool:
+    """Return whether the kernel lets this process create network namespaces and drop packets in them."""
     try:
-        probe = Network()
-    except OSError as error:
-        return str(error)
-    try:
-        probe.add(1)
-        probe.lose(1, 1)
-    except OSError as error:
-        return str(error)
-    finally:
-        probe.close()
-    return ""
+        with contextlib.closing(Network()) as probe:
+            probe.add(1)
+            probe.lose(1, 1)
+    except OSError:
+        return False
+    return True
 
 
 class Network:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 from argparse import Namespace
 from collections.abc import Callable
 from typing import Any
@@ -12,6 +11,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.campaigns.crash import Campaign
 from relay.test.campaigns.crash_record import ChannelRecord, QueueRecord
+from relay.test.support.requirements import require
 
 EPOCH = "e"
 
@@ -111,16 +111,14 @@ class Rounds(SynchronousTestCase):
 
     def test_power_cut(self):
         """The same when everything that was not synced is lost."""
-        if shutil.which("cc") is None:
-            self.skipTest("no C compiler (cc)")
+        require("cc")
         figures = self.run_rounds("power", 2)
         self.assertTrue(figures["ok"], figures)
         self.assertGreater(figures["publications_acknowledged"], 500)
 
     def test_failing_syncs(self):
         """A sync that fails ends the node, and nothing that was acknowledged is lost."""
-        if shutil.which("strace") is None:
-            self.skipTest("strace is not installed")
+        require("strace")
         figures = self.run_rounds("sync", 1)
         self.assertTrue(figures["ok"], figures)
         self.assertGreater(figures["syncs_failed"], 0)

@@ -9,12 +9,12 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cli.nat import in_words
 from relay.client.direct.nat_report import NatReport
-from relay.test.campaigns import faults_network
 from relay.test.campaigns.nat_matrix import MESSAGES, Matrix
+from relay.test.support.requirements import require
 
 WORDS = {
     "full": ("the same port", "from everybody"),
@@ -38,9 +38,7 @@ class MatrixTests(SynchronousTestCase):
     def test_all_pairs_then_a_cut(self):
         """Each of the 28 pairs talks at once and finds the path that its NATs allow, as do two in one home; no
         message is lost when a path dies; ``relay nat`` names each kind."""
-        why = faults_network.missing()
-        if why:
-            raise SkipTest(why)
+        require("namespaces")
         with ExitStack() as stack:
             matrix = Matrix(stack)
             outcomes = matrix.run(range(4))

@@ -8,7 +8,6 @@ A further client is a row: a program that does all of it and prints "ok" as its 
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -20,6 +19,7 @@ import jwt
 from relay.test.interop.run import build
 from relay.test.support.fixtures.token import SECRET
 from relay.test.support.paths import JS
+from relay.test.support.requirements import missing, require
 from relay.test.support.servers import npm
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.tools.check_vectors import BROWSER_MODULE
@@ -80,7 +80,7 @@ def centrifuge_python(node: NodeProcess) -> Command:
 
 def centrifuge_go(node: NodeProcess) -> Command:
     """centrifuge-go in both forms."""
-    program = build(shutil.which("go") or "go", "centrifuge")
+    program = build(require("go"), "centrifuge")
     return [str(program), centrifuge(node), f"127.0.0.1:{node.stream}", ticket()]
 
 
@@ -109,7 +109,7 @@ ROWS: Final = (
         script("mqtt_node.mjs", npm.MQTT, lambda node: f"mqtt://127.0.0.1:{node.stream}"), NODE),
     Row("mqtt.js", "WebSocket", "likewise",
         script("mqtt_node.mjs", npm.MQTT, lambda node: f"ws://127.0.0.1:{node.web}/mqtt"), NODE),
-    Row("mosquitto_pub, _sub", "TCP", "QoS 0, 1, 2; 3.1, 3.1.1 and 5", mosquitto, ("mosquitto_pub", "mosquitto_sub")),
+    Row("mosquitto_pub, _sub", "TCP", "QoS 0, 1, 2; 3.1, 3.1.1 and 5", mosquitto, ("mosquitto-clients",)),
     Row("centrifuge-js", "WebSocket", f"{RECOVERY}, tokens", centrifuge_js("websocket"), NODE),
     Row("centrifuge-js", "HTTP streaming", "likewise", centrifuge_js("http_stream"), NODE),
     Row("centrifuge-js", "server-sent events", "likewise", centrifuge_js("sse"), NODE),
@@ -135,8 +135,8 @@ def outcomes() -> Iterator[tuple[Row, str]]:
     try:
         node.start()
         for row in ROWS:
-            missing = [each for each in row.needs if shutil.which(each) is None]
-            yield row, f"not run: {', '.join(missing)} not installed" if missing else said(row, node)
+            reason = missing(*row.needs)
+            yield row, f"not run: {reason}" if reason else said(row, node)
     finally:
         node.close()
 

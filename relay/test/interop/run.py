@@ -21,7 +21,6 @@ import asyncio
 import contextlib
 import json
 import re
-import shutil
 import socket
 import subprocess
 import sys
@@ -35,6 +34,7 @@ import attrs
 from relay.bench.ports import free_port
 from relay.client.options import KcpSettings
 from relay.test.interop.peers.kcp_peer import EchoLine, echoed
+from relay.test.support import requirements
 from relay.test.support.paths import ROOT
 
 BENCH: Final = ROOT / "bench"
@@ -116,7 +116,7 @@ def rows_of_kcptun() -> list[Row]:
 
 def go() -> str | None:
     """The Go compiler."""
-    return shutil.which("go", path="/usr/local/go/bin") or shutil.which("go")
+    return requirements.find("go")
 
 
 def go_version(compiler: str) -> tuple[int, int]:
@@ -272,9 +272,7 @@ RUN: Final = {"kcp-go": with_kcp_go, "kcptun": with_kcptun}
 
 def missing(peer: str) -> str:
     """'' or what has to be installed for a peer."""
-    if peer == "kcptun":
-        return "" if shutil.which("kcptun-server") and shutil.which("kcptun-client") else "kcptun is not installed"
-    return "" if go() else "Go is not installed"
+    return requirements.missing("kcptun" if peer == "kcptun" else "go")
 
 
 def outcomes(rows: list[Row], total: int) -> Iterator[tuple[Row, bool]]:

@@ -12,10 +12,11 @@ from pathlib import Path
 from typing import Final
 
 import attrs
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.interop.admin.test_console import TYPESCRIPT
 from relay.test.support.paths import ROOT
+from relay.test.support.requirements import require
 from relay.test.support.servers import browsers, npm
 from relay.test.support.servers.node_process import NodeProcess
 
@@ -58,8 +59,7 @@ class SampleCase(SynchronousTestCase):
     """Needs the documentation, which an installed package has not."""
 
     def setUp(self) -> None:
-        if not (ROOT / "docs").exists():
-            raise SkipTest("the documentation is not installed")
+        require("docs")
         self.all = list(samples(ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))))
 
     def of(self, language: str, page: str = "") -> list[Sample]:
@@ -96,8 +96,7 @@ class WordTests(SampleCase):
 
     def test_types(self) -> None:
         """``relay.d.ts`` and its like take the browser's samples, under TypeScript's strict rules."""
-        if npm.missing():
-            raise SkipTest(f"not installed: {npm.missing()}")
+        require("npm")
         compiler = npm.packages(TYPESCRIPT) / "typescript" / "bin" / "tsc"
         with tempfile.TemporaryDirectory() as folder:
             for types in BROWSER.glob("*.d.ts"):
@@ -132,8 +131,7 @@ class RunTests(SampleCase):
 
     def test_browser(self) -> None:
         """Each module, on a page of the node."""
-        if browsers.missing():
-            raise SkipTest(f"not installed: {browsers.missing()}")
+        require("chromium")
         tab = browsers.Tab()
         self.addCleanup(tab.close)
         tab.driver.execute_cdp_cmd("Page.setBypassCSP", {"enabled": True})  # the page itself allows no such scripts

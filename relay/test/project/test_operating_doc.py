@@ -12,13 +12,14 @@ from pathlib import Path
 
 import yaml
 from click.testing import CliRunner
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cli.config_check import examine
 from relay.cli.main import cli
 from relay.config.loader import load as config_load
 from relay.config.loader.env import override
 from relay.test.support.paths import DOCS
+from relay.test.support.requirements import require
 
 PAGE = DOCS / "operating.md"
 
@@ -27,8 +28,7 @@ class CopyCase(SynchronousTestCase):
     """``folder`` is the test's own."""
 
     def setUp(self) -> None:
-        if not PAGE.exists():
-            raise SkipTest("the documentation is not installed")
+        require("docs")
         self.folder = Path(tempfile.mkdtemp(prefix="relay-operating-"))
         self.addCleanup(shutil.rmtree, self.folder, True)
 
@@ -38,20 +38,13 @@ class CopyCase(SynchronousTestCase):
         (found,) = [each for each in blocks if each.startswith(begins)]
         return str(found)
 
-    def program(self, name: str) -> str:
-        """Its path; skips the test where it is not installed."""
-        path = shutil.which(name, path=os.environ.get("PATH", "") + ":/usr/sbin")
-        if path is None:
-            raise SkipTest(f"{name} is not installed")
-        return path
-
 
 class CopiedTests(CopyCase):
     """Unit, rotation, containers."""
 
     def test_unit(self) -> None:
         """systemd has nothing against it, once the programs are where they are installed."""
-        analyze = self.program("systemd-analyze")
+        analyze = require("systemd-analyze")
         text = self.block("[Unit]").replace("/opt/relay/bin", os.path.dirname(sys.executable))
         unit = self.folder / "relay.service"
         unit.write_text(text)
@@ -61,7 +54,7 @@ class CopiedTests(CopyCase):
 
     def test_rotation(self) -> None:
         """logrotate takes the rules, and moves a log away that the node then begins anew."""
-        logrotate = self.program("logrotate")
+        logrotate = require("logrotate")
         log = self.folder / "relay.log"
         log.write_text("a line\n")
         rules = self.folder / "rules"

@@ -26,9 +26,6 @@ DIE = "\nos.kill(os.getpid(), signal.SIGKILL)\n"
 class PowerCuts(SynchronousTestCase):
     """Programs in a process of their own, killed by themselves at a known place."""
 
-    if shutil.which("cc") is None:
-        skip = "no C compiler (cc)"
-
     def setUp(self):
         """A directory to write to and one for the log."""
         self.place = Path(tempfile.mkdtemp())

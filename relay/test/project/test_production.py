@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import re
 import shutil
 import signal
@@ -16,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bench.certificates import make_certificate
 from relay.bench.ports import free_port
@@ -25,17 +24,10 @@ from relay.client.options import ClientOptions, TlsFiles
 from relay.errors import Expired, Unauthenticated
 from relay.test.interop.protocols.test_front_proxies import Proxy
 from relay.test.support.paths import DATA, EXAMPLES
+from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess
 
 PRODUCTION = EXAMPLES / "production"
-
-
-def program(name: str) -> str:
-    """Where it is; skips the test when it is not installed."""
-    path = shutil.which(name, path=os.environ.get("PATH", "") + ":/usr/sbin")
-    if path is None:
-        raise SkipTest(f"{name} is not installed")
-    return path
 
 
 class Production(SynchronousTestCase):
@@ -137,12 +129,12 @@ class Production(SynchronousTestCase):
         ]
         file = self.folder / "rules.yaml"
         file.write_text(yaml.safe_dump({"groups": [{"name": "panels", "rules": rules}]}))
-        done = subprocess.run([program("promtool"), "check", "rules", str(file)], capture_output=True, text=True)
+        done = subprocess.run([require("promtool"), "check", "rules", str(file)], capture_output=True, text=True)
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
 
     def test_promtool(self) -> None:
         """Prometheus takes rules and configuration, and the alerts come and go as they should on one node."""
-        promtool = program("promtool")
+        promtool = require("promtool")
         for name in ("alerts.yaml", "prometheus.yaml"):
             shutil.copy(PRODUCTION / name, self.folder)
         shutil.copy(DATA / "alerts_test.yaml", self.folder)
@@ -152,7 +144,7 @@ class Production(SynchronousTestCase):
 
     def test_systemd(self) -> None:
         """systemd takes the unit."""
-        analyze = program("systemd-analyze")
+        analyze = require("systemd-analyze")
         text = (PRODUCTION / "relay.service").read_text().replace("/opt/relay/bin", str(Path(sys.executable).parent))
         unit = self.folder / "relay.service"
         unit.write_text(text.replace("User=relay", "User=root"))
@@ -162,7 +154,7 @@ class Production(SynchronousTestCase):
 
     def test_logrotate(self) -> None:
         """logrotate takes its file, and relay begins a new log with its next line."""
-        logrotate = program("logrotate")
+        logrotate = require("logrotate")
         log = self.folder / "relay.log"
         node = self.node()
         text = (PRODUCTION / "logrotate").read_text().replace("/var/log/relay/*.log", str(log))

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import shutil
-
 from twisted.trial.unittest import TestCase
 
+from relay.test.support.requirements import require
 from relay.test.tools import check_vectors, make_vectors
 
 
@@ -22,10 +21,7 @@ class Vectors(TestCase):
 
     def test_the_json_form_in_the_browser_module(self) -> None:
         """node reads the same file with the module that the node serves."""
-        if shutil.which("node") is None:
-            self.skipTest("node is not installed")
-        if not check_vectors.BROWSER_MODULE.exists():
-            self.skipTest("there is no browser module")
+        require("node")
         self.assertIn(" 0 wrong", check_vectors.browser())
 
     def test_the_file_is_what_its_script_writes(self) -> None:

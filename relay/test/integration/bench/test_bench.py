@@ -7,14 +7,12 @@ machine does takes time from all of them alike. ``bench/compare`` is the long fo
 from __future__ import annotations
 
 import contextlib
-import importlib.util
 import json
 import os
 import sys
 from collections import Counter
 from pathlib import Path
 from typing import Any
-from unittest import SkipTest
 from xml.etree import ElementTree
 
 import attrs
@@ -32,6 +30,7 @@ from relay.bench.server import Server, bare_echo, cores, node
 from relay.bench.workloads import NAMES, loads
 from relay.cli.bench import bench
 from relay.errors import ConfigError
+from relay.test.support.requirements import require
 
 EPOLL_RATIO = 1.3
 BARE_RATIO = 0.35
@@ -53,12 +52,7 @@ class QuickBench(SynchronousTestCase):
     """The two ratios below which something has gone wrong."""
 
     def setUp(self):
-        if importlib.util.find_spec("uvloop") is None:
-            raise SkipTest("uvloop is not installed")
-        if not Path("/proc/self/stat").exists():
-            raise SkipTest("processor time is read from /proc")
-        if generator.generator()[1]:
-            raise SkipTest(f"no compiled load generator: {generator.generator()[1]}")
+        require("uvloop", "procfs", "go")
 
     def test_ratios(self):
         """A push costs the node on epoll at least 1.3 times what it costs it on relay's reactor, and a call to a
@@ -82,8 +76,7 @@ class Generators(SynchronousTestCase):
 
     def test_workloads(self):
         """Every workload delivers something, in both forms and on every transport, without an error."""
-        if generator.generator()[1]:
-            raise SkipTest("the generator in Python knows only some")
+        require("go")
         cases = [(name, "tcp", "relay") for name in NAMES]
         cases += [("one-to-one", "unix", "relay-json"), ("echo", "ws", "relay"), ("rpc", "ws", "relay-json")]
         with node() as server:
@@ -171,8 +164,7 @@ class Reached(SynchronousTestCase):
 
     def test_durable(self):
         """Publications were answered, in commits that were counted, and the bare file was written to as well."""
-        if generator.generator()[1]:
-            raise SkipTest("the rounds need the compiled generator")
+        require("go")
         self.patch(durable, "ROUND_S", 10.0)
         for name in ("MANY_S", "ONE_S", "BARE_S"):
             self.patch(durable, name, 0.4)

@@ -21,6 +21,7 @@ from relay.core.auth.passwords import parse
 from relay.errors import ConfigError, DeadlineExceeded, Denied, RelayError
 from relay.test.support.fixtures.config import ConfigCase
 from relay.test.support.paths import DOCS
+from relay.test.support.requirements import require
 
 
 class CommandCase(ConfigCase):
@@ -133,8 +134,7 @@ class DocumentationTests(CommandCase):
     def test_page_is_current(self):
         """``docs/configuration.md`` is what ``relay config docs`` prints."""
         path = DOCS / "configuration.md"
-        if not path.exists():
-            self.skipTest("the documentation is not installed")
+        require("docs")
         self.assertEqual(self.run_command("docs").stdout, path.read_text("utf-8"), "run: relay config docs > docs/…")
 
     def test_page_is_complete(self):

@@ -12,7 +12,6 @@ import tempfile
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
-from unittest import SkipTest
 
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred
@@ -22,6 +21,7 @@ from twisted.trial import unittest
 from relay.client import aio
 from relay.client.api import Client
 from relay.errors import InternalError
+from relay.test.support.requirements import require
 from relay.test.support.scenarios import (  # noqa: F401 - more scenarios
     client_channel_scenarios,
     client_history_scenarios,
@@ -153,10 +153,9 @@ class AsyncioClientTests(unittest.TestCase):
 
     def test_uvloop(self) -> Deferred[None]:
         """It runs on uvloop as it does on asyncio's own event loop."""
-        try:
-            import uvloop
-        except ImportError:
-            raise SkipTest("uvloop is not installed") from None
+        require("uvloop")
+        import uvloop
+
         return self.run_scenario(Scenarios.all["every_transport_in_both_forms"], uvloop.run)
 
     def test_nothing_of_twisted_is_imported(self) -> None:

@@ -17,13 +17,14 @@ import urllib.request
 from pathlib import Path
 from typing import Any
 
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bench.ports import free_port
 from relay.config import Config, Listener, Timing
 from relay.config.auth import Auth, Jwt
 from relay.core.sessions.admission import GOODBYES_S_MAX
 from relay.node.process.banner import banner
+from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.unit.protocols.test_tls import Authority
 
@@ -154,8 +155,7 @@ class RunningTests(StartCase):
 
     def test_another_user(self) -> None:
         """Started as root, the node owns its data, and says which certificates it could not read again."""
-        if os.geteuid() != 0:
-            raise SkipTest("needs root")
+        require("root")
         self.folder.chmod(0o755)
         nobody = pwd.getpwnam("nobody")
         certificate, key = Authority("test").issue("localhost")
@@ -180,9 +180,7 @@ class RunningTests(StartCase):
 
     def test_no_descriptors(self) -> None:
         """When the system gives no more, the log says so, with the cure; afterwards the node goes on."""
-        prlimit = shutil.which("prlimit")
-        if prlimit is None:
-            raise SkipTest("prlimit is not installed")
+        prlimit = require("prlimit")
         node = NodeProcess()
         self.addCleanup(node.close)
         node.inside = lambda command: [str(prlimit), "--nofile=80:80", *command]

@@ -27,6 +27,7 @@ from relay.reactor import port as port_module
 from relay.reactor.port import backlog_of
 from relay.reactor.stream import Stream
 from relay.test.support.fixtures.reactor import Datagrams, Echo, ReactorTestCase, Recorders, free_port
+from relay.test.support.requirements import require
 
 
 class PortTests(ReactorTestCase):
@@ -331,8 +332,5 @@ class ConnectorTests(ReactorTestCase):
             await client.received(5)
             self.assertEqual(client.wire.getPeer(), servers.addresses[0].__class__("TCP", "::1", port))
 
-        try:
-            socket.create_server(("::1", 0), family=socket.AF_INET6).close()
-        except OSError as error:
-            self.skipTest(f"no IPv6 here: {error}")
+        require("ipv6")
         self.drive(body)

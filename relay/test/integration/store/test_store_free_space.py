@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -14,6 +13,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.config.store import Store
 from relay.interfaces.records import HistoryQuery
 from relay.store.sqlite.store import SqliteStore
+from relay.test.support.requirements import require
 
 CHILD = """
 import os, sys
@@ -36,8 +36,7 @@ class RoomTests(SynchronousTestCase):
     """One process with a store, to which sizes of publications are told."""
 
     def setUp(self) -> None:
-        if shutil.which("strace") is None:
-            self.skipTest("strace is not installed")
+        require("strace")
         os.mkdir(directory := self.mktemp())
         self.path = os.path.join(os.path.realpath(directory), "relay.db")
         self.child = subprocess.Popen(

@@ -21,8 +21,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
+from relay.test.support.requirements import require
 from relay.test.support.servers import browsers
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.tools.console_world import BOSS, CONFIG, Talker, operate, sign_in
@@ -150,8 +151,7 @@ class NodesTests(SynchronousTestCase):
     def test_voters(self) -> None:
         """A node is added, gets a vote and is removed on the console of one that does not lead; each dialog says what
         it means, and each change has its line in the log."""
-        if browsers.missing():
-            raise SkipTest(f"not installed: {browsers.missing()}")
+        require("chromium")
         nodes = self.world.nodes.nodes
         leader = until(lambda: next((int(each["node"]) for each in self.members() if each["leads"]), 0))
         follower = leader % 3 + 1
@@ -212,8 +212,7 @@ class NodesTests(SynchronousTestCase):
 
     def see_in_console(self) -> None:
         """The list says so, too, and where each row is."""
-        if browsers.missing():
-            raise SkipTest(f"not installed: {browsers.missing()}")
+        require("chromium")
         tab = browsers.Tab()
         self.addCleanup(tab.close)
         sign_in(tab, self.world.nodes.nodes[1], "sessions")

@@ -14,8 +14,9 @@ from importlib.resources import files
 from pathlib import Path
 
 from selenium.webdriver.common.keys import Keys
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
+from relay.test.support.requirements import require
 from relay.test.support.servers import browsers, npm
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.tools.console_types import declarations
@@ -46,8 +47,7 @@ class Files(SynchronousTestCase):
 
     def test_types(self):
         """They fit together, and to the table of operations."""
-        if npm.missing():
-            raise SkipTest(f"not installed: {npm.missing()}")
+        require("npm")
         compiler = npm.packages(TYPESCRIPT) / "typescript" / "bin" / "tsc"
         with tempfile.TemporaryDirectory() as folder:
             shutil.copytree(CONSOLE, folder, dirs_exist_ok=True)
@@ -61,8 +61,7 @@ class Console(SynchronousTestCase):
     """One node with many sessions, and one tab."""
 
     def setUp(self):
-        if browsers.missing():
-            raise SkipTest(f"not installed: {browsers.missing()}")
+        require("chromium")
         self.node = NodeProcess(CONFIG).on_terminal()
         self.addCleanup(self.node.close)
         self.node.start()
@@ -249,6 +248,7 @@ class Console(SynchronousTestCase):
         asked = courier.hear("pull")
         courier.tell(kind="reply", seq=asked["seq"], body={"cents": 250})
         tab.wait(lambda: '"cents": 250' in tab.one(".answer").text)
+        require("curl", "node")
         for number, command in enumerate((["bash", "-c"], ["python3", "-c"], ["node", "--input-type=module", "-e"])):
             tab.driver.execute_script("document.getElementsByName('language')[arguments[0]].click()", number)
             code = tab.one(".code").text

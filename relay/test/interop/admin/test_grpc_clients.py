@@ -28,7 +28,7 @@ from grpc_tools import protoc
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import SettingsAcknowledged
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.auth import hash_of
 from relay.admin.grpc import schema
@@ -36,6 +36,7 @@ from relay.bench.ports import free_port
 from relay.test.interop.protocols.test_front_proxies import Proxy
 from relay.test.project.test_doc_samples import samples as samples_of
 from relay.test.support.fixtures.token import SECRET
+from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.tools.console_world import Talker
 from relay.test.tools.make_proto import PROTO
@@ -356,8 +357,7 @@ class DocsTests(SynchronousTestCase):
     def test_samples(self):
         """One publishes, one subscribes and hears it."""
         page = PROTO.with_name("grpc.md")
-        if not page.exists():
-            raise SkipTest("an installed package has no docs")
+        require("docs")
         node = world("uv").node
         samples = [each for each in samples_of(page) if each.language == "python"]
         publish, listen = (

@@ -6,10 +6,11 @@ import os
 from functools import partial
 from typing import Any
 
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.aio import Client, connect
 from relay.test.support.faults.lossy_tcp_proxy import BadNetwork
+from relay.test.support.requirements import require
 from relay.test.support.servers import browsers
 from relay.test.support.servers.node_process import NodeProcess
 
@@ -20,8 +21,7 @@ class Talking(SynchronousTestCase):
     """The page as a person uses it."""
 
     def setUp(self):
-        if browsers.missing():
-            raise SkipTest(f"not installed: {browsers.missing()}")
+        require("chromium")
         self.loop = browsers.Loop()
         self.addCleanup(self.loop.close)
         self.node = NodeProcess().start()

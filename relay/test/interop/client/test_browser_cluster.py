@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import signal
 
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.faults.lossy_tcp_proxy import Balancer
-from relay.test.support.servers import browsers
+from relay.test.support.requirements import require
 from relay.test.support.servers.browsers import Loop, Tab
 from relay.test.support.servers.cluster_processes import ClusterProcesses, cluster
 
@@ -19,8 +19,7 @@ class Chat(SynchronousTestCase):
     """The node's own page, as people use it."""
 
     def setUp(self):
-        if browsers.missing():
-            raise SkipTest(f"not installed: {browsers.missing()}")
+        require("chromium")
 
     def test_three_pages_on_three_nodes(self):
         """Everybody reads everybody, sees who is there, and goes on when a node dies, also who was on that one:

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 import tempfile
 from typing import Any
 
 from twisted.internet import reactor
 from twisted.internet.utils import getProcessOutputAndValue
-from twisted.trial.unittest import SkipTest, SynchronousTestCase, TestCase
+from twisted.trial.unittest import SynchronousTestCase, TestCase
 
 from relay.config import ChannelRule, Timing
 from relay.test.support.paths import JS, PACKAGE
+from relay.test.support.requirements import require
 from relay.test.support.servers.client_node import ClientNode
 from relay.test.tools.check_vectors import BROWSER_MODULE
 
@@ -35,12 +35,7 @@ class BrowserModule(TestCase):
 
     def setUp(self) -> None:
         """The program."""
-        self.program = shutil.which("node")
-        if self.program is None:
-            raise SkipTest("node is not installed")
-        version = subprocess.run([self.program, "--version"], capture_output=True, text=True, check=True).stdout.strip()
-        if [int(part) for part in version.lstrip("v").split(".")[:2]] < [20, 10]:
-            raise SkipTest(f"node {version} has no WebSocket; 20.10 has")
+        self.program = require("node")
 
     async def check(self, script: str, **settings: Any) -> None:  # Any: of the node's configuration
         """Run a script."""

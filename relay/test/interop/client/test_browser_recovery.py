@@ -9,11 +9,12 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.aio import Client, connect
 from relay.test.support.faults.lossy_tcp_proxy import BadNetwork
 from relay.test.support.paths import JS
+from relay.test.support.requirements import require
 from relay.test.support.servers import browsers
 from relay.test.support.servers.browsers import Loop, Tab
 from relay.test.support.servers.node_process import NodeProcess, running
@@ -30,8 +31,7 @@ class Recovery(SynchronousTestCase):
     """``relay/client/browser/relay.js`` and the page."""
 
     def setUp(self):
-        if browsers.missing():
-            raise SkipTest(f"not installed: {browsers.missing()}")
+        require("chromium")
 
     def test_module(self):
         """Options, pages, a lost session, a lost frame, tags, what cannot be had, and a repeated publish."""

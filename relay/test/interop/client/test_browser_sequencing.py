@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.paths import JS
+from relay.test.support.requirements import require
 from relay.test.tools.check_vectors import BROWSER_MODULE
 
 SEEDS = 200
@@ -18,9 +18,7 @@ class CountedTests(SynchronousTestCase):
 
     def test_two_paths(self):
         """Ways that lose, delay and change: every frame once and in order, for each seed."""
-        program = shutil.which("node")
-        if program is None:
-            raise SkipTest("node is not installed")
+        program = require("node")
         script = JS / "counted.mjs"
         argv = [program, str(script), str(BROWSER_MODULE.parent), str(SEEDS)]
         done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)

@@ -14,15 +14,15 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.aio import Client, connect
 from relay.client.direct.conversation import Direct
 from relay.errors import RelayError
-from relay.test.campaigns import faults_network
 from relay.test.campaigns.nat_matrix import until
 from relay.test.support.faults.nat_lab import CUT, Lab
 from relay.test.support.paths import EXAMPLES, JS
+from relay.test.support.requirements import require
 from relay.test.support.servers import browsers
 
 PAGE = JS / "direct.html"
@@ -36,9 +36,7 @@ class BrowserCase(SynchronousTestCase):
     homes = "port", "port"
 
     def setUp(self):
-        why = browsers.missing() or faults_network.missing()
-        if why:
-            raise SkipTest(why)
+        require("chromium", "namespaces")
         self.stack = ExitStack()
         self.addCleanup(self.stack.close)
         self.lab = lab = Lab()
@@ -77,7 +75,7 @@ class BrowserCase(SynchronousTestCase):
             f"--unsafely-treat-insecure-origin-as-secure={self.pages}",
             *(["--no-sandbox"] if os.geteuid() == 0 else []),
         ]  # fmt: skip
-        browser = shutil.which("chromium") or "chromium"
+        browser = require("chromium")
         self.run_at(self.lab.at_home(home, [browser, *options, "--remote-debugging-port=0", url]))
 
     def ask(self, user: str, *what: Any) -> Any:

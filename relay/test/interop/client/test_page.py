@@ -8,11 +8,12 @@ from typing import Any
 
 from click.testing import CliRunner
 from selenium.webdriver.common.keys import Keys
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cli.main import cli
 from relay.config.loader.load import load
 from relay.test.support.paths import EXAMPLES
+from relay.test.support.requirements import require
 from relay.test.support.servers import browsers
 from relay.test.support.servers.node_process import NodeProcess
 
@@ -49,8 +50,7 @@ class PageTests(SynchronousTestCase):
     """Each with a browser of its own."""
 
     def setUp(self) -> None:
-        if browsers.missing():
-            raise SkipTest(f"not installed: {browsers.missing()}")
+        require("chromium")
         self.tab = browsers.Tab()
         self.addCleanup(self.tab.close)
 

@@ -8,12 +8,13 @@ import signal
 from functools import partial
 from typing import Any
 
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bench.ports import free_port
 from relay.client.aio import connect
 from relay.client.api import Client
 from relay.test.campaigns import faults_network
+from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import WAIT_S, NodeProcess
 from relay.test.support.servers.redis_process import linked
 
@@ -89,8 +90,7 @@ class MeshTests(SynchronousTestCase):
 
     def test_multicast(self) -> None:
         """With nothing but a secret; on one machine, in one network."""
-        if why := faults_network.missing():
-            raise SkipTest(why)
+        require("namespaces")
         network = faults_network.Network()
         self.addCleanup(network.close)
         nodes = []

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.bench.ports import free_port
@@ -18,6 +18,7 @@ from relay.client.options import ClientOptions
 from relay.client.rooms import JoinedRoom
 from relay.config.loader.load import load
 from relay.test.support.paths import EXAMPLES, JS
+from relay.test.support.requirements import require
 from relay.test.support.servers import browsers
 from relay.test.support.servers.node_process import WAIT_S, NodeProcess
 from relay.test.support.servers.redis_process import linked
@@ -43,8 +44,7 @@ class ArenaCase(SynchronousTestCase):
 
     def node(self, **settings: Any) -> NodeProcess:
         """One with the arena, whose limits of time no busy machine reaches; not started yet."""
-        if not ARENA.exists():
-            raise SkipTest("the documentation is not installed")
+        require("docs")
         rooms = {"classes": ["patient:Patient"], "nodes_timeout_s": WAIT_S, "lost_s": 600}
         node = NodeProcess({"rooms": rooms, **settings})
         self.addCleanup(node.close)
@@ -119,8 +119,7 @@ class PageTests(ArenaCase):
 
     def test_plays(self):
         """With a bot; a reload keeps the seat; a name stays text; no state breaks the drawing."""
-        if browsers.missing():
-            raise SkipTest(f"not installed: {browsers.missing()}")
+        require("chromium")
         node = self.node()
         example = load(str(ARENA / "relay.yaml"), {})
         self.assertEqual(example.rooms.classes, ("arena:Arena",))

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 
 import jwt
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.interop.run import build
 from relay.test.support.fixtures.centrifuge import PATH
 from relay.test.support.fixtures.token import SECRET
 from relay.test.support.paths import JS
+from relay.test.support.requirements import require
 from relay.test.support.servers import npm
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.tools.check_vectors import BROWSER_MODULE
@@ -50,8 +50,7 @@ class CentrifugeClients(SynchronousTestCase):
     def test_centrifuge_js(self) -> None:
         """Events, recovery, presence, calls, the server's subscriptions, and tokens; over WebSocket, HTTP streaming and
         server-sent events."""
-        if npm.missing():
-            raise SkipTest(f"not installed: {npm.missing()}")
+        require("npm")
         for transport in ("websocket", "http_stream", "sse"):
             self.program(
                 "node", "--experimental-websocket", str(JS / "centrifuge_node.mjs"),
@@ -69,8 +68,6 @@ class CentrifugeClients(SynchronousTestCase):
 
     def test_centrifuge_go(self) -> None:
         """Likewise."""
-        compiler = shutil.which("go")
-        if compiler is None:
-            raise SkipTest("not installed: go")
+        compiler = require("go")
         place = self.node.websocket.replace("/ws", PATH)
         self.program(str(build(compiler, "centrifuge")), place, f"127.0.0.1:{self.node.stream}", self.ticket)

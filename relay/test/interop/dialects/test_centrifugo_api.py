@@ -20,7 +20,7 @@ import jwt
 from hypothesis import given
 from hypothesis import strategies as st
 from twisted.internet.defer import maybeDeferred
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.auth import ApiKeyAuthenticator, hash_of
 from relay.admin.handlers.sessions import SessionOperations
@@ -35,6 +35,7 @@ from relay.test.support.fixtures.api import HERE, ApiCase
 from relay.test.support.fixtures.http import Talk, answers
 from relay.test.support.fixtures.token import SECRET
 from relay.test.support.paths import JS
+from relay.test.support.requirements import require
 from relay.test.support.servers import npm
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.strategies import runs
@@ -211,8 +212,7 @@ class BackEnds(SynchronousTestCase):
 
     def test_npm(self) -> None:
         """The library for Node."""
-        if npm.missing():
-            raise SkipTest(f"not installed: {npm.missing()}")
+        require("npm")
         program = str(JS / "centrifugo_back_end.mjs")
         command = ("node", program, str(npm.packages(npm.CENT)), self.node.page, KEY)
         done = subprocess.run(command, capture_output=True, text=True, timeout=60, env=os.environ)

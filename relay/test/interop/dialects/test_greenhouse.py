@@ -11,10 +11,11 @@ import tempfile
 from pathlib import Path
 
 from selenium.common.exceptions import WebDriverException
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bench.ports import free_port
 from relay.test.support.paths import EXAMPLES
+from relay.test.support.requirements import require
 from relay.test.support.servers import browsers, npm
 
 EXAMPLE = EXAMPLES / "greenhouse"
@@ -26,8 +27,7 @@ class Greenhouse(SynchronousTestCase):
 
     def test_all_talk(self) -> None:
         """Each hears the others, and what it is told has an effect."""
-        if npm.missing() or browsers.missing():
-            raise SkipTest(f"not installed: {npm.missing() or browsers.missing()}")
+        require("npm", "chromium")
         folder = Path(tempfile.mkdtemp())
         self.addCleanup(shutil.rmtree, folder)
         others = shutil.ignore_patterns("node_modules", "relay-data")

@@ -5,17 +5,17 @@ from __future__ import annotations
 import atexit
 import functools
 import os
-import shutil
 import subprocess
 import sys
 
 import jwt
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bench.certificates import make_certificate
 from relay.bench.ports import free_port
 from relay.test.support.fixtures.token import SECRET
 from relay.test.support.paths import JS
+from relay.test.support.requirements import require
 from relay.test.support.servers import npm
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.tools.check_vectors import BROWSER_MODULE
@@ -59,8 +59,7 @@ class MqttClients(SynchronousTestCase):
 
     def test_mqtt_js(self) -> None:
         """Every QoS, tokens, aliases and identifiers, over TCP and WebSocket."""
-        if npm.missing():
-            raise SkipTest(f"not installed: {npm.missing()}")
+        require("npm")
         self.program(
             "node", "--experimental-websocket", str(JS / "mqtt_node.mjs"), str(npm.packages(npm.MQTT)),
             str(BROWSER_MODULE.parent), node().websocket, ticket(), f"mqtt://127.0.0.1:{node().stream}",
@@ -69,8 +68,7 @@ class MqttClients(SynchronousTestCase):
 
     def test_mosquitto(self) -> None:
         """The commands that everybody types, in each version and with each QoS."""
-        if shutil.which("mosquitto_sub") is None:
-            raise SkipTest("not installed: mosquitto_sub (Debian: mosquitto-clients)")
+        require("mosquitto-clients")
         self.program(sys.executable, "-m", "relay.test.interop.peers.mqtt_mosquitto", str(node().stream))
 
 

@@ -14,10 +14,11 @@ from pathlib import Path
 from typing import Any
 
 import jwt
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.fixtures.token import SECRET
 from relay.test.support.paths import EXAMPLES, JS
+from relay.test.support.requirements import require
 from relay.test.support.servers import browsers, npm
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.tools.check_vectors import BROWSER_MODULE
@@ -31,8 +32,7 @@ class WampClients(SynchronousTestCase):
     """Each with a node of its own."""
 
     def setUp(self) -> None:
-        if npm.missing():
-            raise SkipTest(f"not installed: {npm.missing()}")
+        require("npm")
         self.node = NodeProcess({"auth": AUTH})
         self.addCleanup(self.node.close)
         self.node.start()
@@ -67,8 +67,7 @@ class WampClients(SynchronousTestCase):
 
     def test_autobahn_js_in_a_browser(self) -> None:
         """The same in a page."""
-        if browsers.missing():
-            raise SkipTest(f"not installed: {browsers.missing()}")
+        require("chromium")
         packages = npm.packages(npm.AUTOBAHN)
         tab = browsers.Tab()
         self.addCleanup(tab.close)
@@ -88,8 +87,7 @@ class WampClients(SynchronousTestCase):
 
     def test_the_example(self) -> None:
         """docs/examples/wamp, with autobahn-js of npm beside the page: an event there and back, and a call."""
-        if browsers.missing():
-            raise SkipTest(f"not installed: {browsers.missing()}")
+        require("chromium")
         folder = Path(tempfile.mkdtemp())
         self.addCleanup(shutil.rmtree, folder)
         shutil.copy(EXAMPLE / "index.html", folder)

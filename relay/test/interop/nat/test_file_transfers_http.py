@@ -9,12 +9,11 @@ import json
 import subprocess
 from typing import Any
 
-from twisted.trial.unittest import SkipTest
-
 from relay.client.files.sending import send
 from relay.test.integration.nat.test_file_transfers import CONTENT, Transfers, sha
 from relay.test.support.fixtures.tunnel import WAIT_S, scene, token
 from relay.test.support.paths import JS
+from relay.test.support.requirements import require
 from relay.test.support.servers import browsers, npm
 from relay.wire.files import CHUNK_BYTES
 
@@ -48,8 +47,7 @@ class Http(Transfers):
     @scene
     async def test_tus_js_client(self) -> None:
         """It breaks off and goes on; a client receives the file."""
-        if npm.missing():
-            raise SkipTest(f"needs {npm.missing()}")
+        require("npm")
         modules = await asyncio.to_thread(npm.packages, {"tus-js-client": "4.3.1"})
         script = JS / "tus_upload.mjs"
         argv = ["node", str(script), str(modules), f"{self.node.page}files", token_of("ann"), str(self.file()), "w1"]
@@ -141,8 +139,7 @@ class Browser(Transfers):
     @scene
     async def test_both_ways(self) -> None:
         """To the page with a reload in the middle, back, into the store and out of it; a bad name is refused."""
-        if browsers.missing():
-            raise SkipTest(browsers.missing())
+        require("chromium")
         self.tab = await asyncio.to_thread(browsers.Tab)
         self.addCleanup(self.tab.close)
         self.tab.driver.set_script_timeout(2 * WAIT_S)

@@ -27,6 +27,7 @@ from relay.admin.auth import hash_of
 from relay.bench.certificates import make_certificate
 from relay.bench.ports import free_port
 from relay.cli.main import cli
+from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import WAIT_S, NodeProcess
 from relay.test.tools.console_world import BOSS, operate
 
@@ -177,6 +178,7 @@ class DriverTests(ProxyNode):
 
     def test_haproxy(self):
         """Neither here, where HAProxy is the same process all along; for a new kind of pool it reloads."""
+        require("haproxy")
         self.everything("haproxy")
         before = self.programs()
         self.changes()
@@ -187,6 +189,7 @@ class DriverTests(ProxyNode):
 
     def test_nginx(self):
         """nginx goes by the same table."""
+        require("nginx")
         self.everything("nginx")
         self.killed_and_stopped()
 

@@ -23,6 +23,7 @@ from relay.nat.proxy.connectors import SocketConnector
 from relay.nat.proxy.drivers.nginx import MAIN, Nginx
 from relay.nat.proxy.proxy import Proxy
 from relay.protocols.listener_context import pass_on
+from relay.test.support.requirements import require
 from relay.util.timer_wheel import TimerWheel
 
 
@@ -33,6 +34,7 @@ class IncludedTests(TestCase):
         """What nginx refuses does not stay in its configuration; a table that it takes is reloaded."""
         from twisted.internet import reactor
 
+        require("nginx")
         clock: Any = reactor
         folder, port = Path(self.enterContext(tempfile.TemporaryDirectory())), free_port()
         file, arguments = folder / "nginx-table.conf", ("-p", f"{folder}/", "-c", "nginx.conf", "-e", "stderr")

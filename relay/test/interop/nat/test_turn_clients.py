@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import shutil
 import socket
 import ssl
 import subprocess
@@ -17,7 +16,7 @@ from typing import Any
 
 from aioice import turn as aioice_turn
 from aioice.stun import TransactionFailed
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bench.certificates import make_certificate
 from relay.bench.ports import free_port
@@ -25,13 +24,13 @@ from relay.client.aio import connect
 from relay.client.options import ClientOptions, TlsFiles
 from relay.nat.ice.turn.accounts import credentials
 from relay.test.support.paths import DATA
+from relay.test.support.requirements import SYSTEM_PYTHON, require
 from relay.test.support.servers.node_process import NodeProcess
 
 HOST = "127.0.0.1"
 SECRET = "secret of the test"
 WAIT_S = 90
 NICE = DATA / "nice_agents.py.txt"
-SYSTEM_PYTHON = "/usr/bin/python3"
 
 
 class Echo(asyncio.DatagramProtocol):
@@ -108,11 +107,7 @@ class ForeignClients(SynchronousTestCase):
     def test_coturn_and_libnice(self):
         """``turnutils_uclient`` between its own allocations, by channels and by indications, over UDP, TCP and TLS; two
         agents of libnice that may only use relayed candidates."""
-        nice = subprocess.run(
-            [SYSTEM_PYTHON, "-c", "import gi; gi.require_version('Nice', '0.1')"], capture_output=True
-        )
-        if shutil.which("turnutils_uclient") is None or nice.returncode:
-            raise SkipTest("needs coturn, python3-gi and gir1.2-nice-0.1")
+        require("turnutils_uclient", "libnice")
         common = ["turnutils_uclient", "-W", SECRET, "-u", "ann", "-y", "-c", "-X", "-n", "5", "-L", HOST]
         ways = [(self.udp, ""), (self.udp, "-s"), (self.tcp, "-t"), (self.tls, "-t -S")]
         commands = [[*common, "-p", str(port), *flags.split(), HOST] for port, flags in ways]

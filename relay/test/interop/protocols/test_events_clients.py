@@ -6,15 +6,15 @@ import atexit
 import functools
 import json
 import os
-import shutil
 import subprocess
 import urllib.request
 
 import jwt
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.fixtures.token import SECRET
 from relay.test.support.paths import JS
+from relay.test.support.requirements import require
 from relay.test.support.servers import npm
 from relay.test.support.servers.node_process import NodeProcess
 
@@ -41,9 +41,7 @@ class Clients(SynchronousTestCase):
 
     def test_curl(self) -> None:
         """The second line of the README's tour; and one answer at a time."""
-        curl = shutil.which("curl")
-        if curl is None:
-            raise SkipTest("not installed: curl")
+        curl = require("curl")
         page = node().page
         command = [curl, "-sN", "--max-time", "20", f"{page}events?channel=lobby"]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as heard:
@@ -60,8 +58,7 @@ class Clients(SynchronousTestCase):
 
     def test_event_source(self) -> None:
         """What a browser does: it comes back by itself, and misses nothing."""
-        if npm.missing():
-            raise SkipTest(f"not installed: {npm.missing()}")
+        require("npm")
         program = str(JS / "events_node.mjs")
         token = jwt.encode({"sub": "joe"}, SECRET, "HS256")
         command = ("node", program, str(npm.packages(npm.CENTRIFUGE)), node().page, token)

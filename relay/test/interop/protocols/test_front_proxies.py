@@ -12,11 +12,12 @@ import time
 from pathlib import Path
 
 import jwt
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bench.ports import free_port
 from relay.test.support.fixtures.listener import request_head
 from relay.test.support.paths import EXAMPLES
+from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess
 from relay.wire import kinds
 from relay.wire.websocket import TEXT, client_frame
@@ -33,9 +34,7 @@ class Proxy:
     """A program with one of the examples, on a port of its own; ``ports``: what stands there for which port."""
 
     def __init__(self, program: str, example: str, ports: dict[str, str], command: str) -> None:
-        path = shutil.which(program, path=os.environ.get("PATH", "") + ":/usr/sbin")
-        if path is None:
-            raise SkipTest(f"{program} is not installed")
+        path = require(program)
         self.folder = Path(tempfile.mkdtemp(prefix="relay-proxy-"))
         text = (PROXY_EXAMPLES / example).read_text()
         for old, new in ports.items():

@@ -19,6 +19,7 @@ from relay.client.options import ClientOptions, KcpSettings
 from relay.errors import RelayError
 from relay.test.interop import run
 from relay.test.interop.run import Row
+from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess
 
 BYTES = 300_000
@@ -34,9 +35,7 @@ class PeerTests(SynchronousTestCase):
 
     def test_kcp_go(self):
         """kcp-go and smux as clients and as servers: ciphers, error correction, loss, streams."""
-        compiler = run.go()
-        if compiler is None:
-            self.skipTest("Go is not installed")
+        compiler = require("go")
         best = "aes-256-gcm" if run.go_version(compiler) >= run.GO_GCM else "aes"
         self.check(
             [
@@ -51,9 +50,7 @@ class PeerTests(SynchronousTestCase):
 
     def test_kcptun(self):
         """kcptun's client to relay's server and relay's client to kcptun's server."""
-        missing = run.missing("kcptun")
-        if missing:
-            self.skipTest(missing)
+        require("kcptun")
         self.check(
             [
                 Row("kcptun", True, "aes", "10/3", 2, 3),

@@ -5,7 +5,8 @@ from __future__ import annotations
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.campaigns.quic_spoofed import campaign
-from relay.test.interop import quic_go, run
+from relay.test.interop import quic_go
+from relay.test.support.requirements import require
 
 
 class PeerTests(SynchronousTestCase):
@@ -13,8 +14,7 @@ class PeerTests(SynchronousTestCase):
 
     def test_quic_go(self):
         """Streams, datagrams, Retry, 0-RTT, and a whole node."""
-        if run.go() is None:
-            self.skipTest("Go is not installed")
+        require("go")
         found = list(quic_go.outcomes(300_000))
         self.assertEqual([(row.what, said) for row, said, right in found if not right], [])
         self.assertEqual(len(found), len(quic_go.ROWS))

@@ -23,6 +23,8 @@ from typing import Final
 
 import attrs
 
+from relay.test.support.requirements import require
+
 SOURCE: Final = Path(__file__).with_name("power_cut.c")
 MAGIC: Final = 0x52504331
 HEAD: Final = struct.Struct("=IIQQQQIIII")
@@ -59,9 +61,10 @@ class Report:
 
 
 def build(directory: Path) -> Path:
-    """Compile the library into ``directory``. Raises ``CalledProcessError`` or ``FileNotFoundError``: no compiler."""
+    """Compile the library into ``directory``. Skips the test if there is no C compiler."""
     library = directory / "power_cut.so"
-    command = ["cc", "-shared", "-fPIC", "-O2", "-Wall", "-Wextra", "-Werror", "-o", str(library), str(SOURCE)]
+    compiler = require("cc")
+    command = [compiler, "-shared", "-fPIC", "-O2", "-Wall", "-Wextra", "-Werror", "-o", str(library), str(SOURCE)]
     subprocess.run([*command, "-ldl", "-lpthread"], check=True, capture_output=True)
     return library
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import shutil
 import socket
 import subprocess
 from pathlib import Path
@@ -16,6 +15,7 @@ from typing import Any, ClassVar, Final, Self
 
 from relay.bench.certificates import make_certificate
 from relay.bench.ports import free_port
+from relay.test.support.requirements import require
 from relay.test.support.servers.server_process import ServerProcess
 
 START_S: Final = 400.0
@@ -37,10 +37,13 @@ class BrokerProcess(ServerProcess):
 
     wait_s = START_S
     kind: ClassVar[str]
+    requirement: ClassVar[str]
+    """The entry of ``REQUIREMENTS`` without which tests of this broker are skipped."""
     greeting: ClassVar[bytes] = b""
     """What it answers once it serves."""
 
     def __init__(self, more: str = "") -> None:
+        self.program = require(self.requirement)
         super().__init__(self.kind)
         self.port, self.secure_port = free_port(), free_port()
         self.certificate, self.key = make_certificate(str(self.folder))
@@ -82,6 +85,7 @@ class NatsProcess(BrokerProcess):
     """With JetStream."""
 
     kind = "nats"
+    requirement = "nats-server"
 
     def command(self) -> list[str]:
         self.secure_port = self.port
@@ -94,13 +98,14 @@ class NatsProcess(BrokerProcess):
                 {{user: anybody, password: unknown, permissions: {{publish: {{deny: "denied.>"}}}}}},
                 {{user: {USER}, password: {PASSWORD}}}
             ]}}"""
-        return [_program("nats-server"), "-c", self._file("nats.conf", text)]
+        return [self.program, "-c", self._file("nats.conf", text)]
 
 
 class MosquittoProcess(BrokerProcess):
     """It saves sessions and their messages when it is told to end."""
 
     kind = "mqtt"
+    requirement = "mosquitto"
     greeting = b"\x10\x0c\x00\x04MQTT\x04\x02\x00\x00\x00\x00"
 
     def command(self) -> list[str]:
@@ -114,13 +119,14 @@ class MosquittoProcess(BrokerProcess):
             f"certfile {self.certificate}", f"keyfile {self.key}",
         )  # fmt: skip
         text = "\n".join(lines)
-        return [_program("mosquitto"), "-c", self._file("mosquitto.conf", text)]
+        return [self.program, "-c", self._file("mosquitto.conf", text)]
 
 
 class RabbitProcess(BrokerProcess):
     """With a port mapper of its own, so that no daemon stays behind."""
 
     kind = "rabbitmq"
+    requirement = "rabbitmq-server"
     greeting = b"AMQP\x00\x00\x09\x01"
 
     def __init__(self, more: str = "") -> None:
@@ -148,7 +154,7 @@ class RabbitProcess(BrokerProcess):
         return [
             "env", f"HOME={folder}", f"ERL_EPMD_PORT={self._mapper_port}", "ERL_EPMD_ADDRESS=127.0.0.1",
             "RUNNING_UNDER_SYSTEMD=true",  # the script becomes the server, which gets the signals then
-            *(f"RABBITMQ_{name}={value}" for name, value in settings.items()), "/usr/lib/rabbitmq/bin/rabbitmq-server",
+            *(f"RABBITMQ_{name}={value}" for name, value in settings.items()), self.program,
         ]  # fmt: skip
 
     def close(self) -> None:
@@ -162,6 +168,7 @@ class KafkaProcess(BrokerProcess):
     """Broker and controller in one process (KRaft). Topics are not made by being used."""
 
     kind = "kafka"
+    requirement = "mvn"
     greeting = b"\x00\x00\x00\x0a\x00\x12\x00\x00\x00\x00\x00\x01\xff\xff"  # ApiVersions
 
     def __init__(self, more: str = "") -> None:
@@ -203,11 +210,6 @@ class KafkaProcess(BrokerProcess):
 
 
 BROKERS: Final = {each.kind: each for each in (KafkaProcess, NatsProcess, RabbitProcess, MosquittoProcess)}
-
-
-def _program(name: str) -> str:
-    """Debian has servers where only root looks."""
-    return shutil.which(name) or f"/usr/sbin/{name}"
 
 
 def _kafka_jars() -> Path:

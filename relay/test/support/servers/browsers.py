@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
@@ -14,17 +13,14 @@ from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.common.by import By
 from selenium.webdriver.support.wait import WebDriverWait
 
+from relay.test.support.requirements import require
+
 WAIT_S = 20.0
 T = TypeVar("T")
 QUIET = (
     "--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync",
     "--disable-background-networking", "--disable-component-update", "--window-size=1280,800", "--lang=en",
 )  # fmt: skip
-
-
-def missing() -> str:
-    """What of the browser is not installed; '' when all is there."""
-    return ", ".join(name for name in ("chromium", "chromedriver") if shutil.which(name) is None)
 
 
 class Tab:
@@ -34,9 +30,9 @@ class Tab:
         options = Options()
         for argument in QUIET:
             options.add_argument(argument)
-        options.binary_location = shutil.which("chromium") or ""
+        options.binary_location = require("chromium")
         options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
-        service = Service(shutil.which("chromedriver"))
+        service = Service(require("chromedriver"))
         self.driver: Any = webdriver.Chrome(options=options, service=service)  # Any: selenium's, loosely typed
 
     def sign_in(self, page: str, name: str) -> None:

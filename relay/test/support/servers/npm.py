@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import fcntl
 import json
-import shutil
 import subprocess
 from pathlib import Path
 from typing import Final
 
 from relay.test.interop.run import BENCH
+from relay.test.support.requirements import require
 
 AUTOBAHN: Final = {"autobahn": "22.11.1", "autobahn-browser": "22.11.1"}
 CENTRIFUGE: Final = {"centrifuge": "5.8.0", "eventsource": "4.0.0"}
@@ -18,13 +18,9 @@ MQTT: Final = {"mqtt": "5.14.1"}
 WAMPY: Final = {"wampy": "8.0.2"}
 
 
-def missing() -> str:
-    """What is not installed; '' when packages can be used."""
-    return ", ".join(name for name in ("node", "npm") if shutil.which(name) is None)
-
-
 def packages(wanted: dict[str, str]) -> Path:
     """The folder ``node_modules`` with these packages, by name and version. Processes wait for one another."""
+    require("npm")
     folder = BENCH / ".build" / "npm" / "-".join(f"{name}-{version}" for name, version in sorted(wanted.items()))
     folder.mkdir(parents=True, exist_ok=True)
     done = folder / "done"

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from relay.bench.ports import free_port
+from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess, merged
 from relay.test.support.servers.server_process import ServerProcess
 
@@ -17,6 +18,7 @@ class RedisProcess(ServerProcess):
     """``settings``: more of its command line. ``sentinel``: it is one."""
 
     def __init__(self, *settings: str, sentinel: bool = False) -> None:
+        self.program = require("redis-server")
         super().__init__("redis")
         self.port = free_port()
         self.settings = settings
@@ -29,7 +31,7 @@ class RedisProcess(ServerProcess):
 
     def start(self) -> RedisProcess:
         """Start it and wait until it answers."""
-        command = ["redis-server"]
+        command = [self.program]
         if self.sentinel:
             file = self.folder / "sentinel.conf"
             file.touch()

@@ -14,22 +14,23 @@ import urllib.request
 from pathlib import Path
 from typing import Any, Final
 
-from twisted.trial.unittest import SkipTest
-
 from relay.bench.ports import free_port
 from relay.test.interop.run import BENCH
+from relay.test.support.requirements import require
 
 START_S: Final = 120.0
 CONSUL: Final = "consul=1.7.3"
-ZOOKEEPER: Final = "/usr/share/java/zookeeper.jar"
 
 
 class Server:
     """After ``kill``, ``start`` begins it on the same port; only ZooKeeper keeps its data."""
 
     kind = ""
+    requirement = ""
+    """The entry of ``REQUIREMENTS`` without which tests of this server are skipped."""
 
     def __init__(self) -> None:
+        self.program = require(self.requirement)
         ports: set[int] = set()
         while len(ports) < 3:
             ports.add(free_port())
@@ -39,7 +40,7 @@ class Server:
         self.process: subprocess.Popen[bytes] | None = None
 
     def command(self, data: Path) -> list[str]:
-        """Raises ``SkipTest`` when it is not installed."""
+        """Return the command that starts the server, with ``data`` as its data directory."""
         raise NotImplementedError
 
     def answers(self) -> bool:
@@ -88,11 +89,10 @@ class EtcdServer(Server):
     """Of one member."""
 
     kind = "etcd"
+    requirement = "etcd"
 
     def command(self, data: Path) -> list[str]:
         """See ``Server``."""
-        if shutil.which("etcd") is None:
-            raise SkipTest("not installed: etcd-server")
         peer = f"http://127.0.0.1:{self.second}"
         return [
             "etcd", f"--data-dir={data}", f"--listen-client-urls={self.address}", f"--listen-peer-urls={peer}",
@@ -114,6 +114,7 @@ class ConsulServer(Server):
     """An agent that is its own server."""
 
     kind = "consul"
+    requirement = "micromamba"
 
     def command(self, data: Path) -> list[str]:
         """See ``Server``."""
@@ -136,6 +137,7 @@ class ZooKeeperServer(Server):
     """One on its own."""
 
     kind = "zookeeper"
+    requirement = "zookeeper"
 
     def __init__(self) -> None:
         super().__init__()
@@ -143,15 +145,13 @@ class ZooKeeperServer(Server):
 
     def command(self, data: Path) -> list[str]:
         """See ``Server``."""
-        if shutil.which("java") is None or not Path(ZOOKEEPER).exists():
-            raise SkipTest("not installed: libzookeeper-java, default-jre-headless")
         file = self.folder / "zoo.cfg"
         file.write_text(
             f"dataDir={self.folder}\nclientPort={self.port}\nclientPortAddress=127.0.0.1\ntickTime=500\n"
             "maxSessionTimeout=3600000\nadmin.enableServer=false\npreAllocSize=64\n"
         )
         java = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx64m", "-Dzookeeper.jmx.log4j.disable=true"]
-        return [*java, "-cp", ZOOKEEPER, "org.apache.zookeeper.server.ZooKeeperServerMain", str(file)]
+        return [*java, "-cp", self.program, "org.apache.zookeeper.server.ZooKeeperServerMain", str(file)]
 
     def answers(self) -> bool:
         """See ``Server``."""
@@ -161,15 +161,13 @@ class ZooKeeperServer(Server):
 
 
 def consul() -> Path:
-    """The program, fetched once. Processes wait for one another. Raises ``SkipTest`` without micromamba."""
+    """Return the path of Consul, downloading it on first use. Other processes wait for the download."""
     folder = BENCH / ".build" / "conda"
     folder.mkdir(parents=True, exist_ok=True)
     place = folder / CONSUL.replace("=", "-")
     with (folder / "consul.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (place / "done").exists():
-            if shutil.which("micromamba") is None:
-                raise SkipTest("not installed: micromamba, which fetches Consul")
             shutil.rmtree(place, ignore_errors=True)
             create = ["micromamba", "create", "--quiet", "--yes", "--prefix", str(place), "--channel", "conda-forge"]
             subprocess.run([*create, CONSUL], check=True, capture_output=True)

@@ -7,7 +7,6 @@ import hashlib
 import re
 from base64 import b64encode
 from itertools import pairwise
-from unittest import SkipTest
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -19,6 +18,7 @@ from relay.client.transports.stream import StreamFraming
 from relay.client.transports.websocket import HEAD_BYTES_MAX, WebSocketFraming, framing_for
 from relay.errors import BadBody, ConfigError, FrameTooLarge, RelayError, RemoteProtocolError, Unavailable
 from relay.test.support.paths import DOCS
+from relay.test.support.requirements import require
 from relay.wire import binary, kinds, text, websocket
 from relay.wire.message import Message
 
@@ -219,8 +219,7 @@ class PageTests(unittest.TestCase):
     def test_every_option_is_there_with_its_default(self) -> None:
         """The table of options names each one, and says the default that it has."""
         page = DOCS / "clients.md"
-        if not page.exists():
-            raise SkipTest("the documentation is not installed")
+        require("docs")
         told: dict[str, str] = {}
         for line in page.read_text().splitlines():
             cells = [cell.strip() for cell in line.split("|")]
@@ -238,8 +237,7 @@ class PageTests(unittest.TestCase):
     def test_its_programs_are_programs(self) -> None:
         """The examples compile, and use what there is."""
         page = DOCS / "clients.md"
-        if not page.exists():
-            raise SkipTest("the documentation is not installed")
+        require("docs")
         programs = re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
         self.assertEqual(len(programs), 3)
         for program in programs:

@@ -21,6 +21,7 @@ from relay.errors import ConfigError
 from relay.node.checks.config import check
 from relay.test.support.fixtures.config import PROPERTY, ConfigCase, configs
 from relay.test.support.paths import EXAMPLES
+from relay.test.support.requirements import require
 
 
 class FileTests(ConfigCase):
@@ -341,8 +342,7 @@ class ExampleTests(ConfigCase):
     def test_example(self):
         """It is valid, and most of it is not at its default."""
         path = EXAMPLES / "relay.yaml"
-        if not path.exists():
-            self.skipTest("the documentation is not installed")
+        require("docs")
         loaded = config_load.load(str(path), {"RELAY_EXAMPLE_TOKEN_KEY": os.urandom(32).hex()})
         check(loaded)
         given = yaml.safe_load(path.read_text("utf-8"))

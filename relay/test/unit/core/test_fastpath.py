@@ -9,7 +9,7 @@ import tracemalloc
 from collections import deque
 from collections.abc import Callable
 from typing import Any
-from unittest import SkipTest, mock
+from unittest import mock
 
 import msgspec
 from twisted.trial.unittest import SynchronousTestCase
@@ -25,6 +25,7 @@ from relay.core.permissions import permissions_for
 from relay.core.sessions.session import NOTHING_KEPT, Session
 from relay.test.campaigns.fastpath_fuzz import Walk, mutate
 from relay.test.support.models.fastpath_twins import Client, Side, Twins, slots_of
+from relay.test.support.requirements import require
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -49,8 +50,7 @@ class LaneCase(SynchronousTestCase):
     """Ann talks; Bob provides ``add`` and is a member of ``room``."""
 
     def setUp(self) -> None:
-        if extension.prepare is None:
-            raise SkipTest("relay was installed without a C compiler, or RELAY_PURE is set")
+        require("extensions")
         self.seq = 1
         self.meet()
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import json
-import os
 import sys
 from pathlib import Path
 from typing import Any
@@ -19,6 +18,7 @@ from zope.interface.verify import verifyObject
 from relay.config import Log
 from relay.errors import ConfigError
 from relay.node.process import logs
+from relay.test.support.requirements import require
 
 MOMENT_S = 1_735_787_045.6789
 MOMENT = "2025-01-02T03:04:05.678Z"
@@ -233,8 +233,7 @@ class WriterTests(SynchronousTestCase):
 
     def test_full_disk(self):
         """A full disk costs the lines, is said once, and said again when it was better in between."""
-        if not os.path.exists("/dev/full"):
-            self.skipTest("there is no /dev/full")
+        require("dev-full")
         complaints, path = io.StringIO(), self.path()
         path.symlink_to("/dev/full")
         writer = logs.LogWriter(logs.text_line, logs.LogLevelFilter(Log()), logs.LogFile(str(path)), complaints)

@@ -10,13 +10,14 @@ import tracemalloc
 from collections.abc import Callable
 from functools import partial
 from typing import Any
-from unittest import SkipTest, mock
+from unittest import mock
 
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.errors import RelayError
+from relay.test.support.requirements import require
 from relay.wire import binary, kinds, speedups, websocket
 from relay.wire.binary import BinaryDecoder, encode_frame, encode_stream, encode_websocket
 from relay.wire.message import Message, Sender
@@ -88,8 +89,7 @@ class PlainTests(SynchronousTestCase):
     """The compiled functions give what pure Python gives."""
 
     def setUp(self) -> None:
-        if speedups.take is None or speedups.frame is None:
-            raise SkipTest("relay was installed without a C compiler, or RELAY_PURE is set")
+        require("extensions")
         self.take = speedups.take
         self.frame: Callable[..., bytes | None] = speedups.frame
 
