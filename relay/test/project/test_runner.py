@@ -1,23 +1,109 @@
-"""Tests of what ``bin/test`` runs: ``relay.test.tools.report`` and ``relay.test.tools.parallel``."""
+"""Tests of ``bin/test``: name resolution, scheduling, reporting, skipping and signal handling."""
 
-from __future__ import annotations
-
+import contextlib
 import io
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+import textwrap
 from pathlib import Path
+from unittest import SkipTest, mock
 
 from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.reporter import Reporter
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
-from relay.test.tools import parallel, report
+from relay.test.support import requirements
+from relay.test.support.paths import ROOT, TESTS
+from relay.test.support.requirements import Requirement
+from relay.test.tools import parallel, report, schedule
+from relay.test.tools.discovery import UnknownTestError, find_test_files, module_name, resolve
+from relay.test.tools.report import Results
+
+WAIT_S = 120
 
 
-class CountTests(SynchronousTestCase):
-    """The totals."""
+class NameTests(SynchronousTestCase):
+    def test_directories(self):
+        expected = [module_name(path) for path in find_test_files(TESTS / "unit" / "core")]
+        self.assertGreater(len(expected), 1)
+        for name in ("unit/core", "unit/core/", "relay/test/unit/core", "unit.core", "relay.test.unit.core"):
+            self.assertEqual(resolve(name), expected, name)
+        self.assertEqual(resolve(str(TESTS / "unit" / "core")), expected)
+        self.assertEqual(resolve("core", cwd=TESTS / "unit"), expected)
 
-    def test_counted(self):
-        """Errors are failures, expected failures passed; skipped tests are listed with their reasons."""
+    def test_everything(self):
+        for name in ("relay.test", "relay/test", "."):
+            self.assertEqual(len(resolve(name)), len(find_test_files()), name)
+
+    def test_modules(self):
+        for name in ("test_runner", "test_runner.py", "project/test_runner.py", __file__, __name__):
+            self.assertEqual(resolve(name), [__name__], name)
+
+    def test_classes_and_methods(self):
+        self.assertEqual(resolve("test_runner.NameTests"), [f"{__name__}.NameTests"])
+        self.assertEqual(resolve(self.id()), [self.id()])
+
+    def test_overlapping_names_run_once(self):
+        self.assertEqual(parallel.select(["test_runner.NameTests", "project", "test_runner"], ROOT), resolve("project"))
+
+    def test_suggestions(self):
+        for name, suggestion in [
+            ("test_runer", "test_runner"),
+            ("runner", "test_runner"),
+            ("project/test_runer.py", "test_runner"),
+            ("relay.test.test_runner", "test_runner"),
+            ("unit/cor", "unit/core"),
+            ("wire", "unit/wire"),
+            ("NameTests", "test_runner.NameTests"),
+            ("test_suggestions", "test_runner.NameTests.test_suggestions"),
+        ]:
+            error = self.assertRaises(UnknownTestError, resolve, name)
+            self.assertIn(suggestion, str(error).split(), name)
+
+    def test_names_without_tests(self):
+        for name in ("", "support", "os", "a b", "docs", "data"):
+            self.assertRaises(UnknownTestError, resolve, name)
+
+    def test_unknown_class_or_method(self):
+        report.check_name(self.id())
+        for name, suggestion in [("NameTest", "NameTests"), ("NameTests.test_modles", "NameTests.test_modules")]:
+            error = self.assertRaises(UnknownTestError, report.check_name, f"{__name__}.{name}")
+            self.assertIn(f"test_runner.{suggestion}", str(error).split())
+
+    def test_extension_tests_exist(self):
+        self.assertEqual(len(parallel.select(parallel.EXTENSION_TESTS, ROOT)), len(parallel.EXTENSION_TESTS))
+
+
+class ScheduleTests(SynchronousTestCase):
+    @given(st.dictionaries(st.text(), st.floats(0, 500)), st.integers(1, 9))
+    def test_every_module_runs_once_slowest_first(self, seconds, jobs):
+        batches = schedule.make_batches(seconds, jobs)
+        order = [name for batch in batches for name in batch]
+        self.assertEqual(sorted(order), sorted(seconds))
+        self.assertEqual([seconds[name] for name in order], sorted(seconds.values(), reverse=True))
+        for batch in batches:
+            self.assertTrue(len(batch) == 1 or sum(map(seconds.get, batch)) < schedule.BATCH_S_MAX + 0.001)
+
+    def test_batches_shrink_towards_the_end(self):
+        sizes = [len(batch) for batch in schedule.make_batches({str(number): 1.0 for number in range(300)}, 3)]
+        self.assertEqual(sizes[0], schedule.BATCH_S_MAX)
+        self.assertLessEqual(max(sizes[-3:]), schedule.BATCH_S_MIN)
+
+    def test_recording_merges_and_drops_deleted_modules(self):
+        path = Path(self.enterContext(tempfile.TemporaryDirectory()), "durations.tsv")
+        path.write_text(f"{schedule.HEADER}\ntest_deleted\t1\t1\ntest_runner\t2\t2\ntest_sim\t3\t3\n")
+        schedule.save_durations({"test_runner": [7.0, 5.0]}, path)
+        self.assertEqual(schedule.load_durations(path), {"test_runner": [7.0, 5.0], "test_sim": [3.0, 3.0]})
+
+
+class ReportTests(SynchronousTestCase):
+    def test_results(self):
+        """Errors count as failures, and expected failures count as passes."""
 
         class Sample(SynchronousTestCase):
             def test_passes(self):
@@ -35,42 +121,193 @@ class CountTests(SynchronousTestCase):
             def test_todo(self):
                 self.fail("not yet")
 
-            test_todo.todo = "some day"  # type: ignore[attr-defined]  # trial's way
+            test_todo.todo = "some day"
 
-        result = Reporter(io.StringIO())
+        reporter = Reporter(io.StringIO())
         for name in ("passes", "fails", "breaks", "skips", "todo"):
-            Sample(f"test_{name}").run(result)
-        self.assertEqual(report.count(result), (2, 2, 1))
-        (line,) = report.skipped_lines(result)
-        self.assertRegex(line, r"^skipped: .*Sample\.test_skips: there is no moon$")
+            Sample(f"test_{name}").run(reporter)
+        results = Results.from_reporter(reporter)
+        self.assertEqual(results.passed, 2)
+        self.assertEqual(results.failed, [Sample("test_fails").id(), Sample("test_breaks").id()])
+        self.assertEqual(results.skipped, {Sample("test_skips").id(): "there is no moon"})
 
     def test_reactor(self):
-        """The reactor is the one of the environment, before what was given."""
         self.assertEqual(report.arguments(["a"], {"RELAY_TEST_REACTOR": "epoll"}), ["--reactor=epoll", "a"])
         self.assertEqual(report.arguments(["a"], {})[-1], "a")
 
+    def test_skips_are_grouped_by_reason(self):
+        skipped = {"test_a.A.test_1": "needs x", "test_a.A.test_2": "needs x", "test_b.B.test_1": "needs y"}
+        results = Results(5, [], {f"relay.test.unit.{name}": reason for name, reason in skipped.items()})
+        self.assertEqual(
+            [line.strip() for line in parallel.summary(results, skips_fail=False) if line],
+            ["Skipped:", "needs x", "test_a(2)", "needs y", "test_b(1)", "5 passed, 0 failed, 3 skipped"],
+        )
 
-class ParallelTests(SynchronousTestCase):
-    """All tests in several processes."""
 
-    @given(st.lists(st.text(), unique=True), st.integers(1, 9))
-    def test_dealt(self, modules, count):
-        """Every module is in exactly one chunk, and chunks differ by one module at most."""
-        dealt = parallel.chunks(modules, count)
-        self.assertEqual(sorted(name for chunk in dealt for name in chunk), sorted(modules))
-        self.assertLessEqual(max(map(len, dealt), default=0) - min(map(len, dealt), default=0), 1)
+class RequirementTests(SynchronousTestCase):
+    def setUp(self):
+        table = {
+            "present": Requirement("Present", lambda: "/opt/present", "present-package"),
+            "absent": Requirement("Absent", lambda: None, "absent-package"),
+            "dependent": Requirement("Dependent", lambda: "/opt/dependent", "dependent-package", after=("absent",)),
+        }
+        self.patch(requirements, "REQUIREMENTS", table)
+        self.addCleanup(requirements.find.cache_clear)
 
-    def test_modules(self):
-        """Every test module is run."""
-        self.assertIn(__name__, parallel.test_modules())
+    def test_met(self):
+        self.assertEqual(requirements.missing("present"), "")
+        self.assertEqual(requirements.require("present"), "/opt/present")
+
+    def test_skip_names_the_package(self):
+        for names in (["absent"], ["present", "absent"], ["dependent"]):
+            skip = self.assertRaises(SkipTest, requirements.require, *names)
+            self.assertEqual(str(skip), "needs Absent: apt install absent-package")
+
+    def test_missing_packages(self):
+        self.assertEqual(requirements.missing_packages(), ["absent-package"])
+
+
+class CoverageTests(SynchronousTestCase):
+    """Nothing bypasses the mechanisms that ``bin/test`` relies on."""
+
+    def sources(self):
+        own = Path(__file__).name
+        return {path.name: path.read_text("utf-8") for path in TESTS.rglob("test_*.py") if path.name != own}
+
+    def test_tests_skip_through_require(self):
+        pattern = re.compile(r"\bSkipTest\(|\.skipTest\(|\bskip(If|Unless)\(")
+        found = [name for name, source in self.sources().items() if pattern.search(source)]
+        self.assertEqual(found, [], "use relay.test.support.requirements.require, which names the package to install")
+
+    def test_requirements_exist(self):
+        calls = [call for source in self.sources().values() for call in re.findall(r' require\((".*")\)', source)]
+        names = {name for call in calls for name in re.findall(r'"([^"]+)"', call)}
+        self.assertIn("chromium", names)
+        self.assertEqual(names - requirements.REQUIREMENTS.keys(), set())
+
+    def test_ruff_sees_scripts_without_an_extension(self):
+        root = Path(__file__).resolve().parents[3]
+        files = [path for folder in ("bench", "bin") for path in (root / folder).iterdir() if path.is_file()]
+        scripts = {str(path) for path in files if re.match(rb"#!.*python", path.read_bytes())}
+        self.assertIn(str(root / "bench" / "compare"), scripts)
+        command = [sys.executable, "-m", *parallel.CHECKS["ruff"], "--show-files"]
+        listed = subprocess.run(command, cwd=root, capture_output=True, text=True, check=True).stdout.splitlines()
+        self.assertEqual(scripts - set(listed), set(), "add these to extend-include in pyproject.toml")
+
+
+class ProcessTests(SynchronousTestCase):
+    """The runner as a process, with a sample test module."""
+
+    STUBBORN_SERVER = """
+        import os, signal, subprocess, sys, time
+
+        ready, notify = os.pipe()
+        # A daemon in a session of its own, which ignores SIGTERM and whose parent has exited.
+        if os.fork() == 0:
+            os.setsid()
+            if os.fork() == 0:
+                signal.signal(signal.SIGTERM, signal.SIG_IGN)
+                signal.signal(signal.SIGINT, signal.SIG_IGN)
+                os.write(notify, b"%d" % os.getpid())
+                time.sleep(300)
+            os._exit(0)
+        os.wait()
+        child = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(300)"], start_new_session=True)
+        print("\\npids", os.getpid(), child.pid, int(os.read(ready, 20)), flush=True)
+    """
+
+    def setUp(self):
+        self.directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+
+    def start(self, body, *arguments, **environ):
+        """Start the runner on a module with one test, whose body is ``body``."""
+        header = "import unittest\nclass Sample(unittest.TestCase):\n    def test_it(self):\n"
+        (self.directory / "test_sample.py").write_text(header + textwrap.indent(textwrap.dedent(body), " " * 8))
+        environ = {**os.environ, "CI": "", "PYTHONPATH": str(self.directory), "TMPDIR": str(self.directory), **environ}
+        runner = subprocess.Popen(
+            [sys.executable, "-m", "relay.test.tools.parallel", *arguments, "test_sample"],
+            cwd=ROOT, env=environ, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True,
+        )  # fmt: skip
+        self.enterContext(runner)
+        self.addCleanup(runner.terminate)
+        return runner
+
+    def finish(self, runner):
+        """Return the runner's exit status and its last line. Its whole output is stored in ``self.output``."""
+        self.output = runner.communicate(timeout=WAIT_S)[0]
+        return runner.returncode, self.output.splitlines()[-1]
+
+    def read_pids(self, runner):
+        """Wait for ``STUBBORN_SERVER`` to start its processes. Return their pids and that of the test process."""
+        line = next(line for line in runner.stdout if line.startswith("pids "))
+        pids = [int(word) for word in line.split()[1:]]
+        self.assertEqual(len(pids), 3)
+        return pids
+
+    def assert_stopped(self, pids):
+        survivors = []
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+                survivors.append(pid)
+        self.assertEqual(survivors, [])
+
+    def check_signal(self, send, number):
+        requirements.require("procfs")
+        runner = self.start(self.STUBBORN_SERVER + "    time.sleep(300)")
+        pids = self.read_pids(runner)
+        send(runner.pid, number)
+        runner.wait(WAIT_S)
+        self.assert_stopped(pids)
+        status, totals = self.finish(runner)
+        self.assertEqual(status, 128 + number)
+        self.assertRegex(totals, r"^0 passed, \d+ failed, 0 skipped$")
+
+    def test_sigterm_stops_every_process(self):
+        self.check_signal(os.kill, signal.SIGTERM)
+
+    def test_ctrl_c_stops_every_process(self):
+        """A terminal sends SIGINT to the whole foreground process group."""
+        self.check_signal(os.killpg, signal.SIGINT)
+
+    def test_leftover_processes_are_stopped(self):
+        requirements.require("procfs")
+        runner = self.start(self.STUBBORN_SERVER)
+        pids = self.read_pids(runner)
+        runner.wait(WAIT_S)
+        self.assert_stopped(pids)
+        self.assertEqual(self.finish(runner), (0, "1 passed, 0 failed, 0 skipped"))
+
+    def test_failure(self):
+        self.assertEqual(self.finish(self.start("self.fail('wrong')")), (1, "0 passed, 1 failed, 0 skipped"))
+        self.assertIn("Failed:\n  test_sample.Sample.test_it\n", self.output)
 
     def test_broken_module(self):
-        """A module that cannot be imported is a failure."""
-        outcome = parallel.run(["relay.test.test_made_up"], Path(self.mktemp()))
-        self.assertEqual((outcome.passed, outcome.failed), (0, 1))
+        self.assertEqual(self.finish(self.start("not Python at all")), (1, "0 passed, 1 failed, 0 skipped"))
+        self.assertIn("SyntaxError", self.output)
 
-    def test_no_totals(self):
-        """A process that ends without totals is a failure that says so."""
-        outcome = parallel.run(["--no-such-option"], Path(self.mktemp()))
-        self.assertEqual((outcome.passed, outcome.failed), (0, 1))
-        self.assertIn("without totals: --no-such-option", outcome.output)
+    def test_exit_without_results(self):
+        self.assertEqual(self.finish(self.start("import os; os._exit(0)")), (1, "0 passed, 1 failed, 0 skipped"))
+        self.assertIn("test_sample (exit status 0)", self.output)
+
+    def test_skip_fails_only_in_ci(self):
+        body = "self.skipTest('needs a moon')"
+        self.assertEqual(self.finish(self.start(body)), (0, "0 passed, 0 failed, 1 skipped"))
+        self.assertIn("Skipped:\n  needs a moon\n", self.output)
+        self.assertEqual(self.finish(self.start(body, CI="true")), (1, "0 passed, 1 failed, 0 skipped"))
+
+    def test_unknown_name(self):
+        self.assertEqual(self.finish(self.start("pass", "test_runer")), (2, "    test_runner"))
+
+
+class JobTests(SynchronousTestCase):
+    def test_failed_check_is_one_failure(self):
+        """The output of a check is shown only if it fails."""
+        directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        output = self.enterContext(mock.patch("sys.stdout", io.StringIO()))
+        for status, failed in [(0, []), (3, ["lint (exit status 3)"])]:
+            command = [sys.executable, "-c", f"print('said {status}'); raise SystemExit({status})"]
+            job = parallel.Job("lint", command, directory / str(status), is_check=True)
+            job.start()
+            self.assertEqual(job.finish(job.process.wait(WAIT_S)).failed, failed)
+        self.assertEqual(output.getvalue(), "said 3\n")

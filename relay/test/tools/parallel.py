@@ -1,95 +1,239 @@
-"""All tests in several processes: ``python -m relay.test.tools.parallel --jobs=2 --totals=FILE --temp-directory=DIR``.
+"""The test runner behind ``bin/test``: runs the checks and the tests in several processes and sums up the results.
 
-The modules are dealt to more chunks than there are processes, the large ones first; each chunk is a trial of its own
-(``relay.test.tools.report``), whose output is printed when it is done. Trial's own ``--jobs`` is not used: there one
-result that does not fit into a message of its protocol ends the worker, and every test after that is an error.
-
-A chunk that ends without totals (it crashed, or hung and was ended) is one failure. What was skipped is listed last.
+Each batch of modules is a separate run of trial (see ``report`` and ``schedule``). Trial's own ``--jobs`` is not used,
+because one result that is too large for its worker protocol kills the worker and fails every later test.
 """
 
-from __future__ import annotations
-
 import argparse
+import collections
+import dataclasses
+import os
+import shutil
+import signal
 import subprocess
 import sys
+import tempfile
+import textwrap
 import time
-from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 
-import attrs
+from relay.test.tools import schedule
+from relay.test.tools.descendants import adopt_orphans, stop_descendants
+from relay.test.tools.discovery import PACKAGE_NAME, UnknownTestError, resolve, short_name, split_name
+from relay.test.tools.report import Results
 
-from relay.test.tools.discovery import find_test_files, module_name
-from relay.test.tools.report import SKIPPED
+DESCRIPTION = """\
+Runs ruff, mypy and all the tests. With names, runs only those tests.
 
-CHUNKS_PER_JOB = 8
+  bin/test unit                             a directory of relay/test
+  bin/test unit/core relay/test/interop     several directories
+  bin/test relay/test/unit/core/test_hub.py a file
+  bin/test test_hub test_wamp.SomeClass     a module, a class or a method
+
+Directories run in parallel. Other names run in one process, which prints each
+test. Unknown options go to trial; write them as --option=value.
+"""
+EPILOG = """\
+environment variables:
+  CI=true                      count skipped tests as failures
+  RELAY_TEST_JOBS=N            the default for --jobs
+  RELAY_TEST_REACTOR=epoll|uv  the reactor (default: uv, if it is available)
+  RELAY_TEST_HANG_S=N          end a process that runs longer (default: 1200)
+  RELAY_PURE=1                 do not use the C extensions
+  RELAY_SANITIZE=1             run the C extensions under AddressSanitizer;
+                               without names, run only their tests
+
+The last line is always "N passed, N failed, N skipped". A failed check counts
+as one failure.
+"""
+CHECKS = {"mypy": ["mypy"], "ruff": ["ruff", "check", "."]}
+EXTENSION_TESTS = [
+    "test_speedups", "test_fastpath", "test_fastpath_batches", "test_fastpath_links", "test_binary_codec",
+    "test_stream", "test_websocket", "test_websocket_machine", "test_reactor_joined",
+]  # fmt: skip
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+JOBS_DEFAULT_MAX = 8
 
 
-@attrs.frozen
-class Outcome:
-    """What one chunk did."""
-
-    passed: int
-    failed: int
-    skipped: int
-    output: str
-    seconds: float
+class Interrupted(BaseException):
+    """The runner received one of ``STOP_SIGNALS``. The argument is the signal's number."""
 
 
-def test_modules() -> list[str]:
-    """The names of all test modules, the largest first."""
-    paths = sorted(find_test_files(), key=lambda path: (-path.stat().st_size, path.name))
-    return [module_name(path) for path in paths]
+@dataclasses.dataclass
+class Job:
+    """One child process: a static check or a batch of tests.
+
+    Attributes:
+        directory: Where its output and logs go.
+        is_check: Whether the exit status is its only result.
+        live: Whether it writes to the runner's own output instead of a file.
+    """
+
+    label: str
+    command: list[str]
+    directory: Path
+    is_check: bool = False
+    live: bool = False
+
+    def start(self):
+        """Start the process and return its pid. The caller has to wait for it, and then call ``finish``."""
+        self.directory.mkdir()
+        self.started = time.monotonic()
+        with (self.directory / "output").open("wb") as output:
+            self.process = subprocess.Popen(
+                self.command, stdin=subprocess.DEVNULL, stdout=None if self.live else output, stderr=subprocess.STDOUT
+            )
+        return self.process.pid
+
+    def finish(self, status):
+        """Return the ``Results`` of the process, which has exited with ``status``, and print why if it failed."""
+        self.process.returncode = status
+        path = self.directory / "results.json"
+        results = Results.load(path) if path.exists() else Results()
+        crashed = not results.failed and (status != 0 or not (self.is_check or path.exists()))
+        if crashed or results.failed:
+            print((self.directory / "output").read_text("utf-8", "replace"), end="")
+        if crashed:
+            results.failed.append(f"{self.label} (exit status {status})")
+        return results
 
 
-def chunks(modules: Sequence[str], count: int) -> list[list[str]]:
-    """``modules`` dealt like cards to at most ``count``."""
-    return [list(modules[first::count]) for first in range(min(count, len(modules)))]
+def batch_job(names, directory, trial_options=(), live=False):
+    """Return the job that runs the tests called ``names``."""
+    command = [
+        sys.executable, "-m", "relay.test.tools.report", f"--reporter={'verbose' if live else 'text'}",
+        f"--results={directory / 'results.json'}", f"--temp-directory={directory / 'trial'}", *trial_options, *names,
+    ]  # fmt: skip
+    return Job(" ".join(map(short_name, names)), command, directory, live=live)
 
 
-def run(names: Sequence[str], directory: Path) -> Outcome:
-    """Run the tests called ``names`` in a process of their own, in ``directory``."""
-    directory.mkdir(parents=True)
-    totals = directory / "totals"
-    command = [sys.executable, "-m", "relay.test.tools.report", "--reporter=text", f"--totals={totals}"]
-    begin = time.monotonic()
-    process = subprocess.run(
-        [*command, f"--temp-directory={directory / 'trial'}", *names],
-        stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False,
-    )  # fmt: skip
-    output = process.stdout.decode("utf-8", "replace")
-    seconds = time.monotonic() - begin
+def run_jobs(jobs, limit, results):
+    """Run ``jobs`` in order, at most ``limit`` at a time, and add each one's outcome to ``results``."""
+    waiting, running = collections.deque(jobs), {}
+    while waiting or running:
+        while waiting and len(running) < limit:
+            job = waiting.popleft()
+            running[job.start()] = job
+        pid, status = os.wait()
+        job = running.pop(pid, None)
+        if job is None:
+            continue  # An adopted orphan.
+        outcome = job.finish(os.waitstatus_to_exitcode(status))
+        results.add(outcome)
+        if not job.live:
+            progress = f"[{len(jobs) - len(waiting) - len(running)}/{len(jobs)}]"
+            verdict = "FAILED" if outcome.failed else "ok"
+            label = textwrap.shorten(job.label, 90, placeholder=" ...")
+            print(f"{progress:>9} {verdict:6} {time.monotonic() - job.started:4.0f} s  {label}")
+
+
+def select(names, cwd):
+    """Return trial's names for the given names, without those that another of them includes."""
+    selected = dict.fromkeys(each for name in names for each in resolve(name, cwd))
+    return [name for name in selected if not any(name.startswith(f"{other}.") for other in selected)]
+
+
+def plan(options, scratch):
+    """Return the jobs that the command line asks for."""
+    names, jobs = options.names, []
+    if not names and os.environ.get("RELAY_SANITIZE"):
+        names = EXTENSION_TESTS
+    elif not names:
+        names = [PACKAGE_NAME]
+        jobs = [Job(name, [sys.executable, "-m", *args], scratch / name, True) for name, args in CHECKS.items()]
+    selected = select(names, options.cwd)
+    if all(len(resolve(name, options.cwd)) == 1 for name in names):
+        return [batch_job(selected, scratch / "1", options.trial, live=True)]
+    durations = schedule.load_durations()
+    batches = schedule.make_batches({name: schedule.estimate(name, durations) for name in selected}, options.jobs)
+    return jobs + [batch_job(batch, scratch / str(number), options.trial) for number, batch in enumerate(batches, 1)]
+
+
+def summary(results, skips_fail):
+    """Return the last lines of a run: the failures, the skipped tests grouped by reason, and the totals."""
+    lines = []
+    if results.failed:
+        lines += ["", "Failed:", *(f"  {short_name(name)}" for name in dict.fromkeys(results.failed))]
+    if results.skipped:
+        lines += ["", "Skipped, which counts as failed because CI is set:" if skips_fail else "Skipped:"]
+    by_reason = collections.defaultdict(collections.Counter)
+    for name, reason in results.skipped.items():
+        by_reason[reason][split_name(name)[0]] += 1
+    for reason, modules in sorted(by_reason.items()):
+        listed = ", ".join(f"{stem}({count})" for stem, count in sorted(modules.items()))
+        lines += [f"  {reason}", *textwrap.wrap(listed, 100, initial_indent=" " * 6, subsequent_indent=" " * 6)]
+    failed, skipped = len(results.failed), len(results.skipped)
+    if skips_fail:
+        failed, skipped = failed + skipped, 0
+    return [*lines, "", f"{results.passed} passed, {failed} failed, {skipped} skipped"]
+
+
+def job_count(text):
+    if not text.isdecimal() or int(text) < 1:
+        raise argparse.ArgumentTypeError(f"--jobs and RELAY_TEST_JOBS must be a positive integer, not {text!r}")
+    return int(text)
+
+
+def parse_arguments(argv):
+    parser = argparse.ArgumentParser(
+        "bin/test", None, DESCRIPTION, EPILOG, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
+    )
+    # One more than the number of CPUs, because many tests spend their time waiting.
+    jobs = os.environ.get("RELAY_TEST_JOBS") or str(min((os.cpu_count() or 1) + 1, JOBS_DEFAULT_MAX))
+    parser.add_argument("names", nargs="*", metavar="name")
+    parser.add_argument("-j", "--jobs", type=job_count, default=jobs, help="processes at a time (default: %(default)s)")
+    parser.add_argument("--record", action="store_true", help="save each module's time in tools/durations.tsv")
+    parser.add_argument("--cwd", default=".", help=argparse.SUPPRESS)
+    options, options.trial = parser.parse_known_intermixed_args(argv)
     try:
-        passed, failed, skipped = map(int, totals.read_text("ascii").split())
-    except (OSError, ValueError):
-        output += f"\nended with status {process.returncode} and without totals: {' '.join(names)}\n"
-        return Outcome(0, 1, 0, output, seconds)
-    return Outcome(passed, failed or int(process.returncode != 0), skipped, output, seconds)
+        selected = select(options.names, options.cwd)
+    except UnknownTestError as error:
+        parser.exit(2, f"bin/test: {error}\n")
+    if options.record and any(split_name(name)[1] for name in selected):
+        parser.error("--record needs whole modules, not classes or methods")
+    return options
 
 
-def main() -> int:
-    """Run everything; the exit status."""
-    parser = argparse.ArgumentParser(prog="python -m relay.test.tools.parallel")
-    parser.add_argument("--jobs", type=int, default=2)
-    parser.add_argument("--totals", type=Path, required=True)
-    parser.add_argument("--temp-directory", type=Path, required=True)
-    options = parser.parse_args()
-    dealt = chunks(test_modules(), max(1, options.jobs) * CHUNKS_PER_JOB)
-    done: list[Outcome] = []
-    with ThreadPoolExecutor(max(1, options.jobs)) as pool:
-        running = [pool.submit(run, names, options.temp_directory / str(n)) for n, names in enumerate(dealt)]
-        for future in as_completed(running):
-            outcome = future.result()
-            done.append(outcome)
-            lines = [line for line in outcome.output.splitlines() if not line.startswith(SKIPPED)]
-            print("\n".join(lines), f"\n-- {len(done)} of {len(dealt)} parts, {outcome.seconds:.0f} s", flush=True)
-    for outcome in done:
-        for line in outcome.output.splitlines():
-            if line.startswith(SKIPPED):
-                print(line)
-    passed, failed, skipped = (sum(getattr(each, name) for each in done) for name in ("passed", "failed", "skipped"))
-    options.totals.write_text(f"{passed} {failed} {skipped}\n", encoding="ascii")
-    return int(failed > 0)
+def _ignore_stop_signals():
+    for number in STOP_SIGNALS:
+        signal.signal(number, signal.SIG_IGN)
+
+
+def _interrupt(number, frame):
+    _ignore_stop_signals()
+    raise Interrupted(number)
+
+
+def main():
+    """Run the tests, print the summary and return the exit status."""
+    sys.stdout.reconfigure(line_buffering=True)
+    options = parse_arguments(sys.argv[1:])
+    scratch = Path(tempfile.mkdtemp(prefix="relay-test."))
+    jobs, results, stopped_by = plan(options, scratch), Results(), None
+    adopt_orphans()
+    try:
+        for number in STOP_SIGNALS:
+            # Under nohup, SIGHUP is ignored and has to stay that way.
+            if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
+                signal.signal(number, _interrupt)
+        run_jobs(jobs, options.jobs, results)
+    except Interrupted as interrupted:
+        stopped_by = signal.Signals(interrupted.args[0])
+        results.failed.append(f"the run was interrupted by {stopped_by.name}")
+    finally:
+        _ignore_stop_signals()
+        results.failed += [f"process {pid} could not be stopped" for pid in stop_descendants()]
+    if options.record:
+        # A module with skipped tests was faster than it will be on a machine that runs them.
+        incomplete = {split_name(name)[0] for name in results.skipped}
+        schedule.save_durations({stem: times for stem, times in results.times.items() if stem not in incomplete})
+    skips_fail = os.environ.get("CI", "").lower() in ("true", "1")
+    if results.failed:
+        print(f"\nThe logs are in {scratch}")
+    else:
+        shutil.rmtree(scratch, ignore_errors=True)
+    print("\n".join(summary(results, skips_fail)))
+    return 128 + stopped_by if stopped_by else int(bool(results.failed or (skips_fail and results.skipped)))
 
 
 if __name__ == "__main__":

@@ -1,94 +1,158 @@
-"""Trial with totals: ``python -m relay.test.tools.report [--totals=FILE] [options of trial] names``; ``bin/test`` calls
-it.
+"""Runs trial and writes its results to a file. ``bin/test`` runs each batch of tests through this module.
 
-After trial's own summary each skipped test is listed with its reason; ``--totals`` names a file that receives one
-line ``passed failed skipped``. Errors and unexpected successes count as failed, expected failures as passed.
+Usage: ``python -m relay.test.tools.report [--results=FILE] [trial's options] names``
 
-======================  =====================================================================================
-``RELAY_TEST_REACTOR``  the reactor under the tests, by twistd's name; default ``uv`` where it can be had
-``RELAY_TEST_HANG_S``   after so many seconds the process prints where it is and exits; default 1200
-======================  =====================================================================================
+Environment variables:
+    RELAY_TEST_REACTOR: The reactor to run the tests on, by twistd's name for it. The default is ``uv`` if available.
+    RELAY_TEST_HANG_S: After this many seconds the process prints its stacks and exits. The default is 1200.
 """
 
-from __future__ import annotations
-
+import dataclasses
+import difflib
 import faulthandler
 import importlib.util
+import json
 import os
 import signal
 import sys
-from collections.abc import Mapping, Sequence
+import time
 from pathlib import Path
-from typing import Any
 
 from twisted.application.reactors import getReactorTypes
 from twisted.scripts import trial
-from twisted.trial.reporter import Reporter
 
-from relay.test.tools.discovery import qualified
+from relay.test.tools.discovery import UnknownTestError, qualified, split_name
 
-SKIPPED = "skipped: "
 HANG_S_DEFAULT = "1200"
-"""Longer than all tests may take together. What waits in the reactor is ended by trial itself, after two minutes."""
+"""Catches tests that block. Trial itself fails a test that waits for a Deferred for more than two minutes."""
 
 
-def count(result: Reporter) -> tuple[int, int, int]:
-    """The tests of ``result`` that passed, failed and were skipped."""
-    passed = result.successes + len(result.expectedFailures)
-    failed = len(result.failures) + len(result.errors) + len(result.unexpectedSuccesses)
-    return passed, failed, len(result.skips)
+@dataclasses.dataclass
+class Results:
+    """The outcome of some tests.
+
+    Attributes:
+        passed: How many tests passed or failed as expected.
+        failed: A test's name for each failure, error and unexpected success.
+        skipped: The reason why each skipped test was skipped, by the test's name.
+        times: ``[wall seconds, CPU seconds]`` by the stem of the test file. CPU time includes child processes.
+    """
+
+    passed: int = 0
+    failed: list[str] = dataclasses.field(default_factory=list)
+    skipped: dict[str, str] = dataclasses.field(default_factory=dict)
+    times: dict[str, list[float]] = dataclasses.field(default_factory=dict)
+
+    @classmethod
+    def from_reporter(cls, reporter):
+        failed = [test.id() for test, _ in (*reporter.failures, *reporter.errors, *reporter.unexpectedSuccesses)]
+        skipped = {test.id(): str(reason) for test, reason in reporter.skips}
+        return cls(reporter.successes + len(reporter.expectedFailures), failed, skipped)
+
+    @classmethod
+    def load(cls, path):
+        return cls(**json.loads(path.read_text("utf-8")))
+
+    def save(self, path):
+        path.write_text(json.dumps(dataclasses.asdict(self)), "utf-8")
+
+    def add(self, other):
+        self.passed += other.passed
+        self.failed += other.failed
+        self.skipped |= other.skipped
+        self.times |= other.times
 
 
-def skipped_lines(result: Reporter) -> list[str]:
-    """One line per skipped test: its name and the reason."""
-    return [f"{SKIPPED}{test.id()}: {reason}" for test, reason in result.skips]
+def _clocks():
+    """Return the wall time, and the CPU time of this process and the children that it has waited for."""
+    return time.monotonic(), sum(os.times()[:4])
+
+
+def recording(reporter_class, names, path):
+    """Return a subclass of a trial reporter that times the modules in ``names`` and saves ``Results`` to ``path``."""
+    stems = [split_name(name)[0] for name in names]
+
+    class RecordingReporter(reporter_class):
+        def __init__(self, *args, **kwargs):
+            super().__init__(*args, **kwargs)
+            self.module_times = {}
+            self.current_module = stems[0] if stems else ""
+            self.previous_clocks = _clocks()
+
+        def stopTest(self, test):  # noqa: N802
+            super().stopTest(test)
+            # A generated test, such as a Hypothesis state machine, is charged to the module of the test before it.
+            stem = split_name(test.id())[0]
+            if stem in stems:
+                self.current_module = stem
+            before, self.previous_clocks = self.previous_clocks, _clocks()
+            times = self.module_times.setdefault(self.current_module, [0.0, 0.0])
+            for index in (0, 1):
+                times[index] += self.previous_clocks[index] - before[index]
+
+        def done(self):
+            super().done()
+            dataclasses.replace(Results.from_reporter(self), times=self.module_times).save(path)
+
+    return RecordingReporter
+
+
+def check_name(name):
+    """Raise ``UnknownTestError`` if ``name`` refers to a class or method that its module does not have."""
+    stem, rest = split_name(name)
+    if not rest:
+        return
+    parent, prefix = importlib.import_module(name.removesuffix(f".{rest}")), stem
+    for attribute in rest.split("."):
+        if not hasattr(parent, attribute):
+            candidates = [each for each in dir(parent) if each.startswith("test") or _is_test_case(parent, each)]
+            similar = difflib.get_close_matches(attribute, candidates) or candidates
+            raise UnknownTestError(f"{stem}.{rest}", [f"{prefix}.{each}" for each in similar])
+        parent, prefix = getattr(parent, attribute), f"{prefix}.{attribute}"
+
+
+def _is_test_case(module, name):
+    value = getattr(module, name, None)
+    return isinstance(value, type) and any(each.startswith("test_") for each in dir(value))
 
 
 class Options(trial.Options):
-    """Trial's options and ``--totals``; the reporter, whichever was asked for, also lists what was skipped."""
+    """Trial's options, plus ``--results``."""
 
-    optParameters = [["totals", None, None, "file that receives the totals"]]
+    optParameters = [["results", None, None, "Write the results to this file as JSON."]]
 
-    def postOptions(self) -> None:
-        """Wrap the reporter that trial loaded."""
+    def postOptions(self):
         super().postOptions()
-        chosen: type[Reporter] = self["reporter"]
-        totals: str | None = self["totals"]
-
-        class Totals(chosen):  # type: ignore[valid-type, misc]  # the base is the one asked for on the command line
-            """The chosen reporter, with the list of skipped tests and the file of totals at its end."""
-
-            def done(self) -> None:
-                super().done()
-                for line in skipped_lines(self):
-                    self._stream.write(line + "\n")
-                if totals is not None:
-                    Path(totals).write_text("{} {} {}\n".format(*count(self)), encoding="ascii")
-
-        self["reporter"] = Totals
+        # This imports test modules, so it has to wait until --reactor has installed the reactor.
+        for name in self["tests"]:
+            check_name(name)
+        if self["results"] is not None:
+            self["reporter"] = recording(self["reporter"], self["tests"], Path(self["results"]).absolute())
 
 
-def default_reactor() -> str | None:
-    """``uv`` where twistd knows relay's reactor and uvloop is there, else None: Twisted's own choice."""
+def default_reactor():
+    """Return ``"uv"`` if relay's reactor and uvloop are installed, or None to let Twisted choose."""
     known = any(each.shortName == "uv" for each in getReactorTypes())
     return "uv" if known and importlib.util.find_spec("uvloop") is not None else None
 
 
-def arguments(given: Sequence[str], environ: Mapping[str, str]) -> list[str]:
-    """Trial's arguments: the reactor from the environment, then what was given."""
+def arguments(given, environ):
+    """Return trial's arguments: the reactor from the environment, followed by the given ones."""
     reactor = environ.get("RELAY_TEST_REACTOR") or default_reactor()
     return [*([f"--reactor={reactor}"] if reactor else []), *map(qualified, given)]
 
 
-def main() -> None:
-    """Run trial; exits with its status."""
+def main():
+    """Run trial and exit with its status."""
     faulthandler.dump_traceback_later(float(os.environ.get("RELAY_TEST_HANG_S") or HANG_S_DEFAULT), exit=True)
-    # A shell's background job ignores SIGINT, and so would the programs that tests end by it.
+    # A shell's background job ignores SIGINT. Child processes would inherit that, and some tests stop them with SIGINT.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     sys.argv[1:] = arguments(sys.argv[1:], os.environ)
-    scripts: Any = trial  # Any: trial.run makes its options by this module attribute, the one way to give it others
-    scripts.Options = Options
-    trial.run()
+    trial.Options = Options  # trial.run() offers no other way to add options.
+    try:
+        trial.run()
+    except UnknownTestError as error:
+        sys.exit(f"bin/test: {error}")
 
 
 if __name__ == "__main__":

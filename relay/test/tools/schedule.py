@@ -1,0 +1,60 @@
+"""Divides test modules into batches, using the times in ``durations.tsv``.
+
+Each batch runs in a process of its own. Slow modules run alone and start first, so that the run does not end with one
+busy process. Fast modules share a process, because starting one takes about a second.
+
+``bin/test --record`` updates the file. It is committed so that a fresh clone is scheduled well too, and so that the
+same modules share a process on every machine. A stale entry only costs time.
+"""
+
+from pathlib import Path
+
+from relay.test.tools.discovery import find_test_files, split_name
+
+DURATIONS = Path(__file__).with_name("durations.tsv")
+HEADER = "module\twall_s\tcpu_s"
+IMPORT_S = 0.1
+UNKNOWN_UNIT_S = 1.0
+UNKNOWN_S = 20.0
+BATCH_S_MIN = 4.0
+BATCH_S_MAX = 30.0
+
+
+def load_durations(path=DURATIONS):
+    """Return ``[wall seconds, CPU seconds]`` by the stem of the test file."""
+    rows = [line.split("\t") for line in path.read_text("utf-8").splitlines()[1:]]
+    return {stem: [float(wall), float(cpu)] for stem, wall, cpu in rows}
+
+
+def save_durations(times, path=DURATIONS):
+    """Merge ``times`` into the file, and drop the entries of test files that no longer exist."""
+    merged = load_durations(path) | times
+    stems = sorted(merged.keys() & {each.stem for each in find_test_files()})
+    rows = [f"{stem}\t{merged[stem][0]:.1f}\t{merged[stem][1]:.1f}" for stem in stems]
+    path.write_text("\n".join([HEADER, *rows, ""]), "utf-8")
+
+
+def estimate(name, durations):
+    """Return how many seconds a test module is expected to take."""
+    default = UNKNOWN_UNIT_S if name.startswith("relay.test.unit.") else UNKNOWN_S
+    return IMPORT_S + durations.get(split_name(name)[0], [default])[0]
+
+
+def make_batches(seconds, jobs):
+    """Divide names into batches, in the order in which they should start.
+
+    Batches shrink as less work remains, so that all ``jobs`` processes finish at about the same time.
+
+    Args:
+        seconds: The expected duration of each name.
+    """
+    remaining = sum(seconds.values())
+    batches, room = [], 0.0
+    for name in sorted(seconds, key=lambda name: (-seconds[name], name)):
+        if not batches or seconds[name] > room:
+            batches.append([])
+            room = min(max(remaining / (2 * jobs), BATCH_S_MIN), BATCH_S_MAX)
+        batches[-1].append(name)
+        room -= seconds[name]
+        remaining -= seconds[name]
+    return batches
