@@ -1,4 +1,4 @@
-# A node that tells clients what their network is like: twistd -n relay --config=docs/examples/nat.yaml
+# A node that tells clients what their network is like: relay run --config=docs/examples/nat.yaml
 # Anybody may connect and ask that, and nothing else. See ../nat.md.
 
 listeners:

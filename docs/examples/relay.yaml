@@ -1,7 +1,7 @@
 # A node that other machines reach. Everything not said here is at its default: docs/configuration.md lists all
 # settings, "relay config show FILE" prints what is in effect, "relay config check FILE" what is wrong.
 #
-#   twistd -n relay --config=docs/examples/relay.yaml
+#   relay run --config=docs/examples/relay.yaml
 
 data: ./relay-data                  # what the node keeps: its id, later messages
 

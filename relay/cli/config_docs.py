@@ -21,7 +21,7 @@ INTRODUCTION: Final = """\
 A node needs no configuration: without a file it listens on loopback with the defaults below. A file is YAML, JSON or
 TOML, recognised by its extension, and contains only what differs from the defaults:
 
-    twistd -n relay --config=relay.yaml
+    relay run --config=relay.yaml
 
 [`docs/examples/relay.yaml`](examples/relay.yaml) is an example with comments. This page is made from the code by
 `relay config docs`; `relay config schema` prints the same as a JSON Schema, for editors.

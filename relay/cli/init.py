@@ -16,7 +16,7 @@ from relay.node.checks.preflight import free_port
 
 SECRET_BYTES: Final = 32
 TEXT: Final = """\
-# A relay node: twistd -n relay --config={name}
+# A relay node: relay run --config={name}
 # "relay config check {name}" tells what is wrong here, "relay config show {name}" what is in effect.
 
 data: {data}                 # what the node keeps
@@ -69,7 +69,7 @@ def init(file: str) -> None:
     quoted = shlex.quote(file)
     click.echo(
         f"wrote {file}\n"
-        f"  start the node   twistd -n relay --banner --config={quoted}\n"
+        f"  start the node   relay run --config={quoted}\n"
         f"  make a token     relay token --user ann --config={quoted}\n"
         f"  sign in with it  http://127.0.0.1:{web}/, under “Token and realm”"
     )

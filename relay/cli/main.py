@@ -36,6 +36,8 @@ INTERRUPTED: Final = 130
 COMPLETION_VARIABLE: Final = "_RELAY_COMPLETE"
 
 COMMANDS: Final = {
+    "run": ("relay.cli.server:run", "Run a node in the foreground."),
+    "start": ("relay.cli.server:start", "The same as run."),
     "init": ("relay.cli.init:init", "Write a configuration with a new secret."),
     "pub": ("relay.cli.client:pub", "Publish a message to a channel."),
     "sub": ("relay.cli.client:sub", "Print what is published to channels."),
@@ -115,10 +117,7 @@ def _is_there(target: str) -> bool:
 @click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(package_name="relay-messaging", prog_name="relay", message="%(prog)s %(version)s")
 def cli() -> None:
-    """Talk to a relay node, and look after one.
-
-    The node itself is started with "twistd relay".
-    """
+    """Run a relay node, talk to one, and manage one."""
 
 
 @cli.command()

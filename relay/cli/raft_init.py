@@ -21,7 +21,7 @@ SECRET_BYTES: Final = 32
 _FILE: Final = """\
 # Node {node} of {nodes}; made by "relay raft init". Settings: docs/configuration.md; clusters: docs/cluster.md.
 #
-#   twistd -n relay --config={file}
+#   relay run --config={file}
 
 data: {data}
 
@@ -76,7 +76,7 @@ def write_files(
         click.echo(json.dumps({"files": [str(each) for each in files]}))
     else:
         for each in files:
-            click.echo(f"twistd -n relay --config={each}")
+            click.echo(f"relay run --config={each}")
         if not local:
             click.echo(f"{folder / SECRET_FILE} has to be on every machine; nobody else may read it", err=True)
     return 0

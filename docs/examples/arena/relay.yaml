@@ -1,4 +1,4 @@
-# In this directory: twistd -n relay --config=relay.yaml, then open http://127.0.0.1:8080/ and run python bots.py
+# In this directory: relay run, then open http://127.0.0.1:8080/ and run python bots.py
 listeners:
   - name: web
     address: tcp:8080:interface=127.0.0.1

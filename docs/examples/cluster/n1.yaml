@@ -1,6 +1,6 @@
 # Node 1 of 3; made by "relay raft init". Settings: docs/configuration.md; clusters: docs/cluster.md.
 #
-#   twistd -n relay --config=docs/examples/cluster/n1.yaml
+#   relay run --config=docs/examples/cluster/n1.yaml
 
 data: ./relay-data/n1
 

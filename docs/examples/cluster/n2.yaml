@@ -1,6 +1,6 @@
 # Node 2 of 3; made by "relay raft init". Settings: docs/configuration.md; clusters: docs/cluster.md.
 #
-#   twistd -n relay --config=docs/examples/cluster/n2.yaml
+#   relay run --config=docs/examples/cluster/n2.yaml
 
 data: ./relay-data/n2
 

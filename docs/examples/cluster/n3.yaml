@@ -1,6 +1,6 @@
 # Node 3 of 3; made by "relay raft init". Settings: docs/configuration.md; clusters: docs/cluster.md.
 #
-#   twistd -n relay --config=docs/examples/cluster/n3.yaml
+#   relay run --config=docs/examples/cluster/n3.yaml
 
 data: ./relay-data/n3
 

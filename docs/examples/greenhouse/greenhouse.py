@@ -62,8 +62,7 @@ def main():
             http.server.ThreadingHTTPServer(("127.0.0.1", ports.page), partial(Pages, directory=HERE))
         )
         threading.Thread(target=pages.serve_forever, daemon=True).start()
-        twistd = Path(sys.executable).with_name("twistd")
-        relay = [twistd, "-n", "--pidfile=", "relay", "--config=relay.yaml"]
+        relay = [sys.executable, "-m", "relay", "run", "--no-banner"]
         relay += [f"--port=web={ports.web}", f"--port=stream={ports.stream}"]
         for command in (relay, ["node", "sensor.mjs", f"mqtt://127.0.0.1:{ports.stream}"]):
             process = stack.enter_context(subprocess.Popen(command, cwd=HERE))

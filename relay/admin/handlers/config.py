@@ -55,7 +55,7 @@ class ConfigOperations:
     def _ask(self, caller: Caller, what: Callable[[ConfigFile], Changes], sent: bool = False) -> ConfigChanges:
         caller.check_of_node()
         if self._file is None or (self._file.path is None and not sent):
-            raise Unsupported("this node was started without a configuration file: twistd relay --config=FILE")
+            raise Unsupported("this node was started without a configuration file: relay run --config=FILE")
         try:
             live, restart = what(self._file)
         except ConfigError as error:

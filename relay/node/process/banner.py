@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import sys
 from typing import Final
@@ -80,7 +81,9 @@ def _to_try(config: Config, path: str) -> list[str]:
 
 
 def _command() -> str:
-    """How the terminal calls ``relay``: the one that is installed beside twistd."""
+    """Return how to call the ``relay`` command of this installation from a shell."""
+    if os.path.basename(sys.argv[0]) == "__main__.py":
+        return f"{shlex.quote(sys.executable)} -m relay"
     beside = os.path.join(os.path.dirname(sys.argv[0]), "relay")
     found = shutil.which("relay")
     if found is not None and (not os.path.exists(beside) or os.path.samefile(found, beside)):

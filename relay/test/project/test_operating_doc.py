@@ -75,7 +75,7 @@ class CopiedTests(CopyCase):
         self.assertEqual([each["address"] for each in tree["listeners"]], ["tcp:8080", "tcp:8000"])  # type: ignore[attr-defined]
         self.assertEqual(examine(file, compose["environment"])[0], [])
         docker = self.block("FROM")
-        self.assertIn('ENTRYPOINT ["twistd", "--nodaemon", "--pidfile=", "relay"]', docker)
+        self.assertIn('ENTRYPOINT ["relay", "run", "--no-banner"]', docker)
         exposed = re.findall(r"^EXPOSE (.*)$", docker, re.MULTILINE)[0].split()
         self.assertEqual([each.split(":")[1] for each in compose["ports"]], exposed)
 

@@ -44,7 +44,7 @@ class InitTests(SynchronousTestCase):
         """They are valid, name one another, and are those of docs/examples."""
         folder = Path(self.mktemp())
         result = run("init", str(folder))
-        self.assertEqual((result.exit_code, result.stdout.count("twistd -n relay --config=")), (0, 3))
+        self.assertEqual((result.exit_code, result.stdout.count("relay run --config=")), (0, 3))
         for node in (1, 2, 3):
             config = config_load.load(str(folder / f"n{node}.yaml"), {})
             self.assertEqual(problems(config), [])
@@ -309,11 +309,11 @@ class ExampleTests(SynchronousTestCase):
                 r"\b(?:80|74)\d\d\b", lambda found: ports.setdefault(found[0], str(free_port())), file.read_text()
             )
             file.write_text(text)
-        twistd = shutil.which("twistd", path=str(Path(sys.executable).parent)) or "twistd"
+        script = str(Path(sys.executable).with_name("relay"))
         with (folder / "log").open("wb") as log:
             process = subprocess.Popen(
                 [str(folder / "start")], cwd=folder, stdout=log, stderr=log, stdin=subprocess.DEVNULL,
-                env={"TWISTD": twistd, "PATH": "/usr/bin:/bin"}, start_new_session=True,
+                env={"RELAY": script, "PATH": "/usr/bin:/bin"}, start_new_session=True,
             )  # fmt: skip
         try:
             urls = [word for port in ("8001", "8002", "8003") for word in ("--url", f"tcp://127.0.0.1:{ports[port]}")]

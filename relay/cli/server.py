@@ -1,0 +1,56 @@
+"""``relay run``: runs a node in the foreground.
+
+The node runs under twistd's application runner, inside this process. Signals, logging and exit statuses are therefore
+those of ``twistd --nodaemon relay``, and no ``twistd`` script has to be on the PATH.
+"""
+
+from __future__ import annotations
+
+import copy
+import os
+from typing import Final
+
+import click
+
+DEFAULT_CONFIG: Final = "relay.yaml"
+
+
+# Arguments that click does not know go to the parser in ``relay.tap``, so both commands accept and reject the same.
+@click.command(context_settings={"ignore_unknown_options": True, "allow_extra_args": True})
+@click.option(
+    "--config",
+    "-c",
+    type=click.Path(readable=False),
+    metavar="FILE",
+    help=f'Configuration file (YAML, JSON or TOML). Default: ./{DEFAULT_CONFIG} if it exists; "" uses no file.',
+)
+@click.option(
+    "--port",
+    "ports",
+    multiple=True,
+    metavar="[NAME=]PORT",
+    help="Use this port for the web listener, or for the listener NAME; may be repeated.",
+)
+@click.option("--banner/--no-banner", "-b", default=True, help="Print the node's addresses once it runs (the default).")
+@click.pass_context
+def run(context: click.Context, config: str | None, ports: tuple[str, ...], banner: bool) -> None:
+    """Run a node in the foreground.
+
+    Ctrl-C or SIGTERM stops it gracefully, and SIGHUP reloads the configuration. To run it as a daemon, or to switch to
+    another user after opening the ports, use "twistd relay".
+    """
+    # Imported lazily, so that --help stays fast.
+    from twisted.scripts.twistd import ServerOptions, runApp  # type: ignore[attr-defined]
+
+    if config is None:
+        # lexists: a broken link must be reported, not replaced by the defaults, which require no authentication.
+        config = DEFAULT_CONFIG if os.path.lexists(DEFAULT_CONFIG) else ""
+    arguments = ["--config", config, *(f"--port={port}" for port in ports), *(["--banner"] if banner else [])]
+    options = ServerOptions()
+    options.parseOptions(["--nodaemon", "--pidfile=", "relay", *arguments, *context.args])
+    runApp(options)
+
+
+start = copy.copy(run)
+"""``relay start``, an alias of ``relay run``."""
+start.name = "start"
