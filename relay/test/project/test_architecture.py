@@ -47,7 +47,6 @@ LAYERS = {
     "relay.node": 5,
     "relay.config.loader": 5,
     "relay.client": 5,
-    "relay.__main__": 6,
     "relay.cli": 6,
     "relay.bench": 6,
     "relay.__main__": 6,
