@@ -1,0 +1,91 @@
+"""Tracks requests that were sent to other nodes and have not been answered yet.
+
+A request leaves the table exactly once, in one of three ways:
+
+=========================  ===============
+answered or cancelled      ``pop``
+its node is lost           ``pop_lost``
+its deadline has passed    ``pop_expired``
+=========================  ===============
+
+The code that removes a request is the only code that reports its result, so a late or duplicate answer finds nothing.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from typing import Final, TypeVar
+
+NUMBER_MAX: Final = 0xFFFF_FFFF
+"""Request numbers are 32 bits on the wire. They start at 1, because 0 means that no answer is wanted."""
+NEVER: Final = math.inf
+"""The deadline of a request that waits until it is answered, is cancelled or loses its node."""
+
+
+class TrackedRequest:
+    """Base class for the entries of a ``RequestTable``.
+
+    It has no constructor, so that a subclass can also be a ``msgspec.Struct``, which is much cheaper to create.
+
+    Attributes:
+        node: The node that is expected to answer, in whichever numbering the table's owner uses.
+        deadline: When the request expires, on the time scale that the owner passes to ``pop_expired``.
+    """
+
+    __slots__ = ()
+
+    node: int
+    deadline: float = NEVER
+
+    def lose_node(self, node: int) -> bool:
+        """Return whether the loss of ``node`` ends this request. Requests to several nodes override this."""
+        return node == self.node
+
+
+Request = TypeVar("Request", bound=TrackedRequest)
+
+
+class RequestTable(dict[int, Request]):
+    """Maps request numbers to pending requests, oldest first.
+
+    This is a dict so that adding, finding and removing a request cost no Python call. For the same reason there is no
+    timer per request: the owner calls ``pop_expired`` periodically.
+
+    Args:
+        last_number: Numbering continues after this. Start each process at a different number if an answer meant for
+            an earlier process could still arrive.
+    """
+
+    __slots__ = ("_last_number",)
+
+    def __init__(self, last_number: int = 0) -> None:
+        super().__init__()
+        self._last_number = last_number
+
+    def next_number(self) -> int:
+        """Return a number that no pending request has.
+
+        Store the request under it only once it has been encoded, so that an encoding error leaves nothing behind.
+        """
+        number = self._last_number % NUMBER_MAX + 1
+        while number in self:
+            number = number % NUMBER_MAX + 1
+        self._last_number = number
+        return number
+
+    def pop_lost(self, node: int) -> Iterator[Request]:
+        """Remove and yield the requests that end because ``node`` is lost. It may have executed them."""
+        return self._pop_where(lambda request: request.lose_node(node))
+
+    def pop_expired(self, now: float) -> Iterator[Request]:
+        """Remove and yield the requests whose deadline is ``now`` or earlier. They may have been executed."""
+        return self._pop_where(lambda request: request.deadline <= now)
+
+    def _pop_where(self, has_ended: Callable[[Request], bool]) -> Iterator[Request]:
+        # Reporting one result can end other requests or start new ones. So requests are removed one at a time, those
+        # that have ended meanwhile are skipped, and new ones are left alone.
+        for number, request in list(self.items()):
+            if self.get(number) is request and has_ended(request):
+                del self[number]
+                yield request
