@@ -1,22 +1,28 @@
-"""Messages between nodes: publications, pushes and questions of clients, on links beside those of Raft.
+"""Routes clients' publications, pushes, calls and queries between nodes, on links separate from Raft's.
 
-    core ── IElsewhere ─▶ ``delivery`` ─▶ ``post`` ─▶ links ─▶ ``arrivals`` ── IHere ─▶ core of another node
+::
 
-===================================  ===================================================================================
-``exchange``                         all of it, put together
-``delivery``, ``questions``          what clients here want of other nodes; who has not answered
-``arrivals``                         what clients of other nodes want here
-``pushes``                           the plain pushes among that, in compiled code
-``announcements``, ``interest``      what other nodes must know of this one, and when they do
-``directory``, ``mirror``            what is known of them: who has what; members that are watched here
-``parted``                           the tables of the directory, which grow in short steps
-``comparisons``                      those members are asked for again, where something may have been missed
-``neighbour``, ``neighbours``        the other nodes, their links and losses
-``processes``                        the workers of all nodes reach each other over the links of the nodes
-``work``                             what workers and leaders are asked beside messages
-``far_history``, ``telling``         a history that one of them has for the others; who hears of what is stored
-``routes``, ``paths``, ``ways``      through other nodes where there is no direct link; the cheapest path; the bytes
-``meeting``                          a node that starts serves clients when it knows them
-``post``, ``crowding``, ``batches``  one frame a turn; a node that does not take it; the bytes
-===================================  ===================================================================================
+    core ── IRemoteNodes ─▶ ``outbound`` ─▶ ``batcher`` ─▶ links ─▶ ``inbound`` ── ILocalNode ─▶ another node's core
+
+========================================  ==============================================================================
+``exchange``                              assembles the parts
+``outbound``, ``inbound``                 what local clients send to other nodes, and what other nodes send here
+``fastpath``                              incoming plain pushes, handled in compiled code
+``remote_calls``, ``provider_selection``  RPC calls between nodes, and the choice of the node that serves one
+``queries``                               queries to several nodes, and their answers
+``internal_rpc``                          requests that workers and leaders make on their own behalf
+``queue_transport``                       requests to a queue's leader, and its answers
+``interest``, ``interest_announcer``      what other nodes must know about this one, and when they know it
+``directory``, ``sharded_dict``           which node has what, in tables that grow in short steps
+``remote_presence``, ``presence_resync``  remote members of watched channels, fetched again after a possible gap
+``device_claims``                         keeps each device to one session across nodes
+``peers``                                 peer nodes, their links and their loss
+``worker_transport``                      lets the workers of all nodes reach each other over the nodes' links
+``remote_history``, ``history_fanout``    a history that one process hosts for others, and notice of what it stores
+``multihop``                              routes through other nodes, by the cheapest path, if there is no direct link
+``startup_sync``                          a starting node serves clients only once it knows its peers
+``batcher``, ``backpressure``, ``codec``  one frame per reactor iteration; slow peers; the wire format
+========================================  ==============================================================================
+
+Calls, queries, internal requests and queue requests are all tracked in a ``relay.util.request_table.RequestTable``.
 """

@@ -76,7 +76,7 @@ class MessageExchange:
         )
         delivery = self.delivery
         self.arrivals = InboundDispatcher(
-            node, here, self.neighbours, delivery.questions, delivery.calls, delivery.claims, self.mirror
+            node, here, self.neighbours, delivery.queries, delivery.calls, delivery.claims, self.mirror
         )
 
     def follow(self, lost: Callable[[int], object], back: Callable[[int], object]) -> None:
@@ -128,8 +128,8 @@ class MessageExchange:
     def gone(self, neighbour: PeerNode) -> None:
         """A node is not used any more: what it has not answered it may have done."""
         neighbour.latest.clear()
-        self.delivery.questions.lost(neighbour.known.bit)
-        self.delivery.calls.lost(neighbour.known.bit)
+        self.delivery.queries.node_lost(neighbour.known.bit)
+        self.delivery.calls.node_lost(neighbour.known.bit)
         for lost in self._on_lost:
             lost(neighbour.node)
 

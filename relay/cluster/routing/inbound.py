@@ -60,7 +60,7 @@ class InboundDispatcher:
         node: int,
         here: ILocalNode,
         neighbours: PeerNodes,
-        questions: PendingQueries,
+        queries: PendingQueries,
         calls: RemoteCalls,
         claims: DeviceClaims,
         mirror: RemotePresence,
@@ -72,7 +72,7 @@ class InboundDispatcher:
         self._here = here
         self._source = here.source
         self._neighbours = neighbours
-        self._questions = questions
+        self._queries = queries
         self._calls = calls
         self._mirror = mirror
         self._origins = OriginCache()
@@ -191,9 +191,9 @@ class InboundDispatcher:
 
     def _counts(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         for number, addressed, reached in codec.read_counts(frame, at, end):
-            self._questions.counted(neighbour.known.bit, number, addressed, reached)
+            self._queries.counted(neighbour.known.bit, number, addressed, reached)
 
-    # --- questions ------------------------------------------------------------------------------------------------
+    # --- queries --------------------------------------------------------------------------------------------------
 
     def _ask(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         number, packed = codec.read_number(frame, at, end)
@@ -224,7 +224,7 @@ class InboundDispatcher:
             answer = _read(ANSWERS[what], text)
             if isinstance(answer, Members):
                 answer = Members(answer.count, tuple(map(as_kept, answer.members)))
-        self._questions.answered(neighbour.known.bit, number, answer)
+        self._queries.answered(neighbour.known.bit, number, answer)
 
     # --- pulls ----------------------------------------------------------------------------------------------------
 
@@ -234,15 +234,15 @@ class InboundDispatcher:
         target = self._target(packed)
         if target.way:
             _follow(message, target.way)
-        self._calls.asked(neighbour, number, realm, target, message)
+        self._calls.call_received(neighbour, number, realm, target, message)
 
     def _reply(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         number, _, reply, _ = self._origins.read(frame, at, end)
-        self._calls.replied(neighbour, number, reply)
+        self._calls.reply_received(neighbour, number, reply)
 
     def _further(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         number, _, message, _ = self._origins.read(frame, at, end)
-        self._calls.further(neighbour, number, message)
+        self._calls.further_received(neighbour, number, message)
 
     # --- queues ---------------------------------------------------------------------------------------------------
 
@@ -279,13 +279,13 @@ class InboundDispatcher:
 
     def _have(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         version, changes = codec.read_have(frame, at, end)
-        self._neighbours.has(neighbour, version, changes, bool(flags & RESET))
+        self._neighbours.interest_received(neighbour, version, changes, bool(flags & RESET))
 
     def _heard(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
-        self._neighbours.listens(neighbour, codec.read_heard(frame, at, end), bool(flags & BEGIN))
+        self._neighbours.ack_received(neighbour, codec.read_heard(frame, at, end), bool(flags & BEGIN))
 
     def _about(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
-        self._neighbours.introduced(neighbour, codec.read_about(frame, at, end))
+        self._neighbours.info_received(neighbour, codec.read_about(frame, at, end))
 
 
 def _claim(realm: str, device: Target, message: Message) -> bytes:

@@ -1,9 +1,12 @@
-"""What workers, or nodes, ask of each other beside clients' messages: over the same links, so in one order.
+"""Requests that workers or nodes make of each other on their own behalf.
 
-    ask(worker, what, content) ─▶ who has taken ``what`` there ─▶ answer ─▶ done(content, error)
-    tell(worker, what, content) ─▶ the same without an answer
+::
 
-Who is asked before the link to it stands is asked when it does. A link that is lost leaves open whether it was done.
+    ask(who, what, content) ─▶ the handler that ``take`` registered there ─▶ answer ─▶ done(result, error)
+    tell(who, what, content) ─▶ the same, without an answer
+
+They use the same links as clients' messages, so the two stay in order. A request that was never sent fails with the
+outcome ``not_done``. If the link is lost or the caller stops waiting, the outcome is ``unknown``.
 """
 
 from __future__ import annotations
@@ -20,150 +23,164 @@ from relay import errors
 from relay.cluster.routing.codec import WORK, WORKED, Error, error_of, error_row, numbered_record
 from relay.cluster.routing.exchange import MessageExchange
 from relay.errors import RelayError, RemoteProtocolError
+from relay.util.request_table import RequestTable, TrackedRequest
 
 log = Logger(namespace="relay.workers")
 
-NUMBER_MAX: Final = 0xFFFF_FFFF
 EARLY_MAX: Final = 10_000
-"""Requests that wait for a link."""
+"""The most records that are buffered for one process while there is no link to it."""
 
-Done = Callable[[Any, RelayError | None], object]  # Any: what was asked for
-Answer = Callable[[Any, RelayError | None], None]  # Any: as above
-Taken = Callable[[int, Any, Answer], object]  # Any: by what is asked
-
-
-def _unknown(worker: int, content: object, answer: Answer) -> None:
-    answer(None, errors.NotFound("this worker does not do that"))  # a listener that is gone
+Done = Callable[[Any, RelayError | None], object]
+Answer = Callable[[Any, RelayError | None], None]
+Handler = Callable[[int, Any, Answer], object]
 
 
-_UNKNOWN: Final[tuple[msgspec.msgpack.Decoder[Any], Taken]] = (msgspec.msgpack.Decoder(), _unknown)  # Any: as above
-_WORK: Final = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw])
-_WORKED: Final = msgspec.msgpack.Decoder(tuple[msgspec.Raw, Error | None])
+def _not_found(worker: int, content: object, answer: Answer) -> None:
+    answer(None, errors.NotFound("this worker does not do that"))  # For example, a listener that has been removed.
 
 
-def _behind(worker: int) -> int:
-    return worker + 1
+_NO_HANDLER: Final[tuple[msgspec.msgpack.Decoder[Any], Handler]] = (msgspec.msgpack.Decoder(), _not_found)
+_REQUEST: Final = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw])
+_RESPONSE: Final = msgspec.msgpack.Decoder(tuple[msgspec.Raw, Error | None])
 
 
-def _before(node: int) -> int:
-    return node - 1
+class _RpcRequest(TrackedRequest, msgspec.Struct, eq=False):
+    """A request that awaits its response. ``node`` is the ``who`` that was passed to ``ask``."""
+
+    node: int
+    result_type: Any
+    done: Done
 
 
 class InternalRpc:
-    """One per process. ``node_of`` gives the number on the links of who is asked, ``who_is`` the opposite, or less than
-    0 for a stranger; by default these are workers from 0 on. ``ops``: of the records there and back. Without ``early``
-    who has no link is not waited for."""
+    """Sends and serves internal requests. ``who`` identifies a process: by default, a worker, counting from 0.
+
+    Args:
+        node_of: Converts a ``who`` to that process's node number on the links.
+        who_is: Converts a node number to a ``who``, or to a negative number if the process does not take part.
+        ops: The record types of requests and responses.
+        early: Whether to buffer records for a process that has no link yet. If False, requests to it fail at once.
+    """
 
     def __init__(
-        self, exchange: MessageExchange, node_of: Callable[[int], int] = _behind,
-        who_is: Callable[[int], int] = _before,
+        self, exchange: MessageExchange, node_of: Callable[[int], int] = lambda worker: worker + 1,
+        who_is: Callable[[int], int] = lambda node: node - 1,
         ops: tuple[int, int] = (WORK, WORKED), early: bool = True,
     ) -> None:  # fmt: skip
         self.node_of = node_of
         self.who_is = who_is
-        self._neighbours = exchange.neighbours
+        self._peers = exchange.neighbours
         self._own = who_is(exchange.delivery.node)
-        self._there, self._back = ops
-        self._waits = early
-        # Not as in an earlier life of this process: somebody may still answer that.
-        self._last = int.from_bytes(os.urandom(4))
-        self._taken: dict[str, tuple[msgspec.msgpack.Decoder[Any], Taken]] = {}  # Any: as above
-        self._open: dict[int, tuple[int, Any, Done]] = {}  # Any: a type
-        self._early: dict[int, list[tuple[int, bytes]]] = {}
-        exchange.arrivals.share_work(self._there, self._asked)
-        exchange.arrivals.share_work(self._back, self._answered)
+        self._request_op, self._response_op = ops
+        self._buffers_early = early
+        self._handlers: dict[str, tuple[msgspec.msgpack.Decoder[Any], Handler]] = {}
+        # Start at a random number: responses to an earlier incarnation of this process may still arrive.
+        self._pending: RequestTable[_RpcRequest] = RequestTable(int.from_bytes(os.urandom(4)))
+        self._early: dict[int, list[bytes]] = {}
+        exchange.arrivals.share_work(self._request_op, self._request_received)
+        exchange.arrivals.share_work(self._response_op, self._response_received)
 
-    def take(self, what: str, content: Any, function: Taken) -> None:  # Any: a type
-        """``function(who, content, answer)`` does ``what`` here."""
-        self._taken[what] = _decoder(content), function
+    def take(self, what: str, content_type: Any, handler: Handler) -> None:
+        """Register ``handler(who, content, answer)`` for requests named ``what``."""
+        self._handlers[what] = _decoder(content_type), handler
 
-    def ask(self, who: int, what: str, content: object, reply: Any, done: Done) -> int:  # Any: a type
-        """Have it done there, or here; ``done`` gets a ``reply``, or an error. Its number."""
-        self._last = number = self._last % NUMBER_MAX + 1
-        self._open[number] = who, reply, done
+    def ask(self, who: int, what: str, content: object, result_type: Any, done: Done) -> int:
+        """Send a request, possibly to this process, and return its number. ``done`` gets the result or an error."""
+        number = self._pending.next_number()
         if who == self._own:
-            self._do(who, what, lambda decoder: content, partial(self._end, number))
+            self._pending[number] = _RpcRequest(who, result_type, done)
+            self._handle(who, what, lambda decoder: content, partial(self._finish, number))
+        elif self._send(who, numbered_record(self._request_op, number, (what, content))):
+            self._pending[number] = _RpcRequest(who, result_type, done)
         else:
-            self._send(who, number, numbered_record(self._there, number, (what, content)))
+            done(None, self._unavailable("not_done"))
         return number
 
     def tell(self, who: int, what: str, content: object) -> None:
-        """The same of another, and nobody waits for it."""
-        self._send(who, 0, numbered_record(self._there, 0, (what, content)))
+        """Send a request to another process without waiting for a response."""
+        self._send(who, numbered_record(self._request_op, 0, (what, content)))
 
     def tell_all(self, count: int, what: str, content: object) -> None:
-        """All of so many workers but this one."""
+        """Send a request without a response to each of ``count`` workers, except this one."""
         for worker in range(count):
             if worker != self._own:
                 self.tell(worker, what, content)
 
     def give_up(self, number: int) -> None:
-        """Wait no longer for this answer, if it has not come."""
-        self._fail(number, "unknown")
+        """Stop waiting for a response, and fail the request if it is still pending."""
+        if number in self._pending:
+            self._finish(number, None, self._unavailable("unknown"))
 
     def lost(self, who: int) -> None:
-        """It is gone: what it has not answered it may have done."""
-        for number in [number for number, (asked, *_) in self._open.items() if asked == who]:
-            self._fail(number, "unknown")
+        """Fail the pending requests to a lost process, which may have executed them."""
+        for request in self._pending.pop_lost(who):
+            request.done(None, self._unavailable("unknown"))
 
     def back(self, who: int) -> None:
-        """It is there."""
-        for _, record in self._early.pop(who, ()):
-            self._send(who, 0, record)
+        """Send the records that were buffered for a process that is now linked."""
+        for record in self._early.pop(who, ()):
+            self._send(who, record)
 
-    def _fail(self, number: int, outcome: errors.Outcome) -> None:
-        if number in self._open:
-            text = "the node's first worker cannot be reached now" if self._waits else "another node does not answer"
-            self._end(number, None, errors.Unavailable(text, outcome=outcome))
+    def _unavailable(self, outcome: errors.Outcome) -> RelayError:
+        if self._buffers_early:
+            return errors.Unavailable("the node's first worker cannot be reached now", outcome=outcome)
+        return errors.Unavailable("another node does not answer", outcome=outcome)
 
-    def _end(self, number: int, found: object, error: RelayError | None) -> None:
-        asked = self._open.pop(number, None)
-        if asked is not None:
-            asked[2](found, error)
+    def _finish(self, number: int, result: object, error: RelayError | None) -> None:
+        request = self._pending.pop(number, None)
+        if request is not None:
+            request.done(result, error)
 
-    def _send(self, who: int, number: int, record: bytes) -> None:
-        neighbour = self._neighbours.by_node.get(self.node_of(who))
-        if neighbour is not None and neighbour.known.bit & self._neighbours.usable:
-            self._neighbours.post.send(neighbour, record)
-        elif self._waits and len(self._early.setdefault(who, [])) < EARLY_MAX:
-            self._early[who].append((number, record))
-        elif number:
-            self._fail(number, "not_done")
+    def _send(self, who: int, record: bytes) -> bool:
+        """Send or buffer a record. Return False if it was dropped."""
+        peers = self._peers
+        peer = peers.by_node.get(self.node_of(who))
+        if peer is not None and peer.known.bit & peers.usable:
+            peers.post.send(peer, record)
+        elif self._buffers_early and len(self._early.setdefault(who, [])) < EARLY_MAX:
+            self._early[who].append(record)
+        else:
+            return False
+        return True
 
-    def _asked(self, node: int, number: int, content: memoryview) -> None:
-        what, packed = _read(_WORK, content)
+    def _request_received(self, node: int, number: int, content: memoryview) -> None:
+        what, packed = _decode(_REQUEST, content)
         who = self.who_is(node)
 
-        def answer(found: Any, error: RelayError | None) -> None:  # Any: as above
+        def answer(result: Any, error: RelayError | None) -> None:
             if number:
-                self._send(who, 0, numbered_record(self._back, number, (found, error_row(error))))
+                self._send(who, numbered_record(self._response_op, number, (result, error_row(error))))
 
         if who >= 0:
-            self._do(who, what, lambda decoder: _read(decoder, packed), answer)
+            self._handle(who, what, lambda decoder: _decode(decoder, packed), answer)
 
-    def _do(self, who: int, what: str, content: Callable[[Any], object], answer: Answer) -> None:  # Any: a decoder
-        decoder, function = self._taken.get(what, _UNKNOWN)
+    def _handle(self, who: int, what: str, read_content: Callable[[Any], object], answer: Answer) -> None:
+        decoder, handler = self._handlers.get(what, _NO_HANDLER)
         try:
-            function(who, content(decoder), answer)
+            handler(who, read_content(decoder), answer)
         except RelayError as error:
             answer(None, error)
-        except Exception:  # noqa: BLE001 - our mistake: one request fails, the link goes on
+        except Exception:  # noqa: BLE001 - a bug in a handler fails one request, not the link
             log.failure("doing {what} for {number}", what=what, number=who)
             answer(None, errors.InternalError())
 
-    def _answered(self, node: int, number: int, content: memoryview) -> None:
-        packed, why = _read(_WORKED, content)
-        if number in self._open:
-            error = error_of(why)
-            self._end(number, _read(_decoder(self._open[number][1]), packed) if error is None else None, error)
+    def _response_received(self, node: int, number: int, content: memoryview) -> None:
+        packed, row = _decode(_RESPONSE, content)
+        request = self._pending.get(number)
+        if request is not None:
+            error = None if row is None else error_of(row)
+            # Decode first: if that fails, the link is closed and the request must still be there for ``lost``.
+            result = _decode(_decoder(request.result_type), packed) if error is None else None
+            del self._pending[number]
+            request.done(result, error)
 
 
 @cache
-def _decoder(content: Any) -> msgspec.msgpack.Decoder[Any]:  # Any: a type
-    return msgspec.msgpack.Decoder(content)
+def _decoder(content_type: Any) -> msgspec.msgpack.Decoder[Any]:
+    return msgspec.msgpack.Decoder(content_type)
 
 
-def _read(decoder: msgspec.msgpack.Decoder[Any], packed: Any) -> Any:  # Any: the decoder says what it gives
+def _decode(decoder: msgspec.msgpack.Decoder[Any], packed: Any) -> Any:
     try:
         return decoder.decode(packed)
     except (msgspec.DecodeError, RecursionError) as error:

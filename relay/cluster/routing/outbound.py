@@ -73,8 +73,8 @@ class RemoteNodes:
             neighbours.options.told_s,
         )  # fmt: skip
         self.calls = RemoteCalls(here, neighbours.post, self._pulled)
-        self.questions = PendingQueries(wheel, neighbours.options.answer_s)
-        self.comparisons = PresenceResync(neighbours, self.questions, mirror)
+        self.queries = PendingQueries(wheel, neighbours.options.answer_s)
+        self.comparisons = PresenceResync(neighbours, self.queries, mirror)
         self.others = partial(_others, neighbours, self.comparisons)
         self.push = partial(_push, neighbours, directory)
         self.crowding = PeerBackpressure(neighbours.post, neighbours.options.queue_bytes_max, wheel)
@@ -141,10 +141,10 @@ class RemoteNodes:
         self, nodes: int, realm: str, message: Message, target: bytes, sender: Any, done: Done | None, op: int = TELL
     ) -> int:
         name = self._realm(realm)
-        number = 0 if done is None else self.questions.number()
+        number = 0 if done is None else self.queries.next_number()
         record = told_record(name, message, target, number, op)
         if done is not None:
-            self.questions.begin(number, nodes, lambda found: done(_tally(found)))
+            self.queries.begin(number, nodes, lambda found: done(_tally(found)))
         there = self._neighbours.of(nodes)
         for each in there:
             # Fast path: nothing waits for the node.
@@ -170,9 +170,9 @@ class RemoteNodes:
         """It was not sent: a push is refused for that, a publication reaches who can be reached."""
         if push:
             error = errors.Unavailable(f"node {neighbour.node} of the cluster takes no more messages now; try again")
-            self.questions.answered(neighbour.known.bit, number, error)
+            self.queries.answered(neighbour.known.bit, number, error)
         else:
-            self.questions.counted(neighbour.known.bit, number, 0, 0)
+            self.queries.counted(neighbour.known.bit, number, 0, 0)
 
     # --- pulls ----------------------------------------------------------------------------------------------------
 
@@ -185,7 +185,7 @@ class RemoteNodes:
             self.crowding.has_room(neighbour, message, b"", sender)  # slows the sender down; a pull is always sent
         key = self.providers.key_of(realm, target.name)
         self.providers.under_way[neighbour.known.bit, key] += 1
-        go_on = self.calls.ask(neighbour, self._realm(realm), key, encode(target), message, heard)
+        go_on = self.calls.call(neighbour, self._realm(realm), key, encode(target), message, heard)
         if not message.flags & MORE:
             return go_on
 
@@ -216,11 +216,11 @@ class RemoteNodes:
                 # As they are when the list is written: their node may be forgotten until then.
                 self._wheel.after(0, lambda: done(partial(self._mirror.members, question.realm, question.name), 0))
             return len(known)
-        number = self.questions.number()
+        number = self.queries.next_number()
         if question.what == internode.MEMBERS:
             self._ask_members(number, nodes, question, done)
         else:
-            self.questions.begin(number, nodes, lambda found: done(lambda: list(found.answers.values()), found.unsure))
+            self.queries.begin(number, nodes, lambda found: done(lambda: list(found.answers.values()), found.unsure))
         record = numbered_record(ASK, number, question)
         there = self._neighbours.of(nodes)
         for each in there:
@@ -248,7 +248,7 @@ class RemoteNodes:
             if question.watch and found.waiting:
                 self.comparisons.begin(found.waiting, realm, name)
 
-        self.questions.begin(number, nodes, answered, heard)
+        self.queries.begin(number, nodes, answered, heard)
 
     # --- sessions -------------------------------------------------------------------------------------------------
 

@@ -1,14 +1,15 @@
-"""The other nodes, as messages see them: their links, what is on its way to them, and what each side knows.
+"""Peer nodes as message routing sees them: their links, their outgoing records and what each side knows of the other.
 
 ::
 
-    link up ─▶ about ─▶ (the other side says ``heard``: begin) ─▶ usable ─▶ have, events, counts …, one frame a turn
-                                                                   │ lost, or nothing heard for ``silent_s``
-                                                                   ▼
-                                       not used; what it had is kept for ``forget_s``, so that a short loss costs little
+    link up ─▶ ABOUT ─▶ the peer sends HEARD with BEGIN ─▶ usable ─▶ HAVE, events, counts …: one frame per iteration
+                                                             │ link lost, or nothing received for ``silent_s``
+                                                             ▼
+                                       not usable; its interest is kept for ``forget_s``, so a short outage is cheap
 
-A node speaks on the link that it dialled. What it has goes before the messages of the same turn: who hears of a member
-there and then from it may answer at once. What was told and is lost with a link is told again from the last ``heard``.
+A node sends on the link that it dialled. Its interest (the channels, users and procedures that it has) goes ahead of
+the messages of the same reactor iteration, so a client that learns of a subscriber there and then gets a message from
+it can answer at once. Interest changes that are lost with a link are resent from the last acknowledged version.
 """
 
 from __future__ import annotations
@@ -40,39 +41,39 @@ from relay.config.cluster import ClusterMessages
 from relay.errors import RemoteProtocolError
 from relay.interfaces import IRaftReceiver, IRaftTransport
 
-LOOK_S: Final = 1.0
+CHECK_INTERVAL_S: Final = 1.0
 ALIVE: Final = bytes((BATCH,))
-"""A frame without records, said once a second."""
-SETS_KNOWN_MAX: Final = 1024
+"""The heartbeat: a frame without records, sent once a second."""
+CACHED_SETS_MAX: Final = 1024
 FRAME_OVERHEAD: Final = 131_072
-"""More than name, fields, sender and target of a message take."""
+"""An upper bound, in bytes, for a message's name, fields, sender and target."""
 
 
 @attrs.frozen(kw_only=True)
 class MessageOptions:
     """The limits of messages between nodes."""
 
-    queue_bytes_max: int = 8 << 20  # waiting for one node
-    answer_s: float = 1.0  # a node that has not answered after this counts as unsure
-    told_s: float = 0.2  # the longest that an answer waits for other nodes to hear of it
+    queue_bytes_max: int = 8 << 20  # The most that may wait to be sent to one node.
+    answer_s: float = 1.0  # A node that has not answered a query by then counts as unsure.
+    told_s: float = 0.2  # The longest that a reply waits for other nodes to acknowledge an interest change.
     silent_s: float = 5.0
     forget_s: float = 10.0
     frame_bytes_max: int = 4 << 20
-    members_max: int = 100_000  # of channels on other nodes that are watched here, known by name
+    members_max: int = 100_000  # The most remote members of locally watched channels that are tracked by name.
 
     @property
     def link_frame_bytes_max(self) -> int:
-        """The longest frame on a link: one that is passed on has its path in front."""
+        """The largest frame on a link. A forwarded frame is prefixed with its path."""
         return self.frame_bytes_max + PASSED_BYTES_MAX
 
     @property
     def room(self) -> int:
-        """Bytes for what nodes know of each other and answers, too, which may wait behind messages."""
+        """A link's buffer size in bytes, with space for interest and answers that are queued after messages."""
         return 2 * self.queue_bytes_max + self.frame_bytes_max
 
 
 def options_for(own: ClusterMessages, told_s: float, frame_bytes_max: int) -> MessageOptions:
-    """Those of a configuration. ``frame_bytes_max``: the largest frame of a client."""
+    """Build the options from the configuration. ``frame_bytes_max`` is the largest frame that a client may send."""
     return MessageOptions(
         queue_bytes_max=own.queue_bytes_max,
         answer_s=own.answer_timeout_s,
@@ -83,7 +84,7 @@ def options_for(own: ClusterMessages, told_s: float, frame_bytes_max: int) -> Me
 
 
 class PeerNode:
-    """One other node."""
+    """The state of one peer node."""
 
     __slots__ = (
         "about", "away", "busy", "counts", "dropped", "frame_bytes_max", "fresh", "heard", "heard_at", "known",
@@ -93,58 +94,58 @@ class PeerNode:
     def __init__(self, node: int, bit: int) -> None:
         self.node = node
         self.known = PeerInterest(bit)
-        self.up = False  # frames to it are taken
-        self.link = 0  # how many links there were, this one too
-        self.about: PeerInfo | None = None  # what it said of itself
-        self.telling: InterestCursor | None = None  # what it is told; None: it has not asked on this link
-        self.heard = 0  # up to which version it knows this node
-        self.heard_at = 0.0
+        self.up = False  # The transport accepts frames for it.
+        self.link = 0  # The number of links to it so far, including the current one.
+        self.about: PeerInfo | None = None  # Its introduction.
+        self.telling: InterestCursor | None = None  # Our interest as sent to it; None until it asks on this link.
+        self.heard = 0  # The version of our interest that it has acknowledged.
+        self.heard_at = 0.0  # When its last frame arrived.
         self.lost_at: float | None = None
-        self.records: list[bytes] = []  # of this turn
-        self.size = 0
+        self.records: list[bytes] = []  # To be sent at the end of this reactor iteration.
+        self.size = 0  # Bytes in ``records``.
         self.counts: list[tuple[int, int, int]] = []
-        self.owes = False  # a word that what it has was heard
-        self.away = True  # it was not usable, and nobody has heard yet that it is back
-        self.fresh = False  # it has said what it has since the link to it stands
-        self.busy = False  # something waits for the network
-        self.latest: dict[str, bytes] = {}  # of what had no room, the newest of each key
+        self.owes = False  # We have yet to acknowledge its interest.
+        self.away = True  # It has been unusable, and the observer has not been notified of its return.
+        self.fresh = False  # It has sent its interest since the link came up.
+        self.busy = False  # Data for it is waiting in the transport.
+        self.latest: dict[str, bytes] = {}  # The newest event of each key that was held back by congestion.
         self.sent = 0
-        self.dropped = 0  # messages for which there was no room
+        self.dropped = 0  # Messages that did not fit.
         self.frame_bytes_max = BATCH_BYTES_MAX
 
     @property
     def forgotten(self) -> bool:
-        """Whether it was given up, and nothing of what it had is left."""
+        """Whether the node is lost and all of its interest has been removed."""
         return not (self.up or self.lost_at is None or self.known.boot or self.known.bits or self.known.stale)
 
     @property
     def known_so_far(self) -> InterestAck:
-        """What it is told that this node knows of it."""
+        """The acknowledgement that tells the peer how much of its interest this node has."""
         return InterestAck(self.known.boot, self.known.version, 0 if self.about is None else self.about.link)
 
 
-Take = Callable[[PeerNode, bytes], object]
+OnBatch = Callable[[PeerNode, bytes], object]
 
 
 class PeerObserver(Protocol):
-    """Who hears what becomes of the neighbours."""
+    """Is notified when the state of a peer node changes."""
 
     def told(self) -> None:
-        """Somebody has heard more of what this node has."""
+        """The version of this node's interest that all peers have acknowledged may have advanced."""
 
-    def gone(self, neighbour: PeerNode) -> None:
-        """One is not used any more."""
+    def gone(self, peer: PeerNode) -> None:
+        """A peer is no longer usable."""
 
-    def back(self, neighbour: PeerNode) -> None:
-        """One is used again, and has said what it has."""
+    def back(self, peer: PeerNode) -> None:
+        """A peer is usable, for the first time or again, and has sent its interest."""
 
-    def forgotten(self, neighbour: PeerNode) -> None:
-        """One has died, or stayed away for too long."""
+    def forgotten(self, peer: PeerNode) -> None:
+        """A peer has restarted, or has been lost for longer than ``forget_s``."""
 
 
 @implementer(IRaftReceiver)
 class PeerNodes:
-    """See the module. ``about(link)`` makes this node's introduction."""
+    """Tracks the peer nodes and runs the handshake with each. ``about(link)`` builds this node's introduction."""
 
     def __init__(
         self,
@@ -155,13 +156,13 @@ class PeerNodes:
         at_turn_end: Callable[[Callable[[], None]], object],
         options: MessageOptions,
         about: Callable[[int], PeerInfo],
-        upper: PeerObserver,
+        observer: PeerObserver,
     ) -> None:
         self.all: list[PeerNode] = []
         self.usable = 0
-        """Those that messages can go to, as bits."""
-        self._take: Take = lambda neighbour, frame: None
-        self._upper = upper
+        """Bitmask of the peers that messages can be sent to."""
+        self._on_batch: OnBatch = lambda peer, frame: None
+        self._observer = observer
         self.options = options
         self.post = RecordBatcher(self.all, transport, interest, clock, at_turn_end, options.queue_bytes_max)
         self._transport = transport
@@ -170,34 +171,34 @@ class PeerNodes:
         self._clock = clock
         self._about = about
         self.by_node: dict[int, PeerNode] = {}
-        """The same by their numbers."""
+        """The entries of ``all``, by node number."""
         self._sets: dict[int, tuple[PeerNode, ...]] = {}
         self._reports = about(0).reports
-        self._sweeps = False
-        self._looks = LoopingCall(self.look)
-        self._looks.clock = clock
+        self._sweep_scheduled = False
+        self._checks = LoopingCall(self._check_peers)
+        self._checks.clock = clock
 
-    def start(self, take: Take) -> None:
-        """Look after them; ``take(neighbour, frame)`` gets each batch that comes."""
-        self._take = take
-        self._looks.start(LOOK_S, now=False)
+    def start(self, on_batch: OnBatch) -> None:
+        """Start the heartbeats and liveness checks. ``on_batch(peer, frame)`` receives each incoming batch."""
+        self._on_batch = on_batch
+        self._checks.start(CHECK_INTERVAL_S, now=False)
 
     def stop(self) -> None:
-        """The opposite."""
-        if self._looks.running:
-            self._looks.stop()
+        """Stop the heartbeats and liveness checks."""
+        if self._checks.running:
+            self._checks.stop()
 
     def of(self, nodes: int) -> tuple[PeerNode, ...]:
-        """Those that the bits stand for."""
+        """Return the peers in the bitmask ``nodes``."""
         found = self._sets.get(nodes)
         if found is None:
-            if len(self._sets) >= SETS_KNOWN_MAX:
+            if len(self._sets) >= CACHED_SETS_MAX:
                 self._sets.clear()
             found = self._sets[nodes] = tuple(each for each in self.all if each.known.bit & nodes)
         return found
 
     def owner(self, session: str) -> int:
-        """The node whose session that is, by how its id begins; 0: none of them."""
+        """Return the bit of the usable peer that the session id's prefix names, or 0 if there is none."""
         prefix = session.rpartition("-")[0]
         for each in self.all:
             if prefix and each.about is not None and each.about.prefix == prefix:
@@ -205,107 +206,107 @@ class PeerNodes:
         return 0
 
     def least_heard(self) -> int:
-        """The version up to which all know what this node has."""
+        """Return the version of this node's interest that every usable peer has acknowledged."""
         return min((each.heard for each in self.of(self.usable)), default=self._interest.version)
 
     # --- IRaftReceiver --------------------------------------------------------------------------------------------
 
     def linked(self, node: int) -> None:
-        """Frames to ``node`` are taken: this one introduces itself."""
-        neighbour = self._get(node)
-        neighbour.up = True
-        neighbour.link += 1
-        neighbour.fresh = False
-        neighbour.records.clear()
-        neighbour.size = 0
-        self.post.send(neighbour, plain_record(ABOUT, self._about(neighbour.link)))
-        if neighbour.about is not None:
-            self.introduced(neighbour, neighbour.about)
+        """Introduce this node on a new link to ``node``."""
+        peer = self._get(node)
+        peer.up = True
+        peer.link += 1
+        peer.fresh = False
+        peer.records.clear()
+        peer.size = 0
+        self.post.send(peer, plain_record(ABOUT, self._about(peer.link)))
+        if peer.about is not None:
+            self.info_received(peer, peer.about)
 
     def unlinked(self, node: int) -> None:
-        """The link to ``node`` is gone."""
-        neighbour = self._get(node)
-        neighbour.up = False
-        neighbour.telling = None
-        neighbour.heard = 0
-        self._lose(neighbour)
+        """Handle the loss of the link to ``node``."""
+        peer = self._get(node)
+        peer.up = False
+        peer.telling = None
+        peer.heard = 0
+        self._lose(peer)
 
     def unreachable(self, node: int) -> None:
-        """Nobody listens there. That is no more than a loss: its clients may be on another node in a moment."""
+        """Treat a refused connection as no worse than a lost link: the node's clients may soon reappear elsewhere."""
 
     def received(self, node: int, frame: bytes) -> None:
-        """A frame of ``node``. Raises ``RemoteProtocolError``."""
+        """Handle a frame from ``node``. Raises ``RemoteProtocolError`` if it is malformed."""
         if frame[0] != BATCH:
             raise RemoteProtocolError(f"a frame of kind {frame[0]} on a link for messages")
-        neighbour = self._get(node)
-        neighbour.heard_at = self._clock.seconds()
-        if neighbour.lost_at is not None and neighbour.telling is not None:
-            self._find_again(neighbour)
-        self._take(neighbour, frame)
+        peer = self._get(node)
+        peer.heard_at = self._clock.seconds()
+        if peer.lost_at is not None and peer.telling is not None:
+            self._resume(peer)
+        self._on_batch(peer, frame)
 
-    # --- what each side knows -------------------------------------------------------------------------------------
+    # --- interest exchange ----------------------------------------------------------------------------------------
 
-    def introduced(self, neighbour: PeerNode, about: PeerInfo) -> None:
-        """It has begun another link: it is told from where to go on."""
-        if neighbour.about is None or (about.boot, about.link) != (neighbour.about.boot, neighbour.about.link):
-            # It has lost this node, also where nothing was amiss the other way: it has dropped what it was asked, and
-            # what it said when there was no link. It is used again with its ``heard``, which follows at once.
-            if self.usable & neighbour.known.bit:
-                self._lose(neighbour)
-            neighbour.fresh = False
-        neighbour.about = about
-        neighbour.frame_bytes_max = max(about.frame_bytes_max, BATCH_BYTES_MAX)
-        known = neighbour.known
+    def info_received(self, peer: PeerNode, about: PeerInfo) -> None:
+        """Handle a peer's introduction, and tell it from which version to resume sending its interest."""
+        if peer.about is None or (about.boot, about.link) != (peer.about.boot, peer.about.link):
+            # A new link means that the peer lost this node, even if our own link to it was fine. It has dropped our
+            # requests, and whatever it sent while it had no link. Its HEARD follows at once and makes it usable again.
+            if self.usable & peer.known.bit:
+                self._lose(peer)
+            peer.fresh = False
+        peer.about = about
+        peer.frame_bytes_max = max(about.frame_bytes_max, BATCH_BYTES_MAX)
+        known = peer.known
         if known.boot != about.boot:
             if known.boot:
-                self._upper.forgotten(neighbour)
+                self._observer.forgotten(peer)
             known.boot, known.version, known.filling = about.boot, 0, False
-        if neighbour.up:
-            self.post.send(neighbour, plain_record(HEARD, neighbour.known_so_far, BEGIN))
+        if peer.up:
+            self.post.send(peer, plain_record(HEARD, peer.known_so_far, BEGIN))
 
-    def listens(self, neighbour: PeerNode, heard: InterestAck, begin: bool) -> None:
-        """It says what it knows of this node."""
-        if not neighbour.up or heard.link != neighbour.link:
-            return  # about a link before this one
+    def ack_received(self, peer: PeerNode, ack: InterestAck, begin: bool) -> None:
+        """Handle a peer's acknowledgement of our interest. With ``begin``, start sending from that version."""
+        if not peer.up or ack.link != peer.link:
+            return  # It refers to an earlier link.
         if begin:
-            neighbour.telling = InterestCursor(self._interest, heard.boot, heard.version)
-            neighbour.heard = neighbour.telling.told
-            neighbour.lost_at = None
-            self.usable |= neighbour.known.bit
+            peer.telling = InterestCursor(self._interest, ack.boot, ack.version)
+            peer.heard = peer.telling.told
+            peer.lost_at = None
+            self.usable |= peer.known.bit
             self.post.flush_later()
-            if not neighbour.known.boot and neighbour.about is not None:
-                self.introduced(neighbour, neighbour.about)  # it was given up meanwhile: ask for all
-            self._welcome(neighbour)
-        elif heard.boot == self._interest.boot:
-            neighbour.heard = heard.version
-        self._upper.told()
+            if not peer.known.boot and peer.about is not None:
+                self.info_received(peer, peer.about)  # It was forgotten meanwhile, so ask for all of its interest.
+            self._report_if_back(peer)
+        elif ack.boot == self._interest.boot:
+            peer.heard = ack.version
+        self._observer.told()
 
-    def has(self, neighbour: PeerNode, version: int, changes: list[Any], reset: bool) -> None:  # Any: of Directory
-        """It says what it has."""
-        known = neighbour.known
+    def interest_received(self, peer: PeerNode, version: int, changes: list[Any], reset: bool) -> None:
+        """Apply changes to a peer's interest."""
+        known = peer.known
         if not known.boot:
-            return  # it was given up again meanwhile: nobody would take this away if it never came back
+            return  # It was forgotten again meanwhile. Nothing would remove these entries if it never came back.
         if not (reset or known.version or known.filling):
-            return  # changes of what was given up; all of it is on its way
+            return  # These changes apply to interest that we dropped. A full copy is on its way.
         self._directory.take(known, version, changes, reset)
         if version:
-            neighbour.owes = True
+            peer.owes = True
             self.post.flush_later()
             if known.stale:
                 self.sweep_later()
-            neighbour.fresh = True
-            self._welcome(neighbour)
+            peer.fresh = True
+            self._report_if_back(peer)
 
-    def _welcome(self, neighbour: PeerNode) -> None:
-        """It is back once messages can go there, and what it has is known."""
-        if neighbour.away and neighbour.fresh and self.usable & neighbour.known.bit:
-            neighbour.away = False
-            self._upper.back(neighbour)
+    def _report_if_back(self, peer: PeerNode) -> None:
+        """Report that a peer is back, once it is usable and its interest is known."""
+        if peer.away and peer.fresh and self.usable & peer.known.bit:
+            peer.away = False
+            self._observer.back(peer)
 
-    # --- those that are lost --------------------------------------------------------------------------------------
+    # --- lost peers -----------------------------------------------------------------------------------------------
 
-    def look(self) -> None:
-        """Say that this node lives, and look who has not."""
+    def _check_peers(self) -> None:
+        """Send heartbeats, declare silent peers lost, and forget those that have been lost for too long."""
         now = self._clock.seconds()
         options = self.options
         reports = self._about(0).reports
@@ -323,47 +324,47 @@ class PeerNodes:
             if each.lost_at is not None and now - each.lost_at > options.forget_s and each.known.boot:
                 self._directory.give_up(each.known)
                 self.sweep_later()
-                self._upper.forgotten(each)
+                self._observer.forgotten(each)
 
-    def _find_again(self, neighbour: PeerNode) -> None:
-        """It was silent only; the links stood."""
-        neighbour.lost_at = None
-        self.usable |= neighbour.known.bit
-        neighbour.fresh = False
-        if neighbour.about is not None:
-            self.introduced(neighbour, neighbour.about)
+    def _resume(self, peer: PeerNode) -> None:
+        """Resume using a peer that was only silent, while its links stayed up."""
+        peer.lost_at = None
+        self.usable |= peer.known.bit
+        peer.fresh = False
+        if peer.about is not None:
+            self.info_received(peer, peer.about)
 
-    def _lose(self, neighbour: PeerNode) -> None:
-        if neighbour.lost_at is None:
-            neighbour.lost_at = self._clock.seconds()
-        if self.usable & neighbour.known.bit:
-            self.usable &= ~neighbour.known.bit
-            neighbour.away = True
-            self._upper.gone(neighbour)
-            self._upper.told()
+    def _lose(self, peer: PeerNode) -> None:
+        if peer.lost_at is None:
+            peer.lost_at = self._clock.seconds()
+        if self.usable & peer.known.bit:
+            self.usable &= ~peer.known.bit
+            peer.away = True
+            self._observer.gone(peer)
+            self._observer.told()
 
     def sweep_later(self) -> None:
-        """Take away what nodes have no more, in steps."""
-        if not self._sweeps:
-            self._sweeps = True
+        """Schedule the removal of stale interest from the directory, in short steps."""
+        if not self._sweep_scheduled:
+            self._sweep_scheduled = True
             self._clock.callLater(0, self._sweep)
 
     def _sweep(self) -> None:
-        self._sweeps = False
-        # Not those that are about to tell all.
+        self._sweep_scheduled = False
+        # Skip peers that are about to resend all of their interest.
         stale = [each.known for each in self.all if each.known.stale and (each.known.version or not each.known.boot)]
         more = [self._directory.sweep(known) for known in stale]
         if any(more):
             self.sweep_later()
 
     def _get(self, node: int) -> PeerNode:
-        neighbour = self.by_node.get(node)
-        if neighbour is None:
+        peer = self.by_node.get(node)
+        if peer is None:
             at = next((at for at, each in enumerate(self.all) if each.forgotten), len(self.all))
             if at < len(self.all):
                 del self.by_node[self.all[at].node]
-            neighbour = self.by_node[node] = PeerNode(node, 1 << at)
-            # In the place of one that was given up: where nodes come and go, there are as many as live at once.
-            self.all[at : at + 1] = [neighbour]
+            peer = self.by_node[node] = PeerNode(node, 1 << at)
+            # Reuse a forgotten peer's bit, so that the list grows only with the number of nodes alive at one time.
+            self.all[at : at + 1] = [peer]
             self._sets.clear()
-        return neighbour
+        return peer

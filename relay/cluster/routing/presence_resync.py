@@ -22,9 +22,9 @@ from relay.wire import internode
 class PresenceResync:
     """One per node. Nodes are bits."""
 
-    def __init__(self, neighbours: PeerNodes, questions: PendingQueries, mirror: RemotePresence) -> None:
+    def __init__(self, neighbours: PeerNodes, queries: PendingQueries, mirror: RemotePresence) -> None:
         self._neighbours = neighbours
-        self._questions = questions
+        self._queries = queries
         self._mirror = mirror
         self._open: dict[int, dict[Name, bool]] = {}
         """By node what it is asked about, with whether to ask again."""
@@ -41,8 +41,8 @@ class PresenceResync:
             names = self._open.setdefault(bit, {})
             again = names[realm, name] = (realm, name) in names
             if not again:
-                number = self._questions.number()
-                self._questions.begin(number, bit, partial(self._answered, bit, realm, name), patient=True)
+                number = self._queries.next_number()
+                self._queries.begin(number, bit, partial(self._answered, bit, realm, name), expires=False)
                 asked = internode.PresenceQuery(internode.MEMBERS, realm, name, neighbours.options.members_max)
                 neighbours.post.send(each, numbered_record(ASK, number, asked))
 

@@ -1,128 +1,135 @@
-"""What other nodes were asked, and have not all answered.
+"""Queries that go to several peer nodes at once, and the collection of their answers.
 
-    begin(nodes) ─▶ waiting for each ──answered──▶ done(question)
-                        │ refused: ``error`` is kept     │ lost, or no answer in time: ``unsure`` + 1
-
-A question is a number on all links to which it went. Answers are counts (sessions addressed and reached) or things.
+A query has the same number on every link that it is sent on. Each node answers with counts (sessions addressed and
+reached), a value or an error. A node that is lost or does not answer in time is counted as ``unsure``.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
+import msgspec
+
 from relay.errors import RelayError
+from relay.util.request_table import NEVER, RequestTable, TrackedRequest
 from relay.util.timer_wheel import TimerWheel
 
-Heard = Callable[[int, Any], object]  # Any: what was asked for
+OnAnswer = Callable[[int, Any], object]
 
-NUMBER_MAX: Final = 0xFFFF_FFFF
+SWEEPS_PER_TIMEOUT: Final = 5
+"""Deadlines are counted in sweeps, so that starting a query does not have to read the clock."""
 
 
-class PendingQuery:
-    """``waiting``: the nodes that have not answered, as bits. ``answers``: by the bit of each node that gave one."""
+class PendingQuery(TrackedRequest, msgspec.Struct, eq=False):
+    """One query and the answers so far.
 
-    __slots__ = ("addressed", "answers", "done", "error", "heard", "patient", "reached", "unsure", "waiting")
+    Attributes:
+        waiting: Bitmask of the nodes that have not answered. After a timeout, it holds those that were too late.
+        answers: The values received, by node bit.
+        error: The last error received, if any.
+        unsure: The number of nodes that were lost or too late. They may have acted on the query.
+    """
 
-    def __init__(self, nodes: int, done: Callable[[PendingQuery], object], heard: Heard | None, patient: bool) -> None:
-        self.patient = patient
-        self.waiting = nodes
-        self.done = done
-        self.heard = heard
-        self.addressed = 0
-        self.reached = 0
-        self.unsure = 0
-        self.error: RelayError | None = None
-        self.answers: dict[int, Any] = {}  # Any: what was asked for
+    waiting: int
+    done: Callable[[PendingQuery], object]
+    on_answer: OnAnswer | None
+    deadline: float = NEVER
+    addressed: int = 0
+    reached: int = 0
+    unsure: int = 0
+    error: RelayError | None = None
+    answers: dict[int, Any] = msgspec.field(default_factory=dict)
+
+    def lose_node(self, node: int) -> bool:
+        """Stop waiting for the node with this bit, and return whether it was the last one."""
+        if not self.waiting & node:
+            return False
+        self.waiting &= ~node
+        self.unsure += 1
+        return not self.waiting
 
 
 class PendingQueries:
-    """One per node. ``answer_s``: how long an answer is waited for, to a fifth of it."""
+    """This node's unfinished queries. They time out after ``timeout_s``, give or take a fifth.
 
-    def __init__(self, wheel: TimerWheel, answer_s: float) -> None:
-        self.unsure = 0  # answers that never came
+    Attributes:
+        unsure: The total number of answers that never arrived.
+        next_number: Returns the number for a new query.
+    """
+
+    def __init__(self, wheel: TimerWheel, timeout_s: float) -> None:
+        self.unsure = 0
+        self._pending: RequestTable[PendingQuery] = RequestTable()
+        self.next_number = self._pending.next_number
         self._wheel = wheel
-        self._step_s = answer_s / 5
-        self._open: dict[int, PendingQuery] = {}
-        self._last = 0
-        self._asked: deque[int] = deque([0] * 5)
-        """The last number at each of the last five looks: no clock for each question."""
-        self._looks = False
+        self._sweep_s = timeout_s / SWEEPS_PER_TIMEOUT
+        self._sweeps = 0
+        self._sweeping = False
 
     def __len__(self) -> int:
-        return len(self._open)
-
-    def number(self) -> int:
-        """One that no open question has."""
-        number = self._last % NUMBER_MAX + 1
-        while number in self._open:
-            number = number % NUMBER_MAX + 1
-        self._last = number
-        return number
+        return len(self._pending)
 
     def begin(
-        self, number: int, nodes: int, done: Callable[[PendingQuery], object], heard: Heard | None = None,
-        patient: bool = False,
+        self, number: int, nodes: int, done: Callable[[PendingQuery], object], on_answer: OnAnswer | None = None,
+        expires: bool = True,
     ) -> None:  # fmt: skip
-        """``nodes`` are asked; ``done`` is called once, when all have answered or are given up, ``heard`` with the node
-        and its answer for each that comes. ``patient``: they are given up only when they are lost."""
-        self._open[number] = PendingQuery(nodes, done, heard, patient)
-        if not self._looks:
-            self._looks = True
-            self._wheel.after(self._step_s, self._look)
+        """Start waiting for answers from the bitmask ``nodes``.
+
+        Args:
+            done: Called once, when every node has answered, been lost or timed out.
+            on_answer: Called with the node's bit and the value, for each value that arrives.
+            expires: If False, wait for each node until it answers or is lost.
+        """
+        # The next sweep may be imminent, so it does not count.
+        deadline = self._sweeps + 1 + SWEEPS_PER_TIMEOUT if expires else NEVER
+        self._pending[number] = PendingQuery(nodes, done, on_answer, deadline)
+        if not self._sweeping:
+            self._sweeping = True
+            self._wheel.after(self._sweep_s, self._sweep)
 
     def counted(self, bit: int, number: int, addressed: int, reached: int) -> None:
-        """The node ``bit`` says how many sessions it was for, and how many it reached."""
-        question = self._open.get(number)
-        if question is not None and question.waiting & bit:
-            question.addressed += addressed
-            question.reached += reached
-            self._heard(number, question, bit)
+        """Record how many sessions the message addressed on the node ``bit``, and how many it reached."""
+        query = self._pending.get(number)
+        if query is not None and query.waiting & bit:
+            query.addressed += addressed
+            query.reached += reached
+            self._stop_waiting(number, query, bit)
 
-    def answered(self, bit: int, number: int, answer: Any) -> None:  # Any: what was asked for
-        """The node ``bit`` gave an answer, or a ``RelayError``."""
-        question = self._open.get(number)
-        if question is None or not question.waiting & bit:
+    def answered(self, bit: int, number: int, answer: Any) -> None:
+        """Record a value or a ``RelayError`` from the node ``bit``."""
+        query = self._pending.get(number)
+        if query is None or not query.waiting & bit:
             return
         if isinstance(answer, RelayError):
-            question.error = answer
+            query.error = answer
         else:
-            question.answers[bit] = answer
-            if question.heard is not None:
-                question.heard(bit, answer)
-        self._heard(number, question, bit)
+            query.answers[bit] = answer
+            if query.on_answer is not None:
+                query.on_answer(bit, answer)
+        self._stop_waiting(number, query, bit)
 
-    def lost(self, bit: int) -> None:
-        """The node ``bit`` is lost: nobody knows what it did."""
-        for number, question in list(self._open.items()):
-            if question.waiting & bit:
-                question.unsure += 1
-                self._heard(number, question, bit)
+    def node_lost(self, bit: int) -> None:
+        """Stop waiting for a lost node. Queries keep waiting for their other nodes."""
+        for query in self._pending.pop_lost(bit):
+            self._finish(query)
 
-    def _heard(self, number: int, question: PendingQuery, bit: int) -> None:
-        question.waiting &= ~bit
-        if not question.waiting:
-            self._end(number, question)
+    def _stop_waiting(self, number: int, query: PendingQuery, bit: int) -> None:
+        query.waiting &= ~bit
+        if not query.waiting:
+            self._finish(self._pending.pop(number))
 
-    def _end(self, number: int, question: PendingQuery) -> None:
-        del self._open[number]
-        self.unsure += question.unsure
-        question.done(question)
+    def _finish(self, query: PendingQuery) -> None:
+        self.unsure += query.unsure
+        query.done(query)
 
-    def _look(self) -> None:
-        """Give up the nodes that have not answered: whoever was asked before the look five ago."""
-        self._asked.append(self._last)
-        oldest = self._asked.popleft()
-        for number, question in list(self._open.items()):
-            # Oldest first: a dict keeps the order. Numbers begin again some day, so this is no plain comparison.
-            if (oldest - number) % NUMBER_MAX > NUMBER_MAX // 2:
-                break
-            if not question.patient:
-                question.unsure += question.waiting.bit_count()
-                self._end(number, question)
-        self._looks = bool(self._open)
-        if self._looks:
-            self._wheel.after(self._step_s, self._look)
-        else:
-            self._asked = deque([self._last] * 5)
+    def _sweep(self) -> None:
+        self._sweeps += 1
+        try:
+            for query in self._pending.pop_expired(self._sweeps):
+                query.unsure += query.waiting.bit_count()
+                self._finish(query)
+        finally:  # A bug in one callback must not stop all later queries from timing out.
+            self._sweeping = bool(self._pending)
+            if self._sweeping:
+                self._wheel.after(self._sweep_s, self._sweep)

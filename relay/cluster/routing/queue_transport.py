@@ -1,10 +1,13 @@
-"""Queues' requests and answers between nodes: ``IQueueNodes`` over the links for messages, but for who leads.
+"""Carries queue requests and their answers between nodes.
 
-Queues rely on this: a record arrives, in order, or both nodes hear that they have lost each other. A link does not
-promise so much, so there is a backlog for each node:
+This is ``IQueueRouting`` without the lookup of a queue's leader, which subclasses add. Pending requests are tracked by
+``LeaderRequests``, because a request outlives the link when it is retried at a new leader.
 
-    the link is crowded ─▶ records wait here ── too many ──▶ dropped ─┐
-    the node was given up, and its link stands (it was silent) ───────┴─▶ ``RESET`` goes before the next record
+Queues rely on one guarantee: either a record arrives, in order, or both nodes learn that they have lost each other.
+A link alone does not guarantee that, so there is a backlog for each peer node::
+
+    the link is congested ─▶ records wait in the backlog ── too many ──▶ dropped ─┐
+    the node was declared lost for its silence, but its link is still up ─────────┴─▶ ``RESET`` precedes the next record
 """
 
 from __future__ import annotations
@@ -29,28 +32,28 @@ if TYPE_CHECKING:
     from relay.util.timer_wheel import TimerWheel
 
 BACKLOG_QUEUES: Final = 16
-"""A backlog holds so many times ``messages.queue_bytes_max``: by default twice ``queue_limits.pending_bytes_max``."""
-NOBODY: Final = "-"
-RESET: Final = told_record(b"-", Message(kinds.UNCONSUME), NOBODY.encode(), 0, QUEUE_TELL)
-"""The speaker has forgotten what it was asked, and who consumes there. Earlier versions pass over it."""
+"""A backlog's limit in units of ``messages.queue_bytes_max``. By default, twice ``queue_limits.pending_bytes_max``."""
+NO_SESSION: Final = "-"
+RESET: Final = told_record(b"-", Message(kinds.UNCONSUME), NO_SESSION.encode(), 0, QUEUE_TELL)
+"""Says that the sender has dropped the receiver's requests and consumers. Earlier versions ignore it."""
 
-_ASK: Final = msgspec.msgpack.Decoder(QueueRequest)
+_REQUEST: Final = msgspec.msgpack.Decoder(QueueRequest)
 
 
 class _Backlog:
-    """What waits for one node. ``broken``: a record was left out, and no later one may follow."""
+    """Records waiting for one node. Once one is dropped the backlog is ``broken``, and no later record may follow."""
 
-    __slots__ = ("broken", "looks", "records", "size")
+    __slots__ = ("broken", "records", "retry_scheduled", "size")
 
     def __init__(self, *records: bytes) -> None:
         self.records = deque(records)
         self.size = sum(map(len, records))
         self.broken = False
-        self.looks = False
+        self.retry_scheduled = False
 
 
 class QueueTransport:
-    """One per node, whose number is ``node``. ``use`` follows before the first turn."""
+    """The queue transport of the node numbered ``node``. Call ``use`` before the first reactor iteration."""
 
     _host: QueueLeader
     _clients: QueueProxy
@@ -59,42 +62,42 @@ class QueueTransport:
     def __init__(self, node: int, exchange: MessageExchange) -> None:
         self._node = node
         self._exchange = exchange
-        self._neighbours = exchange.neighbours
+        self._peers = exchange.neighbours
         self._backlogs: dict[int, _Backlog] = {}
 
     def use(self, host: QueueLeader, clients: QueueProxy, wheel: TimerWheel) -> None:
-        """``host`` has the queues that are led here, ``clients`` the sessions here."""
+        """Connect ``host``, which runs the queues that this node leads, and ``clients``, which serves its sessions."""
         self._host, self._clients, self._wheel = host, clients, wheel
-        self._exchange.arrivals.share_queues(self._asked, self._told)
-        self._exchange.follow(self._gone, self._back)
+        self._exchange.arrivals.share_queues(self._request_received, self._answer_received)
+        self._exchange.follow(self._node_lost, self._node_back)
 
     def ask(self, node: int, realm: str, ask: QueueRequest, message: Message) -> bool:
-        """A request of this node's session."""
+        """Send a local session's request to ``node``. Return False if it could not be sent."""
         if node == self._node:
             self._host.asked(node, realm, ask, message)
             return True
         return self._send(node, told_record(realm.encode(), message, encode(ask), 0, QUEUE_ASK))
 
     def tell(self, node: int, session: str, message: Message) -> None:
-        """An answer, or a message, for a session of ``node``."""
+        """Send an answer or a queue message to a session on ``node``."""
         if node == self._node:
             self._clients.told(node, session, message)
         else:
-            self._send(node, told_record(b"-", message, (session or NOBODY).encode(), 0, QUEUE_TELL))
+            self._send(node, told_record(b"-", message, (session or NO_SESSION).encode(), 0, QUEUE_TELL))
 
-    # --- out ------------------------------------------------------------------------------------------------------
+    # --- sending --------------------------------------------------------------------------------------------------
 
     def _send(self, node: int, record: bytes) -> bool:
-        neighbour = self._usable(node)
-        if neighbour is None:
+        peer = self._usable_peer(node)
+        if peer is None:
             return False
         backlog = self._backlogs.get(node)
         if backlog is None:
-            if self._has_room(neighbour):  # fast path
-                self._neighbours.post.send(neighbour, record)
+            if self._has_room(peer):  # fast path
+                self._peers.post.send(peer, record)
                 return True
             backlog = self._backlogs[node] = _Backlog()
-        if backlog.size > BACKLOG_QUEUES * self._neighbours.options.queue_bytes_max:
+        if backlog.size > BACKLOG_QUEUES * self._peers.options.queue_bytes_max:
             backlog.broken = True
         if not backlog.broken:
             backlog.records.append(record)
@@ -102,62 +105,62 @@ class QueueTransport:
         self._drain(node)
         return not backlog.broken
 
-    def _usable(self, node: int) -> PeerNode | None:
-        neighbour = self._neighbours.by_node.get(node)
-        return neighbour if neighbour is not None and neighbour.known.bit & self._neighbours.usable else None
+    def _usable_peer(self, node: int) -> PeerNode | None:
+        peer = self._peers.by_node.get(node)
+        return peer if peer is not None and peer.known.bit & self._peers.usable else None
 
-    def _has_room(self, neighbour: PeerNode) -> bool:
-        """Events leave the link with no more than this, so they cannot keep queues out."""
-        return self._neighbours.post.waiting_bytes(neighbour) <= self._neighbours.options.queue_bytes_max
+    def _has_room(self, peer: PeerNode) -> bool:
+        """Return whether the link can take a record. Events never fill it past this limit, so cannot starve queues."""
+        return self._peers.post.waiting_bytes(peer) <= self._peers.options.queue_bytes_max
 
     def _drain(self, node: int) -> None:
-        neighbour, backlog = self._usable(node), self._backlogs.get(node)
-        if neighbour is None or backlog is None:
+        peer, backlog = self._usable_peer(node), self._backlogs.get(node)
+        if peer is None or backlog is None:
             return
-        while backlog.records and self._has_room(neighbour):
+        while backlog.records and self._has_room(peer):
             record = backlog.records.popleft()
             backlog.size -= len(record)
-            self._neighbours.post.send(neighbour, record)
+            self._peers.post.send(peer, record)
         if not backlog.records and not backlog.broken:
             del self._backlogs[node]
-        elif not backlog.looks:
-            backlog.looks = True
-            self._wheel.after(0, partial(self._look, node, backlog))
+        elif not backlog.retry_scheduled:
+            backlog.retry_scheduled = True
+            self._wheel.after(0, partial(self._retry, node, backlog))
 
-    def _look(self, node: int, backlog: _Backlog) -> None:
-        backlog.looks = False
+    def _retry(self, node: int, backlog: _Backlog) -> None:
+        backlog.retry_scheduled = False
         if backlog.broken and self._backlogs.get(node) is backlog:
-            self._gone(node)
+            self._node_lost(node)
         self._drain(node)
 
-    # --- in -------------------------------------------------------------------------------------------------------
+    # --- receiving ------------------------------------------------------------------------------------------------
 
-    def _asked(self, node: int, realm: str, packed: bytes, message: Message) -> None:
+    def _request_received(self, node: int, realm: str, packed: bytes, message: Message) -> None:
         try:
-            ask = _ASK.decode(packed)
+            ask = _REQUEST.decode(packed)
         except msgspec.DecodeError as error:
             raise RemoteProtocolError(f"a request for a queue that cannot be read: {error}") from None
         self._host.asked(node, realm, ask, message)
 
-    def _told(self, node: int, session: str, message: Message) -> None:
-        if session == NOBODY and message.kind == kinds.UNCONSUME:
-            self._lost(node)
+    def _answer_received(self, node: int, session: str, message: Message) -> None:
+        if session == NO_SESSION and message.kind == kinds.UNCONSUME:
+            self._report_loss(node)
         else:
             self._clients.told(node, session, message)
 
-    # --- nodes that come and go -----------------------------------------------------------------------------------
+    # --- node loss ------------------------------------------------------------------------------------------------
 
-    def _gone(self, node: int) -> None:
-        known = self._neighbours.by_node
-        self._backlogs = {each: held for each, held in self._backlogs.items() if each != node and each in known}
-        if node in known and known[node].up:  # else the next link tells it
+    def _node_lost(self, node: int) -> None:
+        known = self._peers.by_node
+        self._backlogs = {each: kept for each, kept in self._backlogs.items() if each != node and each in known}
+        if node in known and known[node].up:  # Otherwise it learns of the loss from the next link.
             self._backlogs[node] = _Backlog(RESET)
-        self._lost(node)
+        self._report_loss(node)
 
-    def _lost(self, node: int) -> None:
+    def _report_loss(self, node: int) -> None:
         self._clients.lost(node)
         self._host.lost(node)
 
-    def _back(self, node: int) -> None:
+    def _node_back(self, node: int) -> None:
         self._drain(node)
         self._clients.look()

@@ -1,15 +1,22 @@
-"""Pulls over links: by a number of the node that asks, until the last reply, an error, a cancel, or a loss.
+"""RPC calls (pulls) between nodes.
 
-    ask ─── pull ──▶ ``asked`` ─▶ the core there
-    ``replied`` ◀── reply (with ``more``: others follow) ──┘
-    the next part, or the caller is gone ─── further ──▶ ``further``
+::
+
+    calling node                                        providing node
+    ``call`` ─────────────────────── PULL ────────────▶ ``call_received`` ─▶ the core
+    ``reply_received`` ◀──────────── REPLY ──────────── with the flag ``more``, further replies follow
+    next part, or cancellation ───── FURTHER ─────────▶ ``further_received``
+
+The calling node numbers each call. A call is pending until its last reply, an error, a cancellation or the loss of the
+other node. It has no deadline here: the core times calls out and cancels them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+
+import msgspec
 
 from relay.cluster.routing.batcher import RecordBatcher
 from relay.cluster.routing.codec import FURTHER, PULL, REPLY, told_record
@@ -17,110 +24,115 @@ from relay.cluster.routing.peers import PeerNode
 from relay.core.hub import error_message
 from relay.errors import RelayError
 from relay.interfaces import ILocalNode
+from relay.util.request_table import RequestTable, TrackedRequest
 from relay.wire import kinds
 from relay.wire.internode import Target
 from relay.wire.message import Message
 
-NUMBER_MAX = 0xFFFF_FFFF
+OnReply = Callable[[Message | None], object]
+
+
+class _OutgoingCall(TrackedRequest, msgspec.Struct, eq=False):
+    """A call that this node has made. ``node`` is the bit of the providing node."""
+
+    node: int
+    procedure: str
+    on_reply: OnReply
 
 
 class RemoteCalls:
-    """One per node. ``ended(bit, name)`` hears of each pull of this node that is over."""
+    """Sends this node's calls to peer nodes, and serves theirs.
 
-    def __init__(self, here: ILocalNode, post: RecordBatcher, ended: Callable[[int, str], object]) -> None:
-        self._here = here
-        self._post = post
-        self._ended = ended
-        self._last = 0
-        self._ours: dict[int, tuple[int, str, Callable[[Message | None], object]]] = {}
-        """Node, procedure and who waits, by number."""
-        self._theirs: dict[tuple[int, int], Callable[..., None]] = {}
-        """What stops a pull of another node, or takes its next part, by node and number."""
+    Args:
+        on_end: Called with the node's bit and the procedure whenever an outgoing call ends, for whatever reason.
+    """
+
+    def __init__(self, local: ILocalNode, batcher: RecordBatcher, on_end: Callable[[int, str], object]) -> None:
+        self._local = local
+        self._batcher = batcher
+        self._on_end = on_end
+        self._outgoing: RequestTable[_OutgoingCall] = RequestTable()
+        self._incoming: dict[tuple[int, int], Callable[..., None]] = {}
+        """By node bit and call number: a function that takes the call's next part, or cancels it if given none."""
 
     def __len__(self) -> int:
-        return len(self._ours) + len(self._theirs)
+        return len(self._outgoing) + len(self._incoming)
 
-    # --- of this node ---------------------------------------------------------------------------------------------
+    def node_lost(self, bit: int) -> None:
+        """Fail the calls to a lost node, and cancel the calls from it."""
+        for call in self._outgoing.pop_lost(bit):
+            self._on_end(bit, call.procedure)
+            call.on_reply(None)
+        for key in [key for key in self._incoming if key[0] == bit]:
+            self._incoming.pop(key, _ignore)()  # Cancelling one call may have ended others.
 
-    def ask(
-        self, neighbour: PeerNode, realm: bytes, name: str, target: bytes, message: Message, heard: Callable[..., Any]
+    # --- outgoing calls -------------------------------------------------------------------------------------------
+
+    def call(
+        self, peer: PeerNode, realm: bytes, procedure: str, target: bytes, message: Message, on_reply: OnReply
     ) -> Callable[..., None]:
-        """``heard(reply)`` gets each; None: the node is lost. Returns what takes the pull back, or sends a part."""
-        number = self._last
-        while True:
-            number = number % NUMBER_MAX + 1
-            if number not in self._ours:
-                break
-        self._last = number
+        """Send a call to ``peer``. ``on_reply`` receives each reply, or None if the node is lost.
+
+        Returns:
+            A function that sends the call's next part, or cancels the call if given none.
+        """
+        number = self._outgoing.next_number()
         record = told_record(realm, message, target, number, PULL)
-        self._ours[number] = neighbour.known.bit, name, heard
-        self._post.send(neighbour, record)
-        return partial(self._go_on, neighbour, number)
+        self._outgoing[number] = _OutgoingCall(peer.known.bit, procedure, on_reply)
+        self._batcher.send(peer, record)
+        return partial(self._send_further, peer, number)
 
-    def _go_on(self, neighbour: PeerNode, number: int, part: Message | None = None) -> None:
-        if part is not None:
-            if number in self._ours:
-                self._post.send(neighbour, told_record(b"-", part, b"", number, FURTHER))
-        elif self._forget(number) is not None:
-            self._post.send(neighbour, told_record(b"-", Message(kinds.CANCEL), b"", number, FURTHER))
+    def _send_further(self, peer: PeerNode, number: int, part: Message | None = None) -> None:
+        if number not in self._outgoing:
+            return
+        if part is None:
+            call = self._outgoing.pop(number)
+            self._on_end(call.node, call.procedure)
+            part = Message(kinds.CANCEL)
+        self._batcher.send(peer, told_record(b"-", part, b"", number, FURTHER))
 
-    def _forget(self, number: int) -> Callable[[Message | None], object] | None:
-        found = self._ours.pop(number, None)
-        if found is None:
-            return None
-        self._ended(*found[:2])
-        return found[2]
-
-    def replied(self, neighbour: PeerNode, number: int, reply: Message) -> None:
-        """The other node has an answer."""
-        found = self._ours.get(number)
-        if found is None or found[0] != neighbour.known.bit:
+    def reply_received(self, peer: PeerNode, number: int, reply: Message) -> None:
+        """Pass a reply to its caller, unless the call has ended or went to a different node."""
+        call = self._outgoing.get(number)
+        if call is None or call.node != peer.known.bit:
             return
         if reply.kind != kinds.REPLY or not reply.flags & kinds.MORE:
-            self._forget(number)
-        found[2](reply)
+            del self._outgoing[number]
+            self._on_end(call.node, call.procedure)
+        call.on_reply(reply)
 
-    # --- of other nodes ---------------------------------------------------------------------------------------------
+    # --- incoming calls -------------------------------------------------------------------------------------------
 
-    def asked(self, neighbour: PeerNode, number: int, realm: str, target: Target, message: Message) -> None:
-        """Another node wants an answer."""
-        key = (neighbour.known.bit, number)
-        self._theirs[key] = _nothing
+    def call_received(self, peer: PeerNode, number: int, realm: str, target: Target, message: Message) -> None:
+        """Execute a peer node's call, and send it the replies."""
+        key = (peer.known.bit, number)
+        self._incoming[key] = _ignore
 
         def reply(answer: Message) -> None:
             if answer.kind != kinds.REPLY or not answer.flags & kinds.MORE:
-                self._theirs.pop(key, None)
-            self._post.send(neighbour, told_record(b"-", answer, b"", number, REPLY))
+                self._incoming.pop(key, None)
+            self._batcher.send(peer, told_record(b"-", answer, b"", number, REPLY))
 
         try:
-            stop = self._here.pull(realm, target, message, reply)
+            further = self._local.pull(realm, target, message, reply)
         except RelayError as error:
             reply(error_message(error, 0))
             return
-        if key in self._theirs:  # else it is answered already
-            self._theirs[key] = stop
+        if key in self._incoming:  # Otherwise it has been answered already.
+            self._incoming[key] = further
 
-    def further(self, neighbour: PeerNode, number: int, message: Message) -> None:
-        """The next part of a pull, or nobody waits there any more; nothing, when it has its answer."""
-        key = neighbour.known.bit, number
-        go_on = self._theirs.get(key)
-        if go_on is None:
+    def further_received(self, peer: PeerNode, number: int, message: Message) -> None:
+        """Handle the next part of a call, or its cancellation. Both are ignored once the call has been answered."""
+        key = peer.known.bit, number
+        further = self._incoming.get(key)
+        if further is None:
             return
         if message.kind == kinds.PULL:
-            go_on(message)
+            further(message)
         else:
-            del self._theirs[key]
-            go_on()
-
-    def lost(self, bit: int) -> None:
-        """A node is gone: who waits for it hears so, and nobody works for it any more."""
-        for number in [number for number, (node, *_) in self._ours.items() if node == bit]:
-            heard = self._forget(number)
-            if heard is not None:
-                heard(None)
-        for key in [key for key in self._theirs if key[0] == bit]:
-            self._theirs.pop(key, _nothing)()  # the end of one may have been that of others
+            del self._incoming[key]
+            further()
 
 
-def _nothing(part: Message | None = None) -> None:
-    """Stops a pull that is only beginning."""
+def _ignore(part: Message | None = None) -> None:
+    """Stand in for the function of an incoming call that is still starting, or has ended."""

@@ -258,12 +258,12 @@ class MessageCollector(Collector):
             for peer, processes in peers.items():
                 family.add_metric([peer], sum(map(value, processes)))
             yield family
-        questions, arrivals = exchange.delivery.questions, exchange.arrivals
+        queries, arrivals = exchange.delivery.queries, exchange.arrivals
         yield GaugeMetricFamily(
-            "relay_cluster_messages_unanswered", "Messages whose receivers are being counted.", value=len(questions)
+            "relay_cluster_messages_unanswered", "Messages whose receivers are being counted.", value=len(queries)
         )
         for name, text, count in (
-            ("unsure", "Answers that other nodes did not give in time.", questions.unsure),
+            ("unsure", "Answers that other nodes did not give in time.", queries.unsure),
             ("paced", "How often a full link paused reading from a client.", exchange.delivery.crowding.paced),
             ("failed", "Messages of other nodes that could not be delivered.", arrivals.failed),
         ):

@@ -67,7 +67,7 @@ class LinkInvariants:
     def losing(self, node: int, other: int) -> Iterator[None]:
         """``node`` loses its link to ``other``."""
         exchange = self._cluster.messages[node]
-        asked = exchange.delivery.questions._open
+        asked = exchange.delivery.queries._pending
         others = sum(each.known.bit for each in exchange.neighbours.all if each.node != other)
         waiting = [number for number, each in asked.items() if each.waiting & others]
         yield

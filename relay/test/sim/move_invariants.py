@@ -183,7 +183,7 @@ def at_rest(cluster: SlowCluster) -> list[str]:
         moves, delivery = _moves(cluster, node), cluster.messages[node].delivery
         left = {
             "gone": moves.gone, "arriving": moves.arriving, "comparing": moves.comparing, "listing": moves.listing,
-            "questions": delivery.questions, "calls": delivery.calls, "claims": delivery.claims,
+            "queries": delivery.queries, "calls": delivery.calls, "claims": delivery.claims,
             "arrivals": not moves.arrivals.over().called, "departures": not moves.departures.over().called,
             "pulls": any(each.calls or each.pending for each in core.hub.sessions.values()),
             "sessions without a client": core.sessions.detached,

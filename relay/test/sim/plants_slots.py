@@ -38,7 +38,7 @@ QUEUES: Final = (
      "{OWN_KEY}{self._life[:2]}.{self._puts}"),
     ("same-key-on-each-node", "core.queues.cluster.requests", "{OWN_KEY}{self._life}.{self._puts}",
      "{OWN_KEY}{self._puts}"),
-    ("lost-node-still-asked", "core.queues.cluster.requests", "if asked.node == node]:", "if False]:"),
+    ("lost-node-still-asked", "core.queues.cluster.requests", "in self._asked.pop_lost(node):", "in ():"),
     ("forgotten-requests-wait", "core.queues.cluster.requests",
      "if asked.consuming is consuming and not asked.ask.anew:", "if False:"),
     ("maybe-done-is-not-done", "core.queues.cluster.requests",

@@ -21,6 +21,7 @@ from relay import errors
 from relay.core.hub import error_message
 from relay.core.queues.cluster.put_order import PutOrder
 from relay.core.rpc.pending_calls import error_of
+from relay.util.request_table import RequestTable, TrackedRequest
 from relay.util.timer_wheel import TimerCall
 from relay.wire import kinds
 from relay.wire.internode import QueueRequest
@@ -43,7 +44,6 @@ SWEEP_S: Final = 1.0
 """Between two looks for both."""
 OWN_KEY: Final = "\x01"
 """Begins the keys of puts that have none of their client's."""
-SEQ_MAX: Final = 0xFFFF_FFFF
 NO_LEADER: Final = "no node of the cluster leads the queue now"
 
 Answered = Callable[[Message], object]
@@ -80,10 +80,10 @@ def unheard(answer: Message) -> None:
     """For a request that no client has made."""
 
 
-class PendingRequest:
+class PendingRequest(TrackedRequest):
     """A request on its way. ``again``: it was sent before, and may have been done."""
 
-    __slots__ = ("again", "answered", "ask", "consuming", "message", "node", "realm", "serial", "since_s")
+    __slots__ = ("again", "answered", "ask", "consuming", "deadline", "message", "node", "realm", "serial", "since_s")
 
     def __init__(
         self, realm: str, message: Message, ask: QueueRequest, consuming: RemoteConsumer | None, answered: Answered,
@@ -95,6 +95,7 @@ class PendingRequest:
         self.consuming = consuming
         self.answered = answered
         self.since_s = since_s
+        self.deadline = since_s + ANSWER_S
         self.node = 0
         self.again = False
         self.serial = 0
@@ -112,7 +113,6 @@ class LeaderRequests:
         self._nodes = nodes
         self._life = life
         self._joined = joined
-        self._last = crc32(life.encode())  # a late answer for another life, or node, must fit no request of this one
         self._puts = 0
         self._open = 0
         self._bytes = 0
@@ -120,7 +120,8 @@ class LeaderRequests:
         self._parked: dict[RemoteConsumer, None] = {}
         """Those that have something ``waiting``."""
         self._sweeps = TimerCall(self._sweep)
-        self._asked: dict[int, PendingRequest] = {}
+        # A late answer meant for another node, or an earlier incarnation of this one, must not match a request.
+        self._asked: RequestTable[PendingRequest] = RequestTable(crc32(life.encode()))
         self._orders: dict[tuple[str, str], PutOrder] = {}
         self._serial = 0
         self._settled_s = 0.0
@@ -187,7 +188,7 @@ class LeaderRequests:
             return
         # What a consumer says goes where it has its messages from.
         node = self._nodes.leader(asked.realm, asked.ask.queue) if consuming is None or joins else consuming.node
-        self._last = number = self._last % SEQ_MAX + 1
+        number = self._asked.next_number()
         asked.node, asked.message.seq = node, number
         self._asked[number] = asked
         if not node or not self._nodes.ask(node, asked.realm, asked.ask, asked.message):
@@ -250,8 +251,8 @@ class LeaderRequests:
 
     def lost(self, node: int) -> None:
         """A node is gone: what it was asked may have been done."""
-        for number in [number for number, asked in self._asked.items() if asked.node == node]:
-            self._failed(number, errors.Unavailable(f"node {node} of the cluster is gone", outcome="unknown"))
+        for asked in self._asked.pop_lost(node):
+            self._retry(asked, errors.Unavailable(f"node {node} of the cluster is gone", outcome="unknown"))
 
     def look(self) -> None:
         """Nothing waits for a node that its consumer has left, or that leads no more: it may never answer."""
@@ -267,9 +268,8 @@ class LeaderRequests:
     def _sweep(self) -> None:
         """What has waited for too long fails."""
         self._hub.wheel.add(self._sweeps, SWEEP_S)
-        before_s = self._hub.clock.seconds() - ANSWER_S
-        for number in [number for number, asked in self._asked.items() if asked.since_s <= before_s]:
-            self._failed(number, errors.Unavailable("the node that leads the queue does not answer", outcome="unknown"))
+        for asked in self._asked.pop_expired(self._hub.clock.seconds()):
+            self._retry(asked, errors.Unavailable("the node that leads the queue does not answer", outcome="unknown"))
         for consuming in list(self._parked):
             over = dict.fromkeys(filter(self._is_over, consuming.waiting))
             consuming.waiting = [each for each in consuming.waiting if each not in over]
@@ -280,10 +280,12 @@ class LeaderRequests:
         self._failed(number, errors.Unavailable("another node leads the queue now", outcome="unknown"))
 
     def _failed(self, number: int, error: errors.RelayError) -> None:
-        """A request has no answer: it is asked for again, or ends."""
         asked = self._asked.pop(number, None)
-        if asked is None:
-            return
+        if asked is not None:
+            self._retry(asked, error)
+
+    def _retry(self, asked: PendingRequest, error: errors.RelayError) -> None:
+        """Send a failed request again later, or end it if it is too old or unsafe to repeat."""
         asked.again = asked.again or error.outcome == "unknown"
         if asked.serial:
             self._put_failed(asked, error)

@@ -158,7 +158,7 @@ class PublishTests(MessageTestCase):
         seq = ann.send(kinds.PUBLISH, "a", b"1")
         cluster.settle(2)
         self.assertEqual(ann.answer(seq).get(kinds.UNSURE), 1)
-        self.assertEqual(len(cluster.messages[1].delivery.questions), 0)
+        self.assertEqual(len(cluster.messages[1].delivery.queries), 0)
 
     def test_code_in_a_node(self):
         """What a handler publishes reaches all nodes; the number is this node's."""
