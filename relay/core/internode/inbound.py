@@ -25,7 +25,6 @@ from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
-    from relay.core.realm import Realm
     from relay.core.router import Router
     from relay.core.sessions.manager import SessionManager
 
@@ -37,7 +36,9 @@ node has it, too."""
 PASSED: Final = {"": "passed once", "passed once": "passed twice", "passed twice": "passed"}
 """The text of a target that another node than the sender's has chosen, by the one before. Three times at most: whom
 that has chosen may have left, too, but nodes that know each other wrongly must not pass it round for ever."""
-MOVES: Final = frozenset((internode.MARK, internode.MARKED, internode.FRAME_OF, internode.OFFER))
+
+Outcome = tuple[int, int] | Deferred[int]
+"""How many sessions a message addressed and how many it reached, or a Deferred that fires with the latter."""
 
 
 @implementer(ILocalNode)
@@ -63,57 +64,96 @@ class LocalNode:
         wanted = choose(place, event, None, slow) if place.selective else receivers(place, event.name)
         return self._hub.deliver(event, wanted, None, slow)
 
-    def tell(self, realm: str, target: Target, message: Message) -> tuple[int, int] | Deferred[int]:
-        """Do with a message what ``target`` says; how many sessions were addressed, reached. Raises ``RelayError``."""
+    def tell(self, realm: str, target: Target, message: Message) -> Outcome:
+        """Handle a one-way message from another node, according to the kind of ``target``. Raises ``RelayError``."""
         what = target.what
-        if what == internode.ROOM:
-            node, self.source.node = self.source.node, 0
-            if self._hub.rooms is not None:
-                self._hub.rooms.told(node, realm, target, message)
-            return 0, 0
         if what in ALONE:
             self.source.node = 0
-        if target.audience is not None:
+        if target.audience is not None and what != internode.ROOM:
             message.fields = {**(message.fields or {}), kinds.AUDIENCE: target.audience}
-        if what == internode.CHOSEN:
-            chosen = self.publish(realm, message)
-            return chosen, chosen
-        if what == internode.GROUP:
-            if self._router.channels.groups.arrived(realm, target.name, message):
-                return 1, 1
-            nodes = self.moves.elsewhere.groups(realm, message.name).get(target.name, (0,))
-            return self._pass_on(realm, target, message, nodes[0]) or (0, 0)
-        if what == internode.PROCEDURE:
-            return self._push_procedure(realm, target, message)
-        if what in (internode.BEHIND, internode.ARRIVED):
-            return (self.moves.departures if what == internode.BEHIND else self.moves.arrivals).over()
-        if what == internode.KEPT:
-            stored = self._router.channels.send(realm, message, arrived=True)
-            return (stored, stored) if isinstance(stored, int) else stored
-        if what == internode.OPERATE:
-            operators = self._hub.operators
-            return (0, 0) if operators is None else operators.tell(realm, target.name, target.text)
-        if what == internode.COMMANDS:
-            taken = int(take_commands(self._hub, realm, target, message.body))
-            return taken, taken
-        if what in MOVES:
-            done = self.moves.told(target, message)
-            return done, done
+        return _HANDLERS.get(what, LocalNode._push_sessions)(self, realm, target, message)
+
+    # --- one method for each kind of target -------------------------------------------------------------------------
+
+    def _push_sessions(self, realm: str, target: Target, message: Message) -> Outcome:
         place = self._hub.realms.get(realm)
         if place is None:
             return 0, 0
-        if what == internode.WATCHERS:
-            if not self._is_here(message):
-                self._router.presence.tell_watchers(place, message)
-            return 0, 0
-        if what == internode.ALL:
-            return len(place.sessions), self._hub.deliver(message, list(place.sessions))
-        if what in (internode.DEVICE, internode.OLDER):
-            return self._replace(place, target)
-        there = addressed(self._hub, place, target)
-        return len(there), self._hub.deliver(message, there)
+        sessions = addressed(self._hub, place, target)
+        return len(sessions), self._hub.deliver(message, sessions)
 
-    def _push_procedure(self, realm: str, target: Target, message: Message) -> tuple[int, int] | Deferred[int]:
+    def _push_all(self, realm: str, target: Target, message: Message) -> Outcome:
+        place = self._hub.realms.get(realm)
+        if place is None:
+            return 0, 0
+        return len(place.sessions), self._hub.deliver(message, list(place.sessions))
+
+    def _publish_to_audience(self, realm: str, target: Target, message: Message) -> Outcome:
+        reached = self.publish(realm, message)
+        return reached, reached
+
+    def _publish_to_group(self, realm: str, target: Target, message: Message) -> Outcome:
+        if self._router.channels.groups.arrived(realm, target.name, message):
+            return 1, 1
+        nodes = self.moves.elsewhere.groups(realm, message.name).get(target.name, (0,))
+        return self._pass_on(realm, target, message, nodes[0]) or (0, 0)
+
+    def _store_and_publish(self, realm: str, target: Target, message: Message) -> Outcome:
+        stored = self._router.channels.send(realm, message, arrived=True)
+        return (stored, stored) if isinstance(stored, int) else stored
+
+    def _notify_watchers(self, realm: str, target: Target, message: Message) -> Outcome:
+        place = self._hub.realms.get(realm)
+        if place is None:
+            return 0, 0
+        if not self._is_here(message):
+            self._router.presence.tell_watchers(place, message)
+        return 0, 0
+
+    def _notify_room(self, realm: str, target: Target, message: Message) -> Outcome:
+        node, self.source.node = self.source.node, 0
+        if self._hub.rooms is not None:
+            self._hub.rooms.told(node, realm, target, message)
+        return 0, 0
+
+    def _operate(self, realm: str, target: Target, message: Message) -> Outcome:
+        operators = self._hub.operators
+        return (0, 0) if operators is None else operators.tell(realm, target.name, target.text)
+
+    def _run_commands(self, realm: str, target: Target, message: Message) -> Outcome:
+        taken = int(take_commands(self._hub, realm, target, message.body))
+        return taken, taken
+
+    def _migration_step(self, realm: str, target: Target, message: Message) -> Outcome:
+        done = self.moves.told(target, message)
+        return done, done
+
+    def _await_departures(self, realm: str, target: Target, message: Message) -> Outcome:
+        return self.moves.departures.over()
+
+    def _await_arrivals(self, realm: str, target: Target, message: Message) -> Outcome:
+        return self.moves.arrivals.over()
+
+    def _replace_device(self, realm: str, target: Target, message: Message) -> Outcome:
+        """Close a device's session here, if it has started a newer one on another node."""
+        place = self._hub.realms.get(realm)
+        if place is None:
+            return 0, 0
+        session = place.devices.get((target.name, target.device or ""))
+        if session is None:
+            return 0, 0
+        if target.what == internode.OLDER and age_of(session) >= target.text:
+            if age_of(session) > target.text and self._hub.elsewhere is not None:
+                # The other one is to end. Its node may not know that they were apart.
+                younger = msgspec.structs.replace(target, text=age_of(session))
+                self._hub.elsewhere.tell(place.name, younger, Message(0), None, None)
+            return 0, 0
+        if target.what == internode.DEVICE and target.text:
+            return (1, 1) if session.peer is not None else (0, 0)
+        self._sessions.close(session, kinds.REPLACED, "the same device connected to another node")
+        return 1, 1
+
+    def _push_procedure(self, realm: str, target: Target, message: Message) -> Outcome:
         place = self._hub.realms.get(realm)
         registration = None if place is None else self._router.procedures.find(place, target.name, message)[1]
         if registration is not None:
@@ -146,22 +186,6 @@ class LocalNode:
         """Whether a member that has left another node is on this one: its session has moved."""
         session = None if message.sender is None else self._hub.sessions.get(message.sender.session)
         return session is not None and message.name in session.subscriptions
-
-    def _replace(self, realm: Realm, target: Target) -> tuple[int, int]:
-        """A device has a session on another node."""
-        session = realm.devices.get((target.name, target.device or ""))
-        if session is None:
-            return 0, 0
-        if target.what == internode.OLDER and age_of(session) >= target.text:
-            if age_of(session) > target.text and self._hub.elsewhere is not None:
-                # The other one is to end. Its node may not know that they were apart.
-                younger = msgspec.structs.replace(target, text=age_of(session))
-                self._hub.elsewhere.tell(realm.name, younger, Message(0), None, None)
-            return 0, 0
-        if target.what == internode.DEVICE and target.text:
-            return (1, 1) if session.peer is not None else (0, 0)
-        self._sessions.close(session, kinds.REPLACED, "the same device connected to another node")
-        return 1, 1
 
     def devices(self) -> Iterator[tuple[str, str, str, str]]:
         """Realm, user, name and age of the devices with a session."""
@@ -212,3 +236,25 @@ class LocalNode:
             presence.users.tell(realm, name.removeprefix(USER_PREFIX), occupied)
         else:
             presence.tell_occupancy(realm, name, occupied)
+
+
+_HANDLERS: Final[dict[int, Callable[[LocalNode, str, Target, Message], Outcome]]] = {
+    internode.ALL: LocalNode._push_all,
+    internode.PROCEDURE: LocalNode._push_procedure,
+    internode.CHOSEN: LocalNode._publish_to_audience,
+    internode.GROUP: LocalNode._publish_to_group,
+    internode.KEPT: LocalNode._store_and_publish,
+    internode.WATCHERS: LocalNode._notify_watchers,
+    internode.ROOM: LocalNode._notify_room,
+    internode.OPERATE: LocalNode._operate,
+    internode.COMMANDS: LocalNode._run_commands,
+    internode.DEVICE: LocalNode._replace_device,
+    internode.OLDER: LocalNode._replace_device,
+    internode.MARK: LocalNode._migration_step,
+    internode.MARKED: LocalNode._migration_step,
+    internode.FRAME_OF: LocalNode._migration_step,
+    internode.OFFER: LocalNode._migration_step,
+    internode.BEHIND: LocalNode._await_departures,
+    internode.ARRIVED: LocalNode._await_arrivals,
+}
+"""The method for each kind of ``Target``. The remaining kinds address the sessions of a user, or one session."""
