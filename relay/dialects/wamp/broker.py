@@ -17,8 +17,8 @@ from relay.wire.contracts import DISCLOSE
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
+    from relay.dialects.wamp.encoded_message import EncodedMessage
     from relay.dialects.wamp.protocol import WampProtocol
-    from relay.dialects.wamp.writer import EncodedMessage
 
 ANONYMOUS: Final = "anonymous"
 USER: Final = "user"

@@ -18,8 +18,8 @@ from relay.wire.handshake import RegisterOptions
 from relay.wire.message import Fields, Message
 
 if TYPE_CHECKING:
+    from relay.dialects.wamp.encoded_message import EncodedMessage
     from relay.dialects.wamp.protocol import WampProtocol
-    from relay.dialects.wamp.writer import EncodedMessage
 
 NO_OPTIONS: Final = CallOptions()
 NO_YIELD_OPTIONS: Final = YieldOptions()

@@ -6,24 +6,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, ClassVar, Final
 
 import msgspec
 
-from relay.dialects.base import ListenerSettings, SessionState, SharedEncoding
+from relay.dialects.base import DialectProtocol, ListenerSettings, SessionState, SharedEncoding
 from relay.dialects.challenge_auth import AuthChallenge
-from relay.dialects.wamp import errors
+from relay.dialects.wamp import errors, serializers
 from relay.dialects.wamp import messages as m
 from relay.dialects.wamp.broker import NOTHING, Broker, Requested
 from relay.dialects.wamp.dealer import Dealer
-from relay.dialects.wamp.handshake import Handshake, HandshakeAborted
+from relay.dialects.wamp.encoded_message import MESSAGE, EncodedMessage
+from relay.dialects.wamp.handshake import ENCRYPTED, PASSED_THROUGH, Handshake, HandshakeAborted
 from relay.dialects.wamp.passthru import BARE, seal_of
 from relay.dialects.wamp.requests import CODES, PendingRequests
 from relay.dialects.wamp.session_procedures import EventHistoryResult, SessionProcedures
 from relay.dialects.wamp.session_state import WampSessionState
 from relay.dialects.wamp.uris import number
-from relay.dialects.wamp.writer import EncodedMessage, WampWriter
 from relay.errors import FrameTooLarge, RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.handshake import Goodbye, Login, Welcome, read, write
@@ -47,11 +47,21 @@ SILENCE: Final = "-"
 GOING_AWAY: Final = 1001
 
 
-class WampProtocol(WampWriter):
-    """See the module. Subclasses say the form."""
+class WampProtocol(DialectProtocol):
+    """The state machine of one WAMP connection. Subclasses set the serializer, ``form``.
+
+    Attributes:
+        kept: The session state, if the client can resume its session.
+        common: The framing of events that this client shares with others (``MESSAGE`` or ``FRAME``), or 0.
+    """
 
     declines = True
     changes_words = True
+    common = MESSAGE
+
+    form: ClassVar[serializers.Serializer]
+    own_pings: ClassVar[bool] = False
+    """Whether pings are WAMP messages instead of the transport's."""
 
     def __init_subclass__(cls) -> None:
         """Those with the same ``encode`` share what it makes."""
@@ -62,6 +72,9 @@ class WampProtocol(WampWriter):
 
     def __init__(self, setting: ListenerSettings) -> None:
         super().__init__(setting)
+        self.kept: WampSessionState | None = None
+        self.opens: frozenset[str] = frozenset()
+        """The features that the client announced, which determine the opaque payloads that it accepts."""
         self.state = WAITING
         self.pings = True
         """The client answers them; else it may be silent for ever."""
@@ -263,6 +276,43 @@ class WampProtocol(WampWriter):
     def close_code(self, reason: int) -> int:
         """Clients come back by themselves after 1001."""
         return GOING_AWAY if kinds.CLOSE_REASONS[reason][1] else 1000
+
+    # --- writing ----------------------------------------------------------------------------------------------------
+
+    def say(self, *elements: object) -> None:
+        """Write a message that has no arguments."""
+        self.write(self.form.write(elements))
+
+    def put(self, elements: tuple[object, ...], parcel: EncodedMessage, key: str | None = None, flags: int = 0) -> bool:
+        """Write a message with the arguments of ``parcel``. Return False if it is too large for the client."""
+        return self.write(self.form.write(elements, parcel.tail), key, flags)
+
+    def write(self, data: bytes, key: str | None = None, flags: int = 0) -> bool:
+        """Write a serialized message. Return False if it is too large for the client."""
+        self.line.write(data, b"", key, flags)
+        return True
+
+    def refuse(self, what: type, request: int, uri: str, text: str) -> None:
+        """Reject a request with an ERROR message, without passing it to the core."""
+        self.say(8, CODES[what], request, {}, uri, [text])
+
+    def takes(self, seal: Mapping[str, str]) -> bool:
+        """Return whether the client announced support for this kind of opaque payload."""
+        return not seal or (ENCRYPTED if BARE in seal else PASSED_THROUGH) in self.opens
+
+    def ping(self) -> None:
+        """Send a ping. The reply also confirms that everything before it has arrived."""
+        if self.kept is None or self.kept.ask():
+            self.write_ping()
+
+    def write_ping(self) -> None:
+        """Send a transport-level ping."""
+        self.line.ping()
+
+    def ponged(self) -> None:
+        """Handle the reply to a ping, and send another if more needs confirming."""
+        if self.kept is not None and self.kept.answered():
+            self.ping()
 
 
 _HANDLERS: Final[dict[type, Callable[[WampProtocol, Any], Requested]]] = {  # Any: the type decides

@@ -24,8 +24,8 @@ from relay.wire.handshake import HistoryOptions, write
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
+    from relay.dialects.wamp.encoded_message import EncodedMessage
     from relay.dialects.wamp.protocol import WampProtocol
-    from relay.dialects.wamp.writer import EncodedMessage
 
 ADD_TESTAMENT: Final = "wamp.session.add_testament"
 FLUSH_TESTAMENTS: Final = "wamp.session.flush_testaments"

@@ -13,8 +13,8 @@ from typing import Final
 
 from relay.dialects.base import ListenerSettings
 from relay.dialects.wamp import serializers
+from relay.dialects.wamp.encoded_message import FRAME, EncodedMessage
 from relay.dialects.wamp.protocol import WampProtocol
-from relay.dialects.wamp.writer import FRAME, EncodedMessage
 from relay.errors import FrameTooLarge, RemoteProtocolError
 from relay.wire.message import Message
 

@@ -1,19 +1,15 @@
-"""What is written to one WAMP client: messages, and pings."""
+"""Encodes an outgoing message once for all WAMP clients that use the same serializer."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from itertools import count
 from typing import Any, ClassVar, Final
 
-from relay.dialects.base import DialectProtocol, ListenerSettings, SharedEncoding
+from relay.dialects.base import SharedEncoding
 from relay.dialects.wamp import messages as m
 from relay.dialects.wamp import serializers
 from relay.dialects.wamp.broker import place_of
-from relay.dialects.wamp.handshake import ENCRYPTED, PASSED_THROUGH
 from relay.dialects.wamp.passthru import BARE, NOT_SEALED, seal_of
-from relay.dialects.wamp.requests import CODES
-from relay.dialects.wamp.session_state import WampSessionState
 from relay.dialects.wamp.uris import EXACT, number, uri_of
 from relay.wire import kinds
 from relay.wire.audience import number_of
@@ -100,55 +96,3 @@ class EncodedMessage(SharedEncoding):
         if sender is not None and known_as:
             found |= {role: number(sender.session), f"{role}_authid": sender.user, f"{role}_authrole": known_as}
         return found
-
-
-class WampWriter(DialectProtocol):
-    """See the module. ``kept``: where the client may come back to its session. ``common``: how it gets what others get,
-    too; 0: it does not."""
-
-    common = MESSAGE
-
-    form: ClassVar[serializers.Serializer]
-    own_pings: ClassVar[bool] = False
-    """They are messages of WAMP's, not the transport's."""
-
-    def __init__(self, setting: ListenerSettings) -> None:
-        super().__init__(setting)
-        self.kept: WampSessionState | None = None
-        self.opens: frozenset[str] = frozenset()
-        """Which sealed payloads the client takes: the features that it has announced."""
-
-    def say(self, *elements: object) -> None:
-        """Write a message without args."""
-        self.write(self.form.write(elements))
-
-    def put(self, elements: tuple[object, ...], parcel: EncodedMessage, key: str | None = None, flags: int = 0) -> bool:
-        """Write a message with the args of ``parcel``; False: it is larger than the client takes."""
-        return self.write(self.form.write(elements, parcel.tail), key, flags)
-
-    def write(self, data: bytes, key: str | None = None, flags: int = 0) -> bool:
-        """Send a message; False: it is larger than the client takes."""
-        self.line.write(data, b"", key, flags)
-        return True
-
-    def refuse(self, what: type, request: int, uri: str, text: str) -> None:
-        """The error for a request that the core never hears of."""
-        self.say(8, CODES[what], request, {}, uri, [text])
-
-    def takes(self, seal: Mapping[str, str]) -> bool:
-        """Whether the client has said that it can open such a payload."""
-        return not seal or (ENCRYPTED if BARE in seal else PASSED_THROUGH) in self.opens
-
-    def ping(self) -> None:
-        """Ask for a sign of life, and so for what has arrived."""
-        if self.kept is None or self.kept.ask():
-            self.write_ping()
-
-    def write_ping(self) -> None:
-        """By the transport's means."""
-        self.line.ping()
-
-    def ponged(self) -> None:
-        """As ``DialectProtocol``."""
-        if self.kept is not None and self.kept.answered():
-            self.ping()
