@@ -1,20 +1,13 @@
-"""What a native transport says about itself: its socket, lent to whoever asks, its addresses, its log prefix."""
-
+"""Helpers that give a uvloop transport's socket, addresses and log prefix in the form that Twisted expects."""
 
 from __future__ import annotations
 
 import asyncio
 import socket
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from twisted.internet.address import IPv4Address, IPv6Address
-from twisted.internet.interfaces import ILoggingContext, ISystemHandle
-from zope.interface import implementer
-
-from relay.reactor.iteration import LoopIteration
-
-if TYPE_CHECKING:
-    from relay.reactor.uv import UvReactor
+from twisted.internet.interfaces import ILoggingContext
 
 
 class BorrowedSocket(socket.socket):
@@ -54,48 +47,3 @@ def log_prefix_of(logger: object) -> str:
     if ILoggingContext.providedBy(logger):
         return str(logger.logPrefix())
     return logger.__class__.__name__
-
-
-@implementer(ISystemHandle, ILoggingContext)
-class SocketInfoMixin:
-    """Mixed into a stream: what programs ask a transport about itself."""
-
-    __slots__ = ()
-
-    uv: asyncio.Transport
-    turn: LoopIteration
-    protocol: Any
-    sessionno: int
-    disconnected: bool
-
-    @property
-    def reactor(self) -> UvReactor:
-        """The reactor that runs this connection."""
-        return self.turn.reactor
-
-    @property
-    def socket(self) -> BorrowedSocket:
-        """The connection's socket, lent: see ``getHandle``."""
-        handle = None if self.disconnected else borrowed(self.uv)
-        if handle is None:
-            raise AttributeError("the connection is closed")
-        handle.settimeout(0)
-        return handle
-
-    def getHandle(self) -> Any:  # Any: after startTLS it is the TLS connection
-        """Return the socket, for its options and addresses.  It must not be read from, written to or kept."""
-        return self.socket
-
-    def fileno(self) -> int:
-        """Return the descriptor, or -1 when the connection is lost."""
-        handle = None if self.disconnected else borrowed(self.uv)
-        return -1 if handle is None else handle.fileno()
-
-    def logPrefix(self) -> str:
-        """Return the prefix of what is logged while the protocol runs."""
-        return self.logstr
-
-    @property
-    def logstr(self) -> str:
-        """The log prefix: protocol and number."""
-        return f"{log_prefix_of(self.protocol)},{self.sessionno}"

@@ -14,7 +14,7 @@ Life of a connection.  Whatever ends it, ``connectionLost`` of the protocol come
 The reason is the first line that fits: what was noted when the end was decided (aborted, the application's error);
 no error from uvloop: ``ConnectionDone``; else ``ConnectionLost``.
 """
-# ruff: noqa: N802 - the names of methods and arguments are Twisted's
+# ruff: noqa: N802, N803 - the names of methods and arguments are Twisted's
 
 from __future__ import annotations
 
@@ -22,23 +22,30 @@ import asyncio
 import socket
 import struct
 from contextlib import suppress
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from twisted.internet import main
 from twisted.internet.error import ConnectionAborted
 from twisted.internet.interfaces import (
     IConsumer,
     IHalfCloseableProtocol,
+    ILoggingContext,
+    IProducer,
+    IPullProducer,
     IPushProducer,
+    ISystemHandle,
 )
 from twisted.internet.protocol import Protocol
 from twisted.python import log
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.reactor.handle import SocketInfoMixin, borrowed
+from relay.reactor.handle import BorrowedSocket, borrowed, log_prefix_of
 from relay.reactor.iteration import LoopIteration
-from relay.reactor.writer import StreamWriterBase
+from relay.reactor.writer import CoalescedOutput
+
+if TYPE_CHECKING:
+    from relay.reactor.uv import UvReactor
 
 _DONE = Failure(main.CONNECTION_DONE)
 _LOST = Failure(main.CONNECTION_LOST)
@@ -50,18 +57,29 @@ READ_BYTES = 64 * 1024
 _LINGER_NONE = struct.pack("ii", 1, 0)  # close with a reset and drop what is not sent: l_onoff 1, l_linger 0
 
 
-@implementer(IConsumer, IPushProducer)
-class Stream(StreamWriterBase, SocketInfoMixin):
-    """A connected socket of any family.
+@implementer(IConsumer, IPushProducer, ISystemHandle, ILoggingContext)
+class Stream(CoalescedOutput):
+    """A Twisted transport for a connected socket of any family. Subclasses implement the address family.
 
-    ``owner`` is the port that accepted it or the connector that made it (None when it was adopted); ``sessionno``
-    is its number among the connections of the port.  Subclasses know the family and who the owner is.
+    Public attributes have the same names as in Twisted's own transports, because programs read them.
+
+    Attributes:
+        owner: The port that accepted the connection or the connector that made it, or None if it was adopted.
+        sessionno: The connection's number among those of its port.
     """
 
-    __slots__ = ("__weakref__", "_eof", "_held", "owner", "reading", "sessionno")
+    __slots__ = (
+        "__weakref__", "_eof", "_held", "_reason", "_write_ending", "disconnected", "disconnecting", "owner",
+        "protocol", "reading", "sessionno",
+    )  # fmt: skip
 
     def __init__(self, turn: LoopIteration, uv: asyncio.Transport, owner: Any) -> None:  # Any: a port or a connector
         super().__init__(turn, uv)
+        self.protocol: Protocol | None = None
+        self.disconnected = False
+        self.disconnecting = False
+        self._write_ending = False
+        self._reason: Failure | None = None  # why the connection is being ended, once that is decided
         self.owner = owner
         self.sessionno = 0
         self.reading = True
@@ -226,6 +244,121 @@ class Stream(StreamWriterBase, SocketInfoMixin):
     def waiting(self) -> bool:
         """Whether there is output that the kernel has not taken."""
         return self.connected and self.unsent > 0
+
+    # Writing and closing (ITransport, IConsumer)
+
+    def loseConnection(self, _connDone: object = None) -> None:
+        """Close once everything is sent and no producer is waiting; nothing more is read from now on."""
+        if self.connected and not self.disconnecting:
+            self.disconnecting = True
+            self._on_drain = True
+            self.stopReading()
+            self._touch()
+
+    def loseWriteConnection(self) -> None:
+        """Close the write side once everything is sent; the protocol then hears ``writeConnectionLost``."""
+        self._write_ending = True
+        self._on_drain = True
+        self._touch()
+
+    def registerProducer(self, producer: IProducer, streaming: bool) -> None:
+        """Take data from ``producer``: a push producer if ``streaming``, else one that is pulled when drained.
+
+        Raises ``RuntimeError`` when there is one already.
+        """
+        if self.producer is not None:
+            raise RuntimeError(
+                f"Cannot register producer {producer}, because producer {self.producer} was never unregistered."
+            )
+        if self.disconnected:
+            producer.stopProducing()
+            return
+        self.producer = producer
+        self.streamingProducer = streaming
+        self.producerPaused = False
+        if not streaming:
+            self._on_drain = True
+            cast(IPullProducer, producer).resumeProducing()
+
+    def unregisterProducer(self) -> None:
+        """Forget the producer; a close that waited for it goes on."""
+        self.producer = None
+        if self.connected and self.disconnecting:
+            self._touch()
+
+    def stopConsuming(self) -> None:
+        """Forget the producer and close."""
+        self.unregisterProducer()
+        self.loseConnection()
+
+    def _drained(self) -> None:
+        producer = self.producer
+        if self._reason is not None:
+            return
+        if producer is not None and (self.producerPaused or not self.streamingProducer):
+            self.producerPaused = False
+            # Nobody waits any more, and the flush of each turn need not ask; unless the producer pauses again.
+            self._on_drain = self.disconnecting or self._write_ending or not self.streamingProducer
+            try:
+                cast(IPullProducer, producer).resumeProducing()
+            except BaseException:  # noqa: BLE001 - any error of the application closes its connection
+                self.fail(Failure())
+        elif self.disconnecting:
+            self._writable = False
+            self.uv.close()
+        elif self._write_ending and self._writable:
+            self._writable = False
+            self._close_write()
+
+    def _close_write(self) -> None:
+        self._shutdown(socket.SHUT_WR)
+        half = IHalfCloseableProtocol(self.protocol, None)
+        if half is not None:
+            try:
+                half.writeConnectionLost()
+            except BaseException:  # noqa: BLE001 - any error of the application closes its connection
+                self.fail(Failure())
+
+    def _shutdown(self, how: int) -> None:
+        handle = borrowed(self.uv)
+        if handle is not None:
+            # An error means that the peer was faster: the connection is gone, and uvloop reports that itself.
+            with suppress(OSError):
+                handle.shutdown(how)
+
+    # The socket and the log prefix (ISystemHandle, ILoggingContext)
+
+    @property
+    def reactor(self) -> UvReactor:
+        """The reactor that runs this connection."""
+        return self.turn.reactor
+
+    @property
+    def socket(self) -> BorrowedSocket:
+        """The connection's socket, lent: see ``getHandle``."""
+        handle = None if self.disconnected else borrowed(self.uv)
+        if handle is None:
+            raise AttributeError("the connection is closed")
+        handle.settimeout(0)
+        return handle
+
+    def getHandle(self) -> Any:  # Any: after startTLS it is the TLS connection
+        """Return the socket, for its options and addresses.  It must not be read from, written to or kept."""
+        return self.socket
+
+    def fileno(self) -> int:
+        """Return the descriptor, or -1 when the connection is lost."""
+        handle = None if self.disconnected else borrowed(self.uv)
+        return -1 if handle is None else handle.fileno()
+
+    def logPrefix(self) -> str:
+        """Return the prefix of what is logged while the protocol runs."""
+        return self.logstr
+
+    @property
+    def logstr(self) -> str:
+        """The log prefix: protocol and number."""
+        return f"{log_prefix_of(self.protocol)},{self.sessionno}"
 
 
 class ReadBacklog:

@@ -1,4 +1,4 @@
-"""The write side of a stream: writes of a turn joined into one send, producers, half-close and orderly close.
+"""Buffers a stream's writes and sends them together at the end of each reactor iteration.
 
 States of the write side, by what stands between a write and the kernel::
 
@@ -12,22 +12,16 @@ While blocked nothing is handed to uvloop: everything written waits here and is 
 its own buffer is empty (its limits are set to zero, so it reports exactly that).  "Drained" is the only moment at
 which a producer is resumed, a half-close is sent or the connection is closed; it is never inside ``write``.
 """
-# ruff: noqa: N802, N803 - the names of methods and arguments are Twisted's
 
 from __future__ import annotations
 
 import asyncio
-import socket
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import cast
 
-from twisted.internet.interfaces import IHalfCloseableProtocol, IProducer, IPullProducer, IPushProducer
-from twisted.internet.protocol import Protocol
-from twisted.python.failure import Failure
+from twisted.internet.interfaces import IProducer, IPushProducer
 
 from relay.reactor import sending
-from relay.reactor.handle import borrowed
 from relay.reactor.iteration import LoopIteration
 
 #: Joined output is sent without waiting for the end of the turn once it is this long: a pipe's worth, at which
@@ -190,110 +184,3 @@ class CoalescedOutput(asyncio.Protocol):
 
 if sending.prepare is not None:
     sending.prepare(CoalescedOutput, _NOTHING)
-
-
-class StreamWriterBase(CoalescedOutput):
-    """Base of a stream transport: ``IConsumer`` and the writing half of ``ITransport``.
-
-    Names without underscore are those of Twisted's own transports, which programs read.  Subclasses provide
-    ``stopReading`` and ``fail``.
-    """
-
-    __slots__ = ("_reason", "_write_ending", "disconnected", "disconnecting", "protocol")
-
-    def __init__(self, turn: LoopIteration, uv: asyncio.Transport) -> None:
-        super().__init__(turn, uv)
-        self.protocol: Protocol | None = None
-        self.disconnected = False
-        self.disconnecting = False
-        self._write_ending = False
-        self._reason: Failure | None = None  # why the connection is being ended, once that is decided
-
-    def loseConnection(self, _connDone: object = None) -> None:
-        """Close once everything is sent and no producer is waiting; nothing more is read from now on."""
-        if self.connected and not self.disconnecting:
-            self.disconnecting = True
-            self._on_drain = True
-            self.stopReading()
-            self._touch()
-
-    def loseWriteConnection(self) -> None:
-        """Close the write side once everything is sent; the protocol then hears ``writeConnectionLost``."""
-        self._write_ending = True
-        self._on_drain = True
-        self._touch()
-
-    def registerProducer(self, producer: IProducer, streaming: bool) -> None:
-        """Take data from ``producer``: a push producer if ``streaming``, else one that is pulled when drained.
-
-        Raises ``RuntimeError`` when there is one already.
-        """
-        if self.producer is not None:
-            raise RuntimeError(
-                f"Cannot register producer {producer}, because producer {self.producer} was never unregistered."
-            )
-        if self.disconnected:
-            producer.stopProducing()
-            return
-        self.producer = producer
-        self.streamingProducer = streaming
-        self.producerPaused = False
-        if not streaming:
-            self._on_drain = True
-            cast(IPullProducer, producer).resumeProducing()
-
-    def unregisterProducer(self) -> None:
-        """Forget the producer; a close that waited for it goes on."""
-        self.producer = None
-        if self.connected and self.disconnecting:
-            self._touch()
-
-    def stopConsuming(self) -> None:
-        """Forget the producer and close."""
-        self.unregisterProducer()
-        self.loseConnection()
-
-    def stopReading(self) -> None:
-        """Stop delivering what the peer sends."""
-        raise NotImplementedError
-
-    def fail(self, failure: Failure) -> None:
-        """Log ``failure`` and close the connection at once with it as the reason."""
-        raise NotImplementedError
-
-    # Inside
-
-    def _drained(self) -> None:
-        producer = self.producer
-        if self._reason is not None:
-            return
-        if producer is not None and (self.producerPaused or not self.streamingProducer):
-            self.producerPaused = False
-            # Nobody waits any more, and the flush of each turn need not ask; unless the producer pauses again.
-            self._on_drain = self.disconnecting or self._write_ending or not self.streamingProducer
-            try:
-                cast(IPullProducer, producer).resumeProducing()
-            except BaseException:  # noqa: BLE001 - any error of the application closes its connection
-                self.fail(Failure())
-        elif self.disconnecting:
-            self._writable = False
-            self.uv.close()
-        elif self._write_ending and self._writable:
-            self._writable = False
-            self._close_write()
-
-    def _close_write(self) -> None:
-        self._shutdown(socket.SHUT_WR)
-        half = IHalfCloseableProtocol(self.protocol, None)
-        if half is not None:
-            try:
-                half.writeConnectionLost()
-            except BaseException:  # noqa: BLE001 - any error of the application closes its connection
-                self.fail(Failure())
-
-    def _shutdown(self, how: int) -> None:
-        handle = borrowed(self.uv)
-        if handle is not None:
-            # An error means that the peer was faster: the connection is gone, and uvloop reports that itself.
-            with suppress(OSError):
-                handle.shutdown(how)
