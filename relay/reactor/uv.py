@@ -6,7 +6,7 @@ What goes where::
     connectTCP, connectSSL, connectUNIX                    connector.py   a descriptor, then a stream
     their connections, and adoptStreamConnection           stream.py      uvloop reads and writes
     listenUDP, listenMulticast, adoptDatagramPort          datagram.py    uvloop receives
-    the end of a turn, joined writes                       turn.py, outgoing.py
+    the end of a turn, joined writes                       iteration.py, writer.py
     processes, terminals, standard input, UNIX datagrams,
     whoever calls addReader or addWriter                   inherited      the loop's add_reader and add_writer
     timers, threads, signals                               inherited, improved below
@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import socket
 import time
 from collections.abc import Callable
 from typing import Any
@@ -29,19 +30,25 @@ from typing import Any
 import uvloop
 from twisted.internet.asyncioreactor import AsyncioSelectorReactor
 from twisted.internet.base import DelayedCall, ReactorBase
-from twisted.internet.interfaces import IReadDescriptor, IWriteDescriptor
+from twisted.internet.error import UnsupportedAddressFamily
+from twisted.internet.interfaces import IConnector, IListeningPort, IProtocolFactory, IReadDescriptor, IWriteDescriptor
 from twisted.internet.main import installReactor
+from twisted.internet.protocol import AbstractDatagramProtocol, ClientFactory
 from twisted.logger import Logger
+from twisted.protocols.tls import TLSMemoryBIOFactory
 from twisted.python import context, threadable
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.reactor.datagram import NativeDatagrams
-from relay.reactor.iteration import IReactorTurn, LazyLogContext, LoopIteration
-from relay.reactor.port import NativePort
+from relay.reactor.connector import Bind, TcpConnector, UnixConnector
+from relay.reactor.datagram import MulticastPort, NativeDatagrams, UdpPort
+from relay.reactor.iteration import IReactorTurn, IterationClock, LazyLogContext, LoopIteration
+from relay.reactor.port import NativePort, TcpPort, UnixPort
 from relay.reactor.signals import Signals
-from relay.reactor.sockets import NativeSockets
-from relay.reactor.stream import Stream
+from relay.reactor.stream import PendingTransport, Stream, hand_over
+from relay.reactor.tcp import TcpServer
+from relay.reactor.tls import ContextFactory
+from relay.reactor.unix import UnixServer
 
 _log = Logger()
 
@@ -54,9 +61,12 @@ _AHEAD_S = time.time() - time.monotonic()
 #: Timers of the loop count whole milliseconds.
 _TICK_S = 0.001
 
+_STREAM_FAMILIES = (socket.AF_INET, socket.AF_INET6, socket.AF_UNIX)
+_DATAGRAM_FAMILIES = (socket.AF_INET, socket.AF_INET6)
+
 
 @implementer(IReactorTurn)
-class UvReactor(NativeSockets, AsyncioSelectorReactor):  # type: ignore[misc]  # connectTCP is generic in Twisted
+class UvReactor(AsyncioSelectorReactor):
     """Twisted's reactor over uvloop; ``loop`` is a uvloop loop, by default a new one."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
@@ -77,6 +87,149 @@ class UvReactor(NativeSockets, AsyncioSelectorReactor):  # type: ignore[misc]  #
         See ``relay.reactor.iteration.IReactorTurn``.
         """
         self.turn.call(callable)
+
+    # IReactorTCP, IReactorSSL, IReactorUNIX, IReactorUDP, IReactorMulticast and IReactorSocket
+    # A backlog is passed to the operating system unchanged.
+
+    def listenTCP(
+        self, port: Any, factory: IProtocolFactory, backlog: int = 50, interface: str = ""
+    ) -> TcpPort:  # Any: a number, or the object that Twisted's makeBinding returns
+        """Listen on a TCP port.  Raises ``CannotListenError``."""
+        listening = TcpPort(port, factory, backlog, interface, self)
+        listening.startListening()
+        return listening
+
+    def connectTCP(  # type: ignore[override]  # generic in Twisted
+        self, host: str, port: int, factory: ClientFactory, timeout: float = 30.0, bindAddress: Bind = None
+    ) -> IConnector:
+        """Connect to a TCP port, within ``timeout`` seconds."""
+        connector = TcpConnector(host, port, factory, timeout, bindAddress, self)
+        connector.connect()
+        return connector
+
+    def listenSSL(
+        self,
+        port: Any,  # Any: as in listenTCP
+        factory: IProtocolFactory,
+        contextFactory: ContextFactory,
+        backlog: int = 50,
+        interface: str = "",
+    ) -> TcpPort:
+        """Listen on a TCP port for TLS connections.  Raises ``CannotListenError``."""
+        over_tls = TLSMemoryBIOFactory(contextFactory, False, factory, clock=IterationClock(self.turn))
+        listening = self.listenTCP(port, over_tls, backlog, interface)
+        listening._type = "TLS"
+        return listening
+
+    def connectSSL(
+        self,
+        host: str,
+        port: int,
+        factory: ClientFactory,
+        contextFactory: ContextFactory,
+        timeout: float = 30.0,
+        bindAddress: Bind = None,
+    ) -> IConnector:
+        """Connect to a TCP port and start TLS, within ``timeout`` seconds for the connection."""
+        over_tls: Any = TLSMemoryBIOFactory(contextFactory, True, factory, clock=IterationClock(self.turn))
+        return self.connectTCP(host, port, over_tls, timeout, bindAddress)
+
+    def listenUNIX(
+        self,
+        address: Any,  # Any: a str or bytes; Twisted's port says bytes and takes both
+        factory: IProtocolFactory,
+        backlog: int = 50,
+        mode: int = 0o666,
+        wantPID: bool = False,
+    ) -> UnixPort:
+        """Listen on a UNIX stream socket.  Raises ``CannotListenError``."""
+        listening = UnixPort(address, factory, backlog, mode, self, wantPID)
+        listening.startListening()
+        return listening
+
+    def connectUNIX(
+        self, address: str | bytes, factory: ClientFactory, timeout: float = 30, checkPID: bool = False
+    ) -> IConnector:
+        """Connect to a UNIX stream socket, within ``timeout`` seconds."""
+        connector = UnixConnector(address, factory, timeout, self, checkPID)
+        connector.connect()
+        return connector
+
+    def listenUDP(
+        self, port: int, protocol: AbstractDatagramProtocol, interface: str = "", maxPacketSize: int = 8192
+    ) -> UdpPort:
+        """Receive and send datagrams on a UDP port.  Raises ``CannotListenError``."""
+        listening = UdpPort(port, protocol, interface, maxPacketSize, self)
+        listening.startListening()
+        return listening
+
+    def listenMulticast(
+        self,
+        port: int,
+        protocol: AbstractDatagramProtocol,
+        interface: str = "",
+        maxPacketSize: int = 8192,
+        listenMultiple: bool = False,
+    ) -> MulticastPort:
+        """Receive and send datagrams on a UDP port that can join groups.  Raises ``CannotListenError``."""
+        reactor: Any = self  # a reactor, once this is mixed in
+        listening = MulticastPort(port, protocol, interface, maxPacketSize, reactor, listenMultiple)
+        listening.startListening()
+        return listening
+
+    def adoptStreamPort(self, fileDescriptor: int, addressFamily: int, factory: IProtocolFactory) -> IListeningPort:
+        """Accept from a listening socket that somebody else made.
+
+        Its options stay as they are, and so does its backlog, except that a UNIX socket, which does not tell what it
+        has, gets the system's maximum. The file of a UNIX socket belongs to who made it: neither is its mode changed,
+        nor is it removed at the end.
+        """
+        if addressFamily not in _STREAM_FAMILIES:
+            raise UnsupportedAddressFamily(addressFamily)
+        listening: Any  # Twisted's two ports have no typed base in common
+        if addressFamily == socket.AF_UNIX:
+            listening = UnixPort._fromListeningDescriptor(self, fileDescriptor, factory)
+            listening.backlog = socket.SOMAXCONN
+            listening._bindPath = b"\0" + listening._bindPath  # Twisted's port takes it for one without a file
+            listening._shouldShutdown = False  # it would end for all who have it, as with TCP
+        else:
+            listening = TcpPort._fromListeningDescriptor(self, fileDescriptor, addressFamily, factory)
+        listening.startListening()
+        return listening  # type: ignore[no-any-return]
+
+    def adoptStreamConnection(
+        self, fileDescriptor: int, addressFamily: int, factory: IProtocolFactory
+    ) -> Stream | None:
+        """Serve a connected socket that somebody else made; return its transport, or None if the factory refused it."""
+        if addressFamily not in _STREAM_FAMILIES:
+            raise UnsupportedAddressFamily(addressFamily)
+        sock = socket.fromfd(fileDescriptor, addressFamily, socket.SOCK_STREAM)
+        sock.setblocking(False)
+        stream: Any  # one of two classes, whose addresses differ
+        if addressFamily == socket.AF_UNIX:
+            stream = UnixServer(self.turn, PendingTransport(sock), None)
+            address = stream.getHost()  # the peer has no name
+        else:
+            stream = TcpServer(self.turn, PendingTransport(sock), None)
+            address = stream.getPeer()
+            stream.sessionno = address.port
+        protocol: Any = factory.buildProtocol(address)
+        if protocol is None:
+            sock.close()
+            return None
+        hand_over(stream, sock)
+        stream.open(protocol)
+        return stream  # type: ignore[no-any-return]
+
+    def adoptDatagramPort(
+        self, fileDescriptor: int, addressFamily: int, protocol: AbstractDatagramProtocol, maxPacketSize: int = 8192
+    ) -> IListeningPort:
+        """Receive and send on a UDP socket that somebody else made."""
+        if addressFamily not in _DATAGRAM_FAMILIES:
+            raise UnsupportedAddressFamily(addressFamily)
+        listening: Any = UdpPort._fromListeningDescriptor(self, fileDescriptor, addressFamily, protocol, maxPacketSize)
+        listening.startListening()
+        return listening  # type: ignore[no-any-return]
 
     # Native transports
 
