@@ -1,8 +1,12 @@
-"""The samples of the documentation: those of clients.md run as they stand, the browser's pass ``tsc --strict``, and
-each name that a sample uses is defined or imported in it."""
+"""Checks the samples in the documentation.
+
+Those of the README and clients.md run unchanged, the browser samples pass ``tsc --strict``, and every name that a
+sample uses is defined or imported in it.
+"""
 
 from __future__ import annotations
 
+import json
 import re
 import subprocess
 import sys
@@ -25,7 +29,7 @@ STRICT: Final = (
     "--strict", "--noEmit", "--target", "es2022", "--module", "es2022", "--moduleResolution", "bundler",
     "--lib", "es2023,dom,dom.iterable",
 )  # fmt: skip
-_SAMPLE: Final = re.compile(r"^```(python|js)\n(.*?)^```", re.MULTILINE | re.DOTALL)
+_SAMPLE: Final = re.compile(r"^```(python|js|sh)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 PROGRAMS: Final = {
     "asyncio.run(main())": ("room.1 ann {'text': 'hello'}", "job 7"),
     "react(lambda reactor": ("HELLO",),
@@ -53,6 +57,11 @@ def samples(*pages: Path) -> Iterator[Sample]:
         for found in _SAMPLE.finditer(text):
             line = text.count("\n", 0, found.start()) + 1
             yield Sample(f"{page.name}:{line}", found[1], found[2])
+
+
+def with_ports(code: str, node: NodeProcess) -> str:
+    """Replace the default ports in ``code`` with those of ``node``."""
+    return code.replace(":8000", f":{node.stream}").replace(":8080", f":{node.web}")
 
 
 class SampleCase(SynchronousTestCase):
@@ -89,6 +98,17 @@ class WordTests(SampleCase):
         self.assertGreater(len(lines), 5)
         subprocess.run([sys.executable, "-c", "\n".join(lines)], check=True, capture_output=True)
 
+    def test_links(self) -> None:
+        """Links in the introductory pages lead to files and headings that exist."""
+        for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md", "docs/installation.md", "docs/quickstart.md"):
+            page = ROOT / name
+            for path, anchor in re.findall(r"\]\(([^)#:]+)(?:#([^)]+))?\)", page.read_text("utf-8")):
+                target = page.parent / path
+                self.assertTrue(target.is_file(), (name, path))
+                if anchor:
+                    headings = re.findall(r"^#+ (.*)", target.read_text("utf-8").lower(), re.MULTILINE)
+                    self.assertIn(anchor, [re.sub(r"[^\w -]", "", each).replace(" ", "-") for each in headings], name)
+
     def test_plugins(self) -> None:
         """The modules of handlers.md can be imported."""
         for sample in self.of("python", "handlers.md"):
@@ -111,8 +131,39 @@ class WordTests(SampleCase):
         self.assertEqual(found.stdout + found.stderr, "")
 
 
+class ReadmeTests(SampleCase):
+    """Runs the README's samples against a node that has no configuration file, as a new user's does."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.node = NodeProcess()
+        self.addCleanup(self.node.close)
+        ports = [f"--port=web={self.node.web}", f"--port=stream={self.node.stream}"]
+        self.node.inside = lambda command: [*(each for each in command if not each.startswith("--config=")), *ports]
+        self.node.start()
+
+    def output(self, language: str, program: str) -> list[str]:
+        """Run the README's only sample in ``language`` with ``program -c``, and return the lines that it prints."""
+        (sample,) = (each for each in samples(ROOT / "README.md") if each.language == language)
+        command = [program, "-c", with_ports(sample.code, self.node)]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+        self.assertEqual(done.returncode, 0, done.stderr)
+        return done.stdout.splitlines()
+
+    def test_shell(self) -> None:
+        """The first example reads back the message that it publishes."""
+        require("curl")
+        published, read = map(json.loads, self.output("sh", "sh"))
+        events = [(event["offset"], event["body"]) for event in read["events"]]
+        self.assertEqual(events, [(published["offset"], {"text": "hello"})])
+
+    def test_python(self) -> None:
+        """The program prints what its comments say."""
+        self.assertEqual(self.output("python", sys.executable), ["room.1 {'text': 'hello'}", "6"])
+
+
 class RunTests(SampleCase):
-    """Those of clients.md against a node; only the node's ports are others."""
+    """Runs samples against a node, changing only the port numbers."""
 
     def setUp(self) -> None:
         super().setUp()
@@ -123,7 +174,7 @@ class RunTests(SampleCase):
     def test_python(self) -> None:
         """Each program ends by itself, and prints what it promises."""
         for sample in self.of("python", "clients.md"):
-            code = sample.code.replace(":8000", f":{self.node.stream}").replace(":8080", f":{self.node.web}")
+            code = with_ports(sample.code, self.node)
             done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=False)
             self.assertEqual((done.returncode, done.stderr), (0, ""), sample.place)
             wanted = next(lines for part, lines in PROGRAMS.items() if part in code)

@@ -40,7 +40,7 @@ class Clients(SynchronousTestCase):
     """Programs that know nothing of relay."""
 
     def test_curl(self) -> None:
-        """The second line of the README's tour; and one answer at a time."""
+        """curl receives a stream of events, as in the quick start, and can also poll."""
         curl = require("curl")
         page = node().page
         command = [curl, "-sN", "--max-time", "20", f"{page}events?channel=lobby"]
