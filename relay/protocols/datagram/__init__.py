@@ -1,1 +1,1 @@
-"""The UDP socket, port base class, demultiplexer and timers that the datagram transports share."""
+"""The socket, demultiplexer, timers and base classes (endpoint, port, transport) that datagram transports share."""

@@ -1,4 +1,4 @@
-"""From a listener of the configuration to its KCP port: options, key, socket."""
+"""Creates the port for a listener with ``transport: kcp``, with its session options and cipher."""
 
 from __future__ import annotations
 
@@ -8,12 +8,10 @@ from socket import socket
 from typing import Any
 
 import msgspec
-from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IListeningPort, IProtocolFactory, IStreamServerEndpoint
-from zope.interface import implementer
 
 from relay.config.kcp import Kcp
 from relay.errors import ConfigError
+from relay.protocols.datagram.endpoint import DatagramEndpoint
 from relay.protocols.detection import ProtocolDetectorFactory
 from relay.protocols.kcp.port import KcpPort
 from relay.wire.kcp.ciphers import KEYLESS, DatagramCipher, cipher_of, key_of
@@ -21,7 +19,7 @@ from relay.wire.kcp.options import KcpOptions, options_for
 
 
 def options_of(settings: Kcp) -> KcpOptions:
-    """The options of sessions: the profile, and what the configuration says otherwise. Raises ``ConfigError``."""
+    """Return the profile's session options with the configured overrides applied. Raises ``ConfigError``."""
     changed: dict[str, int] = {}
     if settings.window:
         changed |= {"send_window": settings.window, "receive_window": settings.window}
@@ -32,7 +30,7 @@ def options_of(settings: Kcp) -> KcpOptions:
 
 
 def cipher_for(settings: Kcp) -> DatagramCipher:
-    """The cipher with its key. Raises ``ConfigError``."""
+    """Create the configured cipher with its key. Raises ``ConfigError``."""
     if settings.cipher in KEYLESS:
         return cipher_of(settings.cipher, b"")
     if not settings.key:
@@ -40,26 +38,19 @@ def cipher_for(settings: Kcp) -> DatagramCipher:
     return cipher_of(settings.cipher, key_of(str(settings.key)))
 
 
-@implementer(IStreamServerEndpoint)
-class KcpEndpoint:
-    """Listens as an endpoint for streams does. ``given``: as for UDP. Making it raises ``ConfigError``,
-    listening ``OSError`` too."""
+class KcpEndpoint(DatagramEndpoint):
+    """Listens for KCP. The factory builds a protocol for each session, or for each smux stream.
+
+    The constructor raises ``ConfigError`` if the settings are invalid.
+    """
 
     def __init__(
         self, reactor: Any, settings: Kcp, address: str, reuse_port: bool, given: socket | None = None
-    ) -> None:  # Any: IReactorFDSet
-        self._reactor = reactor
+    ) -> None:
+        super().__init__(reactor, address, reuse_port, given)
         self._settings = settings
-        self._address = address
-        self._reuse_port = reuse_port
-        self._given = given
         self._options = options_of(settings)
         self._cipher = cipher_for(settings)
 
-    def listen(self, factory: IProtocolFactory) -> Deferred[IListeningPort]:
-        """A port that is listened on; ``factory`` gives a protocol for each session, or each stream of smux."""
-        assert isinstance(factory, ProtocolDetectorFactory)
-        port = KcpPort(
-            factory, self._settings, self._options, self._cipher, self._reactor, time.monotonic, os.urandom
-        )
-        return port.listen_at(self._address, self._reuse_port, self._given)
+    def _build_port(self, factory: ProtocolDetectorFactory) -> KcpPort:
+        return KcpPort(factory, self._settings, self._options, self._cipher, self._reactor, time.monotonic, os.urandom)

@@ -1,19 +1,18 @@
-"""KCP on a UDP port: which datagram is whose, when which session has to be looked at, and what leaves in one call.
+"""The port for KCP: routes datagrams to sessions and runs the sessions' timers.
 
 ::
 
     batch of datagrams ─▶ cipher ─▶ by address ─┬─▶ its session
-                                                ├─▶ a session that moved (authenticated ciphers only)
-                                                └─▶ a new session: its first segment is PUSH 0, and it may come in
-    all that came, to the protocols ─▶ end of turn: acknowledgements and answers, one call per session
+                                                ├─▶ a session that migrated (authenticated ciphers only)
+                                                └─▶ a new session, if the segment is PUSH 0 and the client is admitted
 
-A datagram that does not pass the cipher, is no KCP from end to end, or belongs to nobody leaves nothing behind. What is
-sent to an address that has not yet shown that it receives there is at most three times what came from it, and so many
-sessions at once may be in that state (``unproven_max``).
+A datagram that fails decryption, is not entirely valid KCP or belongs to no session creates no state. Until a peer has
+proved that it receives at its address, it is sent at most three times the bytes that came from there, and at most
+``unproven_max`` sessions may be in that state. The proof is an echoed timestamp, so the clock has a random origin that
+makes timestamps impossible to guess.
 
-Time: retransmissions stand on a fine wheel that turns only while something stands on it; idle sessions are
-looked at together every ``SWEEP_S``. The clock must be fine and must not go back; its zero is random here, so that the
-time stamps which prove an address cannot be guessed.
+Retransmissions use a deadline heap, which costs nothing while it is empty. Idle sessions are checked together every
+``SWEEP_S`` seconds.
 """
 
 from __future__ import annotations
@@ -22,15 +21,16 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from twisted.internet import error
-from twisted.internet.interfaces import IAddress, IDelayedCall, IProtocol
+from twisted.internet.interfaces import IAddress, IProtocol
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay.config.kcp import Kcp
 from relay.dialects.registry import MAJULA
-from relay.protocols.datagram.port import DatagramPort
-from relay.protocols.datagram.sockets import Address, Batch, DatagramSocket, address_of
-from relay.protocols.datagram.timers import GRAIN_S, DeadlineHeap
+from relay.protocols.datagram.port import SWEEP_S, ConnectionPort
+from relay.protocols.datagram.sockets import Address, Batch, address_of
+from relay.protocols.datagram.timers import GRAIN_S
+from relay.protocols.datagram.transport import AMPLIFICATION_MAX
 from relay.protocols.detection import ProtocolDetectorFactory
 from relay.protocols.kcp.smux import SmuxSession
 from relay.protocols.kcp.transport import KcpTransport
@@ -43,11 +43,9 @@ from relay.wire.kcp.session import KcpSession, first_payload
 
 log = Logger(namespace="relay.protocols.kcp")
 
-SWEEP_S: Final = 5.0
-AMPLIFICATION_MAX: Final = 3
 REPLACE_SILENCE_MS: Final = 5000
-"""Without authentication a new conversation from the same address ends the old one only after such a silence; else
-anybody who can write another's address into a datagram could end its session."""
+"""Without an authenticated cipher, a new conversation from the same address replaces the old one only after this much
+silence. Otherwise anyone who can spoof a client's address could end its session."""
 SMUX_VERSIONS: Final = (1, 2)
 
 TIMED_OUT: Final = Failure(error.TimeoutError("nothing came for the idle time-out"))
@@ -55,9 +53,17 @@ DEAD: Final = Failure(error.ConnectionLost("a segment was sent in vain again and
 REPLACED: Final = Failure(error.ConnectionLost("the peer began anew"))
 
 
-class KcpPort(DatagramPort):
-    """The sessions of one listener. ``clock`` gives seconds, ``random_bytes(n)`` nonces. Counters: ``undecided``
-    datagrams that were nobody's, ``moved`` sessions that changed their address."""
+class KcpPort(ConnectionPort[KcpTransport]):
+    """Routes datagrams to the sessions of one KCP listener.
+
+    Args:
+        random_bytes: Returns the given number of random bytes, for nonces.
+
+    Attributes:
+        undecided: The number of datagrams that belonged to no session.
+    """
+
+    sweeps = True
 
     def __init__(
         self,
@@ -65,42 +71,30 @@ class KcpPort(DatagramPort):
         settings: Kcp,
         options: KcpOptions,
         cipher: DatagramCipher,
-        reactor: Any,  # Any: IReactorTime, and for a real socket IReactorFDSet
+        reactor: Any,
         clock: Callable[[], float],
         random_bytes: Callable[[int], bytes],
     ) -> None:
-        super().__init__(factory, reactor)
+        super().__init__(factory, reactor, clock, GRAIN_S)
         self.sessions: dict[Address, KcpTransport] = {}
         self.undecided = 0
-        self.moved = 0
-        self.full: set[KcpTransport] = set()
         self.high_bytes = options.send_window * options.mtu
         self.low_bytes = self.high_bytes // 2
-        self.nodelay = factory.entrance.listener.nodelay
         self._settings = settings
         self._options = options
         self._cipher = cipher
-        self._clock = clock
         self._random_bytes = random_bytes
         self._zero = int.from_bytes(random_bytes(4), "little")
         self._convs: dict[int, KcpTransport] = {}
         self._unproven = 0
-        self._marked: list[KcpTransport] = []
-        self._deadlines: DeadlineHeap[KcpTransport] = DeadlineHeap(reactor, clock, self._expired, GRAIN_S)
-        self._sweeper: IDelayedCall | None = None
-
-    def open(self, opened: DatagramSocket) -> None:
-        super().open(opened)
-        self._sweeper = self._reactor.callLater(SWEEP_S, self._sweep)
 
     def now(self) -> int:
-        """Milliseconds."""
-        return int(self._clock() * 1000) + self._zero
+        """Return the KCP time in milliseconds, counted from a random origin."""
+        return int(self.now_s() * 1000) + self._zero
 
     # --- in -------------------------------------------------------------------------------------------------------
 
     def receive(self, batch: Batch) -> None:
-        """All datagrams of one wake-up."""
         now = self.now()
         opened, sessions = self._cipher.open, self.sessions
         touched: dict[KcpTransport, None] = {}
@@ -112,7 +106,7 @@ class KcpPort(DatagramPort):
                 strangers += 1
                 continue
             transport = sessions.get(place)
-            # Fast path: it is of the conversation that this address has. Parity does not say of which it is.
+            # Fast path: the datagram belongs to this address's conversation. Parity packets do not name one.
             if transport is None or (
                 conv_of(payload) != transport.session.kcp.conv
                 if len(payload) < 24 or payload[4] <= segment.TELL
@@ -139,11 +133,11 @@ class KcpPort(DatagramPort):
             transport.deliver()
         self._marked += touched
         if touched:
-            # After the outboxes, which asked for the end of the turn while messages were delivered.
+            # Scheduled last, so that it runs after the outbox flushes that the deliveries above have scheduled.
             self._at_turn_end(self._flush)
 
     def _arrived(self, payload: bytes, place: Address, known: KcpTransport | None, now: int) -> KcpTransport | None:
-        """The session of a payload that is not simply the next of its address; None: nobody's."""
+        """Find or create the session for a payload that does not match its address's conversation, or return None."""
         plain = first_payload(payload)
         first = segment.first_of(plain)
         if first is None:
@@ -165,7 +159,7 @@ class KcpPort(DatagramPort):
     def _move(
         self, mover: KcpTransport, first: tuple[int, int, int, int], place: Address, known: KcpTransport | None
     ) -> KcpTransport | None:
-        """The peer's address changed: believed when the datagram says something that no old one can say again."""
+        """Migrate a session to a new address, but only if the segment cannot be a replay of an earlier one."""
         if known is not None or not mover.session.kcp.fresh(*first[1:]):
             return None
         self.sessions.pop(mover.place, None)
@@ -183,7 +177,7 @@ class KcpPort(DatagramPort):
         if self.closing or self._unproven >= self._settings.unproven_max or conv in self._convs:
             return None
         address = address_of(place)
-        # Majula's first byte is 2, as that of smux 2 is.
+        # Majula and smux version 2 both start with the byte 2, so a listener cannot offer both.
         with_smux = self._settings.smux and MAJULA not in self.factory.entrance.listener.protocols
         carried = first if with_smux and first in SMUX_VERSIONS else 0
         protocol = self._carrier(carried, address) if carried else self.factory.buildProtocol(address)
@@ -196,7 +190,7 @@ class KcpPort(DatagramPort):
             self._convs[conv] = transport
         self._unproven += 1
         transport.protocol = protocol
-        protocol.makeConnection(transport)  # type: ignore[arg-type]  # what is used of ITransport is there
+        protocol.makeConnection(transport)  # type: ignore[arg-type]  # It implements the part of ITransport in use.
         return transport
 
     def _carrier(self, version: int, address: IAddress) -> IProtocol | None:
@@ -215,14 +209,14 @@ class KcpPort(DatagramPort):
 
     # --- out ------------------------------------------------------------------------------------------------------
 
-    def send(self, transport: KcpTransport) -> None:
-        """Send what is due of a session, now."""
+    def transmit(self, transport: KcpTransport) -> None:
+        """Send a session's pending segments now, and set its retransmission deadline."""
         now = self.now()
         session = transport.session
         datagrams = session.flush(now, transport.budget if transport.unproven else None)
         if datagrams:
             if transport.unproven:
-                datagrams = self._within_budget(transport, datagrams)
+                datagrams = transport.within_budget(datagrams)
             if datagrams and self._socket is not None:
                 self._socket.send(datagrams, transport.place)
         if session.kcp.dead:
@@ -232,37 +226,20 @@ class KcpPort(DatagramPort):
         if timer is not None:
             self._deadlines.add(transport, (max(timer, now + 1) - self._zero) / 1000)
 
-    def _within_budget(self, transport: KcpTransport, datagrams: list[bytes]) -> list[bytes]:
-        out = []
-        for datagram in datagrams:
-            if transport.budget < len(datagram):
-                break  # it counts as lost, and is sent again when more has come from there
-            transport.budget -= len(datagram)
-            out.append(datagram)
-        return out
-
-    def _flush(self) -> None:
-        marked, self._marked = self._marked, []
-        for transport in marked:
-            transport.marked = False
-            self._expired(transport)
-
-    # --- time -----------------------------------------------------------------------------------------------------
-
-    def _expired(self, transport: KcpTransport) -> None:
-        """It is time to look at a session."""
+    def _service(self, transport: KcpTransport) -> None:
         if transport.protocol is None:
             return
         try:
-            self.send(transport)
+            self.transmit(transport)
             transport.settle()
-        except Exception:  # noqa: BLE001 - logged; our mistake must not cost the other sessions of the turn
+        except Exception:  # noqa: BLE001 - A bug in one session must not affect the others.
             log.failure("a KCP session met an error")
             transport.abortConnection()
 
+    _expired = _service  # Flushing a session also retransmits whatever is overdue.
+
     def _sweep(self) -> None:
-        """End sessions that say nothing any more, and keep the connections of smux alive."""
-        self._sweeper = self._reactor.callLater(SWEEP_S, self._sweep)
+        """Close sessions that have been silent for too long, and run the smux keepalives."""
         oldest = self.now() - int(self._settings.idle_timeout_s * 1000)
         for transport in list(self.sessions.values()):
             if transport.heard_at < oldest:
@@ -271,25 +248,16 @@ class KcpPort(DatagramPort):
                 transport.protocol.beat(int(smux.KEEPALIVE_S / SWEEP_S), int(smux.SILENCE_S / SWEEP_S))
 
     def forget(self, transport: KcpTransport) -> None:
-        """A session is over."""
+        """Remove a closed session."""
         if self.sessions.get(transport.place) is transport:
             del self.sessions[transport.place]
         conv = transport.session.kcp.conv
         if self._convs.get(conv) is transport:
             del self._convs[conv]
-        self.full.discard(transport)
         if transport.unproven:
             self._prove(transport)
         if self.closing and not self.sessions:
             self._close()
 
-    # --- DatagramPort -------------------------------------------------------------------------------------------------
-
     def _busy(self) -> bool:
         return bool(self.sessions)
-
-    def _stop_timers(self) -> None:
-        self._deadlines.stop()
-        if self._sweeper is not None and self._sweeper.active():
-            self._sweeper.cancel()
-        self._sweeper = None

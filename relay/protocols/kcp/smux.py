@@ -18,7 +18,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.errors import RemoteProtocolError
-from relay.protocols.kcp.transport import ABORTED, DONE
+from relay.protocols.datagram.transport import ABORTED, DONE
 from relay.wire.kcp import smux
 
 log = Logger(namespace="relay.protocols.kcp_smux")

@@ -1,22 +1,24 @@
-"""A KCP session as a transport: what relay's stream protocol runs over, or smux (``relay.protocols.kcp.smux``).
+"""The transport for one KCP session. It carries a stream protocol, or smux (``relay.protocols.kcp.smux``).
 
-    datagrams ─▶ KcpPort ─▶ KcpTransport ─▶ Greeting ─▶ Stream                 one session, one connection
-                                  └──▶ Carrier (smux) ─▶ SmuxTransport ─▶ Greeting ─▶ Stream       many
+::
 
-KCP says nothing at its end: a session ends when what waits is acknowledged after ``loseConnection``, when the link is
-dead, when nothing comes for the idle time-out, or at once by ``abortConnection``.
+    datagrams ─▶ KcpPort ─▶ KcpTransport ─▶ protocol detection ─▶ StreamProtocol             one connection
+                                  └──▶ SmuxSession ─▶ a transport per stream ─▶ the same     many connections
+
+KCP has no close message. A session ends when all data is acknowledged after ``loseConnection``, when the link is dead,
+when nothing arrives for the idle timeout, or immediately on ``abortConnection``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
-from twisted.internet import error
-from twisted.internet.interfaces import IAddress, IProtocol
+from twisted.internet.interfaces import IAddress
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from relay.protocols.datagram.transport import DONE, DatagramTransport
 from relay.wire.kcp.session import KcpSession
 
 if TYPE_CHECKING:
@@ -24,42 +26,31 @@ if TYPE_CHECKING:
 
 log = Logger(namespace="relay.protocols.kcp_transport")
 
-DONE: Final = Failure(error.ConnectionDone())
-ABORTED: Final = Failure(error.ConnectionAborted())
 
 
-class KcpTransport:
-    """One session. ``place``: where the peer is now; ``address``: where it was at first.
+class KcpTransport(DatagramTransport):
+    """One session of a ``KcpPort``.
 
-    ``due``: the slot of the port's timer wheel that it stands in, 0 for none. ``unproven``: until the peer has shown
-    that it receives at its address, at most three times what came from there is sent to it.
+    Attributes:
+        place: The peer's current address.
+        unproven: Whether the peer has yet to prove that it receives at that address. Until then, ``budget`` applies.
     """
 
-    __slots__ = (
-        "_closing", "_paused", "_port", "_producer", "address", "budget", "due", "heard_at", "marked", "nodelay",
-        "place", "protocol", "session", "unproven",
-    )  # fmt: skip
+    __slots__ = ("_paused", "heard_at", "place", "session", "unproven")
+    _port: KcpPort
 
     def __init__(self, port: KcpPort, session: KcpSession, address: IAddress, place: Any, now: int) -> None:
+        super().__init__(port, address)
         self.session = session
-        self.address = address
         self.place = place
-        self.protocol: IProtocol | None = None
-        self.due = 0.0
         self.heard_at = now
-        self.marked = False
         self.unproven = True
-        self.budget = 0
-        self.nodelay = port.nodelay
-        self._port = port
-        self._producer: Any = None  # Any: an IPushProducer
-        self._paused = False  # our reading
-        self._closing = False
+        self._paused = False  # Whether reading is paused.
 
     # --- the port -------------------------------------------------------------------------------------------------
 
     def deliver(self) -> None:
-        """Give what has arrived to the protocol."""
+        """Pass the received data to the protocol."""
         if self._paused or self.protocol is None:
             return
         data = self.session.receive()
@@ -67,95 +58,69 @@ class KcpTransport:
             return
         try:
             self.protocol.dataReceived(data)
-        except Exception:  # noqa: BLE001 - logged; our mistake must not cost the other sessions of the batch
+        except Exception:  # noqa: BLE001 - A bug in one session must not affect the others.
             log.failure("a KCP session met an error")
             self.abortConnection()
 
     def settle(self) -> None:
-        """After acknowledgements: let the producer go on, or the close be complete."""
+        """Resume the producer or finish closing, if enough has been acknowledged."""
         queued = self.session.kcp.queued_bytes
         if self._closing:
             if not queued:
-                self._port.send(self)  # acknowledges the peer's last word: nobody would later, and it would wait for it
+                # Acknowledge the peer's last segment now. Nothing will do it later, and the peer would keep waiting.
+                self._port.transmit(self)
                 self.lost(DONE)
-        elif self._producer is not None and self._producer_waits() and queued <= self._port.low_bytes:
-            self._port.full.discard(self)
-            self._producer.resumeProducing()
+        elif self._full and queued <= self._port.low_bytes:
+            self._buffer_drained()
 
     def lost(self, reason: Failure) -> None:
-        """The session is over; does nothing the second time."""
-        if self.protocol is None:
-            return
-        protocol, self.protocol = self.protocol, None
-        self._port.forget(self)
-        producer, self._producer = self._producer, None
-        try:
-            if producer is not None:
-                producer.stopProducing()
-            protocol.connectionLost(reason)
-        except Exception:  # noqa: BLE001 - logged; our mistake must not reach the reactor
-            log.failure("the end of a KCP session met an error")
+        if self.protocol is not None:
+            self._port.forget(self)
+            self._notify_lost(reason, log, "KCP session")
 
     @property
     def unsent(self) -> int:
-        """Bytes written that the peer has not acknowledged."""
+        """The number of bytes written that the peer has not acknowledged."""
         return self.session.kcp.queued_bytes
-
-    def _producer_waits(self) -> bool:
-        return self in self._port.full
 
     # --- ITransport, IConsumer, IPushProducer ---------------------------------------------------------------------
 
     def write(self, data: bytes) -> None:
-        """Queue ``data``; it leaves at the end of the turn when something came in this turn, else now."""
+        """Send ``data`` now, or at the end of the reactor iteration if the session received data during it."""
         if self.protocol is None or self._closing:
             return
         session = self.session
         session.send(data)
         port = self._port
         if not self.marked:
-            port.send(self)
-        if self._producer is not None and session.kcp.queued_bytes > port.high_bytes and self not in port.full:
-            port.full.add(self)
-            self._producer.pauseProducing()
+            port.transmit(self)
+        if self._producer is not None and session.kcp.queued_bytes > port.high_bytes and not self._full:
+            self._buffer_filled()
 
     def writeSequence(self, pieces: list[bytes]) -> None:
-        """Write all."""
+        """Write the concatenation of ``pieces``."""
         self.write(b"".join(pieces))
 
     def loseConnection(self) -> None:
-        """End once everything is acknowledged; nothing more is delivered."""
+        """Close the session once everything written has been acknowledged. Nothing more is delivered."""
         if self._closing or self.protocol is None:
             return
         self._closing = True
-        self._port.full.discard(self)
+        self._full = False
         if not self.session.kcp.queued_bytes:
-            # Not from inside the call of a protocol.
+            # Deferred, so that connectionLost is not called from inside the protocol's own call.
             self._port.soon(self.settle)
 
-    def abortConnection(self) -> None:
-        """End now."""
-        self._closing = True
-        self._port.soon(self._abort)
-
-    def _abort(self) -> None:
-        self.lost(ABORTED)
-
-    def registerProducer(self, producer: Any, streaming: bool) -> None:  # Any: an IPushProducer
-        """``producer`` is told when more than the window waits."""
-        self._producer = producer
-
     def unregisterProducer(self) -> None:
-        """Tell nobody."""
-        self._producer = None
-        self._port.full.discard(self)
+        super().unregisterProducer()
+        self._full = False
 
     def pauseProducing(self) -> None:
-        """Deliver nothing more: the receive window closes."""
+        """Stop delivering data, which lets the receive window close."""
         self._paused = True
 
     def resumeProducing(self) -> None:
-        """Deliver again."""
+        """Resume delivering data."""
         if self._paused and self.protocol is not None:
             self._paused = False
             self._port.soon(self._resume)
@@ -164,16 +129,12 @@ class KcpTransport:
         if not self._paused:
             self.deliver()
             if self.protocol is not None:
-                self._port.send(self)  # tells the window
+                self._port.transmit(self)  # Announce the reopened window.
 
     def soon(self, function: Callable[[], object]) -> None:
-        """Call ``function`` when what runs now has returned."""
+        """Call ``function`` after the current call stack has returned."""
         self._port.soon(function)
 
-    def getPeer(self) -> IAddress:
-        """Where the session began."""
-        return self.address
-
     def getHost(self) -> IAddress:
-        """Where the port is."""
+        """Return the port's local address."""
         return self._port.getHost()

@@ -1,6 +1,6 @@
-"""From a listener of the configuration to its QUIC port: certificates, key log, socket.
+"""Creates the port for a listener with ``transport: quic``, with its certificates and key log.
 
-aioquic is an extra (``pip install relay-messaging[quic]``): nothing here imports it before a listener asks for QUIC.
+aioquic is optional (``pip install relay-messaging[quic]``), so it is imported only when a listener uses QUIC.
 """
 
 from __future__ import annotations
@@ -13,15 +13,14 @@ from socket import socket
 from typing import TYPE_CHECKING, Any, TextIO
 
 from cryptography.x509 import load_pem_x509_certificates
-from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IListeningPort, IProtocolFactory, IStreamServerEndpoint
 from twisted.logger import Logger
-from zope.interface import implementer
 
 from relay import config
 from relay.config.quic import Quic
 from relay.dialects.registry import MQTT, RELAY
 from relay.errors import ConfigError
+from relay.protocols.datagram.endpoint import DatagramEndpoint
+from relay.protocols.datagram.port import DatagramPort
 from relay.protocols.detection import ProtocolDetectorFactory
 from relay.protocols.tls import TlsContexts, context_of
 
@@ -31,21 +30,21 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.protocols.quic_endpoint")
 
 DATAGRAM_FRAME_BYTES_MAX = 65_535
-"""What is taken in a DATAGRAM frame; how much fits is the packet's business."""
+"""The largest DATAGRAM frame that we accept. In practice, the packet size is the limit."""
 
 
 def check_package() -> None:
-    """Raises ``ConfigError`` when aioquic is not installed, or not one that is known to work."""
+    """Raise ``ConfigError`` unless a supported version of aioquic is installed."""
     try:
-        import relay.wire.quic_connection  # noqa: F401 - whether it can be imported is the question
+        import relay.wire.quic_connection  # noqa: F401 - Imported only to see whether that works.
     except ImportError as error:
         raise ConfigError(f"transport quic needs aioquic: pip install 'relay-messaging[quic]' ({error})") from None
 
 
 def certificate_of(options: config.Tls) -> QuicConfiguration:
-    """aioquic's configuration with the certificate of a listener, and nothing else. Raises ``ConfigError``."""
+    """Return an aioquic configuration that holds only a listener's certificates. Raises ``ConfigError``."""
     check_package()
-    context_of(options)  # says what is wrong with the files, and that they fit
+    context_of(options)  # Reports problems with the files, and checks that the key matches the certificate.
     from aioquic.quic.configuration import QuicConfiguration
 
     made = QuicConfiguration(is_client=False)
@@ -61,10 +60,8 @@ def certificate_of(options: config.Tls) -> QuicConfiguration:
     return made
 
 
-@implementer(IStreamServerEndpoint)
-class QuicEndpoint:
-    """Listens as an endpoint for streams does. ``given``: as for UDP. Listening raises ``ConfigError``
-    or ``OSError``."""
+class QuicEndpoint(DatagramEndpoint):
+    """Listens for QUIC, using the listener's current certificate for each new connection."""
 
     def __init__(
         self,
@@ -75,29 +72,23 @@ class QuicEndpoint:
         reuse_port: bool,
         given: socket | None = None,
         protocols: Collection[str] = (RELAY,),
-    ) -> None:  # Any: IReactorFDSet
-        self._reactor = reactor
+    ) -> None:
+        super().__init__(reactor, address, reuse_port, given)
         self._settings = settings
         self._contexts = contexts
-        self._address = address
-        self._reuse_port = reuse_port
-        self._given = given
         self._protocols = protocols
         self._made: QuicConfiguration | None = None
         self._loaded: object = None
         self._keys: TextIO | None = None
 
-    def listen(self, factory: IProtocolFactory) -> Deferred[IListeningPort]:
-        """A port that is listened on; ``factory`` says who may come in."""
-        assert isinstance(factory, ProtocolDetectorFactory)
+    def _build_port(self, factory: ProtocolDetectorFactory) -> DatagramPort:
         from relay.protocols.quic.port import QuicPort
 
         self._keys = key_log(self._settings.key_log)
-        port = QuicPort(factory, self._settings, self.configuration, self._reactor, time.monotonic, os.urandom)
-        return port.listen_at(self._address, self._reuse_port, self._given)
+        return QuicPort(factory, self._settings, self.configuration, self._reactor, time.monotonic, os.urandom)
 
     def configuration(self) -> QuicConfiguration:
-        """For a new connection: with the certificate as it is now."""
+        """Return the configuration for a new connection, rebuilding it if the certificate was reloaded."""
         loaded = self._contexts.current
         if self._made is None or loaded is not self._loaded:
             self._loaded = loaded
@@ -108,7 +99,7 @@ class QuicEndpoint:
 def server_configuration(
     loaded: QuicConfiguration, settings: Quic, keys: TextIO | None, protocols: Collection[str] = (RELAY,)
 ) -> QuicConfiguration:
-    """What ``certificate_of`` has loaded, with the options of a listener and the ``protocols`` that it names."""
+    """Combine the result of ``certificate_of`` with a listener's settings and ``protocols``."""
     from aioquic.quic.configuration import QuicConfiguration
 
     from relay.wire.quic_connection import ALPN, ALPN_MQTT, CONNECTION_ID_BYTES, WINDOW_BYTES
@@ -116,7 +107,7 @@ def server_configuration(
     names = [name for protocol, name in ((RELAY, ALPN), (MQTT, ALPN_MQTT)) if protocol in protocols]
     return QuicConfiguration(
         is_client=False,
-        alpn_protocols=names or None,  # Cable's clients name none
+        alpn_protocols=names or None,  # Cable clients do not use ALPN.
         certificate=loaded.certificate,
         certificate_chain=loaded.certificate_chain,
         private_key=loaded.private_key,
@@ -132,7 +123,7 @@ def server_configuration(
 
 
 def key_log(path: str) -> TextIO | None:
-    """The file that gets the keys, readable by its owner alone; None for no path. Raises ``ConfigError``."""
+    """Open the TLS key log, readable only by its owner, or return None if ``path`` is empty. Raises ``ConfigError``."""
     if not path:
         return None
     try:

@@ -1,13 +1,14 @@
-"""relay over QUIC on a port: whose datagram is whose, how connections begin, and what leaves at the end of a turn.
+"""The port for QUIC. See RFC 9000, RFC 9221 and ``docs/quic.md``.
 
-    datagram ─▶ by connection id ─▶ its connection, from whatever address
-             └▶ Initial ─┬─ too many begin, or always ─▶ Retry             nothing is kept
-                         ├─ makes no sense ──────────▶ ignored            nothing is kept
-                         └─▶ a connection, unproven: at most three times what came is sent
-    all that came, to the protocols ─▶ end of turn: acknowledgements and answers, one call per client
+::
 
-Source: RFC 9000, RFC 9221 and ``docs/quic.md``. The clock must be fine and must not go back: the pacer of QUIC counts
-in tens of microseconds, and the cached clock of an event loop makes it wait in circles.
+    datagram ─▶ looked up by connection ID, whatever its source address ─▶ its connection
+             └▶ Initial ─┬─ too many handshakes, or always ─▶ Retry       no state is stored
+                         ├─ invalid ────────────────────────▶ ignored     no state is stored
+                         └─▶ an unvalidated connection, which is sent at most three times the bytes received
+
+The clock must not be the event loop's cached one. QUIC's pacer works in tens of microseconds, and with a coarse clock
+it keeps rescheduling itself without sending.
 """
 
 from __future__ import annotations
@@ -16,67 +17,63 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from aioquic.quic.configuration import QuicConfiguration
-from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
 
 from relay.config.quic import Quic
-from relay.protocols.datagram.port import DatagramPort
-from relay.protocols.datagram.sockets import Address, Batch, DatagramSocket
-from relay.protocols.datagram.timers import DeadlineHeap
+from relay.protocols.datagram.port import SWEEP_S, ConnectionPort
+from relay.protocols.datagram.sockets import Address, Batch
+from relay.protocols.datagram.transport import ABORTED, AMPLIFICATION_MAX
 from relay.protocols.detection import ProtocolDetectorFactory
 from relay.protocols.quic.handshake import LONG_HEADER, QuicAcceptor
 from relay.protocols.quic.tickets import Tickets
-from relay.protocols.quic.transport import ABORTED, QuicTransport
+from relay.protocols.quic.transport import QuicTransport
 from relay.wire.quic_connection import CONNECTION_ID_BYTES, PACER_GRAIN_S, release
 
 log = Logger(namespace="relay.protocols.quic")
 
-AMPLIFICATION_MAX: Final = 3
-SWEEP_S: Final = 5.0
-"""Deadlines that are further away (an idle connection has no other) are looked at so often."""
 VERSIONS: Final = (b"\x00\x00\x00\x01", b"\x6b\x33\x43\xcf")
-"""1 and 2, as a long header has them."""
+"""QUIC versions 1 and 2, as encoded in a long header."""
 
 
-class QuicPort(DatagramPort):
-    """The connections of one listener. ``configuration()`` gives aioquic's for a new one; ``clock`` gives seconds.
+class QuicPort(ConnectionPort[QuicTransport]):
+    """Routes datagrams to the connections of one QUIC listener.
 
-    Counters: ``ignored`` datagrams that were nobody's, ``retries`` sent, ``resumed`` connections and those of them with
-    ``early`` data, ``moved`` clients that changed their address, ``dropped`` messages apart that a client did not take.
+    Args:
+        configuration: Returns the aioquic configuration for a new connection.
+
+    Attributes:
+        ignored: The number of datagrams that belonged to no connection.
+        retries: The number of Retry packets sent.
+        resumed: The number of resumed connections.
+        early: How many of those sent 0-RTT data.
+        dropped: The number of out-of-band messages dropped because the receiver did not keep up.
     """
+
+    sweeps = True
 
     def __init__(
         self,
         factory: ProtocolDetectorFactory,
         settings: Quic,
         configuration: Callable[[], QuicConfiguration],
-        reactor: Any,  # Any: IReactorTime, and for a real socket IReactorFDSet
+        reactor: Any,
         clock: Callable[[], float],
         random_bytes: Callable[[int], bytes],
     ) -> None:
-        super().__init__(factory, reactor)
+        super().__init__(factory, reactor, clock)
         self.connections: dict[bytes, QuicTransport] = {}
-        """By each of their connection ids."""
+        """Maps every connection ID to its transport. A transport can have several."""
         self.transports: set[QuicTransport] = set()
         self.opening = 0
-        self.ignored = self.retries = self.resumed = self.early = self.moved = self.dropped = 0
+        self.ignored = self.retries = self.resumed = self.early = self.dropped = 0
         self.queue_bytes_max = settings.queue_bytes_max
-        self.nodelay = factory.entrance.listener.nodelay
         self.tickets = Tickets(settings.tickets_max)
-        self.now_s = clock
         self._openings = QuicAcceptor(self, settings, configuration, random_bytes)
-        self._marked: list[QuicTransport] = []
-        self._deadlines: DeadlineHeap[QuicTransport] = DeadlineHeap(reactor, clock, self._expired)
-        self._sweeper: IDelayedCall | None = None
-
-    def open(self, opened: DatagramSocket) -> None:
-        super().open(opened)
-        self._sweeper = self._reactor.callLater(SWEEP_S, self._sweep)
 
     # --- in ---------------------------------------------------------------------------------------------------------
 
     def receive(self, batch: Batch) -> None:
-        """All datagrams of one wake-up; everything is read before anything is answered."""
+        """Handle the datagrams read in one wake-up. All of them are processed before any is answered."""
         now = self.now_s()
         connections = self.connections
         touched: dict[QuicTransport, None] = {}
@@ -84,7 +81,7 @@ class QuicPort(DatagramPort):
             if not datagram:
                 continue
             if datagram[0] & LONG_HEADER:
-                # Version (4 bytes), length of the id, the id (RFC 8999, 5.1).
+                # Next come the version (4 bytes), the length of the ID, and the ID (RFC 8999, section 5.1).
                 transport = connections.get(datagram[6 : 6 + datagram[5]]) if len(datagram) > 6 else None
             else:
                 transport = connections.get(datagram[1 : 1 + CONNECTION_ID_BYTES])
@@ -104,20 +101,19 @@ class QuicPort(DatagramPort):
             self.mark(transport)
 
     def claims(self, datagram: bytes, place: Address) -> bool:
-        """See ``relay.protocols.datagram.demux``."""
         if datagram[0] & LONG_HEADER:
             return datagram[1:5] in VERSIONS
         return datagram[1 : 1 + CONNECTION_ID_BYTES] in self.connections
 
     def give(self, transport: QuicTransport, datagram: bytes, place: Address, now: float) -> bool:
-        """Let a connection have a datagram; False: that was its end."""
+        """Pass a datagram to a connection. Return False if that failed and closed the connection."""
         connection = transport.link.connection
         if transport.opening:
             transport.budget += len(datagram) * AMPLIFICATION_MAX
         before = connection.get_peer_address()
         try:
             connection.receive_datagram(datagram, place, now)
-        except Exception:  # noqa: BLE001 - logged; what a client made aioquic stumble over ends that client alone
+        except Exception:  # noqa: BLE001 - Input that makes aioquic fail must close only that connection.
             log.failure("a datagram met an error")
             transport.lost(ABORTED)
             return False
@@ -128,14 +124,14 @@ class QuicPort(DatagramPort):
     def _take(self, transport: QuicTransport) -> None:
         try:
             transport.link.take()
-        except Exception:  # noqa: BLE001 - logged; our mistake costs this connection, no other
+        except Exception:  # noqa: BLE001 - A bug in one connection must not affect the others.
             log.failure("a QUIC connection met an error")
             transport.lost(ABORTED)
 
     # --- for transports ---------------------------------------------------------------------------------------------
 
     def name(self, transport: QuicTransport, connection_id: bytes, yes: bool) -> None:
-        """A connection id of a transport: from now on, or no longer."""
+        """Register a connection ID for ``transport``, or retire it if ``yes`` is false."""
         if transport not in self.transports:
             return
         if yes:
@@ -146,18 +142,18 @@ class QuicPort(DatagramPort):
             transport.ids.discard(connection_id)
 
     def confirmed(self, transport: QuicTransport, resumed: bool, early: bool) -> None:
-        """The handshake of a connection is complete."""
+        """Record that a connection's handshake is complete."""
         if transport in self.transports:
             self.opening -= 1
         self.resumed += resumed
         self.early += early
 
     def forget(self, transport: QuicTransport) -> bool:
-        """A connection is over: tell the client, and find it no more. False: it is known already."""
+        """Remove a connection and tell the client. Return False if it was already removed."""
         if transport not in self.transports:
             return False
         connection = transport.link.connection
-        # Who has not proved its address is told what aioquic has to say, and nothing when its time is up.
+        # A client with an unvalidated address gets only what aioquic sends by itself, and nothing after a timeout.
         if not transport.opening:
             transport.link.close()
         if connection.over:
@@ -176,27 +172,9 @@ class QuicPort(DatagramPort):
 
     # --- out --------------------------------------------------------------------------------------------------------
 
-    def send(self, datagrams: list[bytes], place: Address) -> None:
-        """Send by the socket, while there is one."""
-        if self._socket is not None:
-            self._socket.send(datagrams, place)
-
-    def mark(self, transport: QuicTransport) -> None:
-        """Something is to be sent, or to be looked at, at the end of the turn."""
-        if not transport.marked:
-            transport.marked = True
-            if not self._marked:
-                self._at_turn_end(self._flush)
-            self._marked.append(transport)
-
-    def _flush(self) -> None:
-        marked, self._marked = self._marked, []
-        for transport in marked:
-            transport.marked = False
-            if transport in self.transports:
-                self._look(transport)
-
-    def _look(self, transport: QuicTransport) -> None:
+    def _service(self, transport: QuicTransport) -> None:
+        if transport not in self.transports:
+            return
         now = self.now_s()
         self._send_due(transport, now)
         self._take(transport)
@@ -204,7 +182,7 @@ class QuicPort(DatagramPort):
         if transport in self.transports:
             timer = transport.link.connection.get_timer()
             if timer is not None and timer - now < SWEEP_S:
-                # One that has passed already must not make the loop turn at once, again and again.
+                # A timer that is already overdue must not make the reactor spin.
                 self._deadlines.add(transport, max(timer, now + PACER_GRAIN_S))
 
     def _send_due(self, transport: QuicTransport, now: float) -> None:
@@ -213,10 +191,11 @@ class QuicPort(DatagramPort):
             return
         place = sent[0][1]
         datagrams = [datagram for datagram, to in sent if to == place]
-        if transport.opening:
-            datagrams = within_budget(transport, datagrams)
+        if transport.opening and not transport.link.connection.proven:
+            # aioquic applies the same limit. We enforce it too, rather than depend on that.
+            datagrams = transport.within_budget(datagrams)
         self.send(datagrams, place)
-        # Another path is being probed: rare, and one datagram.
+        # Datagrams for another address are path probes, which are rare and come singly.
         for datagram, to in sent:
             if to != place:
                 self.send([datagram], to)
@@ -226,37 +205,15 @@ class QuicPort(DatagramPort):
     def _expired(self, transport: QuicTransport) -> None:
         if transport in self.transports:
             transport.link.connection.handle_timer(self.now_s())
-            self._look(transport)
+            self._service(transport)
 
     def _sweep(self) -> None:
-        self._sweeper = self._reactor.callLater(SWEEP_S, self._sweep)
+        """Schedule the deadlines that fall before the next sweep. An idle connection has only distant ones."""
         now = self.now_s()
         for transport in list(self.transports):
             timer = transport.link.connection.get_timer()
             if timer is not None and timer - now < SWEEP_S:
                 self._deadlines.add(transport, max(timer, now))
 
-    # --- DatagramPort -------------------------------------------------------------------------------------------------
-
     def _busy(self) -> bool:
         return bool(self.transports)
-
-    def _stop_timers(self) -> None:
-        self._deadlines.stop()
-        if self._sweeper is not None and self._sweeper.active():
-            self._sweeper.cancel()
-        self._sweeper = None
-
-
-def within_budget(transport: QuicTransport, datagrams: list[bytes]) -> list[bytes]:
-    """What may be sent of ``datagrams`` to an address that is not proved. aioquic keeps to that; this does whatever it
-    does."""
-    if transport.link.connection.proven:
-        return datagrams
-    out = []
-    for datagram in datagrams:
-        if transport.budget < len(datagram):
-            break
-        transport.budget -= len(datagram)
-        out.append(datagram)
-    return out

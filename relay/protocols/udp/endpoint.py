@@ -1,4 +1,4 @@
-"""From a listener of the configuration to its UDP port."""
+"""Creates the port for a listener with ``transport: udp``."""
 
 from __future__ import annotations
 
@@ -7,31 +7,20 @@ import time
 from socket import socket
 from typing import Any
 
-from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IListeningPort, IProtocolFactory, IStreamServerEndpoint
-from zope.interface import implementer
-
 from relay.config.udp import Udp
+from relay.protocols.datagram.endpoint import DatagramEndpoint
 from relay.protocols.detection import ProtocolDetectorFactory
 from relay.protocols.udp.port import UdpPort
 
 
-@implementer(IStreamServerEndpoint)
-class UdpEndpoint:
-    """Listens as an endpoint for streams does. ``given``: a bound socket that is there already. Listening raises
-    ``ConfigError`` or ``OSError``."""
+class UdpEndpoint(DatagramEndpoint):
+    """Listens for relay's own protocol over UDP."""
 
     def __init__(
         self, reactor: Any, settings: Udp, address: str, reuse_port: bool, given: socket | None = None
-    ) -> None:  # Any: IReactorFDSet
-        self._reactor = reactor
+    ) -> None:
+        super().__init__(reactor, address, reuse_port, given)
         self._settings = settings
-        self._address = address
-        self._reuse_port = reuse_port
-        self._given = given
 
-    def listen(self, factory: IProtocolFactory) -> Deferred[IListeningPort]:
-        """A port that is listened on; ``factory`` says who may come in."""
-        assert isinstance(factory, ProtocolDetectorFactory)
-        port = UdpPort(factory, self._settings, self._reactor, time.monotonic, os.urandom)
-        return port.listen_at(self._address, self._reuse_port, self._given)
+    def _build_port(self, factory: ProtocolDetectorFactory) -> UdpPort:
+        return UdpPort(factory, self._settings, self._reactor, time.monotonic, os.urandom)

@@ -1,25 +1,26 @@
-"""One connection over UDP as a transport: whole frames in and out, each in a datagram of its own.
+"""The transport for one UDP connection. It carries whole frames, each in a separate datagram.
 
-    datagrams ─▶ UdpPort ─▶ UdpTransport ─▶ UdpLink ─▶ frames ─▶ Stream ─▶ core
-    core ─▶ outbox ─▶ write: frames with their lengths ─▶ UdpLink ─▶ contents ─▶ sealed ─▶ UdpPort
+::
 
-What is written are frames of the binary stream form, one or several, never a part of one. A frame that does not fit
-into a datagram is replaced: an answer by the error ``too_large``, anything else by a report of one frame left out.
+    datagrams ─▶ UdpPort ─▶ UdpTransport ─▶ UdpLink ─▶ frames ─▶ StreamProtocol ─▶ core
+    core ─▶ outbox ─▶ write (length-prefixed frames) ─▶ UdpLink ─▶ contents ─▶ encrypted ─▶ UdpPort
+
+Each write must consist of one or more complete frames in the binary stream encoding. A frame that does not fit into a
+datagram is replaced: a response by the error ``too_large``, and anything else by a notice that one frame was skipped.
 """
 
 from __future__ import annotations
 
 import zlib
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from twisted.internet import error
-from twisted.internet.interfaces import IAddress, IProtocol
+from twisted.internet.interfaces import IAddress
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay.dialects.relay_v1 import BinaryMessages
 from relay.errors import FrameTooLarge, RemoteProtocolError
+from relay.protocols.datagram.transport import DONE, DatagramTransport
 from relay.wire import kinds
 from relay.wire.binary import LENGTH_BYTES, decode_frame, encode_frame, encode_stream, is_loose_frame
 from relay.wire.contracts import BINARY_STREAM
@@ -35,99 +36,92 @@ if TYPE_CHECKING:
 
 log = Logger(namespace="relay.protocols.udp_transport")
 
-DONE: Final = Failure(error.ConnectionDone())
-ABORTED: Final = Failure(error.ConnectionAborted())
 HELD_FRAMES_MAX: Final = 256
-"""Frames of a client that is paused …"""
+"""How many frames are buffered for a connection whose reading is paused."""
 HELD_BYTES_MAX: Final = 262_144
-"""… and their bytes, whichever is reached first."""
+"""The same limit in bytes. Whichever is reached first applies."""
 _KINDS_ANSWERING: Final = frozenset((kinds.REPLY, kinds.ERROR))
 
 
 class DatagramFrames(BinaryMessages):
-    """Whole frames in, frames with their lengths out: a turn's frames are written together and stay apart."""
+    """Decodes bare frames but encodes length-prefixed ones, so that a joined write can be split into frames again."""
 
     __slots__ = ()
     encoding = BINARY_STREAM
     encode = staticmethod(encode_stream)
 
 
-class UdpTransport:
-    """See the module. ``place``: where the client is now; ``unproven``: it has not answered from there yet, and gets
-    at most ``budget`` bytes more. ``due``: the slot of the port's wheel, 0 for none."""
+class UdpTransport(DatagramTransport):
+    """One connection of a ``UdpPort``.
+
+    Attributes:
+        place: The client's current address.
+        unproven: Whether the client has yet to answer a challenge at that address. Until then, ``budget`` applies.
+    """
 
     __slots__ = (
-        "_closing", "_full", "_head", "_opener", "_paused", "_paused_bytes", "_port", "_producer", "_rekey_at",
-        "_sealer", "accepted", "address", "arrival", "budget", "bufferSize", "challenged_at", "connection", "due",
-        "handshake", "joins_writes", "link", "marked", "nodelay", "opening", "place", "protocol", "token", "unproven",
+        "_head", "_opener", "_paused", "_paused_bytes", "_rekey_at", "_sealer", "accepted", "arrival", "bufferSize",
+        "challenged_at", "connection", "handshake", "joins_writes", "link", "opening", "place", "token", "unproven",
     )  # fmt: skip
+    _port: UdpPort
 
     def __init__(
         self, port: UdpPort, connection: bytes, link: UdpLink, address: IAddress, place: Any, opening: tuple[Any, bytes]
     ) -> None:
+        super().__init__(port, address)
         self.connection = connection
         self.link = link
-        self.address = address
         self.place = place
         self.opening = opening
-        """Where and with which nonce it began: a hello that is repeated gets ``accepted`` again."""
+        """The address and nonce of the hello. If that hello is repeated, ``accepted`` is sent again."""
         self.accepted = b""
         self.handshake: ServerHandshake | None = None
         self.arrival: PendingConnection | None = None
-        """Until the handshake of the secure channel has ended."""
-        self.protocol: IProtocol | None = None
+        """Set until the secure channel's handshake is complete."""
         self.unproven = False
         self.challenged_at = 0.0
-        self.budget = 0
         self.token = b""
-        self.due = 0.0
-        self.marked = False
-        self.nodelay = port.nodelay
         self.bufferSize = port.queue_bytes_max
-        """The producer is paused while more than this waits for the window; 0: while the window is full."""
-        self.joins_writes = True  # each frame is a datagram of its own anyway
-        self._port = port
+        """Pause the producer when more bytes than this wait for the send window. If 0, when the window is full."""
+        self.joins_writes = True  # Each frame is a separate datagram anyway.
         self._head = bytes((PACKET,)) + connection
         self._sealer: DatagramSealer | None = None
         self._opener: DatagramOpener | None = None
         self._rekey_at = 0.0
-        self._producer: Any = None  # Any: an IPushProducer
-        self._full = False
         self._paused: list[bytes] | None = None
         self._paused_bytes = 0
-        self._closing = False
 
     # --- the port -----------------------------------------------------------------------------------------------------
 
     def secure(self, keys: ChannelKeys, now: float) -> None:
-        """Seal and open from now on."""
+        """Encrypt and authenticate all packets from now on."""
         self.handshake = None
         self._sealer = DatagramSealer(keys.suite, keys.sending)
         self._opener = DatagramOpener(keys.suite, keys.receiving)
         self._rekey_at = now + REKEY_S
 
     def open(self, datagram: bytes) -> bytes | None:
-        """The content of a packet; None for a forged or doubled one."""
+        """Return the content of a packet, or None if it is forged or a duplicate."""
         if self._opener is None:
             return datagram[HEAD_BYTES:]
         return self._opener.open(datagram[HEAD_BYTES:], self._head)
 
     @property
     def unsent(self) -> int:
-        """Bytes that wait for the window."""
+        """The number of bytes waiting for the send window."""
         return self.link.waiting_bytes
 
     @property
     def full(self) -> bool:
-        """Whether no more is taken in."""
+        """Whether reading is paused and the receive buffer is full."""
         return self._paused is not None and (
             len(self._paused) >= HELD_FRAMES_MAX or self._paused_bytes >= HELD_BYTES_MAX
         )
 
     def deliver(self, content: bytes, now: float) -> None:
-        """Give the frames in ``content`` to the protocol. Raises ``RemoteProtocolError``."""
+        """Pass the frames in ``content`` to the protocol. Raises ``RemoteProtocolError``."""
         if self.full:
-            # Its frame comes again; what it acknowledges must not wait, or we would give the client up.
+            # The frame will be retransmitted. Its acknowledgements cannot wait, or the client would seem dead.
             self.link.acknowledged(content, now)
             return
         for frame, reliable in self.link.receive(content, now):
@@ -140,7 +134,7 @@ class UdpTransport:
                 self.protocol.dataReceived(frame)
 
     def datagrams(self, now: float) -> list[bytes]:
-        """What is to be sent now."""
+        """Return the datagrams to send now."""
         sealer, head = self._sealer, self._head
         if sealer is None:
             return [head + content for content in self.link.transmit(now)]
@@ -150,40 +144,27 @@ class UdpTransport:
         return [head + sealer.seal(content, head) for content in self.link.transmit(now)]
 
     def settle(self) -> None:
-        """After acknowledgements: let the producer go on, or the close be complete."""
+        """Resume the producer or finish closing, if enough has been acknowledged."""
         link = self.link
         if self._full and link.waiting_bytes * 2 <= self.bufferSize:
-            self._full = False
-            if self._producer is not None:
-                self._producer.resumeProducing()
+            self._buffer_drained()
         if self._closing and not link.waiting and not link.under_way:
             self.lost(DONE)
 
     def end(self) -> list[bytes]:
-        """The datagram that says that it is over."""
+        """Return the datagram that tells the client that the connection is closed."""
         content = self.link.end()
         sealed = content if self._sealer is None else self._sealer.seal(content, self._head)
         return [self._head + sealed]
 
     def lost(self, reason: Failure) -> None:
-        """The connection is over; does nothing the second time."""
-        port = self._port
-        if not port.forget(self):
-            return
-        protocol, self.protocol = self.protocol, None
-        producer, self._producer = self._producer, None
-        try:
-            if producer is not None:
-                producer.stopProducing()
-            if protocol is not None:
-                protocol.connectionLost(reason)
-        except Exception:  # noqa: BLE001 - logged; our mistake must not reach the reactor
-            log.failure("the end of a UDP connection met an error")
+        if self._port.forget(self):
+            self._notify_lost(reason, log, "UDP connection")
 
     # --- StreamTransport ----------------------------------------------------------------------------------------------
 
     def write(self, data: bytes) -> None:
-        """Send the frames in ``data``; they leave at the end of the turn."""
+        """Queue the frames in ``data``, to be sent at the end of the reactor iteration."""
         if self._closing or self.protocol is None:
             return
         link = self.link
@@ -194,19 +175,17 @@ class UdpTransport:
             try:
                 link.send(data[start:at])
             except FrameTooLarge as too_large:
-                self._port.dropped += not is_loose_frame(data[start:at])  # which ``loosely`` has counted
+                self._port.dropped += not is_loose_frame(data[start:at])  # ``loosely`` counts unreliable frames.
                 instead = instead_of(data[start:at], too_large)
                 if instead:
                     link.send(instead)
         self._port.mark(self)
         most = self.bufferSize
         if not self._full and (link.waiting_bytes > most if most else len(link.under_way) >= link.window):
-            self._full = True
-            if self._producer is not None:
-                self._producer.pauseProducing()
+            self._buffer_filled()
 
     def loosely(self, frame: bytes, key: str | None) -> bool:
-        """Send a frame that may be lost; one that the link is too full for is. False for one that does not fit."""
+        """Send a frame unreliably, or drop it if the send buffer is full. Return False if it is too large."""
         if self._closing or self.protocol is None:
             return True
         if len(frame) - LENGTH_BYTES > self.link.frame_bytes_max:
@@ -223,31 +202,18 @@ class UdpTransport:
         return True
 
     def loseConnection(self) -> None:
-        """End once everything is acknowledged."""
+        """Close the connection once everything written has been acknowledged."""
         if not self._closing:
             self._closing = True
             self._port.mark(self)
 
-    def abortConnection(self) -> None:
-        """End now."""
-        self._closing = True
-        self._port.soon(partial(self.lost, ABORTED))
-
-    def registerProducer(self, producer: Any, streaming: bool) -> None:  # Any: an IPushProducer
-        """``producer`` is told when too much waits for the window."""
-        self._producer = producer
-
-    def unregisterProducer(self) -> None:
-        """Tell nobody."""
-        self._producer = None
-
     def pauseProducing(self) -> None:
-        """Hand over nothing more: what comes is held, and soon ignored, so that the client sends it again."""
+        """Stop delivering frames. They are buffered up to a limit, and then ignored so that the client retransmits."""
         if self._paused is None:
             self._paused = []
 
     def resumeProducing(self) -> None:
-        """Hand over again, what came meanwhile first."""
+        """Resume delivery, starting with the buffered frames."""
         if self._paused is not None and self.protocol is not None:
             self._port.soon(self._resume)
 
@@ -255,25 +221,21 @@ class UdpTransport:
         held, self._paused = self._paused, None
         self._paused_bytes = 0
         for at, frame in enumerate(held or ()):
-            if self._paused is not None:  # somebody paused again
+            if self._paused is not None:  # The protocol paused reading again.
                 self._paused[:0] = (held or [])[at:]
                 self._paused_bytes = sum(map(len, self._paused))
                 return
             if self.protocol is not None:
                 self.protocol.dataReceived(frame)
 
-    def getPeer(self) -> IAddress:
-        """Where the connection began."""
-        return self.address
-
 
 def is_newer(link: UdpLink, content: bytes) -> bool:
-    """Whether it is a packet after all that came: only such a one may say that the client has moved."""
+    """Return whether a packet is newer than all received so far. Only such a packet may migrate the connection."""
     return len(content) >= CONTENT.size and CONTENT.unpack_from(content)[0] > link.received.newest
 
 
 def instead_of(frame: bytes, too_large: FrameTooLarge) -> bytes:
-    """What is sent for a frame that does not fit; b'' for nothing."""
+    """Return the replacement for a frame that is too large, or ``b""`` if it needs none."""
     message = decode_frame(frame)
     if message.kind in _KINDS_ANSWERING and message.seq:
         fields = {kinds.ERROR_CODE: FrameTooLarge.code, kinds.OUTCOME: "unknown"}
