@@ -60,7 +60,7 @@ class PluginHook:
         self._function = function  # Callable[..., Any]: a plugin's, whatever it is
         self._operations = operations
 
-    def __call__(self, *args: Any) -> Result | Deferred[Result]:  # Any: what the hook takes
+    def __call__(self, *args: Any) -> Result | Deferred[Result]:
         """The hook's result; a Deferred for it only when the hook really waits."""
         operations = self._operations
         started_at = operations.now()
@@ -82,7 +82,7 @@ class PluginHook:
 
     async def _wait(
         self, result: Any, started_at: float, args: tuple[Any, ...]
-    ) -> Result:  # Any: an awaitable, or a plugin's mistake; what the hook takes
+    ) -> Result:
         operations = self._operations
         operation = None
         if self._awaited:
@@ -121,13 +121,13 @@ class Hooks:
         self._clock = clock
         self._operations = CallTimer(clock, slow_operation_ms)
         self._paced: list[LoopingCall] = []
-        self._background: set[Deferred[Any]] = set()  # Any: nobody looks at the results
+        self._background: set[Deferred[Any]] = set()
         self._ticking: set[PluginHook] = set()
         self.seconds = self._operations.seconds
         self.errors = self._operations.errors
         self.use(plugins)
 
-    def use(self, plugins: Iterable[Any]) -> None:  # Any: as above
+    def use(self, plugins: Iterable[Any]) -> None:
         """Compose the hooks of these plugins, instead of those before."""
         self._plugins = list(plugins)
         steps = {hook: self._steps(hook, self._plugins) for hook in HOOKS}
@@ -150,7 +150,7 @@ class Hooks:
         """Tell ``told`` of each hook that is done, as ``CallTimer.on_hook``; None: nobody. Any: what hooks take."""
         self._operations.on_hook = told
 
-    def add(self, plugin: Any) -> None:  # Any: as above
+    def add(self, plugin: Any) -> None:
         """Ask one more, after the others."""
         self.use((*self._plugins, plugin))
 
@@ -190,7 +190,7 @@ class Hooks:
             except MISTAKES:  # the others have to stop too
                 log.failure("the plugin {name} failed to stop", name=plugin.name)
 
-    def _steps(self, hook: str, plugins: Iterable[Any]) -> list[PluginHook]:  # Any: as above
+    def _steps(self, hook: str, plugins: Iterable[Any]) -> list[PluginHook]:
         found = ((plugin, getattr(plugin, hook, None)) for plugin in plugins)
         return [
             PluginHook(f"{plugin.name}.{hook}", function, self._operations, hook in AWAITED)
@@ -204,7 +204,7 @@ class Hooks:
         if not steps:
             return None
 
-        def check(*args: Any) -> Awaitable[None] | None:  # Any: what the hook takes
+        def check(*args: Any) -> Awaitable[None] | None:
             for number, step in enumerate(steps):
                 result = step(*args)
                 if isinstance(result, Deferred):
@@ -225,7 +225,7 @@ class Hooks:
         if not steps:
             return None
 
-        def tell(*args: Any) -> None:  # Any: what the hook takes
+        def tell(*args: Any) -> None:
             for step in steps:
                 self._start(step, args)
 
@@ -249,7 +249,7 @@ class Hooks:
     def _ticked(self, _: object, step: PluginHook) -> None:
         self._ticking.discard(step)
 
-    def _start(self, step: PluginHook, args: tuple[Any, ...]) -> Deferred[Any] | None:  # Any: as above
+    def _start(self, step: PluginHook, args: tuple[Any, ...]) -> Deferred[Any] | None:
         """Call a hook; the Deferred for the one that suspends, which is in the background then."""
         if len(self._background) >= BACKGROUND_MAX:
             self.errors[step.label] += 1
@@ -297,7 +297,7 @@ def _rewrites(steps: list[PluginHook]) -> Rewrite | None:
     return rewrite
 
 
-async def _maybe(plugin: Any, method: str, *args: object) -> None:  # Any: as above
+async def _maybe(plugin: Any, method: str, *args: object) -> None:
     """Call a method that the plugin may have, and that may be asynchronous."""
     function = getattr(plugin, method, None)
     if function is not None:

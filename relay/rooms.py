@@ -32,7 +32,7 @@ class Member:
     id: str
     user: str
     spectator: bool = False
-    info: Any = None  # Any: JSON
+    info: Any = None
     away: bool = False
 
 
@@ -76,7 +76,7 @@ class Room:
     """What matchmaking compares: at first those that its creator wished for."""
     locked: bool = False
     """No further players come in."""
-    state: Any  # Any: what msgspec can write as an object
+    state: Any
     """A dictionary or a struct. With an annotation in the subclass it has that type after a move, too."""
     players: dict[str, Member]
     """By id, with those who are away."""
@@ -105,27 +105,27 @@ class Room:
     def left(self, player: Member, reason: str) -> None:
         """Its seat is free: it has ``left``, was ``kicked``, or was away until the seat ``expired``."""
 
-    def input(self, player: Member, value: Any) -> None:  # Any: as the subclass annotates it
+    def input(self, player: Member, value: Any) -> None:
         """Before a step: the newest input of a player, if there is a new one. One of another type is refused."""
 
-    def asked(self, member: Member, name: str, value: Any) -> Any:  # Any: JSON
+    def asked(self, member: Member, name: str, value: Any) -> Any:
         """The answer to a member's question, for what must not be lost. A ``RelayError`` reaches the client."""
         raise NotImplementedError
 
     def step(self, tick: int, now: float) -> None:
         """Move the world. ``tick`` counts from 1; ``now``: seconds since the room was created."""
 
-    def view(self, member: Member) -> Any:  # Any: as ``state``
+    def view(self, member: Member) -> Any:
         """What ``member`` may see of the state."""
         return self.state
 
     def closed(self) -> None:
         """The room has ended. Not called when it moves."""
 
-    def save(self) -> Any:  # Any: what msgspec can write
+    def save(self) -> Any:
         """What the room needs beside ``state``, properties and members to go on at another node."""
 
-    def restore(self, saved: Any) -> None:  # Any: as JSON has it
+    def restore(self, saved: Any) -> None:
         """There, instead of ``created``."""
 
     # --- to call ----------------------------------------------------------------------------------------------------
@@ -154,7 +154,7 @@ class Room:
 class Grid:
     """``things`` in square cells as wide as ``radius``, so that nine of them hold all that is near a place."""
 
-    def __init__(self, things: Mapping[Any, Any], radius: float) -> None:  # Any: the application's
+    def __init__(self, things: Mapping[Any, Any], radius: float) -> None:
         self._things = things  # kept, so that no other object gets its id
         self._radius = radius
         self._cells: defaultdict[tuple[float, float], list[tuple[float, float, Any]]] = defaultdict(list)
@@ -162,7 +162,7 @@ class Grid:
             x, y = (thing["x"], thing["y"]) if isinstance(thing, dict) else (thing.x, thing.y)
             self._cells[x // radius, y // radius].append((x, y, key))
 
-    def around(self, x: float, y: float) -> dict[Any, Any]:  # Any: as above
+    def around(self, x: float, y: float) -> dict[Any, Any]:
         """See ``Room.near``."""
         column, row, square = x // self._radius, y // self._radius, self._radius**2
         return {

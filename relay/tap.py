@@ -82,7 +82,7 @@ class Options(usage.Options):
         self.loaded = moved(load(self["config"] or None, os.environ), self.ports)
         check(self.loaded)
 
-    def _try_out(self, twistd: Any) -> None:  # Any: a dict of twistd's options
+    def _try_out(self, twistd: Any) -> None:
         """Look at the machine while there is a terminal to tell. Raises ``ConfigError``."""
         if twistd.get("nodaemon") and not any(each.startswith("--pi") for each in sys.argv):
             # Whoever waits for the process needs no file; in a container it would stop the next start.
@@ -94,7 +94,7 @@ class Options(usage.Options):
 def makeService(options: Options) -> Node:
     """The node as a service; installs the reactor that the configuration names."""
     config: Config = options.loaded
-    parent: Any = options.parent  # Any: twistd's own options
+    parent: Any = options.parent
     if "twisted.internet.reactor" not in sys.modules:
         choose_reactor(config.reactor)
     daemon = parent is not None and not parent.get("nodaemon")

@@ -69,12 +69,12 @@ class Caller:
 class RemoteDispatcher(Protocol):
     """The other nodes."""
 
-    def alone(self, operation: Operation[Any, Any], request: Request) -> bool:  # Any: one of all
+    def alone(self, operation: Operation[Any, Any], request: Request) -> bool:
         """Whether this process carries it out without them."""
 
     def carry_out(
         self, operation: Operation[Asked, Answered], request: Asked, caller: Caller, part: Callable[[Any, Caller], Any]
-    ) -> Awaitable[Answered]:  # Any: as ``AdminDispatcher.take``
+    ) -> Awaitable[Answered]:
         """The reply of all nodes that are meant. ``part`` does what concerns this one."""
 
 
@@ -84,7 +84,7 @@ class AdminDispatcher:
     def __init__(self, clock: IReactorTime) -> None:
         self._seldom = LogThrottle(clock)
         self._others: RemoteDispatcher | None = None
-        self._taken: dict[str, Callable[[Any, Caller], Any]] = {}  # Any: each operation's own request and reply
+        self._taken: dict[str, Callable[[Any, Caller], Any]] = {}
 
     def join(self, others: RemoteDispatcher) -> None:
         """Have other nodes carry out what concerns all."""
@@ -131,7 +131,7 @@ class AdminDispatcher:
         self._note(operation, request, caller, "done")
         return reply
 
-    async def ask(self, name: str, request: Mapping[str, Any], realm: str = "") -> Reply:  # Any: what the request takes
+    async def ask(self, name: str, request: Mapping[str, Any], realm: str = "") -> Reply:
         """The same for code in the node, by the operation's name. Also raises ``NotFound`` and ``BadBody``."""
         operation = OPERATIONS.get(name)
         if operation is None:
@@ -169,7 +169,7 @@ class AdminDispatcher:
         )  # fmt: skip
 
 
-def _check(operation: Operation[Any, Any], request: Request, caller: Caller) -> None:  # Any: one of all
+def _check(operation: Operation[Any, Any], request: Request, caller: Caller) -> None:
     """Raises ``Denied``."""
     if operation.permission not in caller.permissions:
         raise errors.Denied(f"{operation.name} needs {_with_cure(operation.permission)}")

@@ -18,7 +18,7 @@ from relay.wire.names import is_pattern, matches
 LOOKED_AT_MAX: Final = 1000
 """Names that are looked at in one step: half a millisecond where all of them are searched."""
 
-Place = tuple[int, Any]  # Any: mostly the name
+Place = tuple[int, Any]
 """What a page is sorted by: the rank, the largest first, then the name."""
 
 
@@ -34,7 +34,7 @@ def chosen(pattern: str, search: str) -> Callable[[str], bool]:
 
 def named(
     known: Collection[Any], pattern: str, only: Sequence[str] = (), key_of: Callable[[str], Any] = str
-) -> Iterable[Any]:  # Any: the table's keys
+) -> Iterable[Any]:
     """Where to look for ``pattern``, or for the names of ``only``: one name is found at once, by its key."""
     if not only and (not pattern or is_pattern(pattern)):
         return known
@@ -49,7 +49,7 @@ async def page(
     limit: int,
     rank: Callable[[str], int] | None = None,
     names_of: Callable[[Sequence[Any]], Sequence[str]] = lambda keys: keys,
-) -> tuple[list[str], str]:  # Any: the table's keys, which are names unless ``names_of`` makes names of them
+) -> tuple[list[str], str]:
     """The first ``limit`` names that fit behind ``after``, and where the next page begins ('': there is none).
 
     By name, or those for which ``rank`` gives most first. It goes on where the last one ended, whatever came and went

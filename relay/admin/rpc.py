@@ -29,7 +29,7 @@ def add_procedures(application: Application, desk: AdminDispatcher) -> None:
 
 def _procedure(
     desk: AdminDispatcher, operation: Operation[Any, Any]
-) -> Callable[..., Awaitable[Reply]]:  # Any: one of all
+) -> Callable[..., Awaitable[Reply]]:
     async def procedure(ctx: Context, request: Request) -> Reply:
         reply: Reply = await desk.carry_out(operation, request, _caller(ctx))
         return reply
@@ -41,7 +41,7 @@ def _procedure(
 
 def _stream(
     desk: AdminDispatcher, operation: Operation[Any, Any]
-) -> Callable[..., AsyncGenerator[Reply, None]]:  # Any: as above
+) -> Callable[..., AsyncGenerator[Reply, None]]:
     async def procedure(ctx: Context, request: Request) -> AsyncGenerator[Reply, None]:
         async with aclosing(desk.follow(operation, request, _caller(ctx))) as replies:
             async for reply in replies:

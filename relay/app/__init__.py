@@ -200,7 +200,7 @@ class Application:
         self._operations.seconds = metrics.handler_seconds
         self._routes: dict[str, Route] = {}
         self._unknown: dict[str, Route] = {}
-        self._running: set[Deferred[Any]] = set()  # Any: nobody looks at the results
+        self._running: set[Deferred[Any]] = set()
         self._stopping = False
         self.calls = metrics.handler_calls
         self.seconds = metrics.handler_seconds
@@ -208,7 +208,7 @@ class Application:
 
     # --- what there is --------------------------------------------------------------------------------------------
 
-    def use(self, plugins: Iterable[Any]) -> None:  # Any: IRelayPlugin's routes is optional
+    def use(self, plugins: Iterable[Any]) -> None:
         """Add what ``routes()`` of each plugin gives; an object's attribute ``prefix`` begins its names."""
         for plugin in plugins:
             for instance in plugin.routes() if hasattr(plugin, "routes") else ():
@@ -220,7 +220,7 @@ class Application:
         for found in routes_of(instance, prefix, own):
             self._put(found)
 
-    def add_own(self, name: str, function: Callable[..., Any]) -> None:  # Any: a handler
+    def add_own(self, name: str, function: Callable[..., Any]) -> None:
         """Add a function that answers pulls to ``name``; a part of relay, as in ``add``."""
         where = f"{function.__module__}.{function.__qualname__}"
         stream = isasyncgenfunction(function)
@@ -290,7 +290,7 @@ class Application:
 
     def _conclude(
         self, method: Method, result: Any, codec: int, started_at: float, session: Session, answer: IResponder
-    ) -> None:  # Any: what a handler gives
+    ) -> None:
         """Answer with ``result``, now or when it is there."""
         operations = self._operations
         try:
@@ -340,17 +340,17 @@ class Application:
         self.calls[method.label] += 1
         return Context(self, session, message, method.label) if method.takes_context else None
 
-    def _wait(self, result: Awaitable[Any]) -> Deferred[Any]:  # Any: what the handler gives
+    def _wait(self, result: Awaitable[Any]) -> Deferred[Any]:
         """A Deferred for ``result`` that is counted, and cancelled when the node stops."""
 
-        async def wait() -> Any:  # Any: as above
+        async def wait() -> Any:
             return await result
 
         waiting = Deferred.fromCoroutine(wait())
         if not waiting.called:
             self._running.add(waiting)
 
-            def over(outcome: Any) -> Any:  # Any: as above, or a Failure
+            def over(outcome: Any) -> Any:
                 self._running.discard(waiting)
                 return outcome
 
@@ -374,7 +374,7 @@ class Application:
                     await deferLater(self.clock, BEHIND_CHECK_S)
         answer.reply(b"", kinds.RAW)
 
-    def _answered(self, result: Any, method: Method, codec: int, answer: IResponder) -> None:  # Any: as above
+    def _answered(self, result: Any, method: Method, codec: int, answer: IResponder) -> None:
         if method.stream:
             return
         try:
@@ -406,7 +406,7 @@ class Application:
         return InternalError("the handler failed")
 
 
-def _reply(answer: IResponder, result: Any, codec: int, more: bool = False) -> None:  # Any: what a handler gives
+def _reply(answer: IResponder, result: Any, codec: int, more: bool = False) -> None:
     if isinstance(result, Reply):
         fields = {kinds.METADATA: result.metadata} if result.metadata else None
         answer.reply(result.body, result.codec, more, fields)

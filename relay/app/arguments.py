@@ -48,9 +48,9 @@ class ArgumentDecoder:
         """The name of the parameter that is given the context; '' when there is none."""
         self._whole = ""
         self._several = False
-        self._type: Any = None  # Any: a type that msgspec understands, or None
-        self._default: Any = inspect.Parameter.empty  # Any: as the handler has it
-        body: list[tuple[str, Any, Any]] = []  # Any: type and default, as the handler has them
+        self._type: Any = None
+        self._default: Any = inspect.Parameter.empty
+        body: list[tuple[str, Any, Any]] = []
         for name, type_, default in _parameters(function, where):
             if type_ is context_type or (type_ is Any and name in CONTEXT_NAMES):
                 self.context = name
@@ -70,7 +70,7 @@ class ArgumentDecoder:
         except TypeError as error:
             raise ConfigError(f"{where}: {error}") from None
 
-    def call(self, function: Callable[..., Any], body: bytes, codec: int, context: object) -> Any:  # Any: its result
+    def call(self, function: Callable[..., Any], body: bytes, codec: int, context: object) -> Any:
         """``function`` with these arguments; the same as ``function(**self.read(…))``. Raises ``BadBody``."""
         # Fast path: saves the dictionary, 0.15 us.
         if self.bare:
@@ -79,7 +79,7 @@ class ArgumentDecoder:
             return function(self._one(body, codec))
         return function(**self.read(body, codec, context))
 
-    def read(self, body: bytes, codec: int, context: object) -> dict[str, Any]:  # Any: what the handler takes
+    def read(self, body: bytes, codec: int, context: object) -> dict[str, Any]:
         """The keyword arguments. Raises ``BadBody``."""
         arguments: dict[str, Any] = {}
         if self._several:
@@ -91,7 +91,7 @@ class ArgumentDecoder:
             arguments[self.context] = context
         return arguments
 
-    def _one(self, body: bytes, codec: int) -> Any:  # Any: as above
+    def _one(self, body: bytes, codec: int) -> Any:
         if self._type is bytes:
             return body if body or self._default is inspect.Parameter.empty else self._default
         if not body and self._default is not inspect.Parameter.empty:
@@ -113,7 +113,7 @@ class ArgumentDecoder:
             return msgspec.json.encode(dict(zip(names, given.args, strict=False)) | given.kwargs)
         return body if given.args and given.kwargs else msgspec.json.encode(given.args or given.kwargs)
 
-    def _decode(self, body: bytes, codec: int) -> Any:  # Any: as above
+    def _decode(self, body: bytes, codec: int) -> Any:
         try:
             if not body:
                 return self._json.decode(b"{}")
@@ -130,7 +130,7 @@ class ArgumentDecoder:
         return decode_body(body, codec, self._type)
 
 
-def encode(value: Any, codec: int) -> tuple[bytes, int]:  # Any: what a handler returns
+def encode(value: Any, codec: int) -> tuple[bytes, int]:
     """A result as body and codec: bytes as raw; else in the caller's codec where that is json or msgpack, a string as
     text, anything else as json. Raises what msgspec raises for a value that cannot be written."""
     # Fast path: bytes are sent as they are, whatever the caller's codec.
@@ -145,7 +145,7 @@ def encode(value: Any, codec: int) -> tuple[bytes, int]:  # Any: what a handler 
     return msgspec.json.encode(value), kinds.JSON
 
 
-def _parameters(function: Callable[..., Any], where: str) -> list[tuple[str, Any, Any]]:  # Any: type, default
+def _parameters(function: Callable[..., Any], where: str) -> list[tuple[str, Any, Any]]:
     """Name, type (Any without annotation) and default of each parameter."""
     try:
         hints = typing.get_type_hints(function, include_extras=True)
@@ -165,7 +165,7 @@ def _by_position(function: Callable[..., Any]) -> bool:
     return first.kind is first.POSITIONAL_OR_KEYWORD
 
 
-def _struct(parameters: list[tuple[str, Any, Any]]) -> type[msgspec.Struct]:  # Any: as above
+def _struct(parameters: list[tuple[str, Any, Any]]) -> type[msgspec.Struct]:
     fields = [
         (name, type_)
         if default is inspect.Parameter.empty
@@ -175,6 +175,6 @@ def _struct(parameters: list[tuple[str, Any, Any]]) -> type[msgspec.Struct]:  # 
     return msgspec.defstruct("Body", fields, kw_only=True)
 
 
-def _giving(value: Any) -> Callable[[], Any]:  # Any: a parameter's default
+def _giving(value: Any) -> Callable[[], Any]:
     """Python's own rule for defaults: one object for all calls. msgspec would refuse mutable ones."""
     return lambda: value

@@ -44,7 +44,7 @@ class Context:
 
     async def push(
         self, name: str, value: Any = None, metadata: dict[str, str] | None = None, **extras: Any
-    ) -> None:  # Any: what msgspec can write, and the fields of ``Extras``
+    ) -> None:
         """Tell the caller. Raises ``NoReceiver`` when its session has ended. ``extras``: ``ttl_ms``, ``conflation_key``
         and the like, as clients give them."""
         self._application.node.push_session(self.session, self._message(kinds.PUSH, name, value, metadata, extras))
@@ -56,7 +56,7 @@ class Context:
         type: Any = Any,
         deadline_s: float | None = None,
         metadata: dict[str, str] | None = None,
-    ) -> Any:  # Any: what msgspec can write, and whatever ``type`` says
+    ) -> Any:
         """Ask the caller; its answer as ``type``. Raises the ``RelayError`` that it answered, or ``BadBody``."""
         question = self._message(kinds.PULL, name, value, metadata)
         reply = await self._application.node.pull_session(self.session, question, deadline_s)
@@ -66,7 +66,7 @@ class Context:
     async def publish(
         self, channel: str, value: Any = None, metadata: dict[str, str] | None = None, as_caller: bool = False,
         **extras: Any,
-    ) -> int:  # fmt: skip  # Any: what msgspec can write
+    ) -> int:  # fmt: skip
         """Publish on a channel, with ``as_caller`` in the caller's name; how many sessions it reached. ``extras`` as in
         ``push``."""
         message = self._message(kinds.PUBLISH, channel, value, metadata, extras)
@@ -78,7 +78,7 @@ class Context:
     async def push_user(
         self, user: str, name: str, value: Any = None, device: str = "", metadata: dict[str, str] | None = None,
         **extras: Any,
-    ) -> tuple[int, int]:  # fmt: skip  # Any: as above
+    ) -> tuple[int, int]:  # fmt: skip
         """Tell all sessions of a user, or one device; how many were addressed, and reached. ``extras``: as in
         ``push``."""
         message = self._message(kinds.PUSH, name, value, metadata, extras)
@@ -94,7 +94,7 @@ class Context:
 
     def _message(
         self, kind: int, name: str, value: Any, metadata: dict[str, str] | None, extras: dict[str, Any] | None = None
-    ) -> Message:  # Any: as above
+    ) -> Message:
         body, codec = encode(value, self.message.codec)
         fields = fields_of({**(extras or {}), "metadata": metadata}) if extras or metadata else None
         return Message(kind, name, body, codec, fields=continued(fields, self.message.fields))

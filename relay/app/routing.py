@@ -41,7 +41,7 @@ class RouteSpec:
     """One method. ``names``: its route and its aliases; for ``unknown`` what its names begin with, '' for all."""
 
     names: tuple[str, ...]
-    function: Callable[..., Any]  # Any: an application's method
+    function: Callable[..., Any]
     pull: bool
     push: bool
     unknown: bool
@@ -49,7 +49,7 @@ class RouteSpec:
     where: str
 
 
-def marks_of(function: Any) -> RouteMarks:  # Any: a function takes any attribute
+def marks_of(function: Any) -> RouteMarks:
     """The marks of ``function``, made when it has none."""
     marks: RouteMarks | None = function.__dict__.get(MARKS)
     if marks is None:
@@ -79,7 +79,7 @@ def routes_of(instance: object, prefix: str, own: bool = False) -> Iterator[Rout
 
 def _found(
     function: Callable[..., Any], marks: RouteMarks, base: str, name: str, class_: type, own: bool
-) -> RouteSpec:  # Any: as in Found
+) -> RouteSpec:
     where = f"{class_.__module__}.{class_.__qualname__}.{name}"
     stream = inspect.isasyncgenfunction(function)
     if inspect.isgeneratorfunction(function):

@@ -172,7 +172,7 @@ def _durable(sides: dict[str, Servers], seconds: float, rounds: int) -> list[Mea
     figures = []
     for count, name, most in ((1, "one node", None), (len(three), "three nodes", DURABLE_US_MAX)):
         cost = median(each.cpu_us or 0.0 for each in found[count])
-        rate: dict[str, Any] = {"rate": median(each.rate for each in found[count])}  # Any: JSON
+        rate: dict[str, Any] = {"rate": median(each.rate for each in found[count])}
         figures.append(
             Measurement(f"durable publication, {rate['rate']:,.0f} a second: {name}", cost, "µs", most, rate)
         )

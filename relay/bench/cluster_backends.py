@@ -38,10 +38,10 @@ ENGINES: Final = {"cluster": "", "redis": "redis-server", "bus: redis": "redis-s
 """With the program that each needs."""
 COLUMNS: Final = ("engine", "load", "a second", "nodes µs", "engine µs", "median ms", "p99 ms", "lost")
 
-Row = dict[str, Any]  # Any: texts and numbers
+Row = dict[str, Any]
 
 
-def measure(seconds: float, warmup: float, payload: int, reactor: str) -> dict[str, Any]:  # Any: JSON
+def measure(seconds: float, warmup: float, payload: int, reactor: str) -> dict[str, Any]:
     """``rows``; ``missing``: engines that are not installed; ``ok``: all ran, and nothing was lost."""
     rows: list[Row] = []
     missing = []
@@ -55,7 +55,7 @@ def measure(seconds: float, warmup: float, payload: int, reactor: str) -> dict[s
     return {"rows": rows, "missing": missing, "ok": not missing and not any(each["lost"] for each in rows)}
 
 
-def table(figures: dict[str, Any]) -> Iterator[str]:  # Any: as above
+def table(figures: dict[str, Any]) -> Iterator[str]:
     """The lines for people."""
     lines = [COLUMNS, *([str(row[each]) for each in COLUMNS] for row in figures["rows"])]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]

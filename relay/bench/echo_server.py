@@ -41,8 +41,8 @@ def serve(reactor_name: str, port: int) -> None:
     from twisted.internet import protocol
     from twisted.internet import reactor as installed
 
-    reactor: Any = installed  # Any: a module, as far as types go
-    factory: Any = protocol.Factory.forProtocol  # Any: untyped
+    reactor: Any = installed
+    factory: Any = protocol.Factory.forProtocol
 
     class Back(protocol.Protocol):
         """One write for each read."""

@@ -39,7 +39,7 @@ class _Run:
         argv = [*RELAY, *words, "--through-node", "--json", "--url", server.addresses["tcp"]]
         self.process = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True)
 
-    def until(self, event: str, done: int = 0) -> dict[str, Any]:  # Any: JSON
+    def until(self, event: str, done: int = 0) -> dict[str, Any]:
         """The next such event, with at least so many bytes done."""
         assert self.process.stdout is not None
         for line in self.process.stdout:

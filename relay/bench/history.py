@@ -60,12 +60,12 @@ class Sink:
     dialect = "relay.binary"
     encoding = BINARY_STREAM
     encode = staticmethod(encode_stream)
-    machine: Any = None  # Any: as IPeer
+    machine: Any = None
     listener = "bench"
     address = certificate = key = ""
     local = True
     apart = 0
-    loose: Any = None  # Any: as IPeer
+    loose: Any = None
 
     def __init__(self) -> None:
         self.frames = 0
@@ -74,7 +74,7 @@ class Sink:
         """Gone."""
         self.frames += 1
 
-    async def challenge(self, question: Any) -> Any:  # Any: as IPeer
+    async def challenge(self, question: Any) -> Any:
         """Nobody asks."""
 
     def queued_bytes(self) -> int:
@@ -116,7 +116,7 @@ class Node:
         self.gate = ConnectionAdmission(self.hub, self.router, self.sessions, self._identify)
         self.receive = self.guest("publisher").receive
 
-    def guest(self, user: str) -> Any:  # Any: the connection
+    def guest(self, user: str) -> Any:
         """A session that cannot be resumed."""
         connection = self.gate.connected(Sink())
         connection.receive(write(kinds.HELLO, Hello(user=user)))

@@ -93,7 +93,7 @@ class Result:
         """Whether the figure says more of the generator than of the server."""
         return self.generator_cpu_s > BUSY * self.seconds
 
-    def as_json(self) -> dict[str, Any]:  # Any: JSON
+    def as_json(self) -> dict[str, Any]:
         """Everything but the histogram."""
         values = attrs.asdict(self, filter=lambda attribute, _: attribute.name != "histogram_ns")
         values["cpu_us"] = self.cpu_us
@@ -185,7 +185,7 @@ def run_all(
         resident = None
         results = []
         for number, process in enumerate(started):
-            last: dict[str, Any] = {}  # Any: JSON
+            last: dict[str, Any] = {}
             assert process.stdout is not None
             for line in process.stdout:
                 last = json.loads(line)
@@ -212,7 +212,7 @@ def run_all(
 
 
 def _added(
-    loads: list[Load], results: list[dict[str, Any]], cpu: float | None, resident: int | None  # Any: JSON
+    loads: list[Load], results: list[dict[str, Any]], cpu: float | None, resident: int | None
 ) -> Result:  # fmt: skip
     histogram: Counter[int] = Counter()
     for each in results:

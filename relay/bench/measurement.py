@@ -21,7 +21,7 @@ class Measurement:
     value: float
     unit: str
     most: float | None = None
-    beside: dict[str, Any] = attrs.field(factory=dict)  # Any: JSON
+    beside: dict[str, Any] = attrs.field(factory=dict)
     least: float | None = None
 
     def line(self) -> str:
@@ -37,7 +37,7 @@ class Measurement:
         target = f"at most {self.most:g}" if self.most is not None else f"at least {self.least:g}"
         return f"{target}: {'met' if self.met else 'missed'}"
 
-    def as_json(self) -> dict[str, Any]:  # Any: JSON
+    def as_json(self) -> dict[str, Any]:
         """All of it."""
         return {**attrs.asdict(self), "met": self.met}
 

@@ -46,7 +46,7 @@ class Client(asyncio.Protocol):
         self._hello = hello
         self._decoder = BinaryDecoder(1 << 24)
         self._waiting: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
-        self.transport: Any = None  # Any: uvloop's or asyncio's
+        self.transport: Any = None
         self.line: SdkLine | None = None
         self.on_message: Callable[[Message], None] | None = None
 

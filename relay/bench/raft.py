@@ -49,7 +49,7 @@ class Target:
     name = ""
     servers: Sequence[Server] = ()
 
-    def measure(self, outstanding: int, payload: int, seconds: float, warmup: float) -> dict[str, Any]:  # Any: numbers
+    def measure(self, outstanding: int, payload: int, seconds: float, warmup: float) -> dict[str, Any]:
         """rate, p50_ms, p99_ms, cpu_us of a commit on all nodes, errors."""
         raise NotImplementedError
 
@@ -68,7 +68,7 @@ class ExternalLoad(Target):
         self._workload = workload
         self._address = address
 
-    def measure(self, outstanding: int, payload: int, seconds: float, warmup: float) -> dict[str, Any]:  # Any: as above
+    def measure(self, outstanding: int, payload: int, seconds: float, warmup: float) -> dict[str, Any]:
         """See the class."""
         connections = min(outstanding, CONNECTIONS_MAX)
         load = Load(
@@ -101,7 +101,7 @@ class InProcessLoad(Target):
         """Of the nodes."""
         return [process.pid for process in self._processes]
 
-    def measure(self, outstanding: int, payload: int, seconds: float, warmup: float) -> dict[str, Any]:  # Any: as above
+    def measure(self, outstanding: int, payload: int, seconds: float, warmup: float) -> dict[str, Any]:
         """See the class."""
         before = sum(map(cpu_s, self.pids))
         found = _ask(self._leader, f"load {warmup} {seconds} {outstanding} {payload}")
@@ -126,7 +126,7 @@ class InProcessLoad(Target):
         raise ConfigError("the nodes found no leader")
 
 
-def _ask(process: subprocess.Popen[str], command: str) -> dict[str, Any]:  # Any: JSON
+def _ask(process: subprocess.Popen[str], command: str) -> dict[str, Any]:
     assert process.stdin is not None and process.stdout is not None
     process.stdin.write(command + "\n")
     process.stdin.flush()
@@ -140,7 +140,7 @@ def _ask(process: subprocess.Popen[str], command: str) -> dict[str, Any]:  # Any
 # --- starting them ------------------------------------------------------------------------------------------------
 
 
-def _sections(at: Path) -> list[dict[str, Any]]:  # Any: configurations as JSON
+def _sections(at: Path) -> list[dict[str, Any]]:
     """The configuration's section ``cluster`` of each node."""
     ports = [free_port() for _ in range(NODES)]
     peers = [{"node": node, "address": f"tcp:127.0.0.1:{port}"} for node, port in enumerate(ports, 1)]
@@ -279,10 +279,10 @@ TARGETS: Final = {"relay": relay_nodes, "relay (log)": log_nodes, "etcd": etcd_n
 
 def measure(
     outstanding: Sequence[int], payload: int, seconds: float, warmup: float, rounds: int, reactor: str
-) -> dict[str, Any]:  # Any: JSON
+) -> dict[str, Any]:
     """All cells, ``rounds`` times: the medians, and of the rates the smallest and the largest too."""
     missing: dict[str, str] = {}
-    cells: dict[tuple[str, int], list[dict[str, Any]]] = {}  # Any: as ``Target.measure``
+    cells: dict[tuple[str, int], list[dict[str, Any]]] = {}
     with contextlib.ExitStack() as stack:
         targets = []
         for name, start in TARGETS.items():
@@ -302,7 +302,7 @@ def measure(
     }  # fmt: skip
 
 
-def _median(found: list[dict[str, Any]]) -> dict[str, Any]:  # Any: numbers
+def _median(found: list[dict[str, Any]]) -> dict[str, Any]:
     rates = [each["rate"] for each in found]
     middle = {
         name: statistics.median([each[name] for each in found]) if found[0][name] is not None else None
@@ -313,7 +313,7 @@ def _median(found: list[dict[str, Any]]) -> dict[str, Any]:  # Any: numbers
     return {**middle, "rate_min": min(rates), "rate_max": max(rates), "errors": errors, "first_error": first}
 
 
-def table(figures: dict[str, Any]) -> list[str]:  # Any: JSON
+def table(figures: dict[str, Any]) -> list[str]:
     """Lines for people."""
     lines = [
         f"{'outstanding':>11}  {'server':12} {'commits/s':>10} {'least':>9} {'most':>9} {'p50 ms':>8} {'p99 ms':>8} "

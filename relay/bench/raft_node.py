@@ -108,7 +108,7 @@ class Load:
         )
 
 
-def _serve(reactor: Any, lines: Any) -> Any:  # Any: Twisted's, untyped
+def _serve(reactor: Any, lines: Any) -> Any:
     """The protocol of standard input; ``lines`` is called with each."""
     from twisted.internet.stdio import StandardIO
     from twisted.protocols.basic import LineReceiver
@@ -127,7 +127,7 @@ def _serve(reactor: Any, lines: Any) -> Any:  # Any: Twisted's, untyped
             if reactor.running:
                 reactor.stop()
 
-    commands: Any = Commands()  # Any: untyped
+    commands: Any = Commands()
     StandardIO(commands)
     return commands
 
@@ -138,7 +138,7 @@ def main(path: str) -> int:
     choose_reactor(config.get("reactor", "auto"))
     from twisted.internet import reactor as installed
 
-    reactor: Any = installed  # Any: a module, as far as types go
+    reactor: Any = installed
     there: list[MultiRaft] = []
 
     def tell(what: object) -> None:

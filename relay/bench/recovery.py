@@ -45,7 +45,7 @@ WAIT_S: Final = 60.0
 FILL: Final = 10_000
 
 
-def _driven(address: str, drive: Callable[[Run], Awaitable[Any]]) -> Any:  # Any: what it gives
+def _driven(address: str, drive: Callable[[Run], Awaitable[Any]]) -> Any:
     """``drive`` with a client's side of ``address``, on the load's core. Raises ``RelayError`` for errors met."""
     run = Run(argparse.Namespace(**attrs.asdict(Load("recovery", address, payload=PAYLOAD))))
     usable = set(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else set()
@@ -59,7 +59,7 @@ def _driven(address: str, drive: Callable[[Run], Awaitable[Any]]) -> Any:  # Any
     return found
 
 
-async def _awaited(drive: Callable[[Run], Awaitable[Any]], run: Run) -> Any:  # Any: as above
+async def _awaited(drive: Callable[[Run], Awaitable[Any]], run: Run) -> Any:
     return await drive(run)
 
 

@@ -37,7 +37,7 @@ class SdkLine:
         self._received = received
         self._lost = lost
         self._begun = False
-        self.transport: Any = None  # Any: one of the client library's
+        self.transport: Any = None
 
     def send(self, message: Message) -> None:
         """One frame."""

@@ -133,11 +133,11 @@ def folder() -> Iterator[Path]:
         shutil.rmtree(path, ignore_errors=True)
 
 
-def node_config(at: Path, reactor: str, jwt: bool = False) -> tuple[dict[str, Any], dict[str, str]]:  # Any: JSON
+def node_config(at: Path, reactor: str, jwt: bool = False) -> tuple[dict[str, Any], dict[str, str]]:
     """A node's configuration with a stream, a Unix and a WebSocket listener, and its addresses."""
     stream, web = free_port(), free_port()
     local = "interface=127.0.0.1"
-    config: dict[str, Any] = {  # Any: JSON
+    config: dict[str, Any] = {
         "data": str(at / "data"),
         "reactor": reactor,
         "listeners": [
@@ -164,7 +164,7 @@ def node_config(at: Path, reactor: str, jwt: bool = False) -> tuple[dict[str, An
     return config, urls
 
 
-def add_transport(config: dict[str, Any], urls: dict[str, str], at: Path, name: str) -> None:  # Any: JSON
+def add_transport(config: dict[str, Any], urls: dict[str, str], at: Path, name: str) -> None:
     """A listener beside those of ``node_config``: their figures are to stay what they are. Trust is RELAY_CA's."""
     if name in urls:
         return

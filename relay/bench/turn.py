@@ -55,7 +55,7 @@ class TurnClient:
         self.socket.connect(server)
         self.socket.settimeout(1.0)
         self._user = username, password
-        self._proof: dict[int, Any] = {}  # Any: as in Stun
+        self._proof: dict[int, Any] = {}
         self._key = b""
 
     def join(self, peer: Place) -> None:
@@ -70,7 +70,7 @@ class TurnClient:
             if answer.kind != stun.SUCCESS:
                 raise Unavailable(f"the TURN server says {answer.attributes.get(stun.ERROR_CODE)}")
 
-    def _ask(self, method: int, wishes: dict[int, Any]) -> StunMessage:  # Any: as in Stun
+    def _ask(self, method: int, wishes: dict[int, Any]) -> StunMessage:
         asked = StunMessage(method, stun.REQUEST, os.urandom(stun.TRANSACTION_BYTES), wishes | self._proof)
         for _ in range(TRIES):
             try:

@@ -343,7 +343,7 @@ def _body(name: str, entries: list[OutboxEntry]) -> tuple[str, bytes]:
     """The id of a delivery, and its body. Events are put together as they are."""
     events = b",".join(each.event for each in entries)
     delivery = hashlib.sha256(b"\n".join(_id(each.event) for each in entries)).hexdigest()[:DELIVERY_ID_DIGITS]
-    head: dict[str, Any] = {"id": delivery, "webhook": name}  # Any: texts
+    head: dict[str, Any] = {"id": delivery, "webhook": name}
     return delivery, msgspec.json.encode(head)[:-1] + b',"events":[' + events + b"]}"
 
 

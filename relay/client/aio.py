@@ -231,7 +231,7 @@ def _place(host: str, port: int, flow: int = 0, scope: int = 0) -> str:
     return f"{host}%{scope}" if scope else host
 
 
-def tls_context(files: TlsFiles) -> Any:  # Any: ssl.SSLContext; ssl is imported when it is needed
+def tls_context(files: TlsFiles) -> Any:
     """A verifying TLS context. Raises ``OSError`` when a file cannot be read."""
     import ssl
 

@@ -66,7 +66,7 @@ class Client(QueueCalls):
     async def publish(
         self,
         channel: str,
-        value: Any,  # Any: whatever the codec can carry
+        value: Any,
         *,
         codec: str | int | None = None,
         flags: Iterable[str] = (),
@@ -99,7 +99,7 @@ class Client(QueueCalls):
         *,
         presence: bool = False,
         role: str = "",
-        info: Any = None,  # Any: a small JSON value
+        info: Any = None,
         since: tuple[int, str] | None = None,
         last: int = 0,
         since_time: int | datetime = 0,
@@ -205,7 +205,7 @@ class Client(QueueCalls):
     async def set_will(
         self,
         channel: str,
-        value: Any = b"",  # Any: whatever the codec can carry
+        value: Any = b"",
         *,
         delay_s: float | None = None,
         codec: str | int | None = None,
@@ -268,7 +268,7 @@ class Client(QueueCalls):
     async def push(
         self,
         name: str,
-        value: Any = b"",  # Any: whatever the codec can carry
+        value: Any = b"",
         *,
         codec: str | int | None = None,
         flags: Iterable[str] = (),
@@ -287,7 +287,7 @@ class Client(QueueCalls):
         ``ttl_ms``, or the flag ``latest``, it is not sent after a lost connection when it is worth nothing any more.
         """
         check_name(name)
-        fields: dict[str, Any] = {**targets}  # Any: by the field's name
+        fields: dict[str, Any] = {**targets}
         set_due(fields)
         message = compose(kinds.PUSH, name, value, fields, codec, flags, filters)
         if not ack:
@@ -308,7 +308,7 @@ class Client(QueueCalls):
     async def pull(
         self,
         name: str,
-        value: Any = b"",  # Any: whatever the codec can carry
+        value: Any = b"",
         *,
         codec: str | int | None = None,
         filters: Iterable[str] = (),
@@ -324,7 +324,7 @@ class Client(QueueCalls):
     def pull_stream(
         self,
         name: str,
-        value: Any = b"",  # Any: whatever the codec can carry
+        value: Any = b"",
         *,
         codec: str | int | None = None,
         filters: Iterable[str] = (),
@@ -435,7 +435,7 @@ class Client(QueueCalls):
 
     async def direct(
         self, user: str = "", *, session: str = "", device: str = "", info: Any = None, timeout_s: float = RING_S
-    ) -> Direct:  # Any: a small JSON value
+    ) -> Direct:
         """A conversation with the first of a user's clients that accepts, or with one session; ``info`` is for the
         other side's ``accept``. Raises ``Denied``, ``NoReceiver`` or ``Refused``."""
         target = {"user": user, "session": session, "device": device, "info": info}
@@ -443,7 +443,7 @@ class Client(QueueCalls):
 
     def on_direct(
         self, handler: Callable[[Direct], Any], *, accept: Callable[[CallInvite], Any] | None = None
-    ) -> Callable[[], None]:  # Any: they may be coroutines
+    ) -> Callable[[], None]:
         """Take conversations: ``handler(direct)`` for each for which ``accept(ring)`` does not give False. Returns a
         function that stops it."""
         return self._conversations.take(handler, accept)
@@ -498,7 +498,7 @@ class Settings(TypedDict, total=False):
     password: str
     realm: str
     device: str
-    info: Any  # Any: a small JSON value
+    info: Any
     options: ClientOptions | None
     on_state: Callable[[effects.Changed], Any] | None
     on_gap: Callable[[int], Any] | None
@@ -519,7 +519,7 @@ async def open_client(
     password: str = "",
     realm: str = "",
     device: str = "",
-    info: Any = None,  # Any: a small JSON value
+    info: Any = None,
     options: ClientOptions | None = None,
     on_state: Callable[[effects.Changed], Any] | None = None,
     on_gap: Callable[[int], Any] | None = None,

@@ -41,7 +41,7 @@ class CallRunner:
         else:
             self._reply(call, result)
 
-    async def _answer(self, call: effects.Call, result: Any) -> None:  # Any: what the handler returned
+    async def _answer(self, call: effects.Call, result: Any) -> None:
         try:
             if isinstance(result, AsyncIterable):
                 await self._answer_each(call, result)
@@ -58,7 +58,7 @@ class CallRunner:
         finally:
             self._answering.pop(call, None)
 
-    async def _answer_each(self, call: effects.Call, values: AsyncIterable[Any]) -> None:  # Any: as above
+    async def _answer_each(self, call: effects.Call, values: AsyncIterable[Any]) -> None:
         try:
             async for value in values:
                 self._reply(call, value, more=True)
@@ -69,7 +69,7 @@ class CallRunner:
             if close is not None:
                 await close()
 
-    def _reply(self, call: effects.Call, result: Any, more: bool = False) -> None:  # Any: what the handler returned
+    def _reply(self, call: effects.Call, result: Any, more: bool = False) -> None:
         fields: Fields | None = None
         codec: str | int | None = None
         try:

@@ -77,7 +77,7 @@ class Delivery(Event):
         """Return the message: it is delivered again after ``delay_s`` (None: the queue's back-off), or with ``dead``
         never. Without ``counts`` this delivery does not count for the queue's ``deliveries_max``, as the message did
         not cause the failure; then ``delay_s`` None means at once. Raises as :meth:`ack`."""
-        body: dict[str, Any] = {}  # Any: JSON
+        body: dict[str, Any] = {}
         if not counts:
             body["released"] = True
         if delay_s is not None:
@@ -189,7 +189,7 @@ class Consumption(MessageIterator[Delivery], Confirmable):
     def _release(self, delivery: Delivery) -> None:
         self._refuse(delivery, {"released": True})
 
-    def _refuse(self, delivery: Delivery, body: dict[str, Any]) -> None:  # Any: JSON
+    def _refuse(self, delivery: Delivery, body: dict[str, Any]) -> None:
         if not delivery.settled:
             delivery.settled = True
             message = handshake.write(kinds.NACK, body, name=self.queue)

@@ -52,7 +52,7 @@ class Driver:
         self._gone = OneShotEvent(runtime)
         self.unhandled = UnhandledEvents()
         answering = CallRunner(self)
-        self._perform: dict[type, Callable[[Any], None]] = {  # Any: each takes its own type of effect
+        self._perform: dict[type, Callable[[Any], None]] = {
             effects.Connect: self._connect,
             effects.Chosen: self._chosen,
             effects.Send: self._send,
@@ -85,7 +85,7 @@ class Driver:
             if not self._performing:
                 self._drain()
 
-    async def wait(self, call: Callable[[Waiter, float], object]) -> Any:  # Any: what the waiter is settled with
+    async def wait(self, call: Callable[[Waiter, float], object]) -> Any:
         """``call(waiter, now)`` into the core, then wait for the waiter; given up when this is cancelled."""
         waiter = self.runtime.waiter()
         self.run(lambda now: call(waiter, now))

@@ -48,7 +48,7 @@ class Pull(Event):
 class Answer(msgspec.Struct, frozen=True):
     """What a provider returns when it wants to say more than a value. ``codec``: None chooses by the value."""
 
-    value: Any  # Any: whatever the codec can carry
+    value: Any
     codec: str | int | None = None
     metadata: dict[str, str] | None = None
 

@@ -27,7 +27,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     password: str = ""
     token: str = ""
     token_wanted: bool = False
-    info: Any = None  # Any: a small JSON value
+    info: Any = None
 
 
 class TlsFiles(msgspec.Struct, frozen=True, kw_only=True):
@@ -87,7 +87,7 @@ class Traced(Protocol):
     def send(self, message: Message) -> None:
         """``message`` is sent now."""
 
-    def handler(self, function: Callable[[Any], Any]) -> Callable[[Any], Any]:  # Any: what handlers take and return
+    def handler(self, function: Callable[[Any], Any]) -> Callable[[Any], Any]:
         """``function``, as a part of what it is called for."""
 
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 TURN_S: Final = 0.05
 """So long a plain handler may take before others have to wait for the event loop's next turn."""
 
-Worker = Callable[["Delivery"], Any]  # Any: nothing, or an awaitable
+Worker = Callable[["Delivery"], Any]
 
 
 class QueueWorker:
@@ -83,13 +83,13 @@ class QueueWorker:
     def _spawn(self, coroutine: Awaitable[None]) -> None:
         self._driver.callbacks.spawn(coroutine, f"the handler of {self._consumption!r}")
 
-    async def _watch(self, result: Awaitable[Any], delivery: Delivery) -> None:  # Any: nobody looks at it
+    async def _watch(self, result: Awaitable[Any], delivery: Delivery) -> None:
         try:
             await result
         finally:
             delivery.stage = LOOSE  # what it has not settled is up to the application
 
-    async def _finish(self, result: Awaitable[Any], delivery: Delivery) -> None:  # Any: as above
+    async def _finish(self, result: Awaitable[Any], delivery: Delivery) -> None:
         try:
             await result
         except Exception as error:  # noqa: BLE001 - the same

@@ -52,7 +52,7 @@ class QueueCalls:
     async def enqueue(
         self,
         queue: str,
-        value: Any = b"",  # Any: whatever the codec can carry
+        value: Any = b"",
         *,
         name: str = "",
         codec: str | int | None = None,
@@ -70,7 +70,7 @@ class QueueCalls:
         """
         check_name(queue)
         check_name(name or queue)
-        fields: dict[str, Any] = {  # Any: by the field's name
+        fields: dict[str, Any] = {
             **extras, "queue": queue, "deliver_at": deliver_at, "delay_s": delay_s,
         }  # fmt: skip
         set_due(fields)
@@ -120,7 +120,7 @@ class QueueCalls:
         op: str,
         *,
         timeout_s: float | None = None,
-        **keys: Any,  # Any: JSON
+        **keys: Any,
     ) -> dict[str, Any]:
         """Look after a queue: ``info``, ``peek``, ``dead``, ``requeue``, ``remove``, ``purge``, ``pause``, ``resume``;
         keys and results: ``docs/protocol.md`` section 9."""

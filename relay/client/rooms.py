@@ -43,7 +43,7 @@ _told: Final = msgspec.json.Decoder(RoomEvent).decode
 class JoinOptions(TypedDict, total=False):
     """``info``: for the room's ``admit``. ``on_state(state)``, ``on_event(name, value)``, ``on_left(reason)``."""
 
-    info: Any  # Any: JSON
+    info: Any
     on_state: Callable[[State], Any] | None
     on_event: Callable[[str, Any], Any] | None
     on_left: Callable[[str], Any] | None
@@ -193,7 +193,7 @@ class JoinedRoom:
             runtime.call_at(runtime.now() + AGAIN_S, lambda: self._say() if seq == self._seq else None)
         return self._seq
 
-    async def ask(self, name: str, value: object = None) -> Any:  # Any: JSON
+    async def ask(self, name: str, value: object = None) -> Any:
         """What the room's ``asked`` answers. Raises ``RelayError``."""
         return (await self._owner.pull(rooms.ASK, {"room": self.name, "name": name, "value": value})).value
 

@@ -14,13 +14,13 @@ if TYPE_CHECKING:
 class Waiter(Protocol):
     """A future of the event loop in use: awaited once, settled once; settling it again does nothing."""
 
-    def succeed(self, value: Any) -> None:  # Any: what is waited for
+    def succeed(self, value: Any) -> None:
         """Let the one who awaits go on with ``value``."""
 
     def fail(self, error: BaseException) -> None:
         """Let the one who awaits go on with ``error`` raised."""
 
-    def __await__(self) -> Generator[Any, Any, Any]:  # Any: the event loop's, and what is waited for
+    def __await__(self) -> Generator[Any, Any, Any]:
         """Wait."""
 
 
@@ -56,7 +56,7 @@ class Runtime(Protocol):
     def waiter(self) -> Waiter:
         """A new future."""
 
-    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> Task:  # Any: the event loop's
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> Task:
         """Run in the background; it raises nothing but its cancellation."""
 
     def open(self, address: Address, line: TransportAdapter) -> Task:

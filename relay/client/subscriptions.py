@@ -24,8 +24,8 @@ from relay.wire.names import is_pattern
 if TYPE_CHECKING:
     from relay.client.driver import Driver
 
-Callback = Callable[[Event], Any]  # Any: nothing, or an awaitable
-Handler = Callable[[Pull], Any]  # Any: a value, an Answer, an awaitable of them, or an async iterator of them
+Callback = Callable[[Event], Any]
+Handler = Callable[[Pull], Any]
 
 
 class MessageStream(MessageIterator[Event]):
@@ -83,7 +83,7 @@ class MessageStream(MessageIterator[Event]):
         self._loops = True
         return self
 
-    async def _finish(self, rest: Awaitable[Any], event: Event) -> None:  # Any: nobody looks at it
+    async def _finish(self, rest: Awaitable[Any], event: Event) -> None:
         try:
             await rest
         finally:
@@ -117,7 +117,7 @@ class Confirmable:
         await self._answered.wait()
         return self
 
-    def __await__(self) -> Generator[Any, Any, Self]:  # Any: the event loop's
+    def __await__(self) -> Generator[Any, Any, Self]:
         return self.confirmed().__await__()
 
 

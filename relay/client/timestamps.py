@@ -18,7 +18,7 @@ def ms_of(name: str, at: int | datetime) -> int:
     return int(at.timestamp() * 1000)
 
 
-def set_due(fields: dict[str, Any]) -> None:  # Any: by the field's name
+def set_due(fields: dict[str, Any]) -> None:
     """Say when a message for a queue is due: ``deliver_at`` in ms, also for ``delay_s``, by this machine's clock.
     Raises ``BadBody``."""
     delay_s = fields.pop("delay_s", None)

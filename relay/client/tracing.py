@@ -21,7 +21,7 @@ from relay.client.events import Event
 from relay.wire import kinds
 from relay.wire.message import Message
 
-Handler = Callable[[Any], Any]  # Any: the client's events, and what their handlers return
+Handler = Callable[[Any], Any]
 
 _PROPAGATOR = TraceContextTextMapPropagator()
 
@@ -60,13 +60,13 @@ class Tracing:
         """``function`` with a span around each call, of the same kind: plain, a coroutine or a generator."""
         if inspect.iscoroutinefunction(function):
 
-            async def coroutine(event: Event) -> Any:  # Any: as above
+            async def coroutine(event: Event) -> Any:
                 with self.span(event):
                     return await function(event)
 
             return coroutine
 
-        def plain(event: Event) -> Any:  # Any: as above
+        def plain(event: Event) -> Any:
             if inspect.isasyncgenfunction(function):
                 return self._each(event, function(event))
             span, result = self._start(event), None
@@ -80,13 +80,13 @@ class Tracing:
 
         return plain
 
-    async def _each(self, event: Event, values: AsyncIterable[Any]) -> AsyncIterator[Any]:  # Any: as above
+    async def _each(self, event: Event, values: AsyncIterable[Any]) -> AsyncIterator[Any]:
         with self.span(event):
             async for value in values:
                 yield value
 
 
-async def _rest(span: Span, result: Awaitable[Any]) -> Any:  # Any: as above
+async def _rest(span: Span, result: Awaitable[Any]) -> Any:
     """What a handler that has returned still does."""
     with use_span(span, end_on_exit=True):
         return await result

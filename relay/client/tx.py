@@ -42,7 +42,7 @@ CONNECT_TIMEOUT_S = 600
 """Of the endpoints: longer than any attempt, which the client's own ``connect_timeout_s`` ends."""
 
 
-async def connect(reactor: Any, *urls: str, **settings: Unpack[Settings]) -> Client:  # Any: several interfaces
+async def connect(reactor: Any, *urls: str, **settings: Unpack[Settings]) -> Client:
     """A client connected to one of ``urls``; keywords, callbacks and errors: :func:`relay.client.api.open_client`."""
     options = settings.get("options") or ClientOptions()
     return await open_client(TwistedRuntime(reactor, options), random.random, urls, **settings)
@@ -136,7 +136,7 @@ class _DatagramProtocol(DatagramProtocol):
 
     def startProtocol(self) -> None:
         """The socket is there."""
-        transport: Any = self.transport  # Any: IUDPTransport, set by Twisted
+        transport: Any = self.transport
         transport.getHandle().setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, DATAGRAM_BUFFER_BYTES)
         transport.connect(*self._place)
         self.connection.start()
@@ -150,14 +150,14 @@ class _DatagramProtocol(DatagramProtocol):
         self.connection.refused("Connection was refused by other side")
 
     def _send(self, datagrams: Sequence[bytes]) -> None:
-        transport: Any = self.transport  # Any: as above
+        transport: Any = self.transport
         if transport is None:
             return  # closed: another address has answered, say
         for datagram in datagrams:
             transport.write(datagram)
 
     def _shut(self) -> None:
-        transport: Any = self.transport  # Any: as above
+        transport: Any = self.transport
         if transport is not None:
             transport.stopListening()
 
@@ -188,7 +188,7 @@ class _Places:
 class TwistedRuntime:
     """``relay.client.runtime.Runtime`` on one reactor."""
 
-    def __init__(self, reactor: Any, options: ClientOptions) -> None:  # Any: IReactorTime, IReactorTCP, IReactorUNIX …
+    def __init__(self, reactor: Any, options: ClientOptions) -> None:
         make_steady(reactor)
         self._reactor = reactor
         self._options = options
@@ -276,7 +276,7 @@ class TwistedRuntime:
     async def _refuse(self, line: TransportAdapter, reason: str) -> None:
         line.lost(reason)
 
-    def _endpoint(self, address: Address) -> Any:  # Any: an IStreamClientEndpoint
+    def _endpoint(self, address: Address) -> Any:
         reactor = self._reactor
         if address.scheme == "unix":
             return endpoints.UNIXClientEndpoint(reactor, address.path, timeout=CONNECT_TIMEOUT_S)
@@ -288,7 +288,7 @@ class TwistedRuntime:
 
 @implementer(IReadDescriptor)
 class _Reader:
-    def __init__(self, reactor: Any, descriptor: int, readable: Callable[[], None]) -> None:  # Any: IReactorFDSet
+    def __init__(self, reactor: Any, descriptor: int, readable: Callable[[], None]) -> None:
         self._reactor = reactor
         self._descriptor = descriptor
         self._readable = readable
@@ -314,7 +314,7 @@ class _Reader:
 
 
 class _Timer:
-    def __init__(self, call: Any) -> None:  # Any: IDelayedCall
+    def __init__(self, call: Any) -> None:
         self._call = call
 
     def cancel(self) -> None:
@@ -323,7 +323,7 @@ class _Timer:
             self._call.cancel()
 
 
-def tls_options(files: TlsFiles, host: str) -> Any:  # Any: an IOpenSSLClientConnectionCreator
+def tls_options(files: TlsFiles, host: str) -> Any:
     """Verifying TLS options for ``host``. Raises ``OSError`` when a file cannot be read."""
     trust = None
     if files.ca:

@@ -59,7 +59,7 @@ class UnhandledEvents:
 
     def behind(
         self, found: Position | None, name: str, listeners: Iterable[Any], queue: Iterable[Effect]
-    ) -> Position | None:  # Any: objects of the shell
+    ) -> Position | None:
         """``found``, what has arrived of the channel, without what is not handled: that of ``listeners``, and of the
         ``queue`` of effects that are not performed yet."""
         waiting = [each.waiting(name) for each in (*listeners, *self.ended)]

@@ -128,7 +128,7 @@ def load_identity(directory: Path, cluster: str, node: int, random_bytes: Callab
     return found
 
 
-def _parsed(path: Path, content: Any) -> NodeIdentity:  # Any: JSON
+def _parsed(path: Path, content: Any) -> NodeIdentity:
     try:
         if content["version"] != VERSION:
             raise ConfigError(f"{path}: version {content['version']}, this relay reads {VERSION}")

@@ -39,7 +39,7 @@ class Mesh:
         secret: bytes,
         node: int,
         registries: Sequence[IRegistry],
-        reactor: Any,  # Any: IReactorTime and what endpoints need
+        reactor: Any,
         random: Callable[[], float],
         random_bytes: Callable[[int], bytes],
         *,

@@ -103,7 +103,7 @@ class ClusterService(Service):
         identity: NodeIdentity,
         kept: ClusterStorage,
         machines: Mapping[int, IStateMachine],
-        reactor: Any,  # Any: IReactorTime and what endpoints need
+        reactor: Any,
         *,
         random_bytes: Callable[[int], bytes],
         on_fatal: Callable[[BaseException], object],
@@ -126,7 +126,7 @@ class ClusterService(Service):
         self._on_refused = on_refused
         self._on_started = on_started
         self._met: set[int] = set()
-        self._port: Any = None  # Any: IListeningPort
+        self._port: Any = None
         self._looks: LoopingCall | None = None  # at who is a member
         self._registries = registries
         self._secret = read_token(str(config.token))[1] if config.token else str(config.secret).encode()
@@ -210,7 +210,7 @@ class ClusterService(Service):
         endpoint = serverFromString(self._reactor, self.config.listen)
         listening = endpoint.listen(AcceptFactory(self.transport))
 
-        def listens(port: Any) -> None:  # Any: IListeningPort
+        def listens(port: Any) -> None:
             self._port = port
 
         def failed(failure: Failure) -> None:
@@ -224,7 +224,7 @@ class ClusterService(Service):
         """Where this node listens; 0: not by TCP."""
         return 0 if self._port is None else int(getattr(self._port.getHost(), "port", 0))
 
-    def _write(self, writes: list[Any]) -> None:  # Any: writes of the log
+    def _write(self, writes: list[Any]) -> None:
         """Before the log's threads run: make ``writes`` durable in this one."""
         if writes:
             self.kept.stores.log.submit(writes)

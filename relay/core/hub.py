@@ -251,7 +251,7 @@ class Hub:
         loosely = reached = bytes_out = 0
         frames: dict[int, Frame] = {}
         key, flags = None, DROPPABLE | (message.flags & kinds.UNRELIABLE) << LOOSE_SHIFT
-        fields: Any = message.fields  # Any: None is looked for once
+        fields: Any = message.fields
         # Fast path: no fields, or only the place in a history.
         special = fields is not None and (len(fields) != 2 or kinds.OFFSET not in fields)
         if special and kinds.FILTERS in fields and (parts := self._parts(message, receivers := list(receivers))):
@@ -440,7 +440,7 @@ class Hub:
 def _freshen(receivers: Iterable[Session]) -> None:
     """Something is sent to them that may be left out when it is not taken at once."""
     for session in receivers:
-        peer: Any = session.peer  # Any: not every IPeer has it
+        peer: Any = session.peer
         if not getattr(peer, "fresh", True):
             peer.freshen()
 

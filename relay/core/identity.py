@@ -35,7 +35,7 @@ class Identity:
     issued_at: float | None = None
     role: str = ""
     authrole: str = ""
-    extra: Any = None  # Any: JSON, the application's
+    extra: Any = None
 
     @property
     def known_as(self) -> str:

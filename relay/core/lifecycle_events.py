@@ -26,7 +26,7 @@ class LifecycleEvent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     device: str = ""
     member: str = ""
     role: str = ""
-    info: Any = None  # Any: a small JSON value, the member's own
+    info: Any = None
     since: int = 0
     reason: str = ""
     traceparent: str = ""

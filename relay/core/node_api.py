@@ -31,11 +31,11 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 
-Operate = Callable[[str, Mapping[str, Any], str], Coroutine[Any, Any, Any]]  # Any: what the operation takes and gives
+Operate = Callable[[str, Mapping[str, Any], str], Coroutine[Any, Any, Any]]
 """Executes an admin operation, given its name, its request and a realm."""
 
 
-async def no_operations(name: str, request: Mapping[str, Any], realm: str) -> Any:  # Any: as above
+async def no_operations(name: str, request: Mapping[str, Any], realm: str) -> Any:
     """Reject every admin operation. Used when the core runs without the admin service."""
     raise errors.NotFound(f"there is no operation {name!r}")
 
@@ -106,7 +106,7 @@ class NodeApi:
         sessions = list(place.users.get(user, ())) if place is not None else []
         return [each for each in sessions if not device or each.device == device]
 
-    def publish(self, *given: Any, **options: Any) -> Any:  # Any: see ``INode``, it has two forms
+    def publish(self, *given: Any, **options: Any) -> Any:
         """Publish to a channel, given either ``(realm, message)`` or ``(channel, value, **options)``.
 
         Returns:
@@ -121,13 +121,13 @@ class NodeApi:
     def _publish_value(
         self,
         channel: str,
-        value: Any = b"",  # Any: whatever the codec can carry
+        value: Any = b"",
         *,
         realm: str = REALM,
         sender: Session | None = None,
         codec: str | int | None = None,
         flags: Iterable[str] = (),
-        **extras: Any,  # Any: the fields of ``Extras``
+        **extras: Any,
     ) -> Deferred[int]:
         """Encode ``value`` and publish it, with the same options that clients have."""
         message = compose(kinds.PUBLISH, channel, value, extras, codec, flags)
@@ -174,7 +174,7 @@ class NodeApi:
                 after = following
             await deferLater(self._hub.clock, 0)  # let other work run between pages
 
-    def operate(self, operation: str, request: Mapping[str, Any], realm: str = "") -> Deferred[Any]:  # Any: as above
+    def operate(self, operation: str, request: Mapping[str, Any], realm: str = "") -> Deferred[Any]:
         """Execute an admin operation."""
         return Deferred.fromCoroutine(self._operate(operation, request, realm))
 

@@ -47,7 +47,7 @@ class MessageObserver:
     def accepted(self, session: Session, message: Message) -> None:
         """``session`` sent it; nothing has looked at it yet. Its fields may be replaced."""
 
-    def hooked(self, label: str, args: tuple[Any, ...], result: object, seconds: float) -> None:  # Any: hooks' own
+    def hooked(self, label: str, args: tuple[Any, ...], result: object, seconds: float) -> None:
         """The hook ``label`` was called with ``args``, and took so long."""
 
     def stored(self, event: Message) -> None:
@@ -91,7 +91,7 @@ class MessageObservers:
             hub.elsewhere = hub.elsewhere.watched
         passed = _all([each.passed for each in witnesses])
         if passed is not None and hub.elsewhere is not None:
-            watched: Any = ObservedRemoteNodes(hub.elsewhere, passed)  # Any: it has all that the other has
+            watched: Any = ObservedRemoteNodes(hub.elsewhere, passed)
             hub.elsewhere = watched
 
 
@@ -117,7 +117,7 @@ def _all(functions: list[Callable[..., None]]) -> Callable[..., None] | None:
     if len(functions) < 2:
         return functions[0] if functions else None
 
-    def tell(*args: Any) -> None:  # Any: as they take them
+    def tell(*args: Any) -> None:
         for each in functions:
             each(*args)
 
@@ -127,26 +127,26 @@ def _all(functions: list[Callable[..., None]]) -> Callable[..., None] | None:
 class ObservedRemoteNodes:
     """The other nodes (``IElsewhere``), with a word about each message that they get."""
 
-    def __init__(self, watched: Any, passed: Callable[[Message, int], None]) -> None:  # Any: IElsewhere
+    def __init__(self, watched: Any, passed: Callable[[Message, int], None]) -> None:
         self.watched = watched
         self._passed = passed
 
-    def __getattr__(self, name: str) -> Any:  # Any: whatever the other has
+    def __getattr__(self, name: str) -> Any:
         return getattr(self.watched, name)
 
-    def publish(self, realm: str, event: Message, *more: Any) -> int:  # Any: as IElsewhere
+    def publish(self, realm: str, event: Message, *more: Any) -> int:
         """As ``IElsewhere.publish``."""
         nodes: int = self.watched.publish(realm, event, *more, _mark(event))
         self._passed(event, nodes)
         return nodes
 
-    def tell(self, realm: str, target: Any, message: Message, *more: Any) -> int:  # Any: as IElsewhere
+    def tell(self, realm: str, target: Any, message: Message, *more: Any) -> int:
         """As ``IElsewhere.tell``."""
         nodes: int = self.watched.tell(realm, _marked(target, message), message, *more)
         self._passed(message, nodes)
         return nodes
 
-    def pull(self, node: int, realm: str, target: Any, message: Message, *more: Any) -> Any:  # Any: as IElsewhere
+    def pull(self, node: int, realm: str, target: Any, message: Message, *more: Any) -> Any:
         """As ``IElsewhere.pull``."""
         self._passed(message, 1)
         return self.watched.pull(node, realm, _marked(target, message), message, *more)

@@ -73,7 +73,7 @@ class Router:
         self._storing = self.behind.lines
         self.with_token: Callable[[Session, Message, str], None] | None = None
         """Proves a token that came with a request; the gate puts it here."""
-        self.table: dict[int, Callable[[Session, Message], Any]] = {  # Any: an Awaitable where a hook may suspend
+        self.table: dict[int, Callable[[Session, Message], Any]] = {
             kinds.PUBLISH: self._publish,
             kinds.PUSH: self.push,
             kinds.PULL: self.procedures.pull,
@@ -201,7 +201,7 @@ class Router:
         if session.peer is not None:
             session.peer.pause("hook")
 
-        async def wait() -> Any:  # Any: as above
+        async def wait() -> Any:
             return await result
 
         # In the context of the message, not in that of whatever the hook waited for.

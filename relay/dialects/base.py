@@ -30,7 +30,7 @@ class ListenerSettings(Protocol):
     listener: Listener
     limits: Limits
     timing: Timing
-    common: dict[str, Any]  # Any: the protocol's own
+    common: dict[str, Any]
     """By protocol, what its connections share, those of other listeners too."""
 
     def random_bytes(self, size: int) -> bytes:
@@ -47,8 +47,8 @@ class DialectOutput(Protocol):
     """What a machine writes to; each call is a frame of its own where the transport has frames. ``gate`` and
     ``session`` are the core's: what holds writes back, and whose."""
 
-    gate: Any  # Any: relay.core.sessions.persistence.WriteBarrier, above this module; None: nothing is held back
-    session: Any  # Any: the core's Session, likewise
+    gate: Any
+    session: Any
 
     def write(self, head: bytes, body: bytes = b"", key: str | None = None, flags: int = 0) -> None:
         """Send ``head`` and ``body`` as one; a large ``body`` is not copied, so connections may share it.
@@ -176,7 +176,7 @@ class DialectProtocol:
         ``SharedEncoding.frame``. They do not come to ``send`` then."""
         self.line: DialectOutput
         self.failed: RemoteProtocolError | None = None
-        self.identity: Any = None  # Any: relay.core.identity.Identity, above this module
+        self.identity: Any = None
         """Who the client speaks for; there before the welcome. Where it is known before the hello, the authenticators
         are not asked."""
         self.refused: RelayError | None = None
@@ -210,7 +210,7 @@ class DialectProtocol:
         welcome; what it returns is kept with the session. None: the session ends with its connection."""
         return None
 
-    def challenge(self, question: Any) -> None:  # Any: between the dialect and its authenticator
+    def challenge(self, question: Any) -> None:
         """Write ``question`` to the client that has said hello; its answer is for ``line.answered``. Raises
         ``Unsupported`` where the protocol has no challenges."""
         raise Unsupported(f"{self.name} has no challenges")

@@ -39,8 +39,8 @@ class AuthChallenge(msgspec.Struct):
     """A challenge. ``welcome``: what of the answer the client has to see in its welcome (``authextra``)."""
 
     method: str
-    extra: dict[str, Any]  # Any: each method has its own
-    welcome: dict[str, Any] = msgspec.field(default_factory=dict)  # Any: likewise
+    extra: dict[str, Any]
+    welcome: dict[str, Any] = msgspec.field(default_factory=dict)
 
 
 class SaltedPassword(msgspec.Struct, frozen=True):

@@ -144,7 +144,7 @@ class HttpConnection(TimerEntry):
         self.write: Callable[[bytes], object] = _nowhere
         self.outlet = ResponseWriter(factory.later, self._turned)
         self._lost = lost
-        self._transport: Any = None  # Any: whatever transport carries it
+        self._transport: Any = None
         self._data = b""
         self._skipped: RequestBody | None = None
         self._running = False
@@ -328,7 +328,7 @@ class HttpConnection(TimerEntry):
 
     # --- IProtocol --------------------------------------------------------------------------------------------------
 
-    def makeConnection(self, transport: Any) -> None:  # Any: whatever transport carries it
+    def makeConnection(self, transport: Any) -> None:
         self._transport = transport
         self.connectionMade()
 

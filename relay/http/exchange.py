@@ -38,7 +38,7 @@ class HttpExchange:
     def __init__(self, connection: HttpConnection, head: ParsedHead) -> None:
         self._connection = connection
         self._head = head
-        self._work: Deferred[Any] | None = None  # Any: of the response, then of nothing
+        self._work: Deferred[Any] | None = None
         self._beat: tuple[float, bytes] | None = None
         self._late = False
         self.answering = False
@@ -175,7 +175,7 @@ class HttpExchange:
                 self._beat = seconds, chunk(beat) if chunked else beat
             self._stream(in_pieces(content) if isinstance(content, bytes) else content, length, chunked, keep)
 
-    def _stream(self, source: Any, length: int | None, chunked: bool, keep: bool) -> None:  # Any: an async generator
+    def _stream(self, source: Any, length: int | None, chunked: bool, keep: bool) -> None:
         connection = self._connection
 
         def broken(failure: Failure) -> None:

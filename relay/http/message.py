@@ -174,4 +174,4 @@ async def _nothing() -> AsyncGenerator[bytes, None]:
     yield b""
 
 
-Handler = Callable[[Request], Coroutine[Any, Any, Response]]  # Any: what Deferreds yield and take
+Handler = Callable[[Request], Coroutine[Any, Any, Response]]

@@ -56,7 +56,7 @@ class GrpcCall(TimerEntry):
         self._connection = connection
         self.number = number
         self.request = request
-        self.receiver: Any = None  # Any: an IProtocol, set by whoever makes it for this call
+        self.receiver: Any = None
         self.waiting = bytearray()
         self.begun = False
         self.moved = True
@@ -75,7 +75,7 @@ class GrpcCall(TimerEntry):
         """How long the client waits for the answer."""
         self._held: list[bytes] = []
         self._paused = False
-        self._producer: Any = None  # Any: zope interfaces are not mypy's
+        self._producer: Any = None
         self._producer_paused = False
 
     # --- for who answers ------------------------------------------------------------------------------------------
@@ -113,7 +113,7 @@ class GrpcCall(TimerEntry):
         if not self.over:
             self._connection.reset(self, ErrorCodes.CANCEL)
 
-    def registerProducer(self, producer: Any, streaming: bool) -> None:  # Any: as above
+    def registerProducer(self, producer: Any, streaming: bool) -> None:
         """``producer`` pauses while the client takes no more."""
         self._producer = producer
 

@@ -67,7 +67,7 @@ class Http2Connection(TimerEntry):
         self._options = options
         self._lost = lost
         self.wheel = wheel
-        self._transport: Any = None  # Any: whatever transport carries it
+        self._transport: Any = None
         self._calls: dict[int, GrpcCall] = {}
         self._unread = 0
         self._bodies: dict[GrpcCall, int] = {}
@@ -236,7 +236,7 @@ class Http2Connection(TimerEntry):
         if (call := self._calls.get(event.stream_id)) is not None:
             call.complete()
 
-    _HANDLERS: Final[dict[type, Callable[[Any, Any], None]]] = {  # Any: this class, and the event of the type
+    _HANDLERS: Final[dict[type, Callable[[Any, Any], None]]] = {
         events.RequestReceived: _begin, events.DataReceived: _data, events.StreamEnded: _complete,
         events.WindowUpdated: _opened, events.RemoteSettingsChanged: _opened,
         events.PingAckReceived: _lives,
@@ -244,7 +244,7 @@ class Http2Connection(TimerEntry):
 
     # --- IProtocol ------------------------------------------------------------------------------------------------
 
-    def makeConnection(self, transport: Any) -> None:  # Any: as above
+    def makeConnection(self, transport: Any) -> None:
         self._transport = self._flow.transport = transport
         self.connectionMade()
 

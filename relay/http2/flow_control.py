@@ -30,7 +30,7 @@ class SendScheduler:
         self._engine = engine
         self._over = over
         self._flush = flush
-        self.transport: Any = None  # Any: whatever carries it; None before and after
+        self.transport: Any = None
         self.blocked = False
         self.waiting: dict[GrpcCall, None] = {}
         self.idle_frames = 0

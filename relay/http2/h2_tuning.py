@@ -71,9 +71,9 @@ class CachingHeaderDecoder(Decoder):
         super().__init__()
         self.max_header_list_size = bytes_max
         self._config = config
-        self._known: dict[bytes, Any] = {}  # Any: as hpack has it
+        self._known: dict[bytes, Any] = {}
 
-    def decode(self, data: bytes, raw: bool = False) -> Any:  # Any: as above
+    def decode(self, data: bytes, raw: bool = False) -> Any:
         """As ``Decoder``. h2 checks what it has got from here right afterwards, by its configuration."""
         block = bytes(data)
         found = self._known.get(block)
@@ -96,7 +96,7 @@ class StaticHeaderEncoder(Encoder):
     """Writes what begins and ends a good answer without looking it up, 5 % of a call: as literals, which leave the
     connection's table as it is."""
 
-    def encode(self, headers: Iterable[Any], huffman: bool = True) -> bytes:  # Any: as hpack has it
+    def encode(self, headers: Iterable[Any], huffman: bool = True) -> bytes:
         """As ``Encoder``; a table that was resized is told first."""
         known = None if self.header_table.resized else _KNOWN.get(tuple(headers))
         return super().encode(headers, huffman) if known is None else known

@@ -34,7 +34,7 @@ BODY_S: Final = 60.0
 """For a whole request: 2 MiB over a slow line."""
 IDENTITY: Final = [(b"grpc-accept-encoding", b"identity")]
 
-Answer = Callable[[Request, bytes], Coroutine[Any, Any, bytes]]  # Any: what Deferreds yield and take
+Answer = Callable[[Request, bytes], Coroutine[Any, Any, bytes]]
 Answers = Callable[[Request, bytes], AsyncGenerator[bytes, None]]
 
 
@@ -68,7 +68,7 @@ class MessageReceiver:
 
     # --- IProtocol ------------------------------------------------------------------------------------------------
 
-    def makeConnection(self, transport: Any) -> None:  # Any: the call, which it has
+    def makeConnection(self, transport: Any) -> None:
         self.connectionMade()
 
     def connectionMade(self) -> None:
@@ -104,7 +104,7 @@ class UnaryMethod(MessageReceiver):
         super().__init__(call, bytes_max)
         self._function = function
         self._message: bytes | None = None
-        self._work: Deferred[Any] | None = None  # Any: of the answer, then of nothing
+        self._work: Deferred[Any] | None = None
 
     def message(self, data: bytes) -> None:
         """Keep it until the request has ended."""
@@ -130,11 +130,11 @@ class UnaryMethod(MessageReceiver):
         else:
             self.done(found)
 
-    def answer(self, request: Request, message: bytes) -> Coroutine[Any, Any, Any]:  # Any: as above
+    def answer(self, request: Request, message: bytes) -> Coroutine[Any, Any, Any]:
         """What ``done`` gets."""
         return self._function(request, message)
 
-    def done(self, found: Any) -> None:  # Any: as above
+    def done(self, found: Any) -> None:
         """Send the answer."""
         call = self.call
         if not call.over:
@@ -169,7 +169,7 @@ class ServerStreamingMethod(UnaryMethod):
                     self._drained = Deferred()
                     await self._drained
 
-    def done(self, found: Any) -> None:  # Any: as above
+    def done(self, found: Any) -> None:
         """That was all."""
         self.call.finish()
 

@@ -77,10 +77,10 @@ class IResponder(Interface):
 class ILocalProvider(Interface):
     """A procedure's provider that is code in this node."""
 
-    def pull(session: Any, message: Message, answer: IResponder) -> None:  # Any: core's Session, above this module
+    def pull(session: Any, message: Message, answer: IResponder) -> None:
         """Start answering. Must return soon and never raise; an asynchronous handler goes on by itself."""
 
-    def push(session: Any, message: Message) -> None:  # Any: as above
+    def push(session: Any, message: Message) -> None:
         """Take a message that wants no answer. Raises ``RelayError`` to refuse it."""
 
 

@@ -43,7 +43,7 @@ class IRemoteNodes(Interface):
         """``event`` to the members of its channel. ``sender`` is slowed down where a node takes less than is sent.
         ``mark``: the ``way`` of a target. Any: core's Session, or None."""
 
-    def tell(realm: str, target: Target, message: Message, sender: Any, done: Done | None) -> int:  # Any: as above
+    def tell(realm: str, target: Target, message: Message, sender: Any, done: Done | None) -> int:
         """``message`` to whom ``target`` says."""
 
     def push(realm: str, user: str, stamp: bytes, frame: bytes) -> bool:
@@ -71,7 +71,7 @@ class IRemoteNodes(Interface):
 
     def pull(
         node: int, realm: str, target: Target, message: Message, sender: Any, heard: Callable[[Message | None], object]
-    ) -> Callable[..., None]:  # Any: core's Session
+    ) -> Callable[..., None]:
         """Ask on ``node``: ``heard`` gets each reply, or None when the node is lost. Returns what takes it back, and,
         called with a message, sends that as the next part of the pull. Where ``knows`` says no to ``PARTS``, pulls have
         one part."""
@@ -96,13 +96,13 @@ class IRemoteNodes(Interface):
 
     def ask(
         question: PresenceQuery, done: Callable[[Callable[[], Sequence[Any]], int], object]
-    ) -> int:  # Any: IHere.ask
+    ) -> int:
         """What gives the answers of the other nodes, as they are when it is called, and how many did not answer."""
 
     def watched(realm: str, name: str, watched: bool) -> None:
         """Whether ``joined`` and ``left`` of a channel or pattern are wanted here."""
 
-    def members(realm: str, name: str) -> Sequence[Any]:  # Any: Members
+    def members(realm: str, name: str) -> Sequence[Any]:
         """Those on other nodes of a channel that is watched here, as its watchers know them."""
 
     def occupied(realm: str, name: str, occupied: bool) -> bool:
@@ -144,7 +144,7 @@ class ILocalNode(Interface):
     def devices() -> Iterator[tuple[str, str, str, str]]:
         """Realm, user, name and age (as in the target ``older``) of the devices with a session."""
 
-    def ask(question: PresenceQuery, done: Callable[[Any], None]) -> None:  # Any: what the question says
+    def ask(question: PresenceQuery, done: Callable[[Any], None]) -> None:
         """Who is here; ``done`` may get a ``RelayError``."""
 
     def occupied(realm: str, name: str, occupied: bool) -> None:

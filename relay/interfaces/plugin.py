@@ -24,10 +24,10 @@ class INode(Interface):
     caller, ``sender`` and ``seq`` are stamped by the node.
     """
 
-    def push_session(session: Any, message: Message) -> None:  # Any: core's Session, above this module
+    def push_session(session: Any, message: Message) -> None:
         """Send a push to one session, also to one that waits to be resumed. Raises ``NoReceiver`` when it has ended."""
 
-    def pull_session(session: Any, message: Message, deadline_s: float | None) -> Deferred[Message]:  # Any: as above
+    def pull_session(session: Any, message: Message, deadline_s: float | None) -> Deferred[Message]:
         """Ask one session. Fires with its final reply, or fails with the ``RelayError`` that it answered, with
         ``DeadlineExceeded`` or ``ConnectionClosed``. ``deadline_s`` None: the configured default. Cancelling the
         Deferred sends a cancel.
@@ -36,7 +36,7 @@ class INode(Interface):
     def push_user(realm: str, user: str, device: str, message: Message) -> tuple[int, int]:
         """Send a push to a user's sessions, or to one ``device``; how many were addressed, reached (a node: 1)."""
 
-    def publish(realm: str, message: Message) -> Any:  # Any: see the two forms
+    def publish(realm: str, message: Message) -> Any:
         """Publish; how many sessions on this node it reached.
 
         ``publish(channel, value, realm="default", sender=None, codec=None, flags=(), **fields)``: a value, as clients
@@ -53,21 +53,21 @@ class INode(Interface):
         """Read what was published on a channel that keeps history, as clients do: ``events``, ``epoch``, ``first``,
         ``last``, ``next``. Fails with ``Unsupported`` for one that keeps none."""
 
-    def operate(operation: str, request: Mapping[str, Any], realm: str = "") -> Deferred[Any]:  # Any: see the table
+    def operate(operation: str, request: Mapping[str, Any], realm: str = "") -> Deferred[Any]:
         """Do what an operator may: an operation of ``relay.admin.schema.catalog`` by its name, with the fields of its
         request; its reply, a struct. ``await node.operate("session.end", {"user": "ann"})``. ``realm`` '': all of them,
         or ``default`` where it has to be one. It is begun at once, also when nobody awaits it; fails with
         ``RelayError``."""
 
-    def bind(session: Any, user: str) -> None:  # Any: as above
+    def bind(session: Any, user: str) -> None:
         """Bind a session to a user, to another one, or with '' unbind it. Raises ``RelayError`` when it may not be:
         ``Conflict`` for a device that the user has already, ``LimitExceeded``, ``NoReceiver`` for one that has ended.
         """
 
-    def subscribe(session: Any, channel: str, role: str = "") -> None:  # Any: as above
+    def subscribe(session: Any, channel: str, role: str = "") -> None:
         """Make a session a member of a channel or pattern. Raises ``BadName``, ``LimitExceeded``, ``NoReceiver``."""
 
-    def unsubscribe(session: Any, channel: str) -> bool:  # Any: as above
+    def unsubscribe(session: Any, channel: str) -> bool:
         """End a session's membership; False when there was none."""
 
     def subscribe_user(realm: str, user: str, channel: str, role: str = "") -> None:

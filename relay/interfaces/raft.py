@@ -82,7 +82,7 @@ class IRaftGroup(Interface):
     leading: bool = Attribute("Whether this node leads.")
     applied: int = Attribute("The index that the state machine shows.")
 
-    def propose(data: bytes, done: Callable[[Any, RelayError | None], object]) -> None:  # Any: apply's result
+    def propose(data: bytes, done: Callable[[Any, RelayError | None], object]) -> None:
         """Have ``data`` (1 byte to ``proposal_bytes_max``) committed and applied; ``done`` gets what this node's
         ``apply`` returned for it. Never raises: what cannot be is told to ``done``, at once."""
 
@@ -90,23 +90,23 @@ class IRaftGroup(Interface):
         """Wait until this node's state machine shows everything that was acknowledged anywhere before this call; then
         a look at it is linearizable, in ``done`` itself. A failed read may always be made again."""
 
-    def status() -> Any:  # Any: relay.cluster.multiraft.group.GroupStatus, above this module
+    def status() -> Any:
         """Role, leader, term, indexes, members, and on the leader the progress of each."""
 
     def transfer(node: int, done: Callable[[None, RelayError | None], object]) -> None:
         """Hand leadership to ``node``, a voter; on a follower the leader is asked to. 0: to the voter that is best
         caught up. ``done`` when another leader is known; fails after an election time-out."""
 
-    def add_learner(node: int, done: Callable[[Any, RelayError | None], object]) -> None:  # Any: as status().members
+    def add_learner(node: int, done: Callable[[Any, RelayError | None], object]) -> None:
         """Make ``node`` receive the log without a vote; ``done`` gets the members as applied. On the leader only."""
 
-    def promote(node: int, done: Callable[[Any, RelayError | None], object]) -> None:  # Any: as above
+    def promote(node: int, done: Callable[[Any, RelayError | None], object]) -> None:
         """Make a learner that has caught up a voter; ``Conflict`` when it has not. On the leader only."""
 
-    def remove(node: int, done: Callable[[Any, RelayError | None], object]) -> None:  # Any: as above
+    def remove(node: int, done: Callable[[Any, RelayError | None], object]) -> None:
         """Take ``node`` out of the group. Its id never comes back: a new disk is a new id. On the leader only."""
 
-    def take_snapshot(done: Callable[[Any, RelayError | None], object]) -> None:  # Any: the index
+    def take_snapshot(done: Callable[[Any, RelayError | None], object]) -> None:
         """Snapshot now, and compact what two snapshots cover; ``done`` gets the index."""
 
 

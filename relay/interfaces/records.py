@@ -52,7 +52,7 @@ class HistoryAppend(msgspec.Struct, gc=False):
     key_until_ms: int = 0
     retained: bool = False
     """It is the channel's last value from now on, also when it is trimmed from the history."""
-    context: Any = None  # Any: whatever the caller wants to find again in ``done``
+    context: Any = None
     offset: int = 0
     epoch: str = ""
     repeated: bool = False
@@ -176,7 +176,7 @@ class QueuePut(msgspec.Struct, gc=False):
     key_until_ms: int = 0
     queue_bytes_max: int = 0
     """What the queue may hold with this one, else ``Full``; for an inbox ``store.user_bytes_max``. 0: no such limit."""
-    context: Any = None  # Any: as in Append
+    context: Any = None
     number: int = 0
     """1, 2, 3 … in its queue, in the order of storing; never given twice. An empty queue may be forgotten when there
     are nearly too many; it then goes on with a higher number."""
@@ -208,7 +208,7 @@ class QueueSettlement(msgspec.Struct, gc=False):
     deliveries: int = 0
     due_ms: int = 0
     reason: str = ""
-    context: Any = None  # Any: as in Append
+    context: Any = None
     error: RelayError | None = None
     """``NotFound``: there is no such message (any more)."""
 

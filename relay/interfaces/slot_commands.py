@@ -278,7 +278,7 @@ def values_of(values: SetLastValues) -> list[LastValue]:
     return [LastValue(each.realm, each.channel, each.frame, each.at_ms, each.expires_ms) for each in values.rows]
 
 
-def batch_of(operation: Operation) -> list[Any]:  # Any: Append, Put or Settle
+def batch_of(operation: Operation) -> list[Any]:
     """What a store is asked to do for it, one by one."""
     if type(operation) is Puts:
         return [

@@ -61,7 +61,7 @@ class IPeer(Interface):
         middle of a ``send``: the core closes it afterwards); ``skip_frame(n)`` makes the frame that stands for ``n``
         frames left out."""
 
-    def challenge(question: Any) -> Awaitable[Any]:  # Any: what the dialect and the authenticator agree on
+    def challenge(question: Any) -> Awaitable[Any]:
         """For an authenticator whose proof takes more than the hello: asks the client, gives its answer. Raises
         ``Unsupported`` where the dialect has no challenges."""
 

@@ -34,7 +34,7 @@ class DirectProcedures:
     @app.pull
     async def call(
         self, ctx: app.Context, user: Name = "", session: Name = "", device: Name = "", ways: Ways = (),
-        info: Any = None,  # Any: as in Ring
+        info: Any = None,
     ) -> CallInvite:  # fmt: skip
         """Ask a user's clients, or one session, for a direct path; the answer names who accepted."""
         return await self._calls.call(ctx.session, user, session, device, CallInvite("", "", info=info, ways=ways))

@@ -130,7 +130,7 @@ class SignalingService:
                 self._forget(leg)
         return self._for_here(accepted)
 
-    def forward(self, sender: Session, name: str, text: bytes, codec: int) -> Deferred[Any]:  # Any: not looked at
+    def forward(self, sender: Session, name: str, text: bytes, codec: int) -> Deferred[Any]:
         """Hand ``CALL rest`` to the other side of that call. Raises ``NoReceiver``, or fails with a ``RelayError``."""
         leg = self.leg(sender, _call_in(text))
         message = Message(kinds.PUSH, name, text, kinds.RAW if codec == kinds.RAW else kinds.TEXT, sender=sender.sender)

@@ -40,5 +40,5 @@ def _walk(value: msgspec.Struct, path: shapes.Path, before: msgspec.Struct | Non
             yield SettingShown(path=shapes.dotted(place), value=text, default=found == default, about=about)
 
 
-def _default(field: Any) -> Any:  # Any: msgspec's, and any value
+def _default(field: Any) -> Any:
     return _NONE if field.required else shapes.default(field)

@@ -35,9 +35,9 @@ HOOK_PREFIXES: Final = ("before_", "after_", "session_")
 log = Logger(namespace="relay.plugin_load")
 
 
-def load_plugins(handlers: Handlers) -> list[Any]:  # Any: IRelayPlugin, whose attributes are optional
+def load_plugins(handlers: Handlers) -> list[Any]:
     """All plugins, in the order in which they are asked. Raises ``ConfigError``."""
-    found: list[Any] = []  # Any: as above
+    found: list[Any] = []
     if handlers.discover:
         drop_ins.__path__ += [each for each in pluginPackagePaths(drop_ins.__name__) if each not in drop_ins.__path__]
         found += sorted(getPlugins(IRelayPlugin, drop_ins), key=lambda each: str(each.name))
@@ -59,14 +59,14 @@ def look_beside(path: str | None) -> None:
         sys.path.append(folder)
 
 
-def attribute_of(reference: str, setting: str) -> Any:  # Any: as above
+def attribute_of(reference: str, setting: str) -> Any:
     """What ``module:attribute`` in ``setting`` names. Raises ``ConfigError``."""
     where = f"{setting}, {reference!r}"
     module_name, _, attribute = reference.partition(":")
     if not module_name or not attribute:
         raise ConfigError(f"{where}: write it as module:attribute")
     try:
-        found: Any = importlib.import_module(module_name)  # Any: as above
+        found: Any = importlib.import_module(module_name)
     except MISTAKES as error:
         log.failure("importing {module} failed", module=module_name)
         raise ConfigError(f"{where}: importing {module_name} failed: {type(error).__name__}: {error}") from error
@@ -79,7 +79,7 @@ def attribute_of(reference: str, setting: str) -> Any:  # Any: as above
     return found
 
 
-def _named(reference: str) -> Any:  # Any: as above
+def _named(reference: str) -> Any:
     """The plugin that ``reference`` names, or one of that class."""
     found = attribute_of(reference, "handlers.plugins")
     if not isinstance(found, type):
@@ -91,7 +91,7 @@ def _named(reference: str) -> Any:  # Any: as above
         raise ConfigError(f"handlers.plugins, {reference!r}: {type(error).__name__}: {error}") from error
 
 
-def _check(plugin: Any) -> None:  # Any: as above
+def _check(plugin: Any) -> None:
     what = f"the plugin {type(plugin).__name__}"
     name = getattr(plugin, "name", None)
     if not isinstance(name, str) or not name.isprintable() or "." in name or not 0 < len(name) <= NAME_CHARACTERS_MAX:

@@ -52,7 +52,7 @@ class NodeService(Service):
         """Begin to work."""
         super().startService()  # type: ignore[no-untyped-call]  # twisted's is untyped
 
-    def stopService(self) -> Deferred[Any] | None:  # Any: nobody looks at the result
+    def stopService(self) -> Deferred[Any] | None:
         """End for good; fires when that is done. Called without ``startService`` when the node could not start."""
         stopped: Deferred[Any] | None = super().stopService()  # type: ignore[no-untyped-call]  # as above
         return stopped
@@ -74,7 +74,7 @@ class NodeServices(MultiService):
     def __init__(
         self,
         config: Config,
-        reactor: Any,  # Any: with all its interfaces
+        reactor: Any,
         kinds: Iterable[type[NodeService]],
         file: ConfigFile | None = None,
         place: WorkerIdentity | None = None,

@@ -78,7 +78,7 @@ class PacketTransport:
 class CablePort(DatagramPort):
     """``ignored``: datagrams that were no packet, or nobody's."""
 
-    def __init__(self, factory: ProtocolDetectorFactory, reactor: Any) -> None:  # Any: as DatagramPort
+    def __init__(self, factory: ProtocolDetectorFactory, reactor: Any) -> None:
         super().__init__(factory, reactor)
         self.ignored = 0
         self._clients: dict[Address, PacketTransport] = {}

@@ -46,7 +46,7 @@ class StreamOutput:
         """Else who hears of what has changed."""
         self._asked: Deferred[Any] | None = None
 
-    def ask(self, question: Any) -> Deferred[Any]:  # Any: between the dialect and its authenticator
+    def ask(self, question: Any) -> Deferred[Any]:
         """Challenge the client; fires with its answer."""
         self.machine.challenge(question)
         self._asked = Deferred()

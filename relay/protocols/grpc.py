@@ -43,7 +43,7 @@ class GrpcMethods(Protocol):
 
     session: str
 
-    def find(self, call: GrpcCall, operations: bool) -> Any:  # Any: an IProtocol
+    def find(self, call: GrpcCall, operations: bool) -> Any:
         """What answers ``call``; ``operations``: whether those are served here. Raises ``status.Ended``."""
 
 
@@ -88,7 +88,7 @@ class GrpcServer:
         self._answers = answers
         self._open: set[Http2Connection] = set()
 
-    def take(self, arrival: PendingConnection, transport: Any, data: bytes) -> None:  # Any: whatever carries it
+    def take(self, arrival: PendingConnection, transport: Any, data: bytes) -> None:
         """Serve a connection, beginning with ``data``."""
         waiting = PendingGrpcConnection(arrival)
         pass_on(transport, waiting, data)
@@ -129,7 +129,7 @@ class GrpcServer:
         self._open.add(made)
         return made
 
-    def _answer(self, answers: GrpcMethods, call: GrpcCall) -> Any:  # Any: an IProtocol
+    def _answer(self, answers: GrpcMethods, call: GrpcCall) -> Any:
         """What ``call`` is for."""
         entrance, request = self._entrance, call.request
         address = request.caller.address

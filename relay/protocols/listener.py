@@ -160,7 +160,7 @@ class ListenerService(Service):
     def __init__(
         self,
         listener: Listener,
-        reactor: Any,  # Any: IReactorTime and, by the address, IReactorTCP, IReactorUNIX, IReactorSocket
+        reactor: Any,
         gate: IAdmission,
         flusher: Flusher,
         wheel: TimerWheel,

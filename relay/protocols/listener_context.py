@@ -61,7 +61,7 @@ class StreamTransport(Protocol):
     def abortConnection(self) -> None:
         """Close now."""
 
-    def registerProducer(self, producer: Any, streaming: bool) -> None:  # Any: zope interfaces are not mypy's
+    def registerProducer(self, producer: Any, streaming: bool) -> None:
         """Tell ``producer`` when to pause."""
 
     def unregisterProducer(self) -> None:
@@ -95,7 +95,7 @@ class GrpcAcceptor(Protocol):
 
     def take(
         self, arrival: PendingConnection, transport: Any, data: bytes
-    ) -> None:  # Any: whatever transport carries it
+    ) -> None:
         """Serve a connection that begins with ``data``. The entrance is left when it ends."""
 
 
@@ -151,7 +151,7 @@ class ListenerContext:
     websockets: AutobahnFactory | None = None
     calls: GrpcAcceptor | None = None
     carriers: Callable[[PendingConnection], SetupProtocol] | None = None
-    common: dict[str, Any] = attrs.field(factory=dict)  # Any: each protocol's own
+    common: dict[str, Any] = attrs.field(factory=dict)
     web: HttpLocation | None = None
     workers: WorkerHandoff | None = None
     doors: DatagramDemuxRegistry = attrs.field(factory=DatagramDemuxRegistry)
@@ -312,7 +312,7 @@ class SetupProtocol:
         self.arrival = arrival
         self.data = b""
         self.closing = False
-        self.transport: Any = None  # Any: whatever transport carries it
+        self.transport: Any = None
 
     def drop(self) -> None:
         """Close the connection: what came is nothing for this listener."""
@@ -338,7 +338,7 @@ class SetupProtocol:
 
     # --- IProtocol --------------------------------------------------------------------------------------------------
 
-    def makeConnection(self, transport: Any) -> None:  # Any: whatever transport carries it
+    def makeConnection(self, transport: Any) -> None:
         self.transport = transport
         self.connectionMade()
 
@@ -381,7 +381,7 @@ def host_of(address: IAddress | None) -> str:
     return host
 
 
-def pass_on(transport: Any, protocol: IProtocol, data: bytes = b"") -> None:  # Any: see below
+def pass_on(transport: Any, protocol: IProtocol, data: bytes = b"") -> None:
     """Let ``protocol`` serve the connection from now on, beginning with ``data``.
 
     The attribute that names a transport's protocol is in no interface; Twisted's transports and relay's have

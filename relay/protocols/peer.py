@@ -150,7 +150,7 @@ class Peer(BufferedPeer):
             if not self._pauses and self._io is not None:
                 self._io.resumeProducing()
 
-    async def challenge(self, question: Any) -> Any:  # Any: between a dialect and its authenticator
+    async def challenge(self, question: Any) -> Any:
         """See ``IPeer``. It is read only until its answer has come."""
         if self._line is None:
             raise Unsupported(f"{self.dialect} has no challenges")

@@ -91,14 +91,14 @@ class SecureTransport:
 
     def __init__(self, arrival: PendingConnection, keys: ChannelKeys, protocol: IProtocol) -> None:
         self.protocol = protocol
-        self._below: Any = None  # Any: whatever stream transport carries it
+        self._below: Any = None
         self._sealer: StreamSealer | None = StreamSealer(keys.suite, keys.sending)
         self._opener = StreamOpener(keys.suite, keys.receiving)
         self._wheel = arrival.entrance.wheel
         self._rekeying: TimerCall | None = None
 
     @property
-    def below(self) -> Any:  # Any: as ``_below``
+    def below(self) -> Any:
         """The transport that carries it."""
         return self._below
 
@@ -124,7 +124,7 @@ class SecureTransport:
         """Close now."""
         self._below.abortConnection()
 
-    def registerProducer(self, producer: Any, streaming: bool) -> None:  # Any: zope interfaces are not mypy's
+    def registerProducer(self, producer: Any, streaming: bool) -> None:
         """The producer is told by the transport below."""
         self._below.registerProducer(producer, streaming)
 
@@ -153,7 +153,7 @@ class SecureTransport:
 
     # --- IProtocol ----------------------------------------------------------------------------------------------------
 
-    def makeConnection(self, transport: Any) -> None:  # Any: as above
+    def makeConnection(self, transport: Any) -> None:
         self._below = transport
         self.connectionMade()
 

@@ -21,7 +21,7 @@ _OPTION: Final = getattr(socket, "TCP_NOTSENT_LOWAT", None)
 """Linux and macOS have it."""
 
 
-def hold_little(io: Any, unsent_bytes_max: int) -> None:  # Any: a StreamTransport, or a datagram transport's
+def hold_little(io: Any, unsent_bytes_max: int) -> None:
     """Let little wait below ``io``, a transport or TLS over one."""
     io = getattr(io, "below", io)
     while isinstance(io, ProtocolWrapper):

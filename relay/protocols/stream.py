@@ -50,7 +50,7 @@ class StreamProtocol:
         self.entrance = entrance
         self.peer = peer
         self.dialect = dialect
-        self.transport: Any = None  # Any: whatever transport carries it
+        self.transport: Any = None
         self.connection: IConnection | None = None
         self.receive = self._receive_first
         self.lane: FastPath | None = None
@@ -93,7 +93,7 @@ class StreamProtocol:
 
     # --- IProtocol --------------------------------------------------------------------------------------------------
 
-    def makeConnection(self, transport: Any) -> None:  # Any: whatever transport carries it
+    def makeConnection(self, transport: Any) -> None:
         self.transport = transport
         self.connectionMade()
 
@@ -116,7 +116,7 @@ class StreamProtocol:
             return
         try:
             if self.lane is not None:
-                decoder: Any = self.dialect  # Any: it is ``laned``
+                decoder: Any = self.dialect
                 if decoder.held:
                     data = decoder.joined(data)
                 at = extension.run(self.lane, self.connection, data, decoder.frame_bytes_max, False)

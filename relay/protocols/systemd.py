@@ -23,7 +23,7 @@ from zope.interface import implementer
 class SystemdEndpoint:
     """``found`` is what Twisted makes of the address; it is not used itself. May listen again and again."""
 
-    def __init__(self, reactor: Any, found: AdoptedStreamServerEndpoint) -> None:  # Any: IReactorSocket
+    def __init__(self, reactor: Any, found: AdoptedStreamServerEndpoint) -> None:
         self._reactor = reactor
         self._descriptor: int = found.fileno
         self._family: int = found.addressFamily

@@ -82,7 +82,7 @@ def context_of(options: config.Tls, grpc: bool = False) -> SSL.Context:
     return context
 
 
-def _private_key(options: config.Tls) -> Any:  # Any: one of cryptography's many kinds
+def _private_key(options: config.Tls) -> Any:
     """The listener's key; OpenSSL itself would ask for its password at the terminal. Raises ``ConfigError``."""
     password = str(options.key_password or "").encode() or None
     with open(options.key, "rb") as file:
@@ -123,7 +123,7 @@ def _verified(connection: SSL.Connection, certificate: Any, error: int, depth: i
     return bool(good)
 
 
-def common_name(transport: Any) -> str:  # Any: a TLS transport, whose interface does not say more
+def common_name(transport: Any) -> str:
     """The common name of the client certificate, which the handshake has verified; '' for none."""
     certificate = transport.getPeerCertificate()
     if certificate is None:
@@ -140,7 +140,7 @@ class TlsContexts:
         self,
         options: config.Tls,
         clock: IReactorTime,
-        load: Callable[[config.Tls], Any] = context_of,  # Any: what TLS is done with, OpenSSL or another
+        load: Callable[[config.Tls], Any] = context_of,
     ) -> None:
         """Reads the files. Raises ``ConfigError``."""
         self._load = load
@@ -191,7 +191,7 @@ class TlsContexts:
             self.reloads += 1
             log.info("reloaded the certificate {certificate}", certificate=self.options.certificate)
 
-    def _made(self, options: config.Tls) -> Any:  # Any: as ``load``
+    def _made(self, options: config.Tls) -> Any:
         context = self._load(options)
         self.named.look(options)
         if options.directory:

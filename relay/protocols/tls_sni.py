@@ -30,7 +30,7 @@ class SniCertificate(NamedTuple):
     ends: float
     due: float
     names: tuple[str, ...]
-    context: Any  # Any: what ``load`` makes
+    context: Any
 
 
 class SniCertificates:
@@ -68,7 +68,7 @@ class SniCertificates:
         found = self.find(name)
         return found is not None and now < found.due
 
-    def choose(self, connection: Any) -> None:  # Any: OpenSSL's
+    def choose(self, connection: Any) -> None:
         """For OpenSSL, when the client has said a name."""
         found = self.find((connection.get_servername() or b"").decode("latin-1"))
         if found is not None:

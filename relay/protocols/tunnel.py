@@ -69,7 +69,7 @@ class MuxHandshake(SetupProtocol):
 class MuxProtocol(protocol.Protocol):
     """One connection of ``carrier``."""
 
-    transport: Any  # Any: whatever carries it
+    transport: Any
 
     def __init__(self, arrival: PendingConnection, carrier: MuxTarget) -> None:
         self._arrival = arrival

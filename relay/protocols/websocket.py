@@ -199,7 +199,7 @@ def located(arrival: PendingConnection, headers: Headers) -> tuple[int, str] | N
 
 def connection_of(
     arrival: PendingConnection, transport: Any, row: DialectSpec, write: Callable[[bytes], object] | None = None
-) -> WebSocket:  # Any: whatever transport carries it
+) -> WebSocket:
     """What serves a connection from now on; ``write``: where its frames go, when that is not the transport."""
     entrance = arrival.entrance
     assert row.messages is not None
@@ -224,7 +224,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         self.carried: WebSocket | None = None
         self.row: DialectSpec | None = None
 
-    def onConnect(self, request: Any) -> str | None:  # Any: autobahn has no types
+    def onConnect(self, request: Any) -> str | None:
         """Look at path, origin and subprotocols. Raises ``ConnectionDeny`` with an HTTP status."""
         denial = denied(self.arrival, request.path, request.origin, request.headers.get("host", ""))
         if denial is not None:
@@ -406,7 +406,7 @@ class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn
 
     def serve(
         self, arrival: PendingConnection, transport: Any, data: bytes, end: int
-    ) -> bytes:  # Any: whatever carries it
+    ) -> bytes:
         """Open the WebSocket of the request head ``data[:end]``, or refuse it; what follows in ``data`` is for it.
 
         Returns a response when the caller has to refuse it, else b''.
@@ -438,7 +438,7 @@ class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn
         return protocol
 
 
-def _deflate(offers: Iterable[Any]) -> Any:  # Any: autobahn has no types
+def _deflate(offers: Iterable[Any]) -> Any:
     for offer in offers:
         if isinstance(offer, PerMessageDeflateOffer):
             return PerMessageDeflateOfferAccept(
@@ -450,7 +450,7 @@ def _deflate(offers: Iterable[Any]) -> Any:  # Any: autobahn has no types
     return None
 
 
-def _can_take(parameters: dict[str, list[Any]]) -> bool:  # Any: as above
+def _can_take(parameters: dict[str, list[Any]]) -> bool:
     try:
         PerMessageDeflateOffer.parse(parameters)
     except Exception:  # noqa: BLE001 - Autobahn raises nothing more exact
@@ -458,7 +458,7 @@ def _can_take(parameters: dict[str, list[Any]]) -> bool:  # Any: as above
     return True
 
 
-def _no_extension(offers: Iterable[Any]) -> None:  # Any: autobahn has no types
+def _no_extension(offers: Iterable[Any]) -> None:
     return None
 
 

@@ -40,7 +40,7 @@ class Attempt:
 
     logstr = "Uninitialized"  # as in Twisted, until there is a protocol
 
-    def __init__(self, connector: Any, reactor: Any) -> None:  # Any: Twisted's connector, and our reactor
+    def __init__(self, connector: Any, reactor: Any) -> None:
         self.connector = connector
         self.reactor = reactor
         self.socket: socket.socket | None = None
@@ -59,11 +59,11 @@ class Attempt:
         """Return a socket that does not block, bound if that was asked for.  Raises ``OSError``."""
         raise NotImplementedError
 
-    def find_address(self) -> Any:  # Any: what the socket's connect takes, or a Deferred of it
+    def find_address(self) -> Any:
         """Find the address to connect to."""
         raise NotImplementedError
 
-    def make_stream(self, sock: socket.socket, address: Any) -> Stream:  # Any: as in connect
+    def make_stream(self, sock: socket.socket, address: Any) -> Stream:
         """Return a stream for the socket, which is connected to ``address``."""
         raise NotImplementedError
 
@@ -71,7 +71,7 @@ class Attempt:
         """Find the address, then connect to it."""
         maybeDeferred(self.find_address).addCallback(self.connect).addErrback(self.failIfNotConnected)
 
-    def connect(self, address: Any) -> None:  # Any: a tuple of TCP, or a path
+    def connect(self, address: Any) -> None:
         """Connect the socket; ends in ``_connected`` or ``failIfNotConnected``."""
         sock = self.socket
         if sock is None:
@@ -133,7 +133,7 @@ class Attempt:
 class TcpAttempt(Attempt):
     """An attempt to connect to a host and port."""
 
-    def __init__(self, connector: TcpConnector, reactor: Any) -> None:  # Any: our reactor
+    def __init__(self, connector: TcpConnector, reactor: Any) -> None:
         super().__init__(connector, reactor)
         self._host: str = connector.host
         self._port: int = connector.port
@@ -152,7 +152,7 @@ class TcpAttempt(Attempt):
                 raise
         return sock
 
-    def find_address(self) -> Any:  # Any: a tuple, or a Deferred of one
+    def find_address(self) -> Any:
         """Find the host's address, with the reactor's resolver unless it is a literal.  Raises ``OSError``."""
         if isIPAddress(self._host):
             return (self._host, self._port)
@@ -162,7 +162,7 @@ class TcpAttempt(Attempt):
             return (host, *address[1:])
         return self.reactor.resolve(self._host).addCallback(lambda found: (found, self._port))
 
-    def make_stream(self, sock: socket.socket, address: Any) -> TcpClient:  # Any: a tuple of two or four
+    def make_stream(self, sock: socket.socket, address: Any) -> TcpClient:
         """Return a stream for the socket, which is connected to ``address``."""
         stream = TcpClient(self.reactor.turn, PendingTransport(sock), self.connector)
         stream.addr = (self._host, self._port, *address[2:])
@@ -173,7 +173,7 @@ class TcpAttempt(Attempt):
 class UnixAttempt(Attempt):
     """An attempt to connect to a path."""
 
-    def __init__(self, connector: UnixConnector, reactor: Any) -> None:  # Any: our reactor
+    def __init__(self, connector: UnixConnector, reactor: Any) -> None:
         super().__init__(connector, reactor)
         self._path = os.fsencode(UNIXAddress(connector.address).name or b"")
         self._check_pid = connector.checkPID

@@ -69,7 +69,7 @@ class NativeDatagrams:
         else:
             receiver.when_closed = self.connectionLost
 
-    def connectionLost(self, reason: Any = None) -> None:  # Any: as in Twisted
+    def connectionLost(self, reason: Any = None) -> None:
         """Close the socket and tell the protocol."""
         self.stopReading()
         self.reactor.closed(self)
@@ -77,7 +77,7 @@ class NativeDatagrams:
 
     # What the receiver calls
 
-    def received(self, data: bytes, address: Any) -> None:  # Any: a tuple of the family
+    def received(self, data: bytes, address: Any) -> None:
         """Give one datagram to the protocol; its exceptions are logged.
 
         uvloop reads from the moment at which ``connection_made`` returns, even if the transport was closed in it.  So
@@ -109,7 +109,7 @@ class Receiver(asyncio.DatagramProtocol):
         self._port = port
         self._stopped = False
         self._transport: asyncio.BaseTransport | None = None
-        self.when_closed: Any = None  # Any: a callable without arguments, called when the descriptor is closed
+        self.when_closed: Any = None
 
     def start(self, sock: socket.socket) -> None:
         """Give ``sock``, and with it its descriptor, to uvloop."""
@@ -136,7 +136,7 @@ class Receiver(asyncio.DatagramProtocol):
         if self._stopped:
             self.stop()
 
-    def datagram_received(self, data: bytes, addr: Any) -> None:  # Any: a tuple of the family
+    def datagram_received(self, data: bytes, addr: Any) -> None:
         """Pass it on."""
         self._port.received(data, addr)
 

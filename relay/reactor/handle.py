@@ -32,7 +32,7 @@ def borrowed(transport: asyncio.BaseTransport) -> BorrowedSocket | None:
     return BorrowedSocket(handle.family, handle.type, handle.proto, handle.fileno())
 
 
-def internet_address(name: tuple[Any, ...]) -> IPv4Address | IPv6Address:  # Any: host and numbers
+def internet_address(name: tuple[Any, ...]) -> IPv4Address | IPv6Address:
     """Return Twisted's address for a socket name of TCP; a link-local IPv6 host carries its zone (``fe80::1%eth0``)."""
     if len(name) == 2:
         return IPv4Address("TCP", name[0], name[1])

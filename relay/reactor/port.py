@@ -90,7 +90,7 @@ class NativePort:
         if server is not None:
             server.close()
 
-    def connectionLost(self, reason: Any) -> None:  # Any: as in Twisted
+    def connectionLost(self, reason: Any) -> None:
         """Close the socket and tell the factory."""
         self.stopReading()
         self.reactor.closed(self)

@@ -13,7 +13,7 @@ from typing import Any, Final
 VERSION: Final = 1
 
 
-def _compiled() -> Any:  # Any: a module whose functions are typed where they are taken
+def _compiled() -> Any:
     # As ``relay.wire.speedups.compiled``: the reactor imports nothing else of relay.
     try:
         module = importlib.import_module("relay.reactor._sending")
@@ -24,4 +24,4 @@ def _compiled() -> Any:  # Any: a module whose functions are typed where they ar
 
 _module: Final = _compiled()
 prepare: Callable[[type, list[bytes]], None] | None = _module and _module.prepare
-next_unsent: Callable[..., Any] = next if _module is None else _module.next_unsent  # Any: as ``next``
+next_unsent: Callable[..., Any] = next if _module is None else _module.next_unsent

@@ -20,7 +20,7 @@ class Signals:
     ``others`` is what the reactor's base class installs for SIGINT, SIGTERM and SIGBREAK.
     """
 
-    def __init__(self, others: Any, loop: asyncio.AbstractEventLoop) -> None:  # Any: private to Twisted
+    def __init__(self, others: Any, loop: asyncio.AbstractEventLoop) -> None:
         self._others = others
         self._loop = loop
         self._installed = False

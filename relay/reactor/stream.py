@@ -73,7 +73,7 @@ class Stream(CoalescedOutput):
         "protocol", "reading", "sessionno",
     )  # fmt: skip
 
-    def __init__(self, turn: LoopIteration, uv: asyncio.Transport, owner: Any) -> None:  # Any: a port or a connector
+    def __init__(self, turn: LoopIteration, uv: asyncio.Transport, owner: Any) -> None:
         super().__init__(turn, uv)
         self.protocol: Protocol | None = None
         self.disconnected = False
@@ -342,7 +342,7 @@ class Stream(CoalescedOutput):
         handle.settimeout(0)
         return handle
 
-    def getHandle(self) -> Any:  # Any: after startTLS it is the TLS connection
+    def getHandle(self) -> Any:
         """Return the socket, for its options and addresses.  It must not be read from, written to or kept."""
         return self.socket
 
@@ -486,7 +486,7 @@ class PendingTransport(asyncio.Transport):
         super().__init__({"socket": sock})
         self._closing = False
 
-    def get_extra_info(self, name: str, default: Any = None) -> Any:  # Any: as in asyncio
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
         """Return the socket, or one of its addresses."""
         sock = super().get_extra_info("socket")
         if sock is None:

@@ -72,7 +72,7 @@ class TcpServer(TcpStream):
     __slots__ = ()
 
     @property
-    def server(self) -> Any:  # Any: the port, a subclass of Twisted's untyped one
+    def server(self) -> Any:
         """The port that accepted the connection, or None when it was adopted."""
         return self.owner
 
@@ -94,7 +94,7 @@ class ClientSide(Stream):
     is_client = True
 
     @property
-    def connector(self) -> Any:  # Any: the connector, a subclass of Twisted's untyped one
+    def connector(self) -> Any:
         """The connector that made the connection; None after it was lost."""
         return self.owner
 

@@ -85,11 +85,11 @@ class TlsMixin:
         if self.protocol is not None:
             self.protocol.unregisterProducer()
 
-    def getHandle(self) -> Any:  # Any: an OpenSSL connection
+    def getHandle(self) -> Any:
         """Return the TLS connection; None when the connection is lost."""
         return None if self.protocol is None else self.protocol.getHandle()
 
-    def getPeerCertificate(self) -> Any:  # Any: an OpenSSL certificate, or None
+    def getPeerCertificate(self) -> Any:
         """Return the peer's certificate, or None."""
         return None if self.protocol is None else self.protocol.getPeerCertificate()
 
@@ -109,7 +109,7 @@ class TlsBypass:
         self._stream = stream
         self._plain = plain
 
-    def __getattr__(self, name: str) -> Any:  # Any: whatever the stream has
+    def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)
 
     def write(self, data: bytes) -> None:

@@ -59,7 +59,7 @@ class UnixStream(Stream):
     is_client = False
     TLS = False
 
-    def __init__(self, turn: LoopIteration, uv: asyncio.Transport, owner: Any) -> None:  # Any: a port or a connector
+    def __init__(self, turn: LoopIteration, uv: asyncio.Transport, owner: Any) -> None:
         super().__init__(turn, uv, owner)
         self._descriptors: list[int] = []
         self._host: UNIXAddress | None = None

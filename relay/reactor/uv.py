@@ -93,7 +93,7 @@ class UvReactor(AsyncioSelectorReactor):
 
     def listenTCP(
         self, port: Any, factory: IProtocolFactory, backlog: int = 50, interface: str = ""
-    ) -> TcpPort:  # Any: a number, or the object that Twisted's makeBinding returns
+    ) -> TcpPort:
         """Listen on a TCP port.  Raises ``CannotListenError``."""
         listening = TcpPort(port, factory, backlog, interface, self)
         listening.startListening()
@@ -109,7 +109,7 @@ class UvReactor(AsyncioSelectorReactor):
 
     def listenSSL(
         self,
-        port: Any,  # Any: as in listenTCP
+        port: Any,
         factory: IProtocolFactory,
         contextFactory: ContextFactory,
         backlog: int = 50,
@@ -136,7 +136,7 @@ class UvReactor(AsyncioSelectorReactor):
 
     def listenUNIX(
         self,
-        address: Any,  # Any: a str or bytes; Twisted's port says bytes and takes both
+        address: Any,
         factory: IProtocolFactory,
         backlog: int = 50,
         mode: int = 0o666,
@@ -267,7 +267,7 @@ class UvReactor(AsyncioSelectorReactor):
         if not isinstance(writer, Native):
             super().removeWriter(writer)
 
-    def removeAll(self) -> list[Any]:  # Any: anything with connectionLost
+    def removeAll(self) -> list[Any]:
         """Stop watching everything that is being watched, and return it."""
         natives = [native for native in self._native if _watched(native)]
         self._native.difference_update(natives)
@@ -275,11 +275,11 @@ class UvReactor(AsyncioSelectorReactor):
             native.stopReading()
         return [*super().removeAll(), *natives]
 
-    def getReaders(self) -> list[Any]:  # Any: as in Twisted
+    def getReaders(self) -> list[Any]:
         """Return what is being read from."""
         return [*super().getReaders(), *(native for native in self._native if native.reading)]
 
-    def getWriters(self) -> list[Any]:  # Any: as in Twisted
+    def getWriters(self) -> list[Any]:
         """Return what has output that the kernel has not taken."""
         return [*super().getWriters(), *filter(_waiting, self._native)]
 

@@ -41,7 +41,7 @@ class StoreFactory:
         self,
         options: Store,
         data: str,
-        reactor: Any,  # Any: IReactorTime and IReactorFromThreads
+        reactor: Any,
         now_s: Callable[[], float],
         random_bytes: Callable[[int], bytes] = os.urandom,
         steady_s: Callable[[], float] | None = None,

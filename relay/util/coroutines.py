@@ -25,7 +25,7 @@ there is but ``GeneratorExit``, which belongs to who closes a coroutine."""
 
 def run(
     coroutine: Coroutine[Any, Any, T], operations: CallTimer | None = None, label: str = ""
-) -> T | Deferred[T]:  # Any: what Deferreds yield and take
+) -> T | Deferred[T]:
     """The coroutine's result when it ended in its first step, else a Deferred for it.
 
     ``operations`` hears, under ``label``, how long each further step took. Raises what the first step raises.
@@ -42,7 +42,7 @@ def run(
 @generator_coroutine
 def _rest(
     coroutine: Coroutine[Any, Any, T], awaited: Any, operations: CallTimer | None, label: str
-) -> Generator[Any, Any, T]:  # Any: as above
+) -> Generator[Any, Any, T]:
     """The coroutine from its second step on; ``awaited`` is what the first one ended with."""
     began: float | None = None
     while True:

@@ -18,7 +18,7 @@ class PersistentAgent:
     asks again by itself, but not by POST. Nothing that a node asks does harm when it is asked twice (a call-out decides
     the same, a webhook's events have ids), so it is asked once more, on a new connection."""
 
-    def __init__(self, reactor: Any) -> None:  # Any: IReactorTime and what endpoints need
+    def __init__(self, reactor: Any) -> None:
         self.pool = HTTPConnectionPool(reactor)
         self._kept = Agent(reactor, pool=self.pool)
         self._new = Agent(reactor)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 
-def at_turn_end(reactor: Any) -> Callable[[Callable[[], object]], object]:  # Any: IReactorTime, perhaps relay's own
+def at_turn_end(reactor: Any) -> Callable[[Callable[[], object]], object]:
     """What runs a function once, after what is running now: relay's reactor has a hook, others a call without delay."""
     hook: Callable[[Callable[[], object]], object] | None = getattr(reactor, "callAtTurnEnd", None)
     return hook or (lambda function: reactor.callLater(0, function))

@@ -31,7 +31,7 @@ def steady_clock(start: float) -> Callable[[], float]:
     return lambda: monotonic() + ahead
 
 
-def make_steady(reactor: Any) -> None:  # Any: IReactorTime, or less
+def make_steady(reactor: Any) -> None:
     """Let ``reactor`` measure time by a steady clock, if it measures it by ``time.time``; calls that wait stay due."""
     if isinstance(reactor, ReactorBase) and reactor.seconds is runtime.seconds:
         reactor.seconds = steady_clock(reactor.seconds())

@@ -147,12 +147,12 @@ _READERS: Final = {number: _BY_TYPE[type_][0] for number, (_, type_) in FIELDS.i
 _READERS.update({number | CRITICAL_FIELD: reader for number, reader in list(_READERS.items())})
 
 
-def _field_writer(number: int, type_: str) -> Callable[[Any], bytes]:  # Any: as above
+def _field_writer(number: int, type_: str) -> Callable[[Any], bytes]:
     """Writes a whole field: number, length and value."""
     write = _BY_TYPE[type_][1]
     if type_ != "uint":
 
-        def write_field(value: Any) -> bytes:  # Any: as above
+        def write_field(value: Any) -> bytes:
             raw = write(value)
             return _FIELD.pack(number, len(raw)) + raw
 

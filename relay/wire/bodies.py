@@ -16,7 +16,7 @@ from relay.wire import kinds
 _ERRORS = (msgspec.MsgspecError, UnicodeError, TypeError, ValueError, OverflowError, RecursionError)
 
 
-def encode_body(value: Any, codec: int) -> bytes:  # Any: whatever the codec can carry
+def encode_body(value: Any, codec: int) -> bytes:
     """``value`` as a body of that codec; ``BadBody`` when it cannot be, or relay does not write that codec."""
     try:
         if codec in (kinds.JSON, kinds.WAMP):
@@ -32,7 +32,7 @@ def encode_body(value: Any, codec: int) -> bytes:  # Any: whatever the codec can
     raise BadBody(f"a {type(value).__name__} cannot be written as {kinds.CODECS.get(codec, f'codec {codec}')}")
 
 
-def decode_body(body: bytes, codec: int, type: Any = Any) -> Any:  # Any: what the caller asks for
+def decode_body(body: bytes, codec: int, type: Any = Any) -> Any:
     """The value in ``body``, as ``type`` (anything msgspec understands).
 
     raw gives bytes, text a string, json and msgpack what they hold, wamp a dictionary of args and kwargs. ``BadBody``
@@ -52,7 +52,7 @@ def decode_body(body: bytes, codec: int, type: Any = Any) -> Any:  # Any: what t
     raise BadBody(f"relay cannot read a body in {kinds.CODECS.get(codec, f'codec {codec}')}")
 
 
-def body_of(value: Any) -> tuple[bytes, int]:  # Any: whatever an application publishes
+def body_of(value: Any) -> tuple[bytes, int]:
     """Body and codec for ``value``: bytes as raw, a string as text, anything else as JSON."""
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value), kinds.RAW

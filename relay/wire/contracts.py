@@ -28,7 +28,7 @@ ALL_BUSY: Final = "all providers answer as many calls as they take at a time"
 ALL_DECLINED: Final = "all its providers have said that they cannot answer now"
 """Likewise of a ``NoProvider``'s."""
 
-Frame = Any  # Any: bytes, or the ``relay.dialects.base.SharedEncoding`` of a dialect whose receivers are told more
+Frame = Any
 """What ``encode`` makes of a message, once for all receivers of an encoding, and what ``IPeer.send`` takes."""
 
 

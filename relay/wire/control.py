@@ -42,7 +42,7 @@ class SubscribeOptions(msgspec.Struct, frozen=True, omit_defaults=True):
 
     presence: bool = False
     role: str = ""
-    info: Any = None  # Any: a small JSON value shown to other members
+    info: Any = None
     since: Position | None = None
     last: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
     since_time: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
@@ -142,7 +142,7 @@ class Member(msgspec.Struct, frozen=True, omit_defaults=True):
     user: str = ""
     device: str = ""
     role: str = ""
-    info: Any = None  # Any: a small JSON value
+    info: Any = None
     since: int = 0
     id: str = ""
 

@@ -15,7 +15,7 @@ from relay.wire.message import Fields, Message
 INFLATE_RATIO_MAX = 100
 INFLATE_BYTES_MAX = 16_777_216
 _READABLE = frozenset({kinds.RAW, kinds.TEXT, kinds.JSON, kinds.MSGPACK, kinds.WAMP})
-_UNREAD: Any = object()  # Any: stands where any value may
+_UNREAD: Any = object()
 
 
 class Extras(TypedDict, total=False):
@@ -67,7 +67,7 @@ class Event:
         return kinds.CODECS.get(self.message.codec, self.message.codec)
 
     @property
-    def value(self) -> Any:  # Any: whatever was sent
+    def value(self) -> Any:
         """The body as a value: text as ``str``, json and msgpack as what they hold, all else as ``bytes``.
 
         Raises ``BadBody`` or ``FilterError`` when it is damaged.
@@ -115,7 +115,7 @@ class Event:
         return found
 
     @property
-    def fields(self) -> dict[str, Any]:  # Any: the field's name decides the type
+    def fields(self) -> dict[str, Any]:
         """All fields, by name."""
         return {kinds.FIELDS[number][0]: value for number, value in (self.message.fields or {}).items() if number}
 
@@ -139,7 +139,7 @@ class History(msgspec.Struct, frozen=True):
     next: int
 
 
-def encode(value: Any, codec: str | int | None) -> tuple[bytes, int]:  # Any: whatever the codec can carry
+def encode(value: Any, codec: str | int | None) -> tuple[bytes, int]:
     """Body and codec number: bytes as raw, strings as text, all else as JSON, or as ``codec`` says.
 
     Bytes under a codec that relay does not write itself are taken as they are. Raises ``BadBody``.
@@ -154,7 +154,7 @@ def encode(value: Any, codec: str | int | None) -> tuple[bytes, int]:  # Any: wh
     return encode_body(value, number), number
 
 
-def fields_of(extras: dict[str, Any]) -> Fields | None:  # Any: the field's name decides the type
+def fields_of(extras: dict[str, Any]) -> Fields | None:
     """Keyword arguments as fields; ``None``, ``False`` and empty maps are left out. Raises ``BadBody``."""
     fields: Fields = {}
     for name, value in extras.items():
@@ -172,8 +172,8 @@ def fields_of(extras: dict[str, Any]) -> Fields | None:  # Any: the field's name
 def compose(
     kind: int,
     name: str,
-    value: Any,  # Any: whatever the codec can carry
-    extras: dict[str, Any],  # Any: the field's name decides the type
+    value: Any,
+    extras: dict[str, Any],
     codec: str | int | None = None,
     flags: Iterable[str] = (),
     filters: Iterable[str] = (),

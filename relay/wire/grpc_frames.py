@@ -21,7 +21,7 @@ from relay.wire.kinds import FIELDS, FLAGS, OFF_WIRE
 from relay.wire.message import Fields, Message
 from relay.wire.protobuf import GeneratedClasses
 
-Frame: Final[Any] = GeneratedClasses(FRAMES)["Frame"]  # Any: google.protobuf's classes have no types here
+Frame: Final[Any] = GeneratedClasses(FRAMES)["Frame"]
 
 KIND, SEQ, NAME, BODY, TEXT, DATA, CODEC = range(1, 8)
 _CODECS: Final = {BODY: kinds.JSON, TEXT: kinds.TEXT}
@@ -35,7 +35,7 @@ _STAMPED: Final = frozenset((kinds.FROM_USER, kinds.FROM_SESSION, kinds.FROM_DEV
 
 def write(message: Message) -> bytes:
     """``message`` with its length before it. Raises ``BadName`` or ``BadBody`` when it cannot be written."""
-    said: dict[str, Any] = {}  # Any: by the field
+    said: dict[str, Any] = {}
     sender, fields, body, codec = message.sender, message.fields, message.body, message.codec
     if sender is not None:
         for name, of_sender in _FROM:
@@ -119,7 +119,7 @@ def _check(message: Message, bodies: int, size: int) -> None:
         raise RemoteProtocolError(f"the name has more than {NAME_BYTES_MAX} bytes")
 
 
-def _value(number: int, value: Any) -> Any:  # Any: by the field
+def _value(number: int, value: Any) -> Any:
     if number in _MAPS:
         return dict(value)
     return tuple(value) if number == kinds.FILTERS else value

@@ -55,7 +55,7 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
     filters: tuple[str, ...] = ()
     heartbeat_ms: int = 0
     client: str = ""
-    info: Any = None  # Any: a small JSON value, for hooks
+    info: Any = None
 
 
 class Login(Hello, frozen=True, omit_defaults=True):
@@ -133,7 +133,7 @@ class ErrorDetail(msgspec.Struct, frozen=True, omit_defaults=True):
     """JSON body of an error that carries data."""
 
     message: str = ""
-    data: Any = None  # Any: the application's
+    data: Any = None
 
 
 def read(message: Message, type_: type[Body]) -> Body:

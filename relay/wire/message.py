@@ -48,7 +48,7 @@ class Message(msgspec.Struct, gc=False):
     fields: Fields | None = None
     sender: Sender | None = None
 
-    def get(self, number: int, default: Any = None) -> Any:  # Any: the field's number decides the type
+    def get(self, number: int, default: Any = None) -> Any:
         """The field of that number, or ``default``."""
         return default if self.fields is None else self.fields.get(number, default)
 

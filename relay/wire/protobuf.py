@@ -153,7 +153,7 @@ class GeneratedClasses:
         from google.protobuf import descriptor_pool, message_factory
 
         self._pool = descriptor_pool.DescriptorPool()
-        self._found: dict[str, Any] = {}  # Any: google.protobuf's classes, which have no types here
+        self._found: dict[str, Any] = {}
         self.written: dict[str, bytes] = {}
         """The descriptor of each file, by its name and by the full name of all that is declared in it."""
         for file in files:
@@ -168,11 +168,11 @@ class GeneratedClasses:
                 self._found[shape.name] = message_factory.GetMessageClass(self._pool.FindMessageTypeByName(full))
             self.written.update(dict.fromkeys(names, data))
 
-    def __getitem__(self, name: str) -> Any:  # Any: as above
+    def __getitem__(self, name: str) -> Any:
         return self._found[name]
 
 
-def descriptor(file: File) -> Any:  # Any: a FileDescriptorProto
+def descriptor(file: File) -> Any:
     """What ``protoc`` makes of ``file``, less the comments."""
     from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
@@ -206,11 +206,11 @@ def descriptor(file: File) -> Any:  # Any: a FileDescriptorProto
     return made
 
 
-def _add(into: Any, field: Field, package: str, scope: str, named: bool) -> None:  # Any: a DescriptorProto
+def _add(into: Any, field: Field, package: str, scope: str, named: bool) -> None:
     """One field of a message; a map is a list of entries, whose type stands inside of the message."""
     repeated = field.label in ("repeated", "map")
-    options: dict[str, Any] = {"number": field.number, "label": 3 if repeated else 1}  # Any: FieldDescriptorProto's
-    kind: dict[str, Any] = {"type": SCALARS.get(field.type, MESSAGE_TYPE)}  # Any: as above
+    options: dict[str, Any] = {"number": field.number, "label": 3 if repeated else 1}
+    kind: dict[str, Any] = {"type": SCALARS.get(field.type, MESSAGE_TYPE)}
     if named:
         kind = {"type": ENUM_TYPE, "type_name": f"{scope}.{field.type}"}
     elif field.type not in SCALARS:

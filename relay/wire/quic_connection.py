@@ -98,7 +98,7 @@ class BoundedConnection(QuicConnection):
         streams_max: int,
         stream_bytes_max: int,
         named: Callable[[bytes], bytes] | None = None,
-        **options: Any,  # Any: aioquic's keyword arguments
+        **options: Any,
     ) -> None:
         super().__init__(configuration=configuration, **options)
         if named is not None:
@@ -191,7 +191,7 @@ class BoundedConnection(QuicConnection):
             space.ack_at = 0.0
 
     @property
-    def shown(self) -> tuple[Any, list[Any]]:  # Any: certificates of cryptography
+    def shown(self) -> tuple[Any, list[Any]]:
         """The certificate that the peer has the key of, or None, and those it sent with it. Nobody vouches for them."""
         return self.tls._peer_certificate, self.tls._peer_certificate_chain
 

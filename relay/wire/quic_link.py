@@ -92,7 +92,7 @@ class QuicLink:
             # aioquic tells it only when the closing period has passed.
             sink.ended(*connection.outcome)
 
-    def _stream_data(self, event: Any) -> None:  # Any: StreamDataReceived
+    def _stream_data(self, event: Any) -> None:
         stream = event.stream_id
         if stream == SESSION_STREAM:
             if event.data:
@@ -191,16 +191,16 @@ def first_frame_bytes(data: bytes) -> int:
     return data.find(b"\n") + 1 if data[:1] == b"{" else 0
 
 
-def _ignored(sink: Sink, event: Any) -> None:  # Any: an event that says nothing to us
+def _ignored(sink: Sink, event: Any) -> None:
     """PingAcknowledged and the like."""
 
 
-def _reset(sink: Sink, event: Any) -> None:  # Any: StreamReset, StopSendingReceived
+def _reset(sink: Sink, event: Any) -> None:
     if event.stream_id == SESSION_STREAM:
         sink.ended("the peer reset the session's stream", False)
 
 
-_OTHERS: Final[dict[type, Callable[[Sink, Any], None]]] = {  # Any: each takes its own type of event
+_OTHERS: Final[dict[type, Callable[[Sink, Any], None]]] = {
     events.HandshakeCompleted: lambda sink, event: sink.confirmed(event.session_resumed, event.early_data_accepted),
     events.StreamReset: _reset,
     events.StopSendingReceived: _reset,

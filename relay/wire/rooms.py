@@ -39,7 +39,7 @@ UNFINISHED_MAX: Final = 8
 UNCONFIRMED_MAX: Final = 64
 """Pictures that a room remembers for a client; who confirms none of them gets the whole state again."""
 
-State = dict[str, Any]  # Any: JSON
+State = dict[str, Any]
 Name = Annotated[str, Meta(max_length=255)]
 Number = Annotated[int, Meta(ge=0, le=2**53 - 1)]
 Properties = dict[str, str | int | float | bool | None]
@@ -57,7 +57,7 @@ class JoinCriteria(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
     code: Name = ""
     spectator: bool = False
     key: Name = ""
-    info: Any = None  # Any: JSON, the application's
+    info: Any = None
 
 
 class Seat(msgspec.Struct, frozen=True):
@@ -89,7 +89,7 @@ class Input(msgspec.Struct, omit_defaults=True):
     room: Name
     tick: Number = 0
     seq: Number = 0
-    value: Any = None  # Any: JSON
+    value: Any = None
 
 
 class StateUpdate(msgspec.Struct, omit_defaults=True):
@@ -100,7 +100,7 @@ class StateUpdate(msgspec.Struct, omit_defaults=True):
     member: str
     tick: int
     time: float
-    state: Any  # Any: JSON
+    state: Any
     base: int = 0
     gone: Sequence[Sequence[str]] = ()
     input: int = 0
@@ -112,7 +112,7 @@ class RoomEvent(msgspec.Struct):
     room: str
     member: str
     name: str
-    value: Any = None  # Any: JSON
+    value: Any = None
 
 
 def changes(old: State, new: State, gone: list[tuple[str, ...]], path: tuple[str, ...] = ()) -> State:

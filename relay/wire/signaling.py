@@ -22,7 +22,7 @@ class CallInvite(msgspec.Struct, omit_defaults=True):
     session: str
     user: str = ""
     device: str = ""
-    info: Any = None  # Any: the caller's, for the other application
+    info: Any = None
     stun: tuple[str, ...] = ()
     ways: Ways = ()
     address: str = ""

@@ -25,7 +25,7 @@ Take = Callable[[bytes, int, int, Callable[..., Message], list[Message]], int]
 Frame = Callable[[int, int, int, int, str, bytes, bytes | None, Fields | None, int], bytes | None]
 
 
-def compiled(name: str, version: int) -> Any:  # Any: a module whose functions are typed where they are taken
+def compiled(name: str, version: int) -> Any:
     """The compiled module ``name``, if it is there, of that version, and wanted; else None."""
     if os.environ.get("RELAY_PURE"):
         return None

@@ -120,7 +120,7 @@ def _write_map(value: dict[str, str]) -> bytes:
     return _to_json(value)
 
 
-def _read_filters(raw: Raw) -> Any:  # Any: a tuple, or the sentence of a refusal
+def _read_filters(raw: Raw) -> Any:
     numbers = []
     for each in _words(raw):
         number = kinds.FILTER_NUMBERS.get(each) if isinstance(each, str) else each
@@ -394,7 +394,7 @@ def _number(word: int | str, names: dict[str, int], largest: int, what: str, fie
 
 def _check_once(data: bytes) -> None:
     """Refuses an object in which a key stands twice; objects inside it are the body's affair."""
-    outermost: list[tuple[str, Any]] = []  # Any: a JSON value, not looked at
+    outermost: list[tuple[str, Any]] = []
 
     def keep(pairs: list[tuple[str, Any]]) -> None:
         outermost[:] = pairs  # the outermost object ends last

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 Asked = TypeVar("Asked", bound=Request)
 Answered = TypeVar("Answered", bound=Reply)
-Part = Callable[[Any, "Caller"], Any]  # Any: each operation's own request and reply
+Part = Callable[[Any, "Caller"], Any]
 Answers = dict[int, Reply | errors.RelayError]
 """By the node's number. An error says why one did not answer, or ``NotFound``: it has nothing of what was asked."""
 
@@ -69,7 +69,7 @@ class FanoutCoordinator:
         """Take other limits."""
         self._config = config
 
-    def alone(self, operation: Operation[Any, Any], request: Request) -> bool:  # Any: one of all
+    def alone(self, operation: Operation[Any, Any], request: Request) -> bool:
         """Whether this process carries it out without the others."""
         if operation.nodes == PROCESS:
             return not self._first and not getattr(request, "node", "")
@@ -187,7 +187,7 @@ class FanoutRequest:
             return error
         return placed(reply, str(node_of(self._own))) if self._own else reply
 
-    def _begin(self, other: NodeInfo, request: Request, only: tuple[str, ...]) -> Deferred[Any]:  # Any: as ``_answer``
+    def _begin(self, other: NodeInfo, request: Request, only: tuple[str, ...]) -> Deferred[Any]:
         operation, caller = self._operation, self._caller
         if not other.bit:
             return fail(errors.Unavailable("this node has no link to it"))
@@ -196,7 +196,7 @@ class FanoutRequest:
         asked = question(operation, request, caller, only)
         return ask(self._hub, other.bit, asked, self._timeout_s, not operation.reads)
 
-    async def _answer(self, node: int, deferred: Deferred[Any]) -> Reply | errors.RelayError:  # Any: packed or not
+    async def _answer(self, node: int, deferred: Deferred[Any]) -> Reply | errors.RelayError:
         try:
             found = await deferred
             reply: Reply = found

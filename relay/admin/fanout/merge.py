@@ -13,8 +13,8 @@ from msgspec.structs import force_setattr
 from relay.admin.schema.base import NODE, NODES, Reply
 
 R = TypeVar("R", bound=Reply)
-Key = tuple[Any, str]  # Any: mostly a name
-Rule = Callable[[Sequence[Any]], Any]  # Any: the values of one field
+Key = tuple[Any, str]
+Rule = Callable[[Sequence[Any]], Any]
 
 
 def merged(replies: Sequence[R]) -> R:
@@ -52,13 +52,13 @@ def _places(kind: type[Reply]) -> tuple[tuple[str, type[Reply] | None], ...]:
         if _extra(each)["number"] == _NUMBER:
             found.append((each.name, None))
             continue
-        shape: Any = each.type  # Any: whatever it is
+        shape: Any = each.type
         while not isinstance(shape, inspect.StructType):
             shape = getattr(shape, "type", None) or getattr(shape, "item_type", None)
             if shape is None:
                 break
         else:
-            kind_of_row: Any = shape.cls  # Any: a Reply, as all structs of the table
+            kind_of_row: Any = shape.cls
             if _places(kind_of_row):
                 found.append((each.name, kind_of_row))
     return tuple(found)
@@ -70,7 +70,7 @@ def _fields(kind: type[Reply]) -> tuple[inspect.Field, ...]:
     return found.fields
 
 
-def _extra(field: inspect.Field) -> dict[str, Any]:  # Any: of ``table.row.field``
+def _extra(field: inspect.Field) -> dict[str, Any]:
     assert isinstance(field.type, inspect.Metadata)
     return field.type.extra or {}
 
@@ -82,14 +82,14 @@ _NUMBER: Final = NODE.extra["number"]
 # --- the rules ----------------------------------------------------------------------------------------------------
 
 
-def _first(values: Sequence[Any]) -> Any:  # Any: as above
+def _first(values: Sequence[Any]) -> Any:
     return next((each for each in values if each), values[0])
 
 
-def _series(fold: Callable[[Iterable[Any]], Any]) -> Rule:  # Any: numbers
+def _series(fold: Callable[[Iterable[Any]], Any]) -> Rule:
     """``fold`` for numbers, and for series of them one by one from their ends."""
 
-    def rule(values: Sequence[Any]) -> Any:  # Any: as above
+    def rule(values: Sequence[Any]) -> Any:
         if not isinstance(values[0], tuple):
             return fold(values)
         return tuple(map(fold, zip_longest(*map(reversed, values), fillvalue=0)))[::-1]
@@ -97,15 +97,15 @@ def _series(fold: Callable[[Iterable[Any]], Any]) -> Rule:  # Any: numbers
     return rule
 
 
-def _least(values: Sequence[Any]) -> Any:  # Any: as above
+def _least(values: Sequence[Any]) -> Any:
     return min(filter(None, values), default=values[0])
 
 
-def _all(values: Sequence[Any]) -> Any:  # Any: as above
+def _all(values: Sequence[Any]) -> Any:
     return tuple(chain.from_iterable(values))
 
 
-def _rows(values: Sequence[Any]) -> Any:  # Any: as above
+def _rows(values: Sequence[Any]) -> Any:
     groups: dict[Key, list[Any]] = {}
     for row in chain.from_iterable(values):
         groups.setdefault(key(row), []).append(row)

@@ -40,7 +40,7 @@ async def join(
     order = getattr(request, "order", "")
     column = pages.ranks.get(order, "")
 
-    def place(row: Any) -> Place:  # Any: a struct with that column
+    def place(row: Any) -> Place:
         name = key(row)[0]
         return (-getattr(row, column), pages.tie(name)) if column else (0, name)
 
@@ -87,16 +87,16 @@ async def join(
 
 async def _read(
     pages: Pages, answers: Answers, place: Callable[[Any], Place], turn: Callable[[], Awaitable[object]]
-) -> tuple[dict[int, dict[Key, Any]], dict[Key, Place], tuple[Place, Any] | None]:  # Any: rows
+) -> tuple[dict[int, dict[Key, Any]], dict[Key, Place], tuple[Place, Any] | None]:
     """The rows of each node by their keys, where each stands first, and the last row of the node that has come least
     far; None: no node has more."""
-    rows: dict[int, dict[Key, Any]] = {}  # Any: as above
+    rows: dict[int, dict[Key, Any]] = {}
     places: dict[Key, Place] = {}
-    last: list[tuple[Place, Any]] = []  # Any: likewise
+    last: list[tuple[Place, Any]] = []
     for node, each in answers.items():
         if isinstance(each, Reply):
             await turn()
-            reply: Any = each  # Any: the operation's own
+            reply: Any = each
             rows[node] = {key(row): row for row in getattr(reply, pages.rows)}
             _stand(places, rows[node], place)
             if reply.next:
@@ -105,7 +105,7 @@ async def _read(
     return rows, places, min(last, key=itemgetter(0), default=None)
 
 
-def _stand(places: dict[Key, Place], table: Mapping[Key, Any], place: Callable[[Any], Place]) -> None:  # Any: rows
+def _stand(places: dict[Key, Place], table: Mapping[Key, Any], place: Callable[[Any], Place]) -> None:
     """Note where each row stands first."""
     for name, row in table.items():
         at = place(row)
@@ -115,7 +115,7 @@ def _stand(places: dict[Key, Place], table: Mapping[Key, Any], place: Callable[[
 
 async def _look_up(
     pages: Pages, request: Any, rows: Mapping[int, MutableMapping[Key, Any]], wanted: Iterable[Key], ask: Ask
-) -> None:  # Any: as above
+) -> None:
     """Add to ``rows`` those of ``wanted`` that a node has further behind."""
     missing = {node: [each[0] for each in wanted if each not in table] for node, table in rows.items()}
     plain = structs.replace(request, after="", limit=PAGE_MAX)

@@ -165,7 +165,7 @@ class RemoteRequestHandler:
 
     async def _carry_out(
         self, operation: Operation[Any, Any], request: Request, caller: Caller, reply: Heard
-    ) -> None:  # Any: one of all
+    ) -> None:
         try:
             if operation.follows:
                 # One reply after the other, until nobody listens.
@@ -205,7 +205,7 @@ class RemoteRequestHandler:
 
 def tell_older(
     hub: Hub, node: int, operation: Operation[Any, Any], request: Request, realm: str
-) -> Deferred[Reply]:  # Any: one of all
+) -> Deferred[Reply]:
     """Have a node of an earlier version change its sessions, one realm after the other where all are meant."""
 
     async def change() -> Reply:

@@ -33,7 +33,7 @@ class FanoutStream:
         request: Request,
         caller: Caller,
         heard: Callable[[int, bytes], object],
-    ) -> None:  # Any: one of all
+    ) -> None:
         self._hub = hub
         self._everywhere = everywhere
         self._operation = operation

@@ -21,8 +21,8 @@ from relay.admin.grpc.schema import LIST, bare, fields_of, type_of
 from relay.errors import BadBody
 from relay.wire.protobuf import GeneratedClasses
 
-Plain = dict[str, Any]  # Any: what a struct's fields may hold
-Turn = Callable[[Any], Any]  # Any: between the values of a field here and there
+Plain = dict[str, Any]
+Turn = Callable[[Any], Any]
 
 
 class ProtobufConverter:
@@ -33,12 +33,12 @@ class ProtobufConverter:
         self._reading: dict[type, Turn] = {}
         self._writing: dict[type, Turn] = {}
 
-    def reader(self, struct: type[msgspec.Struct]) -> Callable[[bytes], Any]:  # Any: the struct
+    def reader(self, struct: type[msgspec.Struct]) -> Callable[[bytes], Any]:
         """What makes a request of a message. It raises ``BadBody``, and ``msgspec.ValidationError`` as for the HTTP
         API."""
         made, turn = self._classes[struct.__name__], self._from(struct)
 
-        def read(data: bytes) -> Any:  # Any: as above
+        def read(data: bytes) -> Any:
             try:
                 message = made.FromString(data)
             except DecodeError as error:
@@ -47,11 +47,11 @@ class ProtobufConverter:
 
         return read
 
-    def writer(self, struct: type[msgspec.Struct]) -> Callable[[Any], bytes]:  # Any: as above
+    def writer(self, struct: type[msgspec.Struct]) -> Callable[[Any], bytes]:
         """What makes a message of a reply."""
         made, turn = self._classes[struct.__name__], self._to(struct)
 
-        def write(reply: Any) -> bytes:  # Any: as above
+        def write(reply: Any) -> bytes:
             data: bytes = made(**turn(reply)).SerializeToString()
             return data
 
@@ -66,7 +66,7 @@ class ProtobufConverter:
         turns: dict[int, tuple[str, Turn | None]] = {}
         absent: Plain = {}
 
-        def read(message: Any) -> Plain:  # Any: google.protobuf's message
+        def read(message: Any) -> Plain:
             found = dict(absent)
             for field, value in message.ListFields():
                 name, turn = turns[field.number]
@@ -112,7 +112,7 @@ class ProtobufConverter:
             return self._writing[struct]
         turns: list[tuple[str, Turn | None]] = []
 
-        def write(value: Any) -> Plain:  # Any: the struct
+        def write(value: Any) -> Plain:
             found = {}
             for name, turn in turns:
                 each = getattr(value, name)
@@ -142,15 +142,15 @@ class ProtobufConverter:
         return None
 
 
-def _all(turn: Turn, found: Any) -> list[Any]:  # Any: a list, or what google.protobuf has for one
+def _all(turn: Turn, found: Any) -> list[Any]:
     return [turn(each) for each in found]
 
 
-def _each(turn: Turn, found: Any) -> Plain:  # Any: a dict, or what google.protobuf has for one
+def _each(turn: Turn, found: Any) -> Plain:
     return {key: turn(each) for key, each in found.items()}
 
 
-def _json_text(value: Any) -> str:  # Any: JSON
+def _json_text(value: Any) -> str:
     return msgspec.json.encode(value).decode()
 
 

@@ -72,7 +72,7 @@ class Reflection:
         ).SerializeToString()
         return data
 
-    def _found(self, asked: Any) -> dict[str, Any]:  # Any: google.protobuf's message, and parts of another
+    def _found(self, asked: Any) -> dict[str, Any]:
         if asked.HasField("list_services"):
             return {"list_services_response": {"service": [{"name": each} for each in self._services]}}
         name = asked.file_by_filename or asked.file_containing_symbol

@@ -137,7 +137,7 @@ def structs() -> dict[type, inspect.StructType]:
     return found
 
 
-def method_name(operation: Operation[Any, Any]) -> str:  # Any: one of all
+def method_name(operation: Operation[Any, Any]) -> str:
     """``session.list`` as ``SessionList``."""
     return "".join(each.capitalize() for each in operation.name.split("."))
 

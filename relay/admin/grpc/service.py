@@ -37,8 +37,8 @@ from relay.wire.grpc_shapes import SESSION
 from relay.wire.protobuf import GeneratedClasses
 
 Making = Callable[[GrpcCall], MessageReceiver]
-Read = Callable[[bytes], Any]  # Any: the request of an operation
-Write = Callable[[Any], bytes]  # Any: its reply
+Read = Callable[[bytes], Any]
+Write = Callable[[Any], bytes]
 
 
 class GrpcAdminService:
@@ -68,7 +68,7 @@ class GrpcAdminService:
             function = partial(self._follow if operation.follows else self._answer, operation, read, write)
             kind: Any = (
                 ServerStreamingMethod if operation.follows else UnaryMethod
-            )  # Any: mypy takes neither for the function's
+            )
             self.made[file.path(schema.method_name(operation))] = partial(kind, function, bytes_max=bytes_max)
         self.made |= {path: partial(UnaryMethod, each, bytes_max=bytes_max) for path, each in more.items()}
         health, reflected = Health(ready, services, wheel), Reflection(services, written)
@@ -98,7 +98,7 @@ class GrpcAdminService:
 
     async def _answer(
         self, operation: Operation[Any, Any], read: Read, write: Write, request: Request, message: bytes
-    ) -> bytes:  # Any: the operation's own request and reply
+    ) -> bytes:
         """One answer; who may not ask hears so before what is wrong with the request."""
         found = self._keys.caller(request)
         caller = traced(found if isinstance(found, Caller) else await found, request)
@@ -114,7 +114,7 @@ class GrpcAdminService:
 
     async def _follow(
         self, operation: Operation[Any, Any], read: Read, write: Write, request: Request, message: bytes
-    ) -> AsyncGenerator[bytes, None]:  # Any: as above
+    ) -> AsyncGenerator[bytes, None]:
         """The same for one that goes on."""
         found = self._keys.caller(request)
         caller = traced(found if isinstance(found, Caller) else await found, request)

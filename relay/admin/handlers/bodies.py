@@ -9,7 +9,7 @@ import msgspec
 from relay.wire import kinds
 
 
-def value_of(body: bytes, codec: int) -> dict[str, Any]:  # Any: by the codec
+def value_of(body: bytes, codec: int) -> dict[str, Any]:
     """A value where the body is one, else its bytes."""
     try:
         if codec == kinds.JSON:
@@ -23,7 +23,7 @@ def value_of(body: bytes, codec: int) -> dict[str, Any]:  # Any: by the codec
     return {"data": body, "codec": kinds.CODECS.get(codec, str(codec))}
 
 
-def whole(value: Any) -> Any:  # Any: JSON
+def whole(value: Any) -> Any:
     """``value`` with whole numbers where a point stands in them: 5.0 is one in JSON, and what some languages write."""
     if isinstance(value, float):
         return int(value) if value.is_integer() else value

@@ -134,7 +134,7 @@ class ChannelOperations:
     def _shown(self, message: Message) -> MessageShown:
         get = message.get
         plain = self._hub.plain(message) if get(kinds.FILTERS) else message
-        value: dict[str, Any] = value_of(plain.body, plain.codec)  # Any: by the codec
+        value: dict[str, Any] = value_of(plain.body, plain.codec)
         return MessageShown(
             offset=get(kinds.OFFSET, 0), at_ms=get(kinds.ACCEPTED_AT, 0), user=get(kinds.FROM_USER, ""),
             session=get(kinds.FROM_SESSION, ""), metadata=get(kinds.METADATA, {}), tags=get(kinds.TAGS, {}), **value,

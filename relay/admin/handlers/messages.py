@@ -52,7 +52,7 @@ R = TypeVar("R")
 TURN: Final = 50
 """Messages that are sent before others have their turn: about a millisecond."""
 
-Table = tuple[tuple[int, ...], Callable[[Content], tuple[Any, ...]]]  # Any: by the field
+Table = tuple[tuple[int, ...], Callable[[Content], tuple[Any, ...]]]
 
 
 def _table(*rows: tuple[str, int]) -> Table:

@@ -107,7 +107,7 @@ class QueueOperations:
         return reply
 
 
-def _shown(item: dict[str, Any]) -> QueuedShown:  # Any: JSON
+def _shown(item: dict[str, Any]) -> QueuedShown:
     get = item.get
     return QueuedShown(
         offset=item["offset"], name=get("name", ""), user=get("from_user", ""), at_ms=get("accepted_at", 0),

@@ -194,7 +194,7 @@ class SessionOperations:
 
     def _shown(self, session: Session) -> SessionShown:
         identity, connection = session.identity, self._sessions.connections.get(session)
-        there: dict[str, Any] = {}  # Any: texts and numbers
+        there: dict[str, Any] = {}
         if connection is not None:
             peer = connection.peer
             there = {name: getattr(peer, name) for name in ("address", "listener", "transport", "dialect")}

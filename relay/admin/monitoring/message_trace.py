@@ -260,7 +260,7 @@ class MessageTracer(MessageObserver):
         else:
             self._others.append(way)
 
-    def hooked(self, label: str, args: tuple[Any, ...], result: object, seconds: float) -> None:  # Any: hooks' own
+    def hooked(self, label: str, args: tuple[Any, ...], result: object, seconds: float) -> None:
         for each in args:
             way = getattr(each, "fields", None) and each.fields.get(kinds.FOLLOWED)
             if way:
@@ -407,7 +407,7 @@ class MessageTracer(MessageObserver):
         outcome: Literal["done", "refused", "waiting"] = "refused" if last == "refused" else "done"
         if way.seq and last not in ("answered", "refused"):
             outcome = "waiting"
-        value: dict[str, Any] = value_of(way.body, way.codec) if len(way.body) <= BODY_BYTES_MAX else {}  # Any: JSON
+        value: dict[str, Any] = value_of(way.body, way.codec) if len(way.body) <= BODY_BYTES_MAX else {}
         parent = read_parent(way.fields[kinds.TRACEPARENT])
         return TraceShown(
             number=0, at_ms=way.at_ms, kind=LABELS.get(way.kind, "message"), name=way.name, user=way.user,

@@ -54,7 +54,7 @@ CODECS: Final = {
 }  # fmt: skip
 """What a message of this content type is; of any other it is bytes."""
 
-Answering = Coroutine[Any, Any, Response]  # Any: what Deferreds yield and take
+Answering = Coroutine[Any, Any, Response]
 
 
 class RestApi:
@@ -87,7 +87,7 @@ class RestApi:
 
     def _whole(
         self, operation: Operation[Any, Any], decoder: msgspec.json.Decoder[Any], request: Request
-    ) -> Answering:  # Any: the operation's own request and reply
+    ) -> Answering:
         """The request is in the body."""
 
         def answer(data: bytes) -> Answering:
@@ -99,13 +99,13 @@ class RestApi:
 
         return _with_body(request, answer)
 
-    def _asked(self, operation: Operation[Any, Any], request: Request) -> Answering:  # Any: as above
+    def _asked(self, operation: Operation[Any, Any], request: Request) -> Answering:
         """The request is in the query."""
         return self._answer(
             operation, request, lambda: msgspec.convert(_parameters(request.query), operation.request, strict=False)
         )
 
-    def _short(self, operation: Operation[Any, Any], request: Request) -> Answering:  # Any: as above
+    def _short(self, operation: Operation[Any, Any], request: Request) -> Answering:
         """The path has whom it is for, the body is the message."""
         place = SHORT[operation.name]
 
@@ -115,7 +115,7 @@ class RestApi:
                 wanted = operation.request(**{place: request.rest, "data": data, "codec": codec})
                 return self._answer(operation, request, lambda: wanted)
 
-            def read() -> Any:  # Any: as above
+            def read() -> Any:
                 fields = _parameters(request.query)
                 taken = {place, "data", "codec", "text", "body"} & fields.keys()
                 if taken:
@@ -130,7 +130,7 @@ class RestApi:
 
     async def _answer(
         self, operation: Operation[Any, Any], request: Request, read: Callable[[], Any], packed: bool = False
-    ) -> Response:  # Any: as above
+    ) -> Response:
         """Who may not ask hears so before what is wrong with the request."""
         found = self.keys.caller(request)
         caller = found if isinstance(found, Caller) else await found
@@ -188,7 +188,7 @@ async def _events(replies: AsyncGenerator[Reply, None]) -> AsyncGenerator[Server
             yield ServerSentEvent(msgspec.json.encode(reply).decode())
 
 
-def _read(decoder: msgspec.json.Decoder[Any], data: bytes) -> Any:  # Any: the request
+def _read(decoder: msgspec.json.Decoder[Any], data: bytes) -> Any:
     """A request; 5.0 is a whole number in JSON, and what some languages write for one."""
     try:
         return decoder.decode(data)

@@ -17,7 +17,7 @@ from relay.config import Listener
 from relay.config.types import NAME_BYTES_MAX
 from relay.util.version import release
 
-Schema = dict[str, Any]  # Any: JSON
+Schema = dict[str, Any]
 TEMPLATE: Final = "#/components/schemas/{name}"
 ABOUT: Final = (
     "Ask and tell a relay node what its operators may. Every operation takes an object and gives one; "
@@ -116,7 +116,7 @@ def document(short: Mapping[str, str]) -> bytes:
     )
 
 
-def _common(operation: Operation[Any, Any], answered: Schema, suffix: str = "") -> Schema:  # Any: one of all
+def _common(operation: Operation[Any, Any], answered: Schema, suffix: str = "") -> Schema:
     content = {"application/json": {"schema": answered}, "application/msgpack": {"schema": answered}}
     problem = {"application/problem+json": {"schema": {"$ref": TEMPLATE.format(name=Problem.__name__)}}}
     return {
@@ -131,7 +131,7 @@ def _common(operation: Operation[Any, Any], answered: Schema, suffix: str = "") 
     }
 
 
-def _post(operation: Operation[Any, Any], schema: Schema, asked: Schema, answered: Schema) -> Schema:  # Any: as above
+def _post(operation: Operation[Any, Any], schema: Schema, asked: Schema, answered: Schema) -> Schema:
     media: Schema = {"schema": asked}
     example = EXAMPLES.get(operation.name)
     if example is not None:
@@ -141,7 +141,7 @@ def _post(operation: Operation[Any, Any], schema: Schema, asked: Schema, answere
     return {**_common(operation, answered), "requestBody": body}
 
 
-def _get(operation: Operation[Any, Any], schema: Schema, answered: Schema) -> Schema:  # Any: as above
+def _get(operation: Operation[Any, Any], schema: Schema, answered: Schema) -> Schema:
     parameters = [
         {"name": name, "in": "query", "required": name in schema.get("required", ()), "schema": each}
         for name, each in schema["properties"].items()
@@ -150,7 +150,7 @@ def _get(operation: Operation[Any, Any], schema: Schema, answered: Schema) -> Sc
     return {**_common(operation, answered, ".get"), "parameters": parameters}
 
 
-def _short(operation: Operation[Any, Any], place: str, answered: Schema) -> Schema:  # Any: as above
+def _short(operation: Operation[Any, Any], place: str, answered: Schema) -> Schema:
     example = EXAMPLES[operation.name]["body"]
     return {
         **_common(operation, answered, ".short"),

@@ -55,7 +55,7 @@ PATTERN_PATTERN: Final = r"^(?!(.*\.)?\*\*\.)[^\u0000-\u001f\u007f-\u009f]+$"
 NAME_PATTERN: Final = r"^(?!(.*\.)?\*\*?(\.|$))[^\u0000-\u001f\u007f-\u009f]+$"
 
 
-def field(number: int, about: str, merged: Merged = "first", **bounds: Any) -> Meta:  # Any: of Meta
+def field(number: int, about: str, merged: Merged = "first", **bounds: Any) -> Meta:
     """What the table knows of a field: its number, a sentence, and bounds as in ``msgspec.Meta``. ``merged``: what the
     answers of several nodes become."""
     return Meta(description=about, extra={"number": number, "merged": merged}, **bounds)
@@ -142,7 +142,7 @@ class Pages:
 
     rows: str
     ranks: Mapping[str, str] = attrs.field(factory=dict)
-    tie: Callable[[str], Any] = str  # Any: comparable
+    tie: Callable[[str], Any] = str
     whole: tuple[str, ...] = ()
 
 

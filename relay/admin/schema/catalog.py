@@ -52,7 +52,7 @@ SUBJECTS: Final = (
     listeners, loggers, drain, proxy, tunnels,
 )  # fmt: skip
 
-OPERATIONS: Final[dict[str, Operation[Any, Any]]] = {  # Any: each has its own request and reply
+OPERATIONS: Final[dict[str, Operation[Any, Any]]] = {
     each.name: each for subject in SUBJECTS for each in vars(subject).values() if isinstance(each, Operation)
 }
 """All of them, by name."""

@@ -81,7 +81,7 @@ class MemberShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
     user: Annotated[str, field(2, "the user")] = ""
     device: Annotated[str, field(3, "the device")] = ""
     role: Annotated[str, field(4, "the role that the member chose")] = ""
-    info: Annotated[Any, field(5, "`info` that the member chose, JSON")] = None  # Any: as it says
+    info: Annotated[Any, field(5, "`info` that the member chose, JSON")] = None
     since: Annotated[int, field(6, "when it joined, Unix time in ms")] = 0
 
 
@@ -110,7 +110,7 @@ class MessageShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
     at_ms: Annotated[int, field(2, "when it was accepted, Unix time in ms")] = 0
     user: Annotated[str, field(3, "user who published it; absent: the node, or a program without a session")] = ""
     session: Annotated[str, field(4, "session that published it")] = ""
-    body: Annotated[Any, field(5, "a JSON value")] = UNSET  # Any: JSON
+    body: Annotated[Any, field(5, "a JSON value")] = UNSET
     text: Annotated[str | UnsetType, field(6, "text")] = UNSET
     data: Annotated[bytes | UnsetType, packed(7, "bytes; base64 in JSON")] = UNSET
     codec: Annotated[str, field(8, "codec of `data`")] = "raw"

@@ -26,7 +26,7 @@ class StartListener(Request, frozen=True, kw_only=True):
         str, field(1, "name of a stopped listener, or of a new one; empty: the new one's address", max_length=255)
     ] = ""
     settings: Annotated[
-        Any,  # Any: what the configuration takes, checked by the same code
+        Any,
         field(
             2, "settings of a new listener, as in `listeners` of the configuration: an object, or the same as YAML, "
             "such as {address: tcp:9000, protocols: [relay]}",

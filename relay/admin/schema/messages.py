@@ -18,7 +18,7 @@ MANY_MAX: Final = 1000
 class Content(Request, frozen=True, kw_only=True):
     """What a message carries: one of `body`, `text` and `data`, or nothing."""
 
-    body: Annotated[Any, field(1, "any JSON value")] = UNSET  # Any: JSON
+    body: Annotated[Any, field(1, "any JSON value")] = UNSET
     text: Annotated[str | UnsetType, field(2, "the body as text instead")] = UNSET
     data: Annotated[bytes | UnsetType, packed(3, "the body as bytes instead; base64 in JSON")] = UNSET
     codec: Annotated[Codec, field(4, "codec of `data`")] = "raw"
@@ -100,7 +100,7 @@ class Call(Content, frozen=True, kw_only=True):
 class Called(Reply, frozen=True, kw_only=True, omit_defaults=True):
     """The answer: one of `body`, `text` and `data`."""
 
-    body: Annotated[Any, field(1, "a JSON value")] = UNSET  # Any: JSON
+    body: Annotated[Any, field(1, "a JSON value")] = UNSET
     text: Annotated[str | UnsetType, field(2, "text")] = UNSET
     data: Annotated[bytes | UnsetType, packed(3, "bytes; base64 in JSON")] = UNSET
     codec: Annotated[str, field(4, "codec of `data`")] = "raw"

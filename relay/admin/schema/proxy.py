@@ -28,7 +28,7 @@ class SetProxyTable(Request, frozen=True, kw_only=True):
     """Replace all routes and pools."""
 
     table: Annotated[
-        Any,  # Any: what the configuration takes, checked by the same code
+        Any,
         field(1, "`routes` and `pools`, as in the section `proxy` of the configuration: an object, or YAML"),
     ]
     if_version: Annotated[int, field(2, "only if this version is in force; 0: whichever is", ge=0, le=2**31)] = 0
@@ -89,7 +89,7 @@ class ProxyTable(Reply, frozen=True, kw_only=True):
     """A table."""
 
     version: Annotated[int, field(1, "its number")]
-    table: Annotated[Any, field(2, "`routes` and `pools`, as `proxy.set` takes them")]  # Any: as above
+    table: Annotated[Any, field(2, "`routes` and `pools`, as `proxy.set` takes them")]
 
 
 class ProxyVersion(Reply, frozen=True, kw_only=True):

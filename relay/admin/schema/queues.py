@@ -86,7 +86,7 @@ class QueuedShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
     ordering_key: Annotated[str, field(8, "messages with the same key are handled one after the other")] = ""
     deliveries: Annotated[int, field(9, "number of deliveries")] = 0
     reason: Annotated[str, field(10, "why it is dead")] = ""
-    body: Annotated[Any, field(11, "a JSON value")] = UNSET  # Any: JSON
+    body: Annotated[Any, field(11, "a JSON value")] = UNSET
     text: Annotated[str | UnsetType, field(12, "text")] = UNSET
     data: Annotated[bytes | UnsetType, packed(13, "bytes; base64 in JSON")] = UNSET
     codec: Annotated[str, field(14, "codec of `data`")] = "raw"

@@ -52,7 +52,7 @@ class TraceShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
     steps: Annotated[tuple[StepShown, ...], field(12, "the steps, in order")]
     took_us: Annotated[int, field(13, "time from the first step to the last, in microseconds")]
     skipped: Annotated[int, field(14, "messages left out before this one, because too many came")] = 0
-    body: Annotated[Any, field(15, "a JSON value")] = UNSET  # Any: JSON
+    body: Annotated[Any, field(15, "a JSON value")] = UNSET
     text: Annotated[str | UnsetType, field(16, "text")] = UNSET
     data: Annotated[bytes | UnsetType, packed(17, "bytes; base64 in JSON. Without any of the three: too long")] = UNSET
     codec: Annotated[str, field(18, "codec of `data`")] = "raw"

@@ -25,7 +25,7 @@ class BusConnection(ReconnectingService):
 
     def __init__(
         self, config: BusConfig, site: ConnectionParams, module: Any, number: int, queue_bytes_max: int
-    ) -> None:  # Any: see ``module_of``
+    ) -> None:
         super().__init__(site, f"{config.kind} bus", *RETRY_S)
         self.links = BusTransport(
             number, self._say, site.reactor.seconds, partial(self.report, "links"), queue_bytes_max, config.silent_s,
@@ -34,7 +34,7 @@ class BusConnection(ReconnectingService):
         self._module = module
         self._look_s = min(LOOK_S, config.silent_s / 4, config.timeout_s / 4)
         self._bus: IBus | None = None
-        self._acknowledging: Any = None  # Any: an IDelayedCall
+        self._acknowledging: Any = None
         self._looks = LoopingCall(self.links.look)
         self._looks.clock = site.reactor
 

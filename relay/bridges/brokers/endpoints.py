@@ -21,7 +21,7 @@ from relay.bridges.brokers.interfaces import BrokerError, ConnectionParams
 T = TypeVar("T")
 
 
-def tls_options(site: ConnectionParams) -> Any:  # Any: Twisted's IOpenSSLClientConnectionCreator
+def tls_options(site: ConnectionParams) -> Any:
     """For the server whose turn it is. Raises ``BrokerError``."""
     tls = site.broker.tls
     assert tls is not None
@@ -38,13 +38,13 @@ def tls_options(site: ConnectionParams) -> Any:  # Any: Twisted's IOpenSSLClient
     return ssl.optionsForClientTLS(site.server[0], trust, own)
 
 
-def endpoint_of(site: ConnectionParams, tls: bool = True) -> Any:  # Any: IStreamClientEndpoint
+def endpoint_of(site: ConnectionParams, tls: bool = True) -> Any:
     """The server whose turn it is. Without ``tls`` the protocol begins that itself."""
     endpoint = HostnameEndpoint(site.reactor, *site.server)
     return wrapClientTLS(tls_options(site), endpoint) if tls and site.broker.tls is not None else endpoint
 
 
-async def connect(site: ConnectionParams, protocol: Any, tls: bool = True) -> None:  # Any: a Protocol
+async def connect(site: ConnectionParams, protocol: Any, tls: bool = True) -> None:
     """Connect ``protocol``. Raises ``BrokerError``."""
     try:
         await connectProtocol(endpoint_of(site, tls), protocol)
@@ -56,9 +56,9 @@ class WorkerThread:
     """One thread, which does one thing after the other. It does not keep the process from ending: a library may wait
     for a broker for longer than a node's stop may take."""
 
-    def __init__(self, reactor: Any, name: str) -> None:  # Any: IReactorFromThreads
+    def __init__(self, reactor: Any, name: str) -> None:
         self._reactor = reactor
-        self._work: SimpleQueue[tuple[Callable[[], Any], Deferred[Any], bool]] = SimpleQueue()  # Any: results
+        self._work: SimpleQueue[tuple[Callable[[], Any], Deferred[Any], bool]] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
     def call(self, function: Callable[[], T], last: bool = False) -> Deferred[T]:

@@ -39,7 +39,7 @@ class BrokerRecord(msgspec.Struct, array_like=True):
     headers: dict[str, str] = {}
     id: str = ""
     retained: bool = False
-    place: Any = None  # Any: each reader's own
+    place: Any = None
 
 
 @attrs.frozen
@@ -55,7 +55,7 @@ class ConnectionParams:
     """What a connection is made with. ``name``: of the route, or the bus; ``node``: the same at each start of this
     node, and no other's; ``several``: other nodes have the same routes; ``attempt``: connections before this one."""
 
-    reactor: Any  # Any: with all its interfaces
+    reactor: Any
     broker: Broker
     name: str
     node: str
@@ -139,6 +139,6 @@ KINDS: Final = {
 }
 
 
-def module_of(kind: str) -> Any:  # Any: a module with Reader, Writer, Bus
+def module_of(kind: str) -> Any:
     """The module of a broker, loaded with its library when it is wanted first."""
     return import_module(f"relay.bridges.brokers.{kind}")

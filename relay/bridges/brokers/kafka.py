@@ -63,10 +63,10 @@ class _Client:
         if self._error:
             raise BrokerError(self._error)
 
-    def _settings(self, own: dict[str, Any]) -> dict[str, Any]:  # Any: librdkafka's properties
+    def _settings(self, own: dict[str, Any]) -> dict[str, Any]:
         broker, tls = self._site.broker, self._site.broker.tls
         protocol = ("sasl_" if broker.username else "") + ("plaintext" if tls is None else "ssl")
-        found: dict[str, Any] = {  # Any: as above
+        found: dict[str, Any] = {
             "bootstrap.servers": ",".join(broker.servers), "client.id": self._site.own_name, "log_level": 0,
             "security.protocol": protocol, "reconnect.backoff.max.ms": 1000, "socket.nagle.disable": True,
             "topic.metadata.propagation.max.ms": 0, "error_cb": self._failed_there,
@@ -78,13 +78,13 @@ class _Client:
             found |= {f"ssl.{name}.location": file for name, file in files.items() if file}
         return found | own | broker.options
 
-    def _failed_there(self, error: Any) -> None:  # Any: KafkaError
+    def _failed_there(self, error: Any) -> None:
         if error.code() != KafkaError._ALL_BROKERS_DOWN:
             self._cause = error.str()
         if error.code() in LOST:
             self._error = self._error or self._cause or error.str()
 
-    def _reach_there(self, client: Any) -> None:  # Any: a Producer or a Consumer
+    def _reach_there(self, client: Any) -> None:
         """Until a broker answers."""
         backoff = Backoff(POLL_S, self._site.broker.timeout_s)
         while not self._closed.is_set():
@@ -124,14 +124,14 @@ def wrong_options(options: dict[str, str]) -> str:
     return ""
 
 
-def _end(producer: Any) -> None:  # Any: a Producer
+def _end(producer: Any) -> None:
     """With its threads, which would go on dialling until the garbage is collected. Nothing of it may arrive behind
     what the next connection writes."""
     producer.purge()
     producer.close()
 
 
-def _batch(consumer: Any, batch_max: int) -> list[Any]:  # Any: a Consumer, its messages
+def _batch(consumer: Any, batch_max: int) -> list[Any]:
     """What there is as soon as there is anything: ``consume`` alone would wait for a full batch."""
     first = consumer.poll(POLL_S)
     if first is None:
@@ -151,7 +151,7 @@ class Reader(_Client):
     def __init__(self, site: ConnectionParams, config: Source) -> None:
         super().__init__(site)
         self._config = config
-        self._consumer: Any = None  # Any: a Consumer
+        self._consumer: Any = None
 
     async def open(self) -> None:
         await self._call(self._open_there)
@@ -179,7 +179,7 @@ class Reader(_Client):
         self.check()
         return [_record(each) for each in messages]
 
-    def _commit_there(self, offsets: list[Any]) -> None:  # Any: TopicPartition
+    def _commit_there(self, offsets: list[Any]) -> None:
         try:
             self._consumer.commit(offsets=offsets, asynchronous=False)
         except KafkaException as error:
@@ -191,7 +191,7 @@ class Reader(_Client):
             self._consumer.close()
 
 
-def _record(message: Any) -> BrokerRecord:  # Any: confluent_kafka's
+def _record(message: Any) -> BrokerRecord:
     topic, place = message.topic(), (message.partition(), message.offset())
     try:
         headers = {name: (value or b"").decode("utf-8", "replace") for name, value in message.headers() or ()}
@@ -208,7 +208,7 @@ class Writer(_Client):
     def __init__(self, site: ConnectionParams, config: Route) -> None:
         super().__init__(site)
         self._transactions = isinstance(config, Sink) and config.transactions
-        self._producer: Any = None  # Any: a Producer
+        self._producer: Any = None
 
     async def open(self) -> None:
         await self._call(self._open_there)
@@ -217,7 +217,7 @@ class Writer(_Client):
         return await self._call(partial(self._write_there, records))
 
     def _open_there(self) -> None:
-        own: dict[str, Any] = {  # Any: librdkafka's properties
+        own: dict[str, Any] = {
             "acks": "all", "enable.idempotence": True, "partitioner": "murmur2_random", "linger.ms": 5,
         }  # fmt: skip
         if self._transactions:
@@ -244,9 +244,9 @@ class Writer(_Client):
         return [refusal or next(again) for refusal in refusals]
 
     def _produce_there(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
-        failed: dict[int, Any] = {}  # Any: KafkaError
+        failed: dict[int, Any] = {}
 
-        def told(at: int, error: Any, message: object) -> None:  # Any: as above
+        def told(at: int, error: Any, message: object) -> None:
             if error is not None:
                 failed[at] = error
 
@@ -282,8 +282,8 @@ class Bus(_Client):
         super().__init__(site)
         self._keys = (b"%d" % number, b"%d" % ALL)
         self._heard = heard
-        self._producer: Any = None  # Any: a Producer
-        self._consumer: Any = None  # Any: a Consumer
+        self._producer: Any = None
+        self._consumer: Any = None
 
     async def open(self) -> None:
         await self._call(self._open_there)
@@ -304,7 +304,7 @@ class Bus(_Client):
                 for each in packets:
                     self._heard(each)
 
-        def failed(failure: Any) -> None:  # Any: a Failure
+        def failed(failure: Any) -> None:
             self._error = self._error or failure.getErrorMessage()
 
         self._aside.call(self._hear_there).addCallbacks(heard, failed)

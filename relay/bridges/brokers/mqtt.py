@@ -63,15 +63,15 @@ class _Line:
         came: Callable[..., None] = lambda message: None,
     ) -> None:  # fmt: skip
         self.error = ""
-        self.welcome: Any = None  # Any: paho's properties
-        self.answers: dict[int, Any] = {}  # Any: paho's reason codes
+        self.welcome: Any = None
+        self.answers: dict[int, Any] = {}
         self._site = site
         self._lost = lost
         self._aside = WorkerThread(site.reactor, f"mqtt {site.name}")
         self._waiting: tuple[Callable[[], bool], Deferred[None]] | None = None
         self.client = _Client(name, site.reactor.callFromThread, self._connected, self._answered, self._end, came)
 
-    async def open(self, wishes: Any) -> None:  # Any: paho's
+    async def open(self, wishes: Any) -> None:
         """``wishes``: the properties of CONNECT; with them the last session goes on."""
         client, broker = self.client, self._site.broker
         if broker.username:
@@ -102,7 +102,7 @@ class _Line:
         self._end("closed")
         await self._aside.call(self._close_there, last=True)
 
-    def _connect_there(self, wishes: Any, clean: bool) -> None:  # Any: as above
+    def _connect_there(self, wishes: Any, clean: bool) -> None:
         broker = self._site.broker
         if broker.tls is not None:
             context = ssl.create_default_context(cafile=broker.tls.ca or None)
@@ -116,14 +116,14 @@ class _Line:
         self.client.disconnect()
         self.client.loop_stop()
 
-    def _connected(self, code: Any, said: Any) -> None:  # Any: paho's
+    def _connected(self, code: Any, said: Any) -> None:
         if code.is_failure:
             self._end(f"it refuses the connection: {code}")
         else:
             self.welcome = said
             self._look()
 
-    def _answered(self, number: int, code: Any) -> None:  # Any: paho's
+    def _answered(self, number: int, code: Any) -> None:
         self.answers[number] = code
         self._look()
 
@@ -176,7 +176,7 @@ class Reader:
     async def close(self) -> None:
         await self._line.close()
 
-    def _came(self, message: Any) -> None:  # Any: paho's
+    def _came(self, message: Any) -> None:
         headers = dict(getattr(message.properties, "UserProperty", ()))
         if hasattr(message.properties, "ContentType"):
             headers[CONTENT_TYPE] = message.properties.ContentType
@@ -222,5 +222,5 @@ class Writer:
             return RecordRejection(str(error), final=True)
 
 
-def _outcome(code: Any) -> RecordRejection | None:  # Any: paho's
+def _outcome(code: Any) -> RecordRejection | None:
     return RecordRejection(str(code), code.value in NEVER) if code.is_failure else None

@@ -112,7 +112,7 @@ class Reader:
     async def close(self) -> None:
         self._nats.close()
 
-    async def _api(self, what: str, request: dict[str, Any]) -> _Answer:  # Any: JSON
+    async def _api(self, what: str, request: dict[str, Any]) -> _Answer:
         answer = _answer(await self._nats.ask(f"$JS.API.{what}", msgspec.json.encode(request)), "JetStream is off")
         if answer.error is not None:
             raise BrokerError(f"{what}: {answer.error.description}")

@@ -65,7 +65,7 @@ class NatsProtocol(Protocol):
         self._takers: list[Callable[[NatsMessage], None]] = []
         self._asked: dict[str, Deferred[NatsMessage]] = {}
         self._count = 0
-        self._line: Any = None  # Any: the transport, with TLS and TCP
+        self._line: Any = None
 
     async def open(self) -> None:
         """Connect and log in. Raises ``BrokerError``."""
@@ -221,7 +221,7 @@ class NatsProtocol(Protocol):
         if self.error:
             return
         self.error = why
-        waiting: list[Deferred[Any]] = [*self._pongs, *self._asked.values()]  # Any: what they would have got
+        waiting: list[Deferred[Any]] = [*self._pongs, *self._asked.values()]
         self._pongs.clear()
         self._asked.clear()
         self._lost(why)

@@ -44,11 +44,11 @@ class _Line(Protocol):
     """One connection with one channel. ``lost(why)`` is called at the end of either."""
 
     def __init__(self, site: ConnectionParams, lost: Callable[[str], None] = lambda why: None) -> None:
-        self.channel: Any = None  # Any: pika's
+        self.channel: Any = None
         self.error = ""
         self._site = site
         self._lost = lost
-        self._waiting: Deferred[Any] | None = None  # Any: pika's answer
+        self._waiting: Deferred[Any] | None = None
         broker = site.broker
         login = pika.PlainCredentials(broker.username or "guest", broker.password or "guest")
         parameters = pika.ConnectionParameters(
@@ -61,7 +61,7 @@ class _Line(Protocol):
         await connect(self._site, self)
         self.channel = await self.wait(lambda callback: None)
 
-    async def wait(self, request: Callable[..., object], *given: object, **more: object) -> Any:  # Any: as above
+    async def wait(self, request: Callable[..., object], *given: object, **more: object) -> Any:
         """The answer to a method of pika's that takes a ``callback``."""
         self.check()
         self._waiting = waiting = Deferred[Any]()
@@ -86,11 +86,11 @@ class _Line(Protocol):
 
     def _abort(self) -> None:
         """A server that reads nothing. Twisted's TLS cannot abort what is closed."""
-        line: Any = self.transport  # Any: with ITCPTransport
+        line: Any = self.transport
         if line is not None:
             line.abortConnection()
 
-    def _opened(self, connection: Any) -> None:  # Any: pika's
+    def _opened(self, connection: Any) -> None:
         connection.channel(on_open_callback=self.answered).add_on_close_callback(self._ended)
 
     def _ended(self, what: object, why: object) -> None:
@@ -103,7 +103,7 @@ class _Line(Protocol):
     # --- IProtocol
 
     def connectionMade(self) -> None:
-        line: Any = self.transport  # Any: as above
+        line: Any = self.transport
         line.setTcpNoDelay(True)
         self._connection.connection_made(line)
 
@@ -147,7 +147,7 @@ class Reader:
     async def close(self) -> None:
         self._line.close()
 
-    def _came(self, channel: object, method: Any, properties: Any, body: bytes) -> None:  # Any: pika's
+    def _came(self, channel: object, method: Any, properties: Any, body: bytes) -> None:
         found = (properties.headers or {}).items()
         headers = {_text(name): _text(value) for name, value in found if isinstance(value, str | bytes | int)}
         if properties.content_type:
@@ -210,7 +210,7 @@ class Writer:
         self._open.add(self._count)
         return self._count
 
-    def _confirmed(self, frame: Any) -> None:  # Any: pika's
+    def _confirmed(self, frame: Any) -> None:
         last = frame.method.delivery_tag
         numbers = {each for each in self._open if each <= last} if frame.method.multiple else {last}
         self._open -= numbers

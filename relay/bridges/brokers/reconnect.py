@@ -48,7 +48,7 @@ class ReconnectingService(Service):
         raise NotImplementedError
 
     @asynccontextmanager
-    async def connected(self, make: Callable[[ConnectionParams], Any]) -> AsyncIterator[Any]:  # Any: an IConnection
+    async def connected(self, make: Callable[[ConnectionParams], Any]) -> AsyncIterator[Any]:
         """An open connection for the length of a block."""
         connection = make(self.site)
         try:
@@ -130,7 +130,7 @@ class Wakeup:
 
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
-        self._call: Any = None  # Any: the IDelayedCall of who waits
+        self._call: Any = None
         self._rung = False
 
     def ring(self) -> None:

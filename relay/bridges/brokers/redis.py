@@ -58,14 +58,14 @@ class Bus:
             self._site.reactor.callLater(0.1, each.abort)  # a server that reads nothing
             each.stop().addErrback(self._failed)
 
-    def _connect(self, up: Any, message: Any) -> None:  # Any: as ``RedisConnection`` takes them
+    def _connect(self, up: Any, message: Any) -> None:
         site, broker = self._site, self._site.broker
         login = RedisCredentials(username=broker.username, password=str(broker.password), timeout_s=broker.timeout_s)
         connection = RedisConnection(endpoint_of(site), login, self._once, site.reactor, up, lambda: None, message)
         self._connections.append(connection)
         connection.start()
 
-    def _subscribe(self, protocol: Any) -> None:  # Any: txredisapi's
+    def _subscribe(self, protocol: Any) -> None:
         channels = [f"{self._site.shared_name}:{each}" for each in (self._number, ALL)]
         protocol.subscribe(channels).addCallbacks(lambda _: self._once.go_on(), self._failed)
 

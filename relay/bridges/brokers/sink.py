@@ -37,7 +37,7 @@ class Sink(ReconnectingService):
 
     def __init__(
         self, config: SinkConfig, site: ConnectionParams, module: Any, feed: Feed, bell: Wakeup, counts: DeliveryCounts
-    ) -> None:  # Any: see ``module_of``
+    ) -> None:
         super().__init__(site, f"{site.broker.kind} sink {config.name}", config.retry_s_min, config.retry_s_max)
         self.config = config
         self.counts = counts

@@ -31,7 +31,7 @@ class Source(ReconnectingService):
 
     def __init__(
         self, config: SourceConfig, site: ConnectionParams, module: Any, take: Take
-    ) -> None:  # Any: see ``module_of``
+    ) -> None:
         super().__init__(site, f"{site.broker.kind} source {config.name}", config.retry_s_min, config.retry_s_max)
         self.config = config
         self._module = module

@@ -29,7 +29,7 @@ class TemplateContext:
         self._words = words
         self._headers = headers
         self._body = body
-        self._parsed: Any = None  # Any: JSON
+        self._parsed: Any = None
 
     def get(self, place: str) -> str:
         """Raises ``BadBody`` when the message has nothing there."""

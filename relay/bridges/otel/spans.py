@@ -179,7 +179,7 @@ class SpanRecorder(MessageObserver):
         else:
             self._untold.append(text)
 
-    def hooked(self, label: str, args: tuple[Any, ...], result: object, seconds: float) -> None:  # Any: hooks' own
+    def hooked(self, label: str, args: tuple[Any, ...], result: object, seconds: float) -> None:
         for each in args:
             fields = each.fields if isinstance(each, Message) else None
             if fields and kinds.TRACEPARENT in fields:
@@ -388,7 +388,7 @@ class TracedResponder:
 
     __slots__ = ("_answer", "_span")
 
-    def __init__(self, answer: Any, span: Span) -> None:  # Any: IAnswer
+    def __init__(self, answer: Any, span: Span) -> None:
         self._answer = answer
         self._span = span
 

@@ -72,13 +72,13 @@ class RedisConnection:
         login: RedisCredentials,
         outages: OutageLog,
         clock: IReactorTime,
-        up: Callable[[Any], object],  # Any: txredisapi's protocol
+        up: Callable[[Any], object],
         down: Callable[[], object],
         message: Callable[[bytes, bytes], object] | None = None,
         answers: bool = False,
     ) -> None:
         self.message = message
-        self.protocol: Any = None  # Any: as above; None: the connection is not usable
+        self.protocol: Any = None
         self._stopped = False
         self._up = up
         self._down = down
@@ -102,7 +102,7 @@ class RedisConnection:
         stopped: Deferred[None] = self._factory.disconnect()
         return stopped
 
-    def ask(self, *words: str | bytes | int) -> Deferred[Any]:  # Any: what redis answers to a command
+    def ask(self, *words: str | bytes | int) -> Deferred[Any]:
         """Send a command. Fails with txredisapi's ``RedisError``, also where no answer comes in time."""
         if self.protocol is None:
             return fail(NotConnected("not connected"))
@@ -116,7 +116,7 @@ class RedisConnection:
 
     # --- of the protocol --------------------------------------------------------------------------------------------
 
-    def connected(self, protocol: Any) -> None:  # Any: as above
+    def connected(self, protocol: Any) -> None:
         """A connection is there: log in."""
         login = self._login
         steps = []
@@ -130,20 +130,20 @@ class RedisConnection:
             lambda _: self._ready(protocol), lambda failure: self._refused(protocol, failure)
         ).addErrback(lambda failure: log.failure("redis {where}", failure=failure, where=self._outages.where))
 
-    def _ready(self, protocol: Any) -> None:  # Any: as above
+    def _ready(self, protocol: Any) -> None:
         protocol.begin()
         self.protocol = protocol
         self._outages.works(self)
         self._up(protocol)
 
-    def _refused(self, protocol: Any, failure: Failure) -> None:  # Any: as above
+    def _refused(self, protocol: Any, failure: Failure) -> None:
         if failure.check(FirstError):
-            first: Any = failure.value  # Any: its attributes have no types
+            first: Any = failure.value
             failure = first.subFailure
         self.failed(failure.getErrorMessage())
         protocol.transport.abortConnection()
 
-    def lost(self, protocol: Any) -> None:  # Any: as above
+    def lost(self, protocol: Any) -> None:
         """The connection is gone."""
         if self.protocol is protocol:
             self.protocol = None
@@ -156,7 +156,7 @@ class RedisConnection:
         self._outages.failed(self, why)
 
 
-def _check_role(role: list[Any]) -> None:  # Any: of redis, the name first
+def _check_role(role: list[Any]) -> None:
     if role[0] != b"master":
         raise NotConnected("a replica, not the primary")
 
@@ -164,7 +164,7 @@ def _check_role(role: list[Any]) -> None:  # Any: of redis, the name first
 class _Kept:
     """A protocol of txredisapi that tells its ``RedisConnection`` what happens."""
 
-    factory: Any  # Any: one of the two below
+    factory: Any
 
     def connectionMade(self) -> None:
         """For Twisted: it is not ready for others yet."""
@@ -207,7 +207,7 @@ class _Noting:
         self._endpoint = endpoint
         self._keeper = keeper
 
-    def connect(self, protocolFactory: Any) -> Deferred[Any]:  # noqa: N803 - Twisted's name  # Any: as Twisted's
+    def connect(self, protocolFactory: Any) -> Deferred[Any]:  # noqa: N803 - Twisted's name
         connecting: Deferred[Any] = self._endpoint.connect(protocolFactory)
         return connecting.addErrback(self._failed)
 

@@ -63,7 +63,7 @@ class RedisHistory:
 
     # --- the connection ---------------------------------------------------------------------------------------------
 
-    def up(self, protocol: Any) -> None:  # Any: txredisapi's
+    def up(self, protocol: Any) -> None:
         """It is connected: find out which one it is."""
 
         def found(info: bytes) -> None:

@@ -22,7 +22,7 @@ class SentinelEndpoint:
         self._service = service
         self._endpoint = endpoint
 
-    def connect(self, protocolFactory: Any) -> Deferred[Any]:  # noqa: N803 - Twisted's name  # Any: as Twisted's
+    def connect(self, protocolFactory: Any) -> Deferred[Any]:  # noqa: N803 - Twisted's name
         """Ask, and connect there."""
         found: Deferred[Any] = self._asked.discover_master(self._service)
         return found.addCallback(lambda address: self._endpoint(*address).connect(protocolFactory))

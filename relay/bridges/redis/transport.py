@@ -76,7 +76,7 @@ class RedisSubscription:
         self._hears = hears
         self._others = others
 
-    def _subscribe(self, protocol: Any) -> None:  # Any: txredisapi's
+    def _subscribe(self, protocol: Any) -> None:
         name = self._random_bytes(EAR_BYTES).hex()
 
         def hears(_: object) -> None:
@@ -188,7 +188,7 @@ class RedisTransport:
     def drop(self, node: int) -> None:
         """Nobody is removed: who stops is forgotten."""
 
-    def _publish(self, name: str, content: bytes) -> Any:  # Any: txredisapi's Deferred
+    def _publish(self, name: str, content: bytes) -> Any:
         return self._mouth.protocol.publish(f"{self._names}:{name}", content)
 
     def _taken(self, node: int, ear: str, size: int, heard: int) -> None:

@@ -127,7 +127,7 @@ class RedisUserDirectory:
                 self._away(Failure(error))
         return identity
 
-    def _ask(self, users: Sequence[str]) -> Any:  # Any: a Deferred of what redis answers
+    def _ask(self, users: Sequence[str]) -> Any:
         keys = [f"{self._config.join_prefix}:{user}" for user in users]
         return self._connection.ask("EVAL", READ, len(keys), *keys)
 
@@ -152,7 +152,7 @@ class RedisUserDirectory:
             users = there[at : at + STEP]
             self._ask(users).addCallback(lambda found, users=users: self._read(users, found)).addErrback(self._away)
 
-    def _read(self, users: Sequence[str], found: Sequence[Any]) -> None:  # Any: lists of bytes, or errors
+    def _read(self, users: Sequence[str], found: Sequence[Any]) -> None:
         for user, hashed in zip(users, found, strict=True):
             if not isinstance(hashed, list):
                 self._wrong(user, hashed)

@@ -68,7 +68,7 @@ class _Entry(msgspec.Struct, frozen=True):
     draining: bool = False
 
 
-def instance_at(host: str, port: int, **more: Any) -> Instance | None:  # Any: its other fields
+def instance_at(host: str, port: int, **more: Any) -> Instance | None:
     """None for what is no address: others write it, and it becomes part of URLs."""
     if not _HOST.fullmatch(host) or not 0 < port < 65_536:
         return None

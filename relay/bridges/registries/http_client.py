@@ -31,7 +31,7 @@ KEPT_S: Final = 1.0
 _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
 
 
-def authorities(ca: str, setting: str) -> Any:  # Any: a trust root of Twisted's, or None for the system's
+def authorities(ca: str, setting: str) -> Any:
     """Of a PEM file. Raises ``ConfigError``."""
     if not ca:
         return None
@@ -49,7 +49,7 @@ def authorities(ca: str, setting: str) -> Any:  # Any: a trust root of Twisted's
 class RegistryHttpClient:
     """Keeps connections for a moment, and asks nothing twice that may not be. ``trust``: of ``authorities``."""
 
-    def __init__(self, reactor: Any, trust: Any, timeout_s: float, bytes_max: int) -> None:  # Any: as above
+    def __init__(self, reactor: Any, trust: Any, timeout_s: float, bytes_max: int) -> None:
         self._reactor = reactor
         self._timeout_s = timeout_s
         self._bytes_max = bytes_max

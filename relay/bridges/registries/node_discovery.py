@@ -27,7 +27,7 @@ class CatalogNodeDiscovery:
 
     def __init__(
         self, section: Registry, catalog: ServiceCatalog, service: str, reactor: Any
-    ) -> None:  # Any: with threads
+    ) -> None:
         self._section = section
         self._catalog = catalog
         self._service = service

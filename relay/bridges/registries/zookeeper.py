@@ -25,7 +25,7 @@ from relay.errors import Unavailable
 class ZooKeeper:
     """A ``Catalog``. With a user, others may read what it writes, and only that user may change it."""
 
-    def __init__(self, section: Registry, reactor: Any) -> None:  # Any: with time and threads
+    def __init__(self, section: Registry, reactor: Any) -> None:
         self._section = section
         self._reactor = reactor
         user, password = section.username, str(section.password)
@@ -37,7 +37,7 @@ class ZooKeeper:
         )  # fmt: skip
         rights = [make_digest_acl(user, password, all=True), make_acl("world", "anyone", read=True)]
         self._acl = rights if user else None
-        self._connected: Any = None  # Any: an event of kazoo's, once it was started
+        self._connected: Any = None
         self._path = ""
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
@@ -79,7 +79,7 @@ class ZooKeeper:
         self._client.stop()
         self._client.close()
 
-    async def _ready(self) -> Any:  # Any: kazoo's client
+    async def _ready(self) -> Any:
         """It would keep questions until it is connected, without a limit."""
         if self._connected is None:
             self._connected = self._client.start_async()
@@ -89,7 +89,7 @@ class ZooKeeper:
             raise Unavailable(f"no connection to ZooKeeper at {', '.join(self._section.addresses)}")
         return self._client
 
-    def _result(self, asked: Any) -> Deferred[Any]:  # Any: kazoo's result, and what it holds; None: no such node
+    def _result(self, asked: Any) -> Deferred[Any]:
         waiting: Deferred[Any] = Deferred()
 
         def tell() -> None:

@@ -72,7 +72,7 @@ class _Connection(Protocol):
 
     def __init__(self, bytes_max: int) -> None:
         self.ending = False  # it takes no new calls
-        self.connecting: Deferred[Any] | None = None  # Any: this protocol
+        self.connecting: Deferred[Any] | None = None
         self._bytes_max = bytes_max
         self._engine = H2Connection()
         self._engine.state_machine = _Draining()
@@ -213,7 +213,7 @@ def _message_of(call: _Call, bytes_max: int) -> bytes:
 class GrpcServiceClient:
     """``Calls`` by gRPC. ``trust``: of ``relay.bridges.registries.http_client.authorities``."""
 
-    def __init__(self, service: OutsideService, trust: Any, reactor: Any) -> None:  # Any: as there; with endpoints
+    def __init__(self, service: OutsideService, trust: Any, reactor: Any) -> None:
         self._service = service
         self._trust = trust
         self._reactor = reactor
@@ -275,7 +275,7 @@ class GrpcServiceClient:
 
     def _connect(self, address: str, connection: _Connection) -> None:
         host, port = host_and_port(address)
-        endpoint: Any = HostnameEndpoint(self._reactor, host, port, self._service.timeout_s)  # Any: or a wrapper
+        endpoint: Any = HostnameEndpoint(self._reactor, host, port, self._service.timeout_s)
         if self._service.tls:
             endpoint = wrapClientTLS(optionsForClientTLS(host, self._trust, acceptableProtocols=[b"h2"]), endpoint)
         connecting = connection.connecting = connectProtocol(endpoint, connection)

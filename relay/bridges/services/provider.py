@@ -71,7 +71,7 @@ class ServiceProvider:
         self._calls = calls
         self._clock = clock
         self._paths = {each.name: each.path for each in service.procedures}
-        self._under_way: set[Deferred[Any]] = set()  # Any: nobody looks at the results
+        self._under_way: set[Deferred[Any]] = set()
         self._shares = FairShare(service.client_percent)
         self._loops = (
             Poller(f"looking for the service {self.name}", self._look, registry.look_s, clock),
@@ -119,7 +119,7 @@ class ServiceProvider:
         self._under_way.add(waiting)
         self._shares.add(client, 1)
 
-        def ended(result: Any) -> Any:  # Any: the answer, or a failure
+        def ended(result: Any) -> Any:
             self._under_way.discard(waiting)
             self._shares.add(client, -1)
             return result

@@ -73,7 +73,7 @@ class Direct:
         """Of one message with its name; bytes for a browser take a third more."""
         return self.paths.node.frame_bytes_max
 
-    def tell(self, name: str, value: Any = b"", *, codec: str | int | None = None) -> bool:  # Any: as the codec
+    def tell(self, name: str, value: Any = b"", *, codec: str | int | None = None) -> bool:
         """Send a push without waiting. False: await ``room`` before the next; who does not gets ``Full`` in the end."""
         check_name(name)
         self._talk.send(compose(kinds.PUSH, name, value, {}, codec))
@@ -85,14 +85,14 @@ class Direct:
 
     async def push(
         self, name: str, value: Any = b"", *, codec: str | int | None = None, ack: bool = True
-    ) -> None:  # Any: as above
+    ) -> None:
         """Send a push, and wait until the other side has taken it; without ``ack`` only until there is room."""
         self.tell(name, value, codec=codec)
         await (self._talk.confirmed() if ack else self._talk.room())
 
     async def pull(
         self, name: str, value: Any = b"", *, codec: str | int | None = None, timeout_s: float | None = None
-    ) -> Event:  # Any: as above
+    ) -> Event:
         """Ask the other side, which answers by ``register``. Raises its error, or ``DeadlineExceeded``."""
         check_name(name)
         return Event(await self._talk.ask(compose(kinds.PULL, name, value, {}, codec), timeout_s))
@@ -105,7 +105,7 @@ class Direct:
         """Answer pulls of that name: ``handler(pull)`` returns a value or an ``Answer``, also as a coroutine."""
         self._talk.handlers[name] = handler
 
-    def on_path(self, callback: Callable[[str], Any]) -> None:  # Any: nothing, or an awaitable
+    def on_path(self, callback: Callable[[str], Any]) -> None:
         """``callback(path)`` whenever the path changes."""
         self._talk.watchers.append(callback)
 
@@ -158,7 +158,7 @@ class ConversationListener:
     ) -> None:
         self.pushes: dict[str, Callback] = {}
         self.handlers: dict[str, Handler] = {}
-        self.watchers: list[Callable[[str], Any]] = []  # Any: as in ``on_path``
+        self.watchers: list[Callable[[str], Any]] = []
         self.gone = OneShotEvent(driver.runtime)
         self.error: RelayError | None = None
         self._driver = driver

@@ -119,7 +119,7 @@ class HolePunchPath:
         self._timers.after("tick", TICK_S, self._tick)
         self._timers.keep("survey", self._runtime.spawn(self._begin()))
 
-    def signalled(self, signal: dict[str, Any]) -> None:  # Any: JSON
+    def signalled(self, signal: dict[str, Any]) -> None:
         """The other side says so. Raises ``RemoteProtocolError``."""
         try:
             said = msgspec.convert(signal, Signal)

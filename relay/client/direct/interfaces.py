@@ -31,7 +31,7 @@ class DirectPath(Protocol):
     def start(self) -> None:
         """Begin."""
 
-    def signalled(self, signal: dict[str, Any]) -> None:  # Any: JSON
+    def signalled(self, signal: dict[str, Any]) -> None:
         """The other side says so. Raises ``RemoteProtocolError``."""
 
     def write(self, line: Line) -> bool:
@@ -47,7 +47,7 @@ class DirectPath(Protocol):
 class PathOwner(Protocol):
     """Whom a way tells."""
 
-    def signal(self, signal: dict[str, Any]) -> None:  # Any: JSON
+    def signal(self, signal: dict[str, Any]) -> None:
         """Tell the other side's way, through the node."""
 
     def tried(self, attempt: AttemptResult) -> None:

@@ -43,7 +43,7 @@ class ConversationManager:
         for name in ("signal", "frames", "end"):
             driver.core.calls.listen(LocalRoute(f"$direct.{name}", self))
 
-    async def call(self, target: dict[str, Any], timeout_s: float) -> Direct:  # Any: the body of $direct.call
+    async def call(self, target: dict[str, Any], timeout_s: float) -> Direct:
         """Ring, and wait until a client accepts."""
         self._ringing += 1
         try:
@@ -147,5 +147,5 @@ class ConversationManager:
         await direct.wait_closed()
         del self._open[call]
 
-    def _spawn(self, coroutine: Any) -> None:  # Any: a coroutine
+    def _spawn(self, coroutine: Any) -> None:
         self._driver.callbacks.spawn(coroutine, "the handler of a conversation")

@@ -131,7 +131,7 @@ class PathSelector:
 
     # --- ``way.Owner`` --------------------------------------------------------------------------------------------
 
-    def signal(self, signal: dict[str, Any]) -> None:  # Any: JSON
+    def signal(self, signal: dict[str, Any]) -> None:
         """Tell the other side's way. One that is lost costs this attempt."""
         body = f"{self._call} ".encode() + msgspec.json.encode({"generation": self._generation, **signal})
         relayed_path.ask(self._driver, Message(kinds.PULL, "$direct.signal", body, kinds.TEXT))

@@ -42,7 +42,7 @@ class NodeSignaling:
         hosts = await self._driver.runtime.resolve(node_host(self._driver))
         return hosts, await stun_servers(self._driver.runtime, self._ring.stun, hosts)
 
-    async def ice_servers(self) -> list[dict[str, Any]]:  # Any: the fields of an RTCIceServer
+    async def ice_servers(self) -> list[dict[str, Any]]:
         """The same for WebRTC, and the node's TURN server."""
         host = node_host(self._driver)
         host = f"[{host}]" if ":" in host else host

@@ -41,12 +41,12 @@ def may_probe(candidate: str) -> bool:
 class Peer:
     """The ``RTCPeerConnection`` in its thread. ``back(what, value)`` is called there: signal, message or failed."""
 
-    def __init__(self, calling: bool, back: Callable[[str, Any], None]) -> None:  # Any: by ``what``
+    def __init__(self, calling: bool, back: Callable[[str, Any], None]) -> None:
         self._calling = calling
         self._back = back
         self._loop = asyncio.SelectorEventLoop()
         self._signals: asyncio.Queue[Json | None] = asyncio.Queue()
-        self._channel: Any = None  # Any: aiortc's, which is imported in the thread
+        self._channel: Any = None
         self._task: asyncio.Task[None] | None = None
 
     def start(self, servers: list[Json]) -> None:
@@ -64,7 +64,7 @@ class Peer:
         """Messages for the channel, if it is open."""
         self._call(self._send, texts)
 
-    def _call(self, function: Callable[[Any], object], argument: object) -> None:  # Any: as the function says
+    def _call(self, function: Callable[[Any], object], argument: object) -> None:
         with suppress(RuntimeError):  # the loop is closed: the attempt has failed, and says so
             self._loop.call_soon_threadsafe(function, argument)
 
@@ -98,7 +98,7 @@ class Peer:
             if connection is not None:
                 await connection.close()
 
-    async def _follow(self, connection: Any) -> None:  # Any: as ``_channel``
+    async def _follow(self, connection: Any) -> None:
         from aiortc import RTCSessionDescription
         from aiortc.sdp import candidate_from_sdp
 
@@ -118,7 +118,7 @@ class Peer:
                 candidate.sdpMid, candidate.sdpMLineIndex = said.get("sdpMid"), said.get("sdpMLineIndex")
                 await connection.addIceCandidate(candidate)
 
-    async def _describe(self, connection: Any, description: Any) -> None:  # Any: as ``_channel``
+    async def _describe(self, connection: Any, description: Any) -> None:
         await connection.setLocalDescription(description)
         own = connection.localDescription
         self._back("signal", {"description": {"type": own.type, "sdp": own.sdp}})
@@ -135,7 +135,7 @@ class WebRtcPath:
         self._timers = Timers(runtime)
         self._form = TextEncoding()
         self._bell, self._rope = socket.socketpair()
-        self._happened: deque[tuple[str, Any]] = deque()  # Any: as in Peer
+        self._happened: deque[tuple[str, Any]] = deque()
         self._texts: list[str] = []
         self._began = runtime.now()
         self._signals = 0
@@ -188,7 +188,7 @@ class WebRtcPath:
         else:
             self._peer.start(servers)
 
-    def _back(self, what: str, value: Any) -> None:  # Any: as in Peer
+    def _back(self, what: str, value: Any) -> None:
         """In the peer's thread."""
         self._happened.append((what, value))
         with suppress(OSError):  # it has been rung often enough, or is closed

@@ -60,7 +60,7 @@ class Consumers:
 
     def join(
         self, queue: str, listener: Any, fields: Fields, now: float
-    ) -> ConsumerState:  # Any: an object of the shell
+    ) -> ConsumerState:
         """Take messages. Raises ``ConfigError`` when ``queue`` is consumed here already, ``ConnectionClosed``."""
         if self._requests.closed is not None:
             raise self._requests.closed
@@ -71,7 +71,7 @@ class Consumers:
         self._ask(entry, now)
         return entry
 
-    def leave(self, entry: ConsumerState, waiter: Any, now: float) -> None:  # Any: an object of the shell, or None
+    def leave(self, entry: ConsumerState, waiter: Any, now: float) -> None:
         """Take no more; what is held may still be settled. ``waiter`` hears when the server has been told."""
         if not self._remove(entry):
             if waiter is not None:
@@ -102,7 +102,7 @@ class Consumers:
 
     def settle(
         self, entry: ConsumerState, generation: int, message: Message, waiter: Any, now: float
-    ) -> None:  # Any: as above
+    ) -> None:
         """Send an ack or nack of something delivered in ``generation``; of an older one it is the server's again:
         ``NotFound``."""
         if generation != entry.generation:

@@ -118,7 +118,7 @@ class ClientCore:
 
     # --- the application's turn -----------------------------------------------------------------------------------
 
-    def refresh(self, token: str, waiter: Any, now: float) -> None:  # Any: an object of the shell, or None
+    def refresh(self, token: str, waiter: Any, now: float) -> None:
         """Show the server a new token."""
 
         def answered(result: Message | RelayError, now: float) -> None:
@@ -145,7 +145,7 @@ class ClientCore:
         self._effects.append(Notice("token", error))
         self.link.token_failed(error, now)
 
-    def room(self, waiter: Any, now: float) -> None:  # Any: an object of the shell
+    def room(self, waiter: Any, now: float) -> None:
         """``waiter`` hears when the queue is less than half full; ``Full`` when that takes too long."""
 
         def expire(now: float) -> None:

@@ -25,7 +25,7 @@ class LocalRoute:
 
     __slots__ = ("pattern", "target")
 
-    def __init__(self, pattern: str, target: Any) -> None:  # Any: an object of the shell
+    def __init__(self, pattern: str, target: Any) -> None:
         self.pattern = pattern
         self.target = target
 
@@ -73,7 +73,7 @@ class IncomingCalls:
             self._effects.append(Ended(route.target, error))
         self._push_routes = {}
 
-    def provider(self, name: str) -> Any:  # Any: an object of the shell
+    def provider(self, name: str) -> Any:
         """Who answers pulls of that name here, or None."""
         registered = self._registrations.best(name)
         if registered is not None:

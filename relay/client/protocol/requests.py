@@ -102,7 +102,7 @@ class Requests:
     def ask(
         self,
         message: Message,
-        waiter: Any,  # Any: an object of the shell
+        waiter: Any,
         now: float,
         *,
         timeout_s: float | None = None,
@@ -152,7 +152,7 @@ class Requests:
         self._outbound.offer(outgoing, now, forced=forced)
         return outgoing
 
-    def abandon(self, waiter: Any, now: float) -> None:  # Any: an object of the shell
+    def abandon(self, waiter: Any, now: float) -> None:
         """Nobody waits any more: a frame that was not sent is taken back, a pull that was is cancelled."""
         request = self._by_waiter.get(waiter)
         if request is not None:

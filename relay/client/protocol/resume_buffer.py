@@ -36,7 +36,7 @@ class UnackedFrame(msgspec.Struct, eq=False):
     until: float = float("inf")
 
 
-def _value_bytes(value: Any) -> int:  # Any: relay.wire.message.Fields
+def _value_bytes(value: Any) -> int:
     if isinstance(value, (str, bytes, tuple)):
         return len(value)
     if isinstance(value, dict):
@@ -96,7 +96,7 @@ class ResumeBuffer:
         """The server left out so many frames; they count as received."""
         self.received += frames
 
-    def report(self) -> dict[int, Any]:  # Any: relay.wire.message.Fields
+    def report(self) -> dict[int, Any]:
         """The fields of a ping or pong that tell the server the count."""
         self._unreported_bytes = 0
         return {kinds.RECEIVED: self.received}

@@ -22,7 +22,7 @@ class SessionRestorer:
         self._bound: handshake.BindOptions | None = None
         self._will: Message | None = None
 
-    def bind(self, options: handshake.BindOptions, waiter: Any, now: float) -> None:  # Any: an object of the shell
+    def bind(self, options: handshake.BindOptions, waiter: Any, now: float) -> None:
         """Bind the session to another user, or unbind it; a new session after a reconnect is bound again."""
 
         def answered(result: Message | RelayError, now: float) -> None:
@@ -34,7 +34,7 @@ class SessionRestorer:
 
         self._requests.ask(handshake.write(kinds.BIND, options), waiter, now, fate="again", answer=answered)
 
-    def will(self, message: Message, waiter: Any, now: float, timeout_s: float | None) -> None:  # Any: as above
+    def will(self, message: Message, waiter: Any, now: float, timeout_s: float | None) -> None:
         """Leave ``message`` to be published when this client is lost; a new session has it, too."""
 
         def answered(result: Message | RelayError, now: float) -> None:

@@ -32,7 +32,7 @@ AGAIN_S: Final = 0.25
 
 
 class _Wanted(msgspec.Struct, Generic[Options], eq=False):
-    listener: Any  # Any: an object of the shell
+    listener: Any
     options: Options
     pending: Deadline | None = None  # until the first confirmation or refusal
 
@@ -128,19 +128,19 @@ class InterestRegistry(Generic[Options]):
     def __contains__(self, name: str) -> bool:
         return name in self._entries
 
-    def listeners(self, name: str) -> list[Any]:  # Any: objects of the shell
+    def listeners(self, name: str) -> list[Any]:
         """All listeners whose name or pattern ``name`` belongs to, each once; of a group those that share in it."""
         if name.startswith(GROUP_PREFIX):
             entry = self._entries.get(name)
             return [] if entry is None else list(entry.wanted)
         return [listener for entry in self._table.match(name) for listener in entry.wanted]
 
-    def chosen(self, name: str, wants: Callable[[Options], bool]) -> list[Any]:  # Any: as above
+    def chosen(self, name: str, wants: Callable[[Options], bool]) -> list[Any]:
         """Those of :meth:`listeners` whose options are as ``wants`` says."""
         found = (each for entry in self._table.match(name) for each in entry.wanted.values())
         return [each.listener for each in found if wants(each.options)]
 
-    def best(self, name: str) -> Any:  # Any: as above
+    def best(self, name: str) -> Any:
         """The listener of the name itself, else of the pattern with the most literal segments, else None."""
         found = self._table.match(name)
         return next(iter(max(found, key=lambda entry: rank(entry.name)).wanted)) if found else None
@@ -150,7 +150,7 @@ class InterestRegistry(Generic[Options]):
         """Whether anybody waits for a first answer."""
         return any(entry.request is not None for entry in self._entries.values())
 
-    def join(self, name: str, listener: Any, options: Options, now: float) -> None:  # Any: as above
+    def join(self, name: str, listener: Any, options: Options, now: float) -> None:
         """Add ``listener``. Raises ``ConnectionClosed`` when the client is closed."""
         if self._requests.closed is not None:
             raise self._requests.closed
@@ -162,7 +162,7 @@ class InterestRegistry(Generic[Options]):
         entry.wanted[listener] = _Wanted(listener, options, pending)
         self._pursue(entry, now)
 
-    def leave(self, name: str, listener: Any, waiter: Any, now: float) -> None:  # Any: as above
+    def leave(self, name: str, listener: Any, waiter: Any, now: float) -> None:
         """Remove ``listener``; ``waiter`` (or None) hears when the server has been told, if it has to be."""
         entry = self._entries.get(name)
         if entry is None or listener not in entry.wanted:
@@ -274,7 +274,7 @@ class InterestRegistry(Generic[Options]):
         _remove(entry, wanted.listener)
         self._effects.append(Reject(wanted.listener, error) if first else Ended(wanted.listener, error))
 
-    def _release(self, entry: _Entry[Options], waiter: Any, now: float) -> None:  # Any: an object of the shell
+    def _release(self, entry: _Entry[Options], waiter: Any, now: float) -> None:
         """The last listener of ``entry`` is gone."""
         del self._entries[entry.name]
         self._table.remove(entry.name, entry)
@@ -290,7 +290,7 @@ class InterestRegistry(Generic[Options]):
         elif waiter is not None:
             self._effects.append(Resolve(waiter, None))
 
-    def _ask_release(self, name: str, waiter: Any, now: float) -> None:  # Any: an object of the shell
+    def _ask_release(self, name: str, waiter: Any, now: float) -> None:
         def answered(result: Message | RelayError, now: float) -> None:
             if waiter is None:
                 return
@@ -302,7 +302,7 @@ class InterestRegistry(Generic[Options]):
         message = Message(self._leave_kind, name)
         self._requests.ask(message, waiter, now, fate="done", answer=answered, forced=True)
 
-    def _expire(self, name: str, listener: Any, now: float) -> None:  # Any: an object of the shell
+    def _expire(self, name: str, listener: Any, now: float) -> None:
         entry = self._entries[name]
         wanted = entry.wanted[listener]
         sent = entry.request is not None and entry.request.outgoing.sent
@@ -314,7 +314,7 @@ class InterestRegistry(Generic[Options]):
             self._release(entry, None, now)
 
 
-def _remove(entry: _Entry[Options], listener: Any) -> None:  # Any: an object of the shell
+def _remove(entry: _Entry[Options], listener: Any) -> None:
     wanted = entry.wanted.pop(listener)
     if wanted.pending is not None:
         wanted.pending.cancel()

@@ -70,7 +70,7 @@ def maker(address: Address, options: ClientOptions, runtime: Runtime, line: Tran
     if address.scheme == "kcp":
         from relay.client.transports.kcp import KcpConnection
 
-        values: dict[str, Any] = dict(address.kcp)  # Any: the fields of KcpSettings
+        values: dict[str, Any] = dict(address.kcp)
         if "mtu" in values:
             values["mtu"] = int(values["mtu"])
         kcp = msgspec.structs.replace(options.kcp, **values)

@@ -33,7 +33,7 @@ class AccessRecord(NamedTuple):
     error: str = ""
 
 
-Spawn = Callable[[Coroutine[Any, Any, None]], object]  # Any: the event loop's
+Spawn = Callable[[Coroutine[Any, Any, None]], object]
 
 
 class Tasks:
@@ -42,7 +42,7 @@ class Tasks:
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:  # Any: the event loop's
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Run it."""
         task = asyncio.create_task(coroutine)
         self._tasks.add(task)

@@ -387,7 +387,7 @@ def told(ask: Callable[[Callable[[Any, errors.RelayError | None], object]], obje
     """What ``ask`` tells the callback that it is given. Any: its result."""
     waiting: Deferred[Any] = Deferred()
 
-    def done(result: Any, error: errors.RelayError | None) -> None:  # Any: as above
+    def done(result: Any, error: errors.RelayError | None) -> None:
         if waiting.called:
             return  # cancelled: the caller has gone
         if error is None:

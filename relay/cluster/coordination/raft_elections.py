@@ -282,7 +282,7 @@ class RaftElections:
             log.info("{what}: {error}; again ({others} more suppressed)", what=what, error=error, others=others)
         await deferLater(self._clock, AGAIN_S)
 
-    def _background(self, coroutine: Coroutine[Deferred[Any], Any, None]) -> None:  # Any: what it waits for
+    def _background(self, coroutine: Coroutine[Deferred[Any], Any, None]) -> None:
         Deferred.fromCoroutine(coroutine).addErrback(lambda failure: log.failure("elections", failure))
 
 

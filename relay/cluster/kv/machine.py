@@ -47,7 +47,7 @@ class KeyValueMachine:
         self.state = KeyValueState()
         self.changed: Callable[[list[Event] | None], None] | None = None
         self.led: Callable[[int], None] | None = None
-        self._operations: dict[type, Callable[[int, int, Any], Result]] = {  # Any: the type that it stands under
+        self._operations: dict[type, Callable[[int, int, Any], Result]] = {
             Txn: self._txn,
             Grant: self._grant,
             KeepAlive: self._keep,

@@ -151,7 +151,7 @@ class _Found:
         self.sessions: list[_Session] = []
         self.events: list[Event] = []
 
-    def take(self, kind: str, content: Any) -> None:  # Any: decoded MessagePack, of the kind's type
+    def take(self, kind: str, content: Any) -> None:
         """One record."""
         match kind:
             case "head":
@@ -186,7 +186,7 @@ class _Found:
         return state
 
 
-def _parsed(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any]]:  # Any: as above
+def _parsed(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
     """The records of a whole stream, but the last; each is checked for its length, all by the digest at the end."""
     digest = hashlib.sha256()
     buffer = bytearray()
@@ -236,7 +236,7 @@ def _whole(buffer: bytearray) -> Iterator[bytes]:
         place = following
 
 
-def _record(framed: bytes) -> tuple[str, Any]:  # Any: as above
+def _record(framed: bytes) -> tuple[str, Any]:
     try:
         found: tuple[str, Any] = msgspec.msgpack.decode(memoryview(framed)[_LENGTH.size :], type=tuple[str, Any])
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

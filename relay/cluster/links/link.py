@@ -323,6 +323,6 @@ class OutgoingLink(_Link):
             self._sealer = StreamSealer(keys.suite, keys.sending, RECORDS_MAX)
         self.is_up = self.was_up = True
         assert self.transport is not None
-        transport: Any = self.transport  # Any: a stream transport, with registerProducer
+        transport: Any = self.transport
         transport.registerProducer(self, True)
         self._up(self, peer)

@@ -82,7 +82,7 @@ class TcpTransport:
 
     def __init__(
         self,
-        reactor: Any,  # Any: IReactorTime and what endpoints need
+        reactor: Any,
         secret: bytes,
         hello: Callable[[int], Hello],
         check: Callable[[Hello], tuple[int, str] | None],
@@ -98,7 +98,7 @@ class TcpTransport:
         self.purpose = purpose
         self.others: dict[int, TcpTransport] = {}
         """Whose links of other purposes are accepted here, too."""
-        self.port: Any = None  # Any: IListeningPort, while it listens
+        self.port: Any = None
         self.options = options or LinkOptions()
         self.receiver: IRaftReceiver | None = None
         self.incoming: dict[IncomingLink, None] = {}  # oldest first
@@ -310,7 +310,7 @@ class AcceptFactory(Factory):
     def __init__(self, transport: TcpTransport) -> None:
         self._transport = transport
 
-    def buildProtocol(self, addr: Any) -> Any:  # Any: IAddress, and a Protocol or None
+    def buildProtocol(self, addr: Any) -> Any:
         """A link, if one more is accepted."""
         return self._transport.accept(addr)
 
@@ -321,7 +321,7 @@ class _DialFactory(Factory):
     def __init__(self, dialer: Dialer) -> None:
         self._dialer = dialer
 
-    def buildProtocol(self, addr: Any) -> Any:  # Any: as above
+    def buildProtocol(self, addr: Any) -> Any:
         return self._dialer.made(addr)
 
 
@@ -393,7 +393,7 @@ class Dialer:
         if link.ended:
             return
         self.link = link
-        transport: Any = link.transport  # Any: a TCP transport, or a Unix socket's
+        transport: Any = link.transport
         if hasattr(transport, "setTcpNoDelay"):
             transport.setTcpNoDelay(True)
 

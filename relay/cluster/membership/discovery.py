@@ -78,7 +78,7 @@ class MulticastDiscovery(DatagramProtocol):
         group: tuple[str, int],
         interface: str,
         look_s: float,
-        reactor: Any,  # Any: IReactorMulticast and IReactorTime
+        reactor: Any,
         section: str = "mesh",
     ) -> None:
         self._section = section
@@ -90,11 +90,11 @@ class MulticastDiscovery(DatagramProtocol):
         self._reactor = reactor
         self._datagram = b""
         self._found: Found | None = None
-        self._port: Any = None  # Any: IListeningPort
+        self._port: Any = None
         self._seldom = LogThrottle(reactor, REPEAT_S)
         self._says = LoopingCall(self._say)
         self._says.clock = reactor
-        self._next: Any = None  # Any: IDelayedCall
+        self._next: Any = None
 
     def start(self, port: int, found: Found) -> None:
         """See the interface."""
@@ -116,7 +116,7 @@ class MulticastDiscovery(DatagramProtocol):
 
     def startProtocol(self) -> None:
         """Join the group, and begin to announce this node."""
-        transport: Any = self.transport  # Any: IMulticastTransport
+        transport: Any = self.transport
         ready = transport.setOutgoingInterface(self._interface) if self._interface else succeed(None)
         ready.addCallback(lambda _: transport.joinGroup(self._group[0], self._interface))
         ready.addCallbacks(self._joined, self._cannot)
@@ -161,7 +161,7 @@ class DnsDiscovery:
         self,
         names: Iterable[tuple[str, int]],
         look_s: float,
-        reactor: Any,  # Any: with a resolver
+        reactor: Any,
         section: str = "mesh",
     ) -> None:
         self._section = section
@@ -211,7 +211,7 @@ class _Addresses:
     def resolutionBegan(self, resolutionInProgress: object) -> None:
         """Nothing is there yet."""
 
-    def addressResolved(self, address: Any) -> None:  # Any: IPv4Address or IPv6Address
+    def addressResolved(self, address: Any) -> None:
         """One more."""
         if address.host not in self._hosts:
             self._hosts.append(address.host)

@@ -42,7 +42,7 @@ REPEAT_S: Final = 60.0
 class DialBackTransport(TcpTransport):
     """Dials back who has linked and names a port alone: at the address that it came from."""
 
-    def __init__(self, node: int, *more: Any) -> None:  # Any: those of TcpTransport
+    def __init__(self, node: int, *more: Any) -> None:
         super().__init__(*more)
         self._node = node
         self._accepted = self.incoming  # of the object whose port they come to
@@ -115,7 +115,7 @@ class AddressProbe:
         self,
         address: str,
         handshake: Handshake,
-        reactor: Any,  # Any: IReactorTime and what endpoints need
+        reactor: Any,
         done: Callable[[int, str], object],
     ) -> None:
         self._done = done

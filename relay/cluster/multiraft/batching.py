@@ -88,7 +88,7 @@ class ReadyBatcher:
         """No ticks any more."""
         self.active.pop(replica.number, None)
 
-    def write(self, replica: Replica, write: Any, message: Message, *, must_sync: bool) -> None:  # Any: a log's write
+    def write(self, replica: Replica, write: Any, message: Message, *, must_sync: bool) -> None:
         """To the log, with this turn's others."""
         self.queue.add(replica, write, message, must_sync=must_sync)
 

@@ -242,7 +242,7 @@ class RaftGroup:
         self._replica.proposals.not_done += 1
         self._tell(done, error)
 
-    def _tell(self, done: Done, error: RelayError | None, result: Any = None) -> None:  # Any: whatever was asked for
+    def _tell(self, done: Done, error: RelayError | None, result: Any = None) -> None:
         """The outcome at the end of this turn, as all of them."""
         replica = self._replica
         replica.host.outcomes.append((done, result, error))

@@ -34,7 +34,7 @@ class RaftLogStore(Protocol):
 
     def submit(
         self, writes: Sequence[Any], done: Callable[[], object] | None = None, *, must_sync: bool = True
-    ) -> None:  # Any: what ``RaftStores.write`` makes
+    ) -> None:
         """Queue writes, at most one with entries for a group; ``done`` when they are durable. Raises Full,
         Unavailable."""
 
@@ -78,7 +78,7 @@ class SnapshotReader(Protocol):
 class Snapshots(Protocol):
     """The snapshots of a node: ``relay.store.snapshots.SnapshotStore``. Everything blocks."""
 
-    def kept(self, group: int) -> Sequence[Any]:  # Any: its own (group, position, term)
+    def kept(self, group: int) -> Sequence[Any]:
         """The snapshots of a group, newest first."""
 
     def newest(self, group: int) -> tuple[SnapshotInfo | None, Sequence[Exception]]:
@@ -87,14 +87,14 @@ class Snapshots(Protocol):
     def create(self, group: int, index: int, term: int, conf_state: ConfState) -> SnapshotWriter:
         """Begin a snapshot."""
 
-    def read(self, identity: Any) -> SnapshotReader:  # Any: one of ``kept``
+    def read(self, identity: Any) -> SnapshotReader:
         """Open a snapshot. Raises FileNotFoundError, and an error of its own for damage."""
 
     def oldest_kept(self, group: int) -> int:
         """The index up to which the log may be compacted; 0 with fewer than two."""
 
 
-Background = Callable[[Callable[[], Any], Callable[[Any, BaseException | None], object]], object]  # Any: its result
+Background = Callable[[Callable[[], Any], Callable[[Any, BaseException | None], object]], object]
 """``background(work, done)``: run ``work`` where it may block, then in the loop ``done(result, error)``. Work is done
 in the order given, so that of one snapshot is in order."""
 
@@ -108,7 +108,7 @@ class RaftStores:
     write: Callable[..., Any]  # makes a write for ``log``: ``relay.store.wal.writer.GroupWrite``
     background: Background
 
-    def find(self, group: int, index: int, term: int) -> Any:  # Any: the store's own identity
+    def find(self, group: int, index: int, term: int) -> Any:
         """The identity of a snapshot that is kept. Raises FileNotFoundError."""
         for identity in self.snapshots.kept(group):
             if (identity.position, identity.term) == (index, term):

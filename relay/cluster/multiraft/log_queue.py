@@ -30,7 +30,7 @@ class _Submission:
     __slots__ = ("answers", "must_sync", "size", "with_entries", "writes")
 
     def __init__(self) -> None:
-        self.writes: list[Any] = []  # Any: what ``Stores.write`` makes
+        self.writes: list[Any] = []
         self.answers: Answers = []
         self.with_entries: set[int] = set()  # the groups; the log takes one such write of each
         self.size = 0
@@ -56,7 +56,7 @@ class LogQueue:
         """The log is full."""
         return len(self._waiting) > 0
 
-    def add(self, replica: Replica, write: Any, message: Message, *, must_sync: bool) -> None:  # Any: as above, or None
+    def add(self, replica: Replica, write: Any, message: Message, *, must_sync: bool) -> None:
         """``appended(replica, message)`` is called when ``write``, if it is one that must, and all before it is
         durable."""
         waiting = self._waiting

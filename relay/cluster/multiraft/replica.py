@@ -81,7 +81,7 @@ class ReplicaHost(Protocol):
     def rest(self, replica: Replica) -> None:
         """No ticks any more."""
 
-    def write(self, replica: Replica, write: Any, message: Message, *, must_sync: bool) -> None:  # Any: a write
+    def write(self, replica: Replica, write: Any, message: Message, *, must_sync: bool) -> None:
         """To the log, with this turn's others; ``appended(message)`` when it is durable."""
 
     def random_below(self, bound: int) -> int:

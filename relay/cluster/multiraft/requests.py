@@ -30,7 +30,7 @@ from typing import Any, Final
 from relay.cluster.raft.types import ConfState, Entry
 from relay.errors import DeadlineExceeded, RelayError, Unavailable
 
-Done = Callable[[Any, RelayError | None], object]  # Any: what the state machine's apply returned
+Done = Callable[[Any, RelayError | None], object]
 Outcome = tuple[Done, Any, RelayError | None]
 
 OVERWRITTEN: Final = "another leader's entry took its place"

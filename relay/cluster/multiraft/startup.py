@@ -63,7 +63,7 @@ class GroupStartState:
     available: Snapshot | None  # the snapshot that was restored
 
 
-def mark_log(stores: RaftStores, node: int, incarnation: int, *, used: bool) -> list[Any]:  # Any: writes for the log
+def mark_log(stores: RaftStores, node: int, incarnation: int, *, used: bool) -> list[Any]:
     """The writes, none or one, that tie the log to its directory. ``incarnation`` is a number of 128 bits; ``used``:
     the directory says that it had a log. Raises ConfigError when this is not that log."""
     log = stores.log.group(MARKER)
@@ -81,7 +81,7 @@ def mark_log(stores: RaftStores, node: int, incarnation: int, *, used: bool) -> 
     return [stores.write(MARKER, snapshot=Snapshot(b"", 0, 0, wanted))]
 
 
-def prepare(stores: RaftStores, number: int, founders: Sequence[int]) -> list[Any]:  # Any: writes for the log
+def prepare(stores: RaftStores, number: int, founders: Sequence[int]) -> list[Any]:
     """The writes, none or one, that must be durable before :func:`begin`. Raises ConfigError."""
     log = stores.log.group(number)
     hard_state = log.initial_state()[0]

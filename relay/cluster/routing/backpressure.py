@@ -29,7 +29,7 @@ class PeerBackpressure:
         self._post = post
         self._queue_bytes_max = queue_bytes_max
         self._wheel = wheel
-        self._paused: dict[Any, None] = {}  # Any: IPeer
+        self._paused: dict[Any, None] = {}
 
     def has_room(self, neighbour: PeerNode, message: Message, record: bytes, sender: Any) -> bool:
         """Whether ``record`` may wait for a node for which something waits already.
@@ -56,7 +56,7 @@ class PeerBackpressure:
         for record in latest.values():
             self._post.send(neighbour, record)
 
-    def _pace(self, peer: Any) -> None:  # Any: IPeer
+    def _pace(self, peer: Any) -> None:
         if not self._paused:
             self._wheel.after(PACE_S, self._go_on)
         if peer not in self._paused:

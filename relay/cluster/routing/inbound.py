@@ -40,7 +40,7 @@ from relay.wire.message import Message
 
 log = Logger(namespace="relay.cluster.messages.arrivals")
 
-ANSWERS: Final[dict[str, Any]] = {  # Any: decoders of different types
+ANSWERS: Final[dict[str, Any]] = {
     internode.MEMBERS: msgspec.json.Decoder(Members),
     internode.PRESENCE: msgspec.json.Decoder(UserPresence),
 }
@@ -199,7 +199,7 @@ class InboundDispatcher:
         number, packed = codec.read_number(frame, at, end)
         question = _read(_QUESTION, packed)
 
-        def answer(found: Any) -> None:  # Any: by the question
+        def answer(found: Any) -> None:
             if isinstance(found, errors.RelayError):
                 self._refuse(neighbour, number, Message(0, question.name), found)
             else:
@@ -214,7 +214,7 @@ class InboundDispatcher:
 
     def _answer(self, neighbour: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         number, packed = codec.read_number(frame, at, end)
-        answer: Any  # Any: by the question
+        answer: Any
         if flags & ERROR:
             answer = codec.error_of(_read(_ERROR, packed))
         else:
@@ -298,7 +298,7 @@ def _follow(message: Message, mark: str) -> None:
     message.fields = {**(message.fields or {}), kinds.FOLLOWED: mark}
 
 
-def _read(decoder: Any, packed: Any) -> Any:  # Any: the decoder says what it gives
+def _read(decoder: Any, packed: Any) -> Any:
     try:
         return decoder.decode(packed)
     except (msgspec.DecodeError, RecursionError) as error:

@@ -232,11 +232,11 @@ class RemoteNodes:
         number: int,
         nodes: int,
         question: internode.PresenceQuery,
-        done: Callable[[Callable[[], Sequence[Any]], int], object],  # Any: Members
+        done: Callable[[Callable[[], Sequence[Any]], int], object],
     ) -> None:
         mirror, realm, name = self._mirror, question.realm, question.name
 
-        def heard(bit: int, answer: Any) -> None:  # Any: as above
+        def heard(bit: int, answer: Any) -> None:
             mirror.listed(bit, realm, name, answer)
 
         def answers(found: PendingQuery) -> Sequence[Any]:

@@ -45,7 +45,7 @@ class CommandBatcher(Generic[Item]):
         bytes_max: int,
         place: Callable[[Item], tuple[str, str, int]],
         operation: Callable[[Sequence[Item]], Operation],
-        take: Callable[[Item, Any], object],  # Any: an item that was applied
+        take: Callable[[Item, Any], object],
         *,
         checked: bool = True,
     ) -> None:

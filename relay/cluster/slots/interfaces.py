@@ -24,11 +24,11 @@ class AppliedEntry(Protocol):
         """See the class."""
 
     @property
-    def batch(self) -> Sequence[Any]:  # Any: records, by the operation
+    def batch(self) -> Sequence[Any]:
         """See the class."""
 
     @property
-    def result(self) -> Any:  # Any: as above
+    def result(self) -> Any:
         """Of an operation without a batch."""
 
 

@@ -54,7 +54,7 @@ class Request:
 
     __slots__ = ("content", "done", "number", "place", "reply", "since_s", "what")
 
-    def __init__(self, what: str, content: Callable[[], object], reply: Any, done: Done) -> None:  # Any: a type
+    def __init__(self, what: str, content: Callable[[], object], reply: Any, done: Done) -> None:
         self.what = what
         self.content = content
         self.reply = reply

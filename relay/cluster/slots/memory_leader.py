@@ -184,7 +184,7 @@ class MemoryLeader:
             held.close()
             self._find(slot, held, held.elected)
 
-    def _ask(self, node: int, what: str, content: object, reply: Any, done: Done) -> None:  # Any: a type
+    def _ask(self, node: int, what: str, content: object, reply: Any, done: Done) -> None:
         number = self._work.ask(node, what, content, reply, done)
         self._clock.callLater(STEP_S, self._work.give_up, number)
 

@@ -55,7 +55,7 @@ def shown(value: object) -> str:
 
 def explain(
     error: msgspec.ValidationError, tree: Any, source: Callable[[Path], str]
-) -> str:  # Any: what was read, of whatever kind
+) -> str:
     """The sentence for what is wrong in ``tree``; ``source`` says where the value at a path comes from."""
     place = _PLACE.fullmatch(str(error))
     assert place is not None  # the pattern takes every text
@@ -78,7 +78,7 @@ def explain(
     return f"{source(path)}: {dotted(path)}: {what}" if path else f"{source(path)}: {what}"
 
 
-def mend(error: msgspec.ValidationError, tree: Any) -> Path:  # Any: as above
+def mend(error: msgspec.ValidationError, tree: Any) -> Path:
     """Put something right in the place of the mistake, so that the next one can be found; where it was.
 
     Raises ``LookupError`` when nothing can be done about it.
@@ -152,7 +152,7 @@ def _expected(shape: inspect.Type, value: object) -> str:
     return text
 
 
-def _find(tree: Any, place: str) -> tuple[Path, inspect.Type | None, Any]:  # Any: as above
+def _find(tree: Any, place: str) -> tuple[Path, inspect.Type | None, Any]:
     """The path that msgspec wrote, what is expected there, and the value there."""
     path: Path = ()
     shape: inspect.Type | None = shapes.root()
@@ -172,7 +172,7 @@ def _find(tree: Any, place: str) -> tuple[Path, inspect.Type | None, Any]:  # An
     return path, shape, value
 
 
-def _around(tree: Any, path: Path) -> Any:  # Any: as above
+def _around(tree: Any, path: Path) -> Any:
     """The section or list in which the value at ``path`` stands."""
     for step in path[:-1]:
         tree = tree[step]

@@ -343,7 +343,7 @@ def mask_secrets(config: Config) -> Config:
     return found
 
 
-def _with_secrets(value: Any, path: Path, use: Callable[[Any, Path], object]) -> Any:  # Any: one value of the structs
+def _with_secrets(value: Any, path: Path, use: Callable[[Any, Path], object]) -> Any:
     """``value`` with ``use(secret, path)`` for every secret in it."""
     if isinstance(value, tuple):
         return tuple(_with_secrets(each, (*path, index), use) for index, each in enumerate(value))

@@ -110,7 +110,7 @@ def parse_json(text: str) -> Tree:
 class _Loader(yaml.SafeLoader):
     """YAML in which a name cannot be given twice."""
 
-    def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:  # Any: as PyYAML has it
+    def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
         """Compose, then look for names given twice."""
         node = super().compose_mapping_node(anchor)
         seen: dict[str, int] = {}

@@ -60,7 +60,7 @@ def found(path: str, environ: Mapping[str, str], folder: str = "") -> str:
 
 def located(value: Section, environ: Mapping[str, str], folder: str = "") -> Section:
     """``value`` with every file's path as :func:`found` has it. Raises ``ConfigError``."""
-    changes: dict[str, Any] = {}  # Any: one value of each setting
+    changes: dict[str, Any] = {}
     for name in value.__struct_fields__:
         old = new = getattr(value, name)
         if isinstance(old, msgspec.Struct):

@@ -16,7 +16,7 @@ _ALSO: Final = frozenset(("passwd", "password", "secret", "token"))
 """What people call secrets where the configuration has another name, or none."""
 
 
-def masked(value: Any) -> Any:  # Any: what was read, of whatever kind
+def masked(value: Any) -> Any:
     """``value`` without the secrets in it."""
     if isinstance(value, dict):
         return {key: MASK if key in _names() else masked(each) for key, each in value.items()}

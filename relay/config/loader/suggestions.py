@@ -140,21 +140,21 @@ def corrected_name(path: Path, beside: Any) -> str:
     return f"{where}: write `{line}`" if line else where
 
 
-def _address(listener: dict[str, Any]) -> str:  # Any: as above
+def _address(listener: dict[str, Any]) -> str:
     """The address of a listener that has host and port apart."""
     port = next((listener[each] for each in PORTS if each in listener), None)
     address = endpoint_for(port, _host(listener))
     return f"write `{line_for('address', address)}`" if address else "write it into address: tcp:PORT:interface=IP"
 
 
-def without_parts(listener: dict[str, Any]) -> None:  # Any: as above
+def without_parts(listener: dict[str, Any]) -> None:
     """Some address for a listener in place of its parts, which are told together."""
     for name in (*PORTS, *HOSTS):
         listener.pop(name, None)
     listener.setdefault("address", "tcp:0")
 
 
-def _host(section: dict[str, Any]) -> str:  # Any: as above
+def _host(section: dict[str, Any]) -> str:
     return next((str(section[each]) for each in HOSTS if each in section), "")
 
 

@@ -45,7 +45,7 @@ class CallOutRequest(msgspec.Struct, frozen=True):
     token: str
     password: str
     client: str
-    info: Any  # Any: the client's JSON value
+    info: Any
     address: str
     transport: str
     dialect: str

@@ -103,7 +103,7 @@ class AuthenticatorChain:
         reactor: Reactor,
         agent: IAgent | None,
         threads: ThreadPool,
-        plugins: Iterable[Any],  # Any: plugins have authenticate or not
+        plugins: Iterable[Any],
         unix_time: Callable[[], float],
         check: Callable[[Identity], None] = lambda identity: None,
         alone: bool = True,

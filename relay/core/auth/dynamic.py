@@ -56,7 +56,7 @@ class Principal(msgspec.Struct):
     role: str = ""
     authid: str | None = None
     realm: str | None = None
-    extra: Any = None  # Any: JSON, the application's
+    extra: Any = None
     secret: str | None = None
     salt: str | None = None
     iterations: int = 1000
@@ -122,7 +122,7 @@ class ProcedureAuthenticator:
         ticket = hello.password or hello.token
         return self._ticket(hello, peer, ticket) if hello.user and ticket else None
 
-    async def _signed(self, hello: Hello, peer: IPeer, method: str, extra: dict[str, Any]) -> Identity:  # Any: client's
+    async def _signed(self, hello: Hello, peer: IPeer, method: str, extra: dict[str, Any]) -> Identity:
         found, identity = await self._principal(hello, peer, {"authmethod": method, "authextra": extra})
         salted = None
         if found.secret and found.salt:
@@ -143,7 +143,7 @@ class ProcedureAuthenticator:
 
     async def _principal(
         self, hello: Hello, peer: IPeer, details: dict[str, Any]
-    ) -> tuple[Principal, Identity]:  # Any: JSON
+    ) -> tuple[Principal, Identity]:
         """Who the login is for, as the procedure says."""
         details["transport"] = {"type": peer.transport, "peer": peer.address}
         settings = self._settings

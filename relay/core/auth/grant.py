@@ -95,7 +95,7 @@ def _check_patterns(patterns: tuple[str, ...], count_max: int) -> None:
         check_pattern(pattern)
 
 
-def converted(value: Any, type_: Any, what: str) -> Any:  # Any: JSON in, a value of ``type_`` out
+def converted(value: Any, type_: Any, what: str) -> Any:
     """``value`` as ``type_``. Raises ``BadBody`` that names ``what``."""
     try:
         return msgspec.convert(value, type_)

@@ -56,7 +56,7 @@ EXPIRE_AT: Final = "expire_at"
 
 log = Logger(namespace="relay.core.auth.tokens")
 
-Claims = dict[str, Any]  # Any: what the issuer says
+Claims = dict[str, Any]
 _CLAIMS: Final = msgspec.json.Decoder(Claims)
 _Found = Identity | Awaitable[Identity] | None
 
@@ -241,7 +241,7 @@ def _time(claims: Claims, name: str) -> float | None:
     return seconds
 
 
-def _claim(claims: Claims, name: str, type_: Any, default: Any) -> Any:  # Any: a value of ``type_``
+def _claim(claims: Claims, name: str, type_: Any, default: Any) -> Any:
     """The claim as ``type_``, ``default`` when there is none. Raises ``BadBody``."""
     # Fast path: most tokens have few claims.
     return converted(claims[name], type_, name) if name in claims else default

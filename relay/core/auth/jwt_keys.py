@@ -56,7 +56,7 @@ class VerifyKey:
     """``algorithm``: the only one that the key is used with. ``kid`` "": any key id."""
 
     algorithm: str
-    key: Any = attrs.field(repr=False)  # Any: bytes, or one of cryptography's public keys
+    key: Any = attrs.field(repr=False)
     kid: str = ""
 
 
@@ -128,7 +128,7 @@ def algorithm_of(key: object) -> str | None:
 
 
 class _Set(msgspec.Struct):
-    keys: list[dict[str, Any]]  # Any: members differ by the kind of key (RFC 7517 section 4)
+    keys: list[dict[str, Any]]
 
 
 def parse_set(data: bytes) -> list[VerifyKey]:
@@ -143,7 +143,7 @@ def parse_set(data: bytes) -> list[VerifyKey]:
     return list(islice((key for each in found if (key := _parse_jwk(each)) is not None), KEYS_MAX))
 
 
-def _parse_jwk(jwk: dict[str, Any]) -> VerifyKey | None:  # Any: as above
+def _parse_jwk(jwk: dict[str, Any]) -> VerifyKey | None:
     # A shared secret that anybody can fetch is none.
     if jwk.get("kty") not in ("RSA", "EC", "OKP") or jwk.get("use", "sig") != "sig":
         return None

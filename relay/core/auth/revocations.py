@@ -53,7 +53,7 @@ class Revocations:
         self,
         folder: Path,
         unix_time: Callable[[], float],
-        in_thread: Callable[..., Awaitable[Any]],  # Any: what the function gives
+        in_thread: Callable[..., Awaitable[Any]],
         writes: bool = True,
     ) -> None:
         self._file = folder / FILE

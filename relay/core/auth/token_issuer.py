@@ -29,11 +29,11 @@ def issuer(entries: Iterable[Jwt], name: str) -> Jwt:
 
 def make_token(
     entry: Jwt, user: str, permissions: Mapping[Any, Sequence[str]], lifetime_s: float, now: float, realm: str = ""
-) -> tuple[str, dict[str, Any]]:  # Any: the words for actions; claims are JSON
+) -> tuple[str, dict[str, Any]]:
     """A token and its claims. ``permissions``: patterns by action; none: those of the entry."""
     from jwt import encode  # loads much: for who makes one
 
-    claims: dict[str, Any] = {  # Any: as above
+    claims: dict[str, Any] = {
         entry.user_claim: user, "iat": int(now), "exp": int(now + lifetime_s), "jti": secrets.token_urlsafe(ID_BYTES),
     }  # fmt: skip
     more = {

@@ -78,7 +78,7 @@ class WampAuthenticator:
         """The users, of whatever realm."""
         return frozenset(self._users)
 
-    def authenticate(self, hello: Hello, peer: IPeer) -> Any:  # Any: a coroutine, or None: not mine
+    def authenticate(self, hello: Hello, peer: IPeer) -> Any:
         """Challenge who wants to be."""
         wanted = signing(hello)
         if wanted is None or not self._users:
@@ -94,7 +94,7 @@ class WampAuthenticator:
 
     def prove(
         self, method: str, known: WampCredentials | None, user: str, extra: Extra, peer: IPeer
-    ) -> Coroutine[Any, Any, Identity]:  # Any: what Deferreds yield and take
+    ) -> Coroutine[Any, Any, Identity]:
         """Have the client show that it is ``known``; None: nobody is, but it must not learn that."""
         ask = {WAMPCRA: self._cra, CRYPTOSIGN: self._sign, SCRAM: self._scram, scram.METHOD: self._scram_sha}[method]
         return ask(known, user, extra, peer)

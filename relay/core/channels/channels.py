@@ -398,7 +398,7 @@ class Channels:
         return True
 
 
-def check_info(info: Any, bytes_max: int) -> msgspec.Raw:  # Any: whatever the body's codec can carry
+def check_info(info: Any, bytes_max: int) -> msgspec.Raw:
     """``info`` as it is kept: as JSON, of which the objects would take up to 20 times as much memory.
 
     Raises ``BadBody`` for what is no JSON, which MessagePack can carry, and ``LimitExceeded``.

@@ -218,7 +218,7 @@ class LocalNode:
 
     # --- who is here ----------------------------------------------------------------------------------------------
 
-    def ask(self, question: PresenceQuery, done: Callable[[Any], None]) -> None:  # Any: by the question
+    def ask(self, question: PresenceQuery, done: Callable[[Any], None]) -> None:
         """The members of a channel, or whether a user is here."""
         presence = self._router.presence
         if question.what == internode.MEMBERS:

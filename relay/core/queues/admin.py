@@ -86,7 +86,7 @@ class QueueAdmin:
         _ = self._desk.store
         op(session, message, name, command)
 
-    def _reply(self, session: Session, message: Message, body: dict[str, Any]) -> None:  # Any: JSON
+    def _reply(self, session: Session, message: Message, body: dict[str, Any]) -> None:
         if message.seq:
             session.send(write(kinds.REPLY, body, message.seq))
 
@@ -112,7 +112,7 @@ class QueueAdmin:
             if isinstance(items, errors.RelayError):
                 self._hub.refuse(session, message, items)
                 return
-            listed: list[dict[str, Any]] = []  # Any: JSON
+            listed: list[dict[str, Any]] = []
             size = 0
             for item in items:
                 size += len(item.frame)
@@ -234,7 +234,7 @@ class _Dead:
         step()
 
 
-def _described(item: QueueItem) -> dict[str, Any]:  # Any: JSON
+def _described(item: QueueItem) -> dict[str, Any]:
     """A stored message for people and programs; the body as text, JSON or base64."""
     found: dict[str, Any] = {
         "offset": item.number, "accepted_at": item.at_ms, "priority": item.priority, "deliveries": item.deliveries,

@@ -74,7 +74,7 @@ def dead_letter(channel: str, queue: str, entry: WindowEntry, reason: str, own: 
         "dead.reason": reason, "dead.queue": queue, "dead.offset": str(entry.number), "dead.name": stored.name,
         "dead.deliveries": str(entry.deliveries), "dead.user": stored.get(kinds.FROM_USER, ""),
     })  # fmt: skip
-    fields: dict[int, Any] = {kinds.METADATA: metadata}  # Any: as in Message
+    fields: dict[int, Any] = {kinds.METADATA: metadata}
     filters = stored.get(kinds.FILTERS)
     if filters:
         fields[kinds.FILTERS] = filters

@@ -65,7 +65,7 @@ class CronTimes:
         self._cron = MACROS.get(cron.strip().lower(), cron)
         self._make = CronSim
         try:
-            self._zone: Any = UTC if zone == "UTC" else ZoneInfo(zone)  # Any: tzinfo
+            self._zone: Any = UTC if zone == "UTC" else ZoneInfo(zone)
         except (ValueError, OSError):  # OSError: the name of a directory; KeyError of ZoneInfo is neither
             raise ConfigError(f"timezone: there is no {zone!r}") from None
         except KeyError:

@@ -218,7 +218,7 @@ class RoomProcedures:
         return sorted(listed.values(), key=lambda each: (-each.players, each.room))[: self._hub.config.rooms.listed_max]
 
     @app.pull
-    async def ask(self, ctx: app.Context, room: Name, name: Name, value: Any = None) -> app.Reply:  # Any: JSON
+    async def ask(self, ctx: app.Context, room: Name, name: Name, value: Any = None) -> app.Reply:
         """Ask the room that one is in."""
         self._check_size(ctx)
         session = ctx.session

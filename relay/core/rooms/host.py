@@ -44,7 +44,7 @@ Key = tuple[str, str]
 TRACE_TURNS: Final = 4
 """For so many times ``nodes_timeout_s`` a node remembers where a room has gone, and keeps one that waits for
 ``CommitMigration``."""
-ANSWERS: Final[dict[type, Any]] = {JoinRequest: Seat, MemberCall: bytes, LeaveRequest: None}  # Any: types
+ANSWERS: Final[dict[type, Any]] = {JoinRequest: Seat, MemberCall: bytes, LeaveRequest: None}
 
 _input: Final = msgspec.json.Decoder(Input).decode
 
@@ -245,7 +245,7 @@ class RoomHost:
             stage.end()
             raise
 
-    def _for_a_while(self, table: dict[Key, Any], key: Key) -> None:  # Any: of either table
+    def _for_a_while(self, table: dict[Key, Any], key: Key) -> None:
         hub, value = self._house.hub, table[key]
         hub.wheel.after(
             TRACE_TURNS * hub.config.rooms.nodes_timeout_s, lambda: table.get(key) is value and table.pop(key)

@@ -75,7 +75,7 @@ class MigratingMember(msgspec.Struct, frozen=True):
     id: str
     user: str
     spectator: bool
-    info: Any  # Any: JSON
+    info: Any
     session: str
     key: str
     away_s: float | None

@@ -27,7 +27,7 @@ _LAST: Final = re.compile(_WORD)
 class RoomType:
     """One class. ``input``, ``state``: the types that it has annotated. Raises ``ConfigError``."""
 
-    def __init__(self, made: Any) -> None:  # Any: whatever the configuration names
+    def __init__(self, made: Any) -> None:
         if not (isinstance(made, type) and issubclass(made, Room)):
             raise errors.ConfigError(f"rooms.classes: {made!r} is not a subclass of relay.rooms.Room")
         self.made: type[Room] = made

@@ -78,7 +78,7 @@ class RoomRunner:
         room.properties, room.players, room.watchers = {}, {}, {}
         room.state = vars(room).get("state", {})
 
-    def call(self, method: str, *given: object, function: Callable[..., Any] | None = None) -> Any:  # Any: its result
+    def call(self, method: str, *given: object, function: Callable[..., Any] | None = None) -> Any:
         """Call the application. Raises its ``RelayError``, or ``InternalError`` for its mistake."""
         operations, label = self.house.operations, f"{self.kind.made.__name__}.{method}"
         began = operations.now()
@@ -92,7 +92,7 @@ class RoomRunner:
         finally:
             operations.spent(label, operations.now() - began)
 
-    def tell(self, method: str, *given: object, function: Callable[..., Any] | None = None) -> None:  # Any: as above
+    def tell(self, method: str, *given: object, function: Callable[..., Any] | None = None) -> None:
         """The same, where nobody waits for an answer."""
         try:
             self.call(method, *given, function=function)

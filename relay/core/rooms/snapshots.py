@@ -31,7 +31,7 @@ class MemberState:
         self.session = session
         self.key = key
         self.since = 0.0
-        self.value: Any = None  # Any: JSON
+        self.value: Any = None
         self.seq = self.taken = self.base = 0
         self.sent: dict[int, State] = {}
         """By tick: the confirmed picture, and those after it."""

@@ -37,7 +37,7 @@ class RoomComponents(Protocol):
     def told(self, node: int, realm: str, target: Target, message: Message) -> None:
         """As ``IRooms``."""
 
-    def answer(self, realm: str, question: Question) -> Coroutine[Any, Any, object]:  # Any: what Deferreds yield
+    def answer(self, realm: str, question: Question) -> Coroutine[Any, Any, object]:
         """Raises ``RelayError``."""
 
 

@@ -388,7 +388,7 @@ class BufferedPeer:
 
 def _left_behind(write: Callable[[bytes], object] | None) -> int:
     """Bytes that the transport of ``write`` has and the kernel has not taken; 0 where it does not say."""
-    io: Any = getattr(write, "__self__", None)  # Any: relay's stream, Twisted's, TLS over either, or none of them
+    io: Any = getattr(write, "__self__", None)
     io = getattr(io, "below", io)
     unsent = getattr(io, "unsent", None)
     if isinstance(unsent, int):

@@ -73,14 +73,14 @@ class WriteBarrier:
 
     __slots__ = ("_frames", "_open", "_stored", "line", "until")
 
-    def __init__(self, stored: SessionPersistence, line: Any) -> None:  # Any: a Line that knows gates
+    def __init__(self, stored: SessionPersistence, line: Any) -> None:
         self._stored = stored
         self._frames: deque[tuple[int, tuple[Any, ...]]] = deque()
         self._open = False
         self.line = line
         self.until = 0
 
-    def holds(self, *frame: Any) -> bool:  # Any: arguments of Line.write
+    def holds(self, *frame: Any) -> bool:
         """Whether ``frame`` has to wait; it is written later then."""
         if self._open or self.until <= self._stored.done:
             return False

@@ -90,7 +90,7 @@ class ReplicatedSessions:
         if machine is None:
             return
         if machine.changes_words:
-            line: Any = machine.line  # Any: a Line that tells
+            line: Any = machine.line
             line.told = partial(self.will_changed, session)
         if session in self._wills or any(machine.last_words()):
             self.will_changed(session)

@@ -43,7 +43,7 @@ class MetaEventPublisher:
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
         self._subscribers: dict[str, dict[Session, None]] = {topic: {} for topic in TOPICS}
-        self._waiting: list[tuple[str, Session, list[Any]]] = []  # Any: args of an event
+        self._waiting: list[tuple[str, Session, list[Any]]] = []
         for topic in self._subscribers:
             hub.topics[topic] = partial(self._subscribe, topic)
 
@@ -84,7 +84,7 @@ class MetaEventPublisher:
         if alone and not begins:
             self._tell(kind + first_or_last, session, [id_, thing.id])
 
-    def _tell(self, topic: str, session: Session, args: list[Any]) -> None:  # Any: as above
+    def _tell(self, topic: str, session: Session, args: list[Any]) -> None:
         if self._subscribers[topic]:
             if not self._waiting:
                 self._hub.clock.callLater(0, self._send)

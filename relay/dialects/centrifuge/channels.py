@@ -33,7 +33,7 @@ class Subscription:
 
     __slots__ = ("base", "delta", "info", "join_leave", "live", "wants")
 
-    def __init__(self, join_leave: bool = False, live: bool = False, info: Any = None) -> None:  # Any: JSON
+    def __init__(self, join_leave: bool = False, live: bool = False, info: Any = None) -> None:
         self.info = info
         self.join_leave = join_leave
         self.live = live

@@ -16,14 +16,14 @@ CONNECTION: Final = "conn_info"
 CHANNEL: Final = "chan_info"
 
 
-def info_of(connection: Any, channel: Any) -> Any:  # Any: small JSON values
+def info_of(connection: Any, channel: Any) -> Any:
     """Both as one value for the core: that of the connection alone stays as it is."""
     if channel is None:
         return connection
     return {CHANNEL: channel} if connection is None else {CONNECTION: connection, CHANNEL: channel}
 
 
-def shown(user: str, client: str, info: Any = None) -> Json:  # Any: likewise
+def shown(user: str, client: str, info: Any = None) -> Json:
     """A client, as others see it."""
     said: Json = {"user": user, "client": client}
     if isinstance(info, dict) and CHANNEL in info and info.keys() <= {CONNECTION, CHANNEL}:

@@ -85,7 +85,7 @@ class CentrifugeProtocolError(RemoteProtocolError):
         self.close = close
 
 
-def error(code: int, text: str = "", temporary: bool = False) -> dict[str, Any]:  # Any: as JSON has it
+def error(code: int, text: str = "", temporary: bool = False) -> dict[str, Any]:
     """The error of a reply."""
     said: dict[str, Any] = {"code": code, "message": text or TEXTS[code]}
     if temporary:
@@ -93,7 +93,7 @@ def error(code: int, text: str = "", temporary: bool = False) -> dict[str, Any]:
     return said
 
 
-def error_of(message: Message) -> dict[str, Any]:  # Any: likewise
+def error_of(message: Message) -> dict[str, Any]:
     """An error of the core, or of who provides a procedure: an application's own go through with their text."""
     number = message.get(kinds.ERROR_CODE, errors.InternalError.code)
     text = text_of(message)

@@ -138,12 +138,12 @@ def emulation(data: bytes) -> c.Emulation:
     return found
 
 
-def write(said: dict[str, Any]) -> bytes:  # Any: as in JSON
+def write(said: dict[str, Any]) -> bytes:
     """A reply with its length."""
     return sized(_written(said, "reply"))
 
 
-def _message(data: bytes, table: str) -> Any:  # Any: what the table makes
+def _message(data: bytes, table: str) -> Any:
     type_, known = RECEIVED[table]
     found: dict[str, Any] = {}
     for number, value in read_fields(data):
@@ -164,7 +164,7 @@ def _message(data: bytes, table: str) -> Any:  # Any: what the table makes
         raise CentrifugeProtocolError(BAD_COMMAND, f"no command: {error}") from None
 
 
-def _value(value: int | bytes, kind: str) -> Any:  # Any: the kind decides
+def _value(value: int | bytes, kind: str) -> Any:
     if kind in (NUMBER, SIGNED, FLAG):
         if not isinstance(value, int):
             raise CentrifugeProtocolError(BAD_COMMAND, "a number expected")
@@ -188,7 +188,7 @@ def _bytes(value: int | bytes) -> bytes:
     return value
 
 
-def _written(said: dict[str, Any], table: str) -> bytes:  # Any: as in JSON
+def _written(said: dict[str, Any], table: str) -> bytes:
     known = SENT[table]
     parts = []
     for name, value in said.items():
@@ -209,7 +209,7 @@ def _written(said: dict[str, Any], table: str) -> bytes:  # Any: as in JSON
     return b"".join(parts)
 
 
-def _one(value: Any, kind: str) -> bytes:  # Any: the kind decides
+def _one(value: Any, kind: str) -> bytes:
     if kind == TEXT:
         return str(value).encode()
     if kind == BYTES:

@@ -38,7 +38,7 @@ class PendingSubscription(msgspec.Struct, frozen=True):
     subscription: Subscription
     server_side: bool = False
     ttl_s: float | None = None
-    data: Any = None  # Any: JSON
+    data: Any = None
 
 
 def lifetime(left_s: float | None) -> Json:

@@ -159,7 +159,7 @@ class CommandHandler:
         detail = claims_of(request.token)
         return (write(kinds.REFRESH, RefreshOptions(request.token), self._ask(id_, request, "", detail)),)
 
-    def _ask(self, id_: int, request: object, name: str = "", detail: Any = None) -> int:  # Any: as ``PendingCommand``
+    def _ask(self, id_: int, request: object, name: str = "", detail: Any = None) -> int:
         """The number for a request to the core."""
         seq = next(self._seq)
         self.asked[seq] = PendingCommand(id_, request, name, detail)
@@ -172,7 +172,7 @@ def _check_channel(channel: str, claims: Claims) -> None:
         raise CentrifugeProtocolError(INVALID_TOKEN, f"the token is for the channel {claims.channel!r}")
 
 
-_HANDLERS: Final[dict[type, Callable[[CommandHandler, int, Any], Iterable[Message]]]] = {  # Any: the type decides
+_HANDLERS: Final[dict[type, Callable[[CommandHandler, int, Any], Iterable[Message]]]] = {
     c.Subscribe: CommandHandler._subscribe,
     c.SubRefresh: CommandHandler._sub_refresh,
     c.Unsubscribe: CommandHandler._unsubscribe,

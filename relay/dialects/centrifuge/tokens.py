@@ -16,9 +16,9 @@ class ServerSideSubscription(msgspec.Struct, frozen=True):
     """A subscription that the server wants: ``info`` is shown to others in the channel, ``data`` goes to the client;
     both also in base64. What else there is relay has rules for."""
 
-    info: Any = None  # Any: a small JSON value
+    info: Any = None
     b64info: str = ""
-    data: Any = None  # Any: likewise
+    data: Any = None
     b64data: str = ""
 
 
@@ -29,10 +29,10 @@ class Claims(msgspec.Struct, frozen=True):
 
     channels: tuple[str, ...] = ()
     subs: dict[str, ServerSideSubscription | None] = {}
-    info: Any = None  # Any: a small JSON value
+    info: Any = None
     b64info: str = ""
     channel: str = ""
-    sub: Any = ""  # Any: a text, if it is as it should be
+    sub: Any = ""
     exp: float | None = None
     expire_at: float | None = None
 
@@ -66,5 +66,5 @@ def _plain(own: ServerSideSubscription | None) -> ServerSideSubscription:
     return ServerSideSubscription(info=_value(own.info, own.b64info), data=_value(own.data, own.b64data))
 
 
-def _value(value: Any, encoded: str) -> Any:  # Any: JSON
+def _value(value: Any, encoded: str) -> Any:
     return msgspec.json.decode(base64.b64decode(encoded)) if encoded else value

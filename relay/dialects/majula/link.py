@@ -34,7 +34,7 @@ class LinkHost(Protocol):
     """What the links of a process share."""
 
     options: Majula
-    identity: Any  # Any: relay.core.identity.Identity, above this module
+    identity: Any
 
     def greeting(self) -> Frame:
         """A new register of this node."""
@@ -55,7 +55,7 @@ class LinkHost(Protocol):
 class LinkOutput(DialectOutput, Protocol):
     """What a link writes to."""
 
-    outbox: Any  # Any: relay.core.sessions.outbox.Outbox, above this module
+    outbox: Any
 
 
 class MajulaLinkProtocol(LengthPrefixedProtocol[None]):

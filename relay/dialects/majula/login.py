@@ -12,7 +12,7 @@ from relay.wire.names import check_name
 ID_BYTES_MAX: Final = 128
 """The name of a procedure has room for an id and a function."""
 
-Admit = Callable[[str], tuple[Any, str]]  # Any: relay.core.identity.Identity, above this module
+Admit = Callable[[str], tuple[Any, str]]
 """For an id: the identity of its session, or None and a token for the authenticators. Raises ``Denied``."""
 
 

@@ -60,7 +60,7 @@ class NetworkHost(Protocol):
 class Network:
     """``identity``: of the links' sessions. ``members``: by node. ``invoke_ids``: for this node's calls."""
 
-    def __init__(self, options: Majula, home: NetworkHost, identity: Any) -> None:  # Any: the core's Identity
+    def __init__(self, options: Majula, home: NetworkHost, identity: Any) -> None:
         self.options = options
         self.home = home
         self.identity = identity

@@ -35,7 +35,7 @@ class Package(msgspec.Struct, omit_defaults=True):
     fun: str = ""
     args: Args | None = None
     invokeid: Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)] = 0
-    result: Any = None  # Any: JSON
+    result: Any = None
     detail: str = ""
 
 

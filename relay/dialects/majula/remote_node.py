@@ -77,7 +77,7 @@ class P2PMessage(msgspec.Struct):
 class _Failed(msgspec.Struct):
     """A result that says that the call has failed."""
 
-    error: Any = None  # Any: mostly a text
+    error: Any = None
 
 
 class PendingRpc(msgspec.Struct):
@@ -109,7 +109,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
         """By InvokeId, the core's numbers of the calls that the node has not answered; ``_invoked``: the other way."""
         self._invoked: dict[int, int] = {}
 
-    def connect(self, identity: Any, say: Callable[[Message], None]) -> None:  # Any: the core's Identity
+    def connect(self, identity: Any, say: Callable[[Message], None]) -> None:
         """``say`` hands a message to the core at once."""
         self.identity, self._say = identity, say
 

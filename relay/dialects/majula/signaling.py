@@ -48,7 +48,7 @@ Text = Annotated[str, Meta(max_length=255)]
 class _Frame(msgspec.Struct):
     type: str
     to: Text = ""
-    data: dict[str, Any] | None = None  # Any: by the type
+    data: dict[str, Any] | None = None
 
 
 class _Register(msgspec.Struct):

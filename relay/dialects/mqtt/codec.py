@@ -164,7 +164,7 @@ def _pair(reader: Reader) -> tuple[str, str]:
     return reader.text(), reader.text()
 
 
-PROPERTIES: Final[dict[int, tuple[Callable[[Reader], Any], str]]] = {  # Any: as Properties
+PROPERTIES: Final[dict[int, tuple[Callable[[Reader], Any], str]]] = {
     PAYLOAD_FORMAT: (_bit, "PW"),
     EXPIRY: (_number(4), "PW"),
     CONTENT_TYPE: (Reader.text, "PW"),

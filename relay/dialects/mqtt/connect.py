@@ -117,8 +117,8 @@ class ConnectResult:
 class PreConnackBuffer:
     """A ``Line`` until CONNACK, which has to be the first packet: what is written waits for it."""
 
-    gate: Any = None  # Any: as ``Line``
-    session: Any = None  # Any: likewise
+    gate: Any = None
+    session: Any = None
 
     def __init__(self) -> None:
         self.frames: list[bytes] = []

@@ -175,7 +175,7 @@ class EncodedPublish(SharedEncoding):
         return codec.entries(found)
 
 
-def _traced(pairs: list[Any], fields: Fields) -> list[Any]:  # Any: pairs of texts
+def _traced(pairs: list[Any], fields: Fields) -> list[Any]:
     """User properties with the trace that the message belongs to by now."""
     both = ((PARENT, kinds.TRACEPARENT), (STATE, kinds.TRACESTATE))
     trace = {name: fields[number] for name, number in both if number in fields}

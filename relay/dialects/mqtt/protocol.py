@@ -137,7 +137,7 @@ class MqttProtocol(DialectProtocol):
             if isinstance(error, UnsupportedVersion):
                 self.level = error.level
 
-    def _connect(self, packet: Any) -> Message:  # Any: a Connect
+    def _connect(self, packet: Any) -> Message:
         assert isinstance(packet, Connect)
         self.level = packet.level
         properties = packet.properties
@@ -318,7 +318,7 @@ class MqttProtocol(DialectProtocol):
         return 1000
 
 
-_HANDLERS: Final[dict[type, Callable[[MqttProtocol, Any], Iterable[Message]]]] = {  # Any: the type decides
+_HANDLERS: Final[dict[type, Callable[[MqttProtocol, Any], Iterable[Message]]]] = {
     Ack: MqttProtocol._ack,
     Ping: MqttProtocol._ping,
     Subscribe: lambda mqtt, packet: mqtt._requests.subscribe(packet),

@@ -82,7 +82,7 @@ class Broker:
             flags |= kinds.RETAINED
         if options is NO_OPTIONS:
             return Message(kinds.PUBLISH, name, body, codec, flags)
-        fields: dict[int, Any] = {}  # Any: the number decides
+        fields: dict[int, Any] = {}
         if options.disclose_me or not options.ordinary:
             who = {DISCLOSE: self.wamp.identity.known_as} if options.disclose_me else {}
             fields[kinds.METADATA] = options.metadata() | who

@@ -98,7 +98,7 @@ class Dealer:
                     "seconds, set wamp.timeout_unit of the listener to s",
                 )
             timeout_ms = int(min(options.timeout * unit, timeout_ms)) or timeout_ms
-        fields: dict[int, Any] = {kinds.DEADLINE_MS: timeout_ms}  # Any: the number decides
+        fields: dict[int, Any] = {kinds.DEADLINE_MS: timeout_ms}
         if options.receive_progress or options.disclose_me or not options.ordinary:
             fields[kinds.METADATA] = self._metadata(options)
         seq = self.calls[request] = wamp.requests.ask(Call, request, options.receive_progress)
@@ -235,7 +235,7 @@ class Dealer:
         found = self.procedures.exact.get(message.name) or self.procedures.best_for(message.name)
         if found is None:
             return  # a push to the client, which WAMP has no word for
-        details: dict[str, Any] = {}  # Any: as the details of a message are
+        details: dict[str, Any] = {}
         if message.fields is not None and kinds.METADATA in message.fields:
             details = parcel.details("caller")
             if PROGRESS in message.fields[kinds.METADATA]:

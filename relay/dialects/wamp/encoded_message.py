@@ -85,12 +85,12 @@ class EncodedMessage(SharedEncoding):
     def _tail(self, message: Message) -> serializers.Tail:
         return serializers.tail_of(self.form, message, BARE in self.sealed)
 
-    def details(self, role: str) -> dict[str, Any]:  # Any: as the details of a message are
+    def details(self, role: str) -> dict[str, Any]:
         """Who it is from, where that wants to be known, and how the payload was made."""
         # Fast path: neither is said.
         if kinds.METADATA not in (self.message.fields or ()):
             return {}
-        found: dict[str, Any] = dict(self.sealed)  # Any: likewise
+        found: dict[str, Any] = dict(self.sealed)
         sender = self.message.sender
         known_as = self.message.get(kinds.METADATA, {}).get(DISCLOSE)
         if sender is not None and known_as:

@@ -92,7 +92,7 @@ def pack(uri: str, parts: Parts) -> tuple[bytes, int]:
     """Body and codec for a callee's error."""
     args, kwargs = parts
     text = uri
-    values: Any = msgspec.json.decode(args) if args else []  # Any: the callee's
+    values: Any = msgspec.json.decode(args) if args else []
     if isinstance(values, list) and values and isinstance(values[0], str):
         text = values[0]
     detail = ErrorData(uri, Raw(args or b"[]"), Raw(kwargs or b"{}"))

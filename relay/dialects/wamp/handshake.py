@@ -114,7 +114,7 @@ class Handshake:
             return self._login(token=ticket)
         return self._login(self.hello.details.authid or "", ticket)
 
-    def details(self, welcome: Welcome, identity: Any) -> dict[str, Any]:  # Any: as Machine and the message have it
+    def details(self, welcome: Welcome, identity: Any) -> dict[str, Any]:
         """Of WELCOME."""
         extra = identity.extra if isinstance(identity.extra, dict) else {}
         if self.question is not None:

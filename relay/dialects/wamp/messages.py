@@ -26,11 +26,11 @@ class HelloDetails(
 ):
     """Who the client is and what it can; whether it wants to come back to its session, and to which it comes back."""
 
-    roles: dict[str, Any]  # Any: read as far as it is understood
+    roles: dict[str, Any]
     authmethods: Texts = None
     authid: str | None = None
     authrole: str | None = None
-    authextra: dict[str, Any] | None = None  # Any: each method has its own
+    authextra: dict[str, Any] | None = None
     agent: str | None = None
     resumable: bool | None = None
     resume_session: Id | None = None
@@ -47,7 +47,7 @@ class Hello(msgspec.Struct, array_like=True, tag=1, frozen=True):
 class Abort(msgspec.Struct, array_like=True, tag=3, frozen=True):
     """Ends a handshake."""
 
-    details: dict[str, Any] | None = None  # Any: not looked at
+    details: dict[str, Any] | None = None
     reason: str = ""
 
 
@@ -55,13 +55,13 @@ class Authenticate(msgspec.Struct, array_like=True, tag=5, frozen=True):
     """The answer to a challenge."""
 
     signature: str
-    extra: dict[str, Any] | None = None  # Any: each method has its own
+    extra: dict[str, Any] | None = None
 
 
 class Goodbye(msgspec.Struct, array_like=True, tag=6, frozen=True):
     """Ends a session."""
 
-    details: dict[str, Any] | None = None  # Any: not looked at
+    details: dict[str, Any] | None = None
     reason: str = ""
 
 

@@ -95,7 +95,7 @@ def unpack(message: Message) -> Parts:
     return (b"[%b]" % _written_bytes(body), b"") if body else (b"", b"")
 
 
-def written(value: Any) -> Any:  # Any: whatever a serializer carries
+def written(value: Any) -> Any:
     """``value`` with strings for its bytes, as JSON needs it."""
     if isinstance(value, bytes):
         return "\0" + base64.b64encode(value).decode()
@@ -106,7 +106,7 @@ def written(value: Any) -> Any:  # Any: whatever a serializer carries
     return value
 
 
-def restored(value: Any) -> Any:  # Any: as above
+def restored(value: Any) -> Any:
     """``value``, read from JSON, with bytes for the strings that mean them."""
     if isinstance(value, str):
         if value.startswith("\0"):

@@ -315,7 +315,7 @@ class WampProtocol(DialectProtocol):
             self.ping()
 
 
-_HANDLERS: Final[dict[type, Callable[[WampProtocol, Any], Requested]]] = {  # Any: the type decides
+_HANDLERS: Final[dict[type, Callable[[WampProtocol, Any], Requested]]] = {
     m.Publish: lambda wamp, message: wamp.broker.publish(message),
     m.Subscribe: lambda wamp, message: wamp.broker.subscribe(message),
     m.Unsubscribe: lambda wamp, message: wamp.broker.unsubscribe(message),

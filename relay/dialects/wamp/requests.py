@@ -25,7 +25,7 @@ class PendingRequests:
         self._seq = 0
         self._asked: dict[int, Asked] = {}
 
-    def ask(self, what: type, request: int, more: Any = None) -> int:  # Any: as Asked
+    def ask(self, what: type, request: int, more: Any = None) -> int:
         """The number for one that is about to be sent to the core."""
         self._seq += 1
         self._asked[self._seq] = (what, request, more)

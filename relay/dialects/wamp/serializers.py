@@ -32,7 +32,7 @@ class Serializer(Protocol):
 
     text: bool
 
-    def read(self, data: bytes) -> Any:  # Any: one of Incoming
+    def read(self, data: bytes) -> Any:
         """The message that ``data`` is. Raises ``RemoteProtocolError``."""
 
     def body(self, args: Raw, kwargs: Raw, bare: bool = False) -> tuple[bytes, int]:
@@ -70,7 +70,7 @@ class JsonSerializer:
     text = True
     _decode = staticmethod(msgspec.json.Decoder(Incoming).decode)
 
-    def read(self, data: bytes) -> Any:  # Any: as Form
+    def read(self, data: bytes) -> Any:
         """As ``Serializer``."""
         try:
             if not data.isascii():
@@ -141,7 +141,7 @@ class MsgPackSerializer:
     _decode = staticmethod(msgspec.msgpack.Decoder(Incoming).decode)
     _loosely = staticmethod(msgspec.msgpack.Decoder(ext_hook=lambda code, data: None).decode)
 
-    def read(self, data: bytes) -> Any:  # Any: as Form
+    def read(self, data: bytes) -> Any:
         """As ``Serializer``."""
         try:
             try:
@@ -197,7 +197,7 @@ class MsgPackSerializer:
 class CborSerializer(MsgPackSerializer):
     """``wamp.2.cbor``."""
 
-    def read(self, data: bytes) -> Any:  # Any: as Form
+    def read(self, data: bytes) -> Any:
         """As ``Serializer``."""
         try:
             value = cbor2.loads(data)
@@ -221,13 +221,13 @@ MSGPACK: Final = MsgPackSerializer()
 CBOR: Final = CborSerializer()
 
 
-def _values(data: bytes) -> Any:  # Any: whatever is in it
+def _values(data: bytes) -> Any:
     """JSON as values; strings that stand for bytes as those."""
     value = msgspec.json.decode(data)
     return payload.restored(value) if b"\\u0000" in data else value
 
 
-def _plain(value: Any) -> Any:  # Any: as a client sent it
+def _plain(value: Any) -> Any:
     """``value`` with whole numbers for those that some clients write as floats."""
     if isinstance(value, dict):
         return {key: each if type(each) in SCALARS else _plain(each) for key, each in value.items()}

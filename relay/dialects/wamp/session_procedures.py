@@ -183,7 +183,7 @@ class SessionProcedures:
             "args": Raw(args or b"[]"), "kwargs": Raw(kwargs or b"{}"),
         })  # fmt: skip
 
-    def _parameters(self, message: Call, type_: Any) -> Any:  # Any: one of the types above
+    def _parameters(self, message: Call, type_: Any) -> Any:
         """Positional ones by their order. Raises ``BadBody``."""
         args, kwargs = self.wamp.form.parts(message.args, message.kwargs)
         try:

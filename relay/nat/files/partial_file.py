@@ -79,7 +79,7 @@ class PartialFile:
         self.path = path
         self.size = size
         self.done = 0
-        self._begun: dict[int, tuple[int, Any]] = {}  # Any: hashlib's
+        self._begun: dict[int, tuple[int, Any]] = {}
         """By chunk: how many bytes have come, and their hash so far."""
         with disk():
             self._descriptor = open_plain(path, os.O_RDWR | os.O_CREAT)

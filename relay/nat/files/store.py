@@ -36,7 +36,7 @@ LIST_MAX: Final = 1000
 DELETED: Final = "the file was deleted meanwhile"
 WHOLE: Final = "the file is whole already"
 
-InThread = Callable[[Callable[[], Any]], Deferred[Any]]  # Any: what the function gives
+InThread = Callable[[Callable[[], Any]], Deferred[Any]]
 
 
 class FileMetadata(msgspec.Struct):

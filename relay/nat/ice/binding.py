@@ -55,7 +55,7 @@ def answer_at(datagram: bytes, source: Place, corners: AlternateAddresses | None
         refusal = {stun.ERROR_CODE: (stun.UNKNOWN_ATTRIBUTE, ""), stun.UNKNOWN_ATTRIBUTES: unknown}
         return BindingResponse(stun.reply(asked, refusal), source)
     seen = stun.plain(source)
-    said: dict[int, Any] = {stun.XOR_MAPPED_ADDRESS: seen}  # Any: as in Stun
+    said: dict[int, Any] = {stun.XOR_MAPPED_ADDRESS: seen}
     if corners is None:
         return BindingResponse(stun.reply(asked, said), source)
     own, other = corners
@@ -66,7 +66,7 @@ def answer_at(datagram: bytes, source: Place, corners: AlternateAddresses | None
     )
 
 
-def _fitting(asked: StunMessage, said: dict[int, Any], size: int) -> bytes:  # Any: as in Stun
+def _fitting(asked: StunMessage, said: dict[int, Any], size: int) -> bytes:
     while len(found := stun.reply(asked, said)) > AMPLIFICATION_MAX * size:
         said.popitem()
     return found

@@ -98,7 +98,7 @@ class StunMessage:
     method: int
     kind: int
     transaction: bytes
-    attributes: dict[int, Any] = attrs.field(factory=dict)  # Any: the number decides the type
+    attributes: dict[int, Any] = attrs.field(factory=dict)
     signed: int = 0
 
 
@@ -226,7 +226,7 @@ def decode(datagram: bytes, bytes_max: int = MESSAGE_BYTES_MAX) -> StunMessage:
         raise RemoteProtocolError(f"a STUN message of {len(datagram)} bytes names a length of {length}")
     method = (type_ & 0x3E00) >> 2 | (type_ & 0xE0) >> 1 | type_ & 0xF
     kind = (type_ & 0x100) >> 7 | (type_ & 0x10) >> 4
-    attributes: dict[int, Any] = {}  # Any: as in Stun
+    attributes: dict[int, Any] = {}
     signed = count = 0
     at = HEADER.size
     while at < len(datagram):
@@ -263,13 +263,13 @@ def unknown_in(message: StunMessage) -> tuple[int, ...]:
     return tuple(number for number in message.attributes if number < OPTIONAL and number not in CODECS)
 
 
-def reply(asked: StunMessage, attributes: dict[int, Any], key: bytes = b"") -> bytes:  # Any: as in Stun
+def reply(asked: StunMessage, attributes: dict[int, Any], key: bytes = b"") -> bytes:
     """The answer to a request: an error if it has such a code; with a fingerprint if the request has one."""
     kind = ERROR if ERROR_CODE in attributes else SUCCESS
     return encode(StunMessage(asked.method, kind, asked.transaction, attributes), key, FINGERPRINT in asked.attributes)
 
 
-def plain(source: tuple[Any, ...]) -> Place:  # Any: host and port, and for IPv6 two numbers more
+def plain(source: tuple[Any, ...]) -> Place:
     """An address as a socket gives it, with one of IPv4 written as such."""
     host = source[0].partition("%")[0]
     return host.removeprefix("::ffff:") if "." in host else host, source[1]
@@ -286,12 +286,12 @@ def _head(message: StunMessage, length: int) -> bytes:
     return HEADER.pack(type_, length, COOKIE, message.transaction)
 
 
-def _attribute(number: int, value: Any, transaction: bytes) -> bytes:  # Any: as in Stun
+def _attribute(number: int, value: Any, transaction: bytes) -> bytes:
     data = CODECS.get(number, BYTES)[0](value, transaction)
     return ATTRIBUTE.pack(number, len(data)) + data + bytes(-len(data) % 4)
 
 
-def _value(number: int, value: bytes, transaction: bytes) -> Any:  # Any: as in Stun
+def _value(number: int, value: bytes, transaction: bytes) -> Any:
     try:
         return CODECS.get(number, BYTES)[1](value, transaction)
     except (ValueError, struct.error) as error:

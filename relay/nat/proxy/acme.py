@@ -43,7 +43,7 @@ class AcmeRunner:
     """Runs the program, for one host at a time. ``covered(host)``: it has a certificate that is good for long enough;
     ``done()`` is called after a run that succeeded."""
 
-    def __init__(self, reactor: Any, covered: Callable[[str], bool], done: Callable[[], None]) -> None:  # Any: spawns
+    def __init__(self, reactor: Any, covered: Callable[[str], bool], done: Callable[[], None]) -> None:
         self._reactor = reactor
         self._covered = covered
         self._done = done
@@ -74,7 +74,7 @@ class AcmeRunner:
                 self._running.addCallback(self._ended, host)
                 return
 
-    def stop(self) -> Deferred[Any] | None:  # Any: nobody looks at it
+    def stop(self) -> Deferred[Any] | None:
         """End the program, if it runs."""
         running = self._running
         if running is not None:

@@ -33,7 +33,7 @@ class ConnectionUser(Protocol):
 class BackendConnection(protocol.Protocol):
     """A connection to a backend. Without a ``user`` it waits in ``Backend.idle``, as it has ``since``."""
 
-    transport: Any  # Any: whatever its way gives
+    transport: Any
 
     def __init__(self, backend: Backend) -> None:
         self.backend = backend

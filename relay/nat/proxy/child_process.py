@@ -69,7 +69,7 @@ class ChildProcess(ProcessProtocol):
             )
 
 
-def start(reactor: Any, command: Sequence[str]) -> ChildProcess:  # Any: IReactorProcess
+def start(reactor: Any, command: Sequence[str]) -> ChildProcess:
     """Run ``command``, whose program is there, without a shell."""
     program = ChildProcess()
     file = found(command[0]) or command[0]
@@ -77,7 +77,7 @@ def start(reactor: Any, command: Sequence[str]) -> ChildProcess:  # Any: IReacto
     return program
 
 
-def run(reactor: Any, command: Sequence[str], timeout_s: float) -> Deferred[ProcessResult]:  # Any: and IReactorTime
+def run(reactor: Any, command: Sequence[str], timeout_s: float) -> Deferred[ProcessResult]:
     """Run ``command`` to its end, or for ``timeout_s``."""
     if found(command[0]) is None:
         return succeed(ProcessResult(False, f"there is no program {command[0]}"))

@@ -23,7 +23,7 @@ PROCEDURE: Final = "procedure:"
 class Connector(Protocol):
     """Opens streams to one backend."""
 
-    def open(self, protocol: IProtocol, client: HttpPeer) -> Deferred[Any]:  # Any: nobody looks at the result
+    def open(self, protocol: IProtocol, client: HttpPeer) -> Deferred[Any]:
         """Connect ``protocol`` for a request of ``client``; fires after its ``makeConnection``, and may be cancelled.
 
         The transport writes, closes, aborts, pauses and takes a streaming producer. It never calls ``connectionLost``
@@ -50,8 +50,8 @@ class DynamicBackend:
 class SocketConnector:
     """An ``Connector`` for ``HOST:PORT`` and ``unix:PATH``; a name is resolved for each connection."""
 
-    def __init__(self, reactor: Any, address: str) -> None:  # Any: what endpoints need
-        self._endpoint: Any  # Any: one of four
+    def __init__(self, reactor: Any, address: str) -> None:
+        self._endpoint: Any
         if address.startswith(UNIX):
             self._endpoint = UNIXClientEndpoint(reactor, address.removeprefix(UNIX))
             return
@@ -63,7 +63,7 @@ class SocketConnector:
         else:
             self._endpoint = HostnameEndpoint(reactor, host, port)
 
-    def open(self, protocol: IProtocol, client: HttpPeer) -> Deferred[Any]:  # Any: as ``Connector``
+    def open(self, protocol: IProtocol, client: HttpPeer) -> Deferred[Any]:
         """As ``Connector``."""
         factory = protocols.Factory.forProtocol(lambda: cast(protocols.Protocol, protocol))
         factory.noisy = False

@@ -51,7 +51,7 @@ class HealthCheck(TimerEntry):
         self._backend = backend
         self._wheel = wheel
         self._link: BackendConnection | None = None
-        self._opening: Deferred[Any] | None = None  # Any: nobody looks at it
+        self._opening: Deferred[Any] | None = None
         self._first = b""
         self._size = 0
         self._against = 0

@@ -44,7 +44,7 @@ class Result(msgspec.Struct, forbid_unknown_fields=True):
 
     status: Annotated[int, msgspec.Meta(ge=200, le=599)] = 200
     headers: dict[Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9_-]+\Z")], str | list[str]] = {}
-    body: Any = None  # Any: JSON
+    body: Any = None
     data: bytes = b""
 
 

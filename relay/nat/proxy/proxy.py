@@ -46,7 +46,7 @@ class Proxy:
         clock: IReactorTime,
         wheel: TimerWheel,
         opener: Callable[[str], Connector],
-        pass_on: Callable[[Any, IProtocol, bytes], None],  # Any: whatever transport
+        pass_on: Callable[[Any, IProtocol, bytes], None],
         https_port: Callable[[], str] = str,
     ) -> None:
         self.options = options

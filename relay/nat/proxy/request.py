@@ -83,7 +83,7 @@ class RequestForwarder:
         self._tried: tuple[Backend, ...] = ()
         self._whole: bytes | None = b""
         """The body, if it came with the head."""
-        self._work: Deferred[Any] | None = None  # Any: a link that is opened, or a body that is sent
+        self._work: Deferred[Any] | None = None
         self._outlet: ResponseWriter | None = None
         self._began = 0.0
         if head.length:
@@ -172,7 +172,7 @@ class RequestForwarder:
         work = self._work = maybeDeferred(backend.way.opener.open, link, self._connection.client)
         work.addBoth(self._opened, work, link)
 
-    def _opened(self, result: object, work: Deferred[Any], link: BackendConnection) -> None:  # Any: nobody looks at it
+    def _opened(self, result: object, work: Deferred[Any], link: BackendConnection) -> None:
         if work is not self._work:
             link.drop()  # cancelled
             return
@@ -349,7 +349,7 @@ class RequestForwarder:
         backend.active += 1
         proxy.spliced += 1
 
-        def take(transport: Any, data: bytes, lost: Callable[[], None]) -> None:  # Any: whatever carries it
+        def take(transport: Any, data: bytes, lost: Callable[[], None]) -> None:
             def ended() -> None:
                 backend.active -= 1
                 proxy.spliced -= 1

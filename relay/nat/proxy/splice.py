@@ -19,7 +19,7 @@ class Splice(TimerEntry, protocol.Protocol):
     """The protocol of the client's connection, and the user of ``link``. ``ended()`` is called once, when the client's
     connection is gone."""
 
-    transport: Any  # Any: whatever carries it
+    transport: Any
 
     def __init__(self, link: BackendConnection, wheel: TimerWheel, silence_s: float, ended: Callable[[], None]) -> None:
         TimerEntry.__init__(self)
@@ -47,7 +47,7 @@ class Splice(TimerEntry, protocol.Protocol):
         if self.transport is not None:
             self.transport.abortConnection()
 
-    def _close(self, transport: Any) -> None:  # Any: as above
+    def _close(self, transport: Any) -> None:
         self._open = False
         self._wheel.add(self, CLOSE_S)
         transport.unregisterProducer()
@@ -82,7 +82,7 @@ class Splice(TimerEntry, protocol.Protocol):
 class _Valve:
     """Pauses a transport for another. A transport as the producer itself would be closed with its consumer, unasked."""
 
-    def __init__(self, transport: Any) -> None:  # Any: whatever carries it
+    def __init__(self, transport: Any) -> None:
         self.pauseProducing = transport.pauseProducing
         self.resumeProducing = transport.resumeProducing
 

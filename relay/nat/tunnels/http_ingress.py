@@ -75,7 +75,7 @@ class _Opener:
         self._tunnel = tunnel
         self._soon = soon
 
-    def open(self, protocol: IProtocol, client: HttpPeer) -> Deferred[Any]:  # Any: as ``Opener``
+    def open(self, protocol: IProtocol, client: HttpPeer) -> Deferred[Any]:
         try:
             transport = StreamTransport(self._tunnel, protocol, client, self._soon)
         except Full as error:
@@ -90,7 +90,7 @@ class StreamTransport:
     def __init__(self, tunnel: Tunnel, protocol: IProtocol, client: HttpPeer, soon: Soon) -> None:
         self._protocol: IProtocol | None = protocol
         self._soon = soon
-        self._producer: Any = None  # Any: an IPushProducer
+        self._producer: Any = None
         self._full = self._paused = False
         unknown = "::" if ":" in client.host else "0.0.0.0"
         self._passage = tunnel.open(self, client.host, getattr(client.address, "port", 0), unknown)
@@ -116,7 +116,7 @@ class StreamTransport:
         self._passage.reset("the visitor has gone")
         self.closed("the connection was aborted")
 
-    def registerProducer(self, producer: Any, streaming: bool) -> None:  # Any: an IPushProducer
+    def registerProducer(self, producer: Any, streaming: bool) -> None:
         self._producer = producer
         if self._full:
             producer.pauseProducing()

@@ -94,7 +94,7 @@ class BridgeService(NodeService):
     def _hand_over(self, sink: str, record: BrokerRecord, client: str) -> None:
         self._work().tell(0, "bridged", (sink, record, client))
 
-    def _work(self) -> Any:  # Any: ``Work``, which is loaded only where there are workers
+    def _work(self) -> Any:
         from relay.node.workers.links import WorkerLinkService
 
         return self._node[WorkerLinkService].work

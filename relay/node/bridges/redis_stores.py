@@ -42,7 +42,7 @@ class RedisStorageService(NodeService):
                 self.commands, self.names, idle_ms, lambda: int(time.time() * 1000), os.urandom
             )
 
-    def connect(self, *args: Any, **more: Any) -> RedisConnection:  # Any: those of RedisConnection
+    def connect(self, *args: Any, **more: Any) -> RedisConnection:
         """One more connection, not begun yet; ``args`` as those of ``RedisConnection`` from ``up`` on."""
         config = self._config
         login = RedisCredentials(

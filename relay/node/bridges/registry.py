@@ -88,7 +88,7 @@ class RegistryService(NodeService):
 
 def catalog_for(
     section: Registry, reactor: Any, account: str = ACCOUNT
-) -> ServiceCatalog:  # Any: with all its interfaces
+) -> ServiceCatalog:
     """``account``: a pod's. Raises ``ConfigError``."""
     if section.kind == "zookeeper":
         from relay.bridges.registries.zookeeper import ZooKeeper  # it needs kazoo
@@ -104,7 +104,7 @@ def catalog_for(
     return WITH_KEYS[section.kind](section, servers, client.close)
 
 
-def calls_for(service: OutsideService, reactor: Any) -> ServiceClient:  # Any: as above
+def calls_for(service: OutsideService, reactor: Any) -> ServiceClient:
     """Raises ``ConfigError``."""
     trust = authorities(service.ca, "registry.services.ca")
     if service.protocol == "grpc":

@@ -52,7 +52,7 @@ class StoredConfig(msgspec.Struct, frozen=True):
 
     format: str = ""
     text: str = ""
-    value: Any = None  # Any: JSON
+    value: Any = None
 
 
 def stored(text: str, form: Format) -> bytes:

@@ -68,7 +68,7 @@ def new_member(config: Cluster, data: Path) -> tuple[Cluster, Path]:
 def make_cluster(
     config: Cluster,
     data: Path,
-    reactor: Any,  # Any: the reactor, with all its interfaces
+    reactor: Any,
     machines: Mapping[int, IStateMachine],
     on_started: Callable[[MultiRaft], object] | None = None,
     messages: MessageOptions | None = None,
@@ -93,7 +93,7 @@ def make_cluster(
     )
 
 
-def open_kept(config: Cluster, directory: Path, incarnation: bytes, reactor: Any) -> ClusterStorage:  # Any: as above
+def open_kept(config: Cluster, directory: Path, incarnation: bytes, reactor: Any) -> ClusterStorage:
     """Log, snapshots and threads in ``directory`` of that incarnation. Raises ``ConfigError`` when they cannot be
     trusted or had."""
     options = LogOptions(
@@ -151,7 +151,7 @@ def open_kept(config: Cluster, directory: Path, incarnation: bytes, reactor: Any
 
 def _background(
     pool: ThreadPool, reactor: Any, work: Callable[[], Any], done: Callable[[Any, BaseException | None], object]
-) -> None:  # Any: the reactor; what the work gives
+) -> None:
     def told(success: bool, result: Any) -> None:
         if success:
             reactor.callFromThread(done, result, None)

@@ -29,7 +29,7 @@ AGAIN_S: Final = 1.0
 class DataImport:
     """``directory``: where the copy is, if there is one."""
 
-    def __init__(self, directory: str, clock: Any) -> None:  # Any: IReactorTime
+    def __init__(self, directory: str, clock: Any) -> None:
         self._directory = directory
         self._clock = clock
         self.happened: Callable[[QueuePut | QueueSettlement | Pause], object] = _nothing

@@ -39,7 +39,7 @@ class MeshService(NodeService):
         assert section is not None
         self._section = section
         self._reactor = node.reactor
-        self._port: Any = None  # Any: IListeningPort
+        self._port: Any = None
         options = options_for(section.messages, TOLD_S, node.config.limits.frame_bytes_max)
         number = int.from_bytes(os.urandom(NODE_BYTES), "big") + 1
         mesh = self._mesh = Mesh(
@@ -69,7 +69,7 @@ class MeshService(NodeService):
         self._routes.start(self._exchange.neighbours)
         self._mesh.start(self._port.getHost().port)
 
-    def stopService(self) -> Any:  # Any: Deferred, or None
+    def stopService(self) -> Any:
         """Leave the others."""
         super().stopService()
         self._exchange.stop()
@@ -77,7 +77,7 @@ class MeshService(NodeService):
         self._mesh.stop()
         return None if self._port is None else self._port.stopListening()
 
-    def _listen(self) -> Any:  # Any: IListeningPort
+    def _listen(self) -> Any:
         """Raises ``ConfigError``."""
         wanted = self._section.listen
         found = self._try(wanted or f"tcp:{PORT}")
@@ -89,7 +89,7 @@ class MeshService(NodeService):
         log.info("other nodes reach this one at port {port}", port=found.getHost().port)
         return found
 
-    def _try(self, address: str) -> Any:  # Any: IListeningPort or Failure
-        found: list[Any] = []  # Any: the same; sockets are made at once
+    def _try(self, address: str) -> Any:
+        found: list[Any] = []
         serverFromString(self._reactor, address).listen(AcceptFactory(self._mesh.links)).addBoth(found.append)
         return found[0]

@@ -61,7 +61,7 @@ class SlotStores:
     def __init__(
         self,
         config: Config,
-        reactor: Any,  # Any: IReactorTime and IReactorFromThreads
+        reactor: Any,
         now_s: Callable[[], float],
         told: Told,
         refuse: Callable[[str], object],
@@ -210,7 +210,7 @@ class SlotStores:
             lambda failure: log.failure("trimming the cluster's histories has failed", failure)
         )
 
-    def stop(self) -> Deferred[Any]:  # Any: nobody looks at the result
+    def stop(self) -> Deferred[Any]:
         """Close the stores, when the groups have stopped."""
         if self._ticker.running:
             self._ticker.stop()

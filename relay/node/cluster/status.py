@@ -91,7 +91,7 @@ def cluster_seen(
     nodes = []
     for node in sorted(numbers, key=lambda each: each != own):
         seen = known.get(str(node)) or NodeSeen(node=str(node), up=node == own)
-        more: dict[str, Any] = {"address": addresses.get(node, ""), "here": node == own}  # Any: by the field
+        more: dict[str, Any] = {"address": addresses.get(node, ""), "here": node == own}
         if status is not None:
             more["member"] = "voter" if node in status.voters else "learner" if node in status.learners else ""
             if more["member"] and node in MEMBERS:

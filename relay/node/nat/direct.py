@@ -66,7 +66,7 @@ class DirectPathService(NodeService):
         super().startService()
         self.reconfigure(self._node.config)
 
-    def stopService(self) -> Deferred[Any] | None:  # Any: as in Capability
+    def stopService(self) -> Deferred[Any] | None:
         """All allocations end."""
         self._stop_turn()
         return super().stopService()

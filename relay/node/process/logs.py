@@ -127,7 +127,7 @@ def text_line(event: LogEvent) -> str:
 
 def json_line(event: LogEvent) -> str:
     """The event as one JSON object; ends with a newline."""
-    line: dict[str, Any] = {  # Any: fields are whatever JSON has a form for
+    line: dict[str, Any] = {
         "time": _time(event),
         "level": _level(event),
         "logger": event.get("log_namespace") or "",
@@ -275,7 +275,7 @@ def _plain(value: object) -> object:
         return f"<{type(value).__name__} without text: {type(error).__name__}>"
 
 
-def _encodable(value: Any) -> Any:  # Any: the tree of one line
+def _encodable(value: Any) -> Any:
     """``value`` with lone surrogates escaped: JSON is UTF-8, which has none."""
     if isinstance(value, str):
         return value.encode("utf-8", "backslashreplace").decode()

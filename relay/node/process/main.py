@@ -93,7 +93,7 @@ class Node(MultiService):
         self._early = False
         """It was told to read its configuration again before it ran."""
 
-    def setServiceParent(self, parent: Any) -> None:  # Any: twistd's Application, a componentized service
+    def setServiceParent(self, parent: Any) -> None:
         """Give twistd's application our way of writing logs, unless its command line names another."""
         MultiService.setServiceParent(self, parent)
         if hasattr(parent, "setComponent"):
@@ -272,7 +272,7 @@ class Node(MultiService):
 
     # --- the end ------------------------------------------------------------------------------------------------------
 
-    def stopService(self) -> Any:  # Any: a Deferred of what the services give
+    def stopService(self) -> Any:
         """Everything ends; called by the reactor's shutdown."""
         if self._signals is not None:
             self._signals.remove()

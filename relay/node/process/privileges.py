@@ -54,7 +54,7 @@ class _Terse:
         """As ``TextIO``."""
         return len(text) if MISTAKE in text else self._stream.write(text)
 
-    def __getattr__(self, name: str) -> Any:  # Any: whatever the stream has
+    def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)
 
 

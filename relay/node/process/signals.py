@@ -31,7 +31,7 @@ class Signals:
 
     def __init__(
         self,
-        reactor: Any,  # Any: IReactorCore and IReactorFromThreads together
+        reactor: Any,
         drain: Callable[[], None],
         reload: Callable[[], None],
         reopen: Callable[[], None] = lambda: None,
@@ -41,7 +41,7 @@ class Signals:
         self._reload = reload
         self._reopen = reopen
         self._draining = False
-        self._before: dict[int, Any] = {}  # Any: what signal.signal gives back
+        self._before: dict[int, Any] = {}
 
     def install(self) -> None:
         """Take the signals over; in the main thread only, once the reactor runs."""

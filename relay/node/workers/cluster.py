@@ -157,7 +157,7 @@ class RemoteClusterBackend:
         """Raises ``Unavailable``."""
         raise Unavailable("the node's first worker knows the cluster")
 
-    def hand_over(self, *asked: object) -> Deferred[Any]:  # Any: nothing
+    def hand_over(self, *asked: object) -> Deferred[Any]:
         """Asked only while no leader is known."""
         return fail(Unavailable("no leader is known"))
 

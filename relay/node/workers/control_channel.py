@@ -85,7 +85,7 @@ class ControlChannel:
     def __init__(
         self,
         end: socket.socket,
-        reactor: Any,  # Any: IReactorFDSet
+        reactor: Any,
         heard: Callable[[ControlMessage, list[int]], object],
         lost: Callable[[], object],
     ) -> None:
@@ -129,7 +129,7 @@ class ControlChannel:
         else:
             self._heard(*found)
 
-    def connectionLost(self, reason: Any) -> None:  # Any: as in Twisted
+    def connectionLost(self, reason: Any) -> None:
         """The reactor stops."""
         self._end.close()
 

@@ -29,7 +29,7 @@ class DatagramHandoff:
     def open(self, take: Callable[[Batch], object]) -> None:
         """``take`` gets the datagrams that came to others."""
 
-        def taken(worker: int, content: tuple[bytes, list[Any]], answer: object) -> None:  # Any: of an address
+        def taken(worker: int, content: tuple[bytes, list[Any]], answer: object) -> None:
             take([(content[0], tuple(content[1]))])
 
         self._work.take(self._what, tuple[bytes, list[Any]], taken)

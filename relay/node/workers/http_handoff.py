@@ -73,7 +73,7 @@ _decode: Final = msgspec.msgpack.Decoder(HandoffHeader).decode
 class HttpHandoff:
     """In the place of ``relay.protocols.http.server.HttpServer`` in other workers than 0."""
 
-    def __init__(self, entrance: ListenerContext, reactor: Any, folder: str) -> None:  # Any: what endpoints need
+    def __init__(self, entrance: ListenerContext, reactor: Any, folder: str) -> None:
         self._entrance = entrance
         self._reactor = reactor
         self._folder = folder
@@ -85,7 +85,7 @@ class HttpHandoff:
     def stop(self) -> None:
         """Worker 0 ends them."""
 
-    def take(self, arrival: PendingConnection, transport: Any, data: bytes) -> None:  # Any: whatever carries it
+    def take(self, arrival: PendingConnection, transport: Any, data: bytes) -> None:
         """Serve a connection that speaks gRPC, as ``relay.protocols.grpc.GrpcServer`` does."""
         arrival.arrived()
         pass_on(transport, self.serve(arrival), data)
@@ -161,7 +161,7 @@ class SpliceEnd(Protocol):
             if transport is not None:
                 each.close(transport)
 
-    def close(self, transport: Any) -> None:  # Any: as above
+    def close(self, transport: Any) -> None:
         """When all is written."""
         transport.unregisterProducer()
         transport.loseConnection()
@@ -194,7 +194,7 @@ class ClientEnd(SpliceEnd):
         self._entrance = entrance
         self._deadline: TimerCall | None = None
 
-    def close(self, transport: Any) -> None:  # Any: as above
+    def close(self, transport: Any) -> None:
         """A client that does not take what is left is cut off: nobody counts it any more."""
         self._deadline = self._entrance.wheel.after(TAKE_S, transport.abortConnection)
         super().close(transport)

@@ -51,7 +51,7 @@ class WorkerLinkService(NodeService):
         assert node.place is not None
         self._place = node.place
         self._reactor = node.reactor
-        self._ports: list[Any] = []  # Any: IListeningPort
+        self._ports: list[Any] = []
         self._entrances = node[CoreService].entrances
         self._node = node.place.number + 1
         self._boot = int.from_bytes(os.urandom(BOOT_BYTES), "big") + 1
@@ -147,7 +147,7 @@ class WorkerLinkService(NodeService):
         endpoint = serverFromString(self._reactor, f"{address}:mode=600:lockfile=0")
         endpoint.listen(factory).addCallback(self._ports.append)
 
-    def stopService(self) -> Deferred[Any] | None:  # Any: nobody looks at the result
+    def stopService(self) -> Deferred[Any] | None:
         """Leave the others."""
         super().stopService()
         if self._owns:
@@ -174,7 +174,7 @@ class WorkerLinkService(NodeService):
 class _Transport(TcpTransport):
     """Workers come and go with the node; the log has that already."""
 
-    def __init__(self, *parts: Any) -> None:  # Any: as there
+    def __init__(self, *parts: Any) -> None:
         super().__init__(*parts)
         self.lines = _Lines(self.reactor, self.options.repeat_s)
 

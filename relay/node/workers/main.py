@@ -48,7 +48,7 @@ class WorkerProcess:
         reactor: Any,
         levels: LogLevelFilter,
         writer: LogWriter,
-    ) -> None:  # Any: with all its interfaces
+    ) -> None:
         self._place = place
         self._reactor = reactor
         self._writer = writer
@@ -160,7 +160,7 @@ def main() -> None:
     except ConfigError as error:
         send(end, ControlMessage("failed", text=str(error)))
         raise SystemExit(1) from None
-    run: Any = reactor.run  # Any: IReactorCore does not know that it takes arguments
+    run: Any = reactor.run
     run(installSignalHandlers=False)
 
 

@@ -92,7 +92,7 @@ class MetricsAggregator:
         return sum(each.known.bit for each in self._links.exchange.neighbours.all if work.who_is(each.node) >= 0)
 
 
-def _of(hub: Hub, realm: str, what: str) -> Any:  # Any: a table by name
+def _of(hub: Hub, realm: str, what: str) -> Any:
     place = hub.realms.get(realm)
     return {} if place is None else getattr(place, what)
 

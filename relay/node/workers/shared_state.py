@@ -274,5 +274,5 @@ def _at_once(then: Callable[[], object]) -> None:
     then()
 
 
-def _nothing(*told: Any) -> None:  # Any: whatever it is
+def _nothing(*told: Any) -> None:
     """Nobody waits for it."""

@@ -206,7 +206,7 @@ class DatagramSocket(DatagramSender):
             except Exception:  # noqa: BLE001 - logged; the reactor would close the socket of all for one mistake
                 log.failure("datagrams met an error")
 
-    def connectionLost(self, reason: Any) -> None:  # Any: as in Twisted
+    def connectionLost(self, reason: Any) -> None:
         """The reactor stops."""
         self._socket.close()
 

@@ -153,7 +153,7 @@ class HttpServer:
         lines.extend(b"%b: %b" % header for header in request.headers)
         head = b"\r\n".join(lines) + HEAD_END
 
-        def take(transport: Any, data: bytes, lost: Callable[[], None]) -> None:  # Any: whatever transport carries it
+        def take(transport: Any, data: bytes, lost: Callable[[], None]) -> None:
             # The WebSocket leaves the entrance itself: ``lost`` is not called.
             assert isinstance(request.client, ListenerHttpPeer) and self._entrance.websockets is not None
             arrival = request.client.arrival

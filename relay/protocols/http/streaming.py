@@ -93,7 +93,7 @@ class HttpStreamPeer(Peer):
 
     def __init__(
         self, arrival: PendingConnection, transport: Any, machine: HttpStreamProtocol
-    ) -> None:  # Any: whatever carries it
+    ) -> None:
         self.clock = arrival.entrance.clock
         super().__init__(arrival, transport, "https" if arrival.secure else "http", machine)
 
@@ -114,7 +114,7 @@ class HttpStreamConnection(DialectStreamProtocol):
 
     def __init__(
         self, arrival: PendingConnection, transport: Any, machine: HttpStreamProtocol
-    ) -> None:  # Any: whatever carries it
+    ) -> None:
         super().__init__(arrival.entrance, HttpStreamPeer(arrival, transport, machine), machine)
 
     def connectionMade(self) -> None:
@@ -156,7 +156,7 @@ def carried_on(request: Request, machine: HttpStreamProtocol, data: bytes = b"")
     if denial is not None:
         raise HttpError(*denial)
 
-    def take(transport: Any, read: bytes, lost: Callable[[], None]) -> None:  # Any: whatever transport carries it
+    def take(transport: Any, read: bytes, lost: Callable[[], None]) -> None:
         # The answer leaves the entrance itself: ``lost`` is not called.
         answer = HttpStreamConnection(arrival, transport, machine)
         pass_on(transport, answer)
@@ -180,7 +180,7 @@ def upgraded(request: Request, machine: DialectProtocol) -> Response:
     if denial is not None:
         raise HttpError(*denial)
 
-    def take(transport: Any, read: bytes, lost: Callable[[], None]) -> None:  # Any: whatever transport carries it
+    def take(transport: Any, read: bytes, lost: Callable[[], None]) -> None:
         # The WebSocket leaves the entrance itself: ``lost`` is not called.
         transport.write(upgrade.response(upgrade.Request(request.path, "", "", [], key, False), ""))
         row = DialectSpec(name=machine.name, protocol=machine.name, text=machine.text, messages=lambda _: machine)

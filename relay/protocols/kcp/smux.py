@@ -38,7 +38,7 @@ class SmuxSession:
     def __init__(self, version: int, address: IAddress, build: Callable[[IAddress], IProtocol | None]) -> None:
         self.machine = smux.Smux(False, version)
         self.streams: dict[int, SmuxTransport] = {}
-        self.transport: Any = None  # Any: a KcpTransport
+        self.transport: Any = None
         self.silent = 0
         self._address = address
         self._build = build
@@ -77,7 +77,7 @@ class SmuxSession:
 
     # --- IProtocol ------------------------------------------------------------------------------------------------
 
-    def makeConnection(self, transport: Any) -> None:  # Any: a KcpTransport
+    def makeConnection(self, transport: Any) -> None:
         """The session is there."""
         self.transport = transport
         self.connectionMade()
@@ -154,7 +154,7 @@ class SmuxTransport:
         self.nodelay = carrier.transport.nodelay
         self._carrier = carrier
         self._sid = sid
-        self._producer: Any = None  # Any: an IPushProducer
+        self._producer: Any = None
         self._reasons: frozenset[str] = frozenset()  # why the producer is paused
         self._paused = False  # our reading
         self._held: deque[bytes] = deque()
@@ -253,7 +253,7 @@ class SmuxTransport:
         self.lost(ABORTED)
         self._carrier.flush()
 
-    def registerProducer(self, producer: Any, streaming: bool) -> None:  # Any: an IPushProducer
+    def registerProducer(self, producer: Any, streaming: bool) -> None:
         """``producer`` is told when its stream or the session is full."""
         self._producer = producer
 

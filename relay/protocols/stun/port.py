@@ -32,10 +32,10 @@ ANYWHERE: Final = ("0.0.0.0", "::")
 class StunPort(DatagramPort):
     """``relay.nat.ice.turn.allocation.ClientTransport``. ``ignored``: datagrams that were for nobody."""
 
-    def __init__(self, factory: ProtocolDetectorFactory, reactor: Any) -> None:  # Any: as DatagramPort
+    def __init__(self, factory: ProtocolDetectorFactory, reactor: Any) -> None:
         super().__init__(factory, reactor)
         self.ignored = 0
-        self.allocations: dict[Any, Allocation] = {}  # Any: an Address
+        self.allocations: dict[Any, Allocation] = {}
         self.padded = False
 
     def receive(self, batch: Batch) -> None:
@@ -116,7 +116,7 @@ def _corners(own: Place, ports: dict[Place, StunPort]) -> AlternateAddresses | N
 class StunEndpoint:
     """Listens as an endpoint for streams does. Listening raises ``ConfigError`` or ``OSError``."""
 
-    def __init__(self, reactor: Any, address: str, reuse_port: bool) -> None:  # Any: IReactorFDSet
+    def __init__(self, reactor: Any, address: str, reuse_port: bool) -> None:
         self._reactor = reactor
         self._address = address
         self._reuse_port = reuse_port

@@ -29,7 +29,7 @@ class StunStream(SetupProtocol):
 
     def __init__(self, arrival: PendingConnection) -> None:
         super().__init__(arrival)
-        self.allocations: dict[Any, Allocation] = {}  # Any: the one place
+        self.allocations: dict[Any, Allocation] = {}
         self.padded = True
         self._client = arrival.host or "127.0.0.1", int(getattr(arrival.remote, "port", 0))
         self._full = False

@@ -124,7 +124,7 @@ class RelayPortPool:
         except Exception:  # noqa: BLE001 - logged; the reactor would close the ports of all for one mistake
             log.failure("relayed datagrams met an error")
 
-    def connectionLost(self, reason: Any) -> None:  # Any: as in Twisted
+    def connectionLost(self, reason: Any) -> None:
         """The reactor stops."""
 
     def logPrefix(self) -> str:

@@ -88,7 +88,7 @@ class ChannelLog:
         self.number = number
         self.epoch = epoch
         self.last = 0
-        self.publications: list[Any] = []  # Any: Publications and Parts, and None before start
+        self.publications: list[Any] = []
         self.start = 0
         self.bytes = 0
         self.head_bytes = HEADER_BYTES + len(name.encode())

@@ -43,7 +43,7 @@ class BulkStatement:
         self._power_max = min(ROWS_MAX, VARIABLES_MAX // columns).bit_length() - 1
         self._statements: dict[int, str] = {}
 
-    def run(self, connection: sqlite3.Connection, rows: Sequence[tuple[Any, ...]]) -> None:  # Any: SQL values
+    def run(self, connection: sqlite3.Connection, rows: Sequence[tuple[Any, ...]]) -> None:
         """Execute it with all ``rows``, in their order."""
         place = 0
         left = len(rows)
@@ -53,7 +53,7 @@ class BulkStatement:
             place += count
             left -= count
 
-    def texts(self, connection: sqlite3.Connection, rows: Sequence[tuple[Any, ...]]) -> list[str]:  # Any: as above
+    def texts(self, connection: sqlite3.Connection, rows: Sequence[tuple[Any, ...]]) -> list[str]:
         """Execute it as a query whose one answer is a text with commas, '' or NULL; all their parts."""
         found: list[str] = []
         place = 0

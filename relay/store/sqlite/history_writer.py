@@ -42,8 +42,8 @@ class ChannelWriter:
         self._room = room
         self._options = options
         self._past = past
-        self._rows: list[tuple[Any, ...]] = []  # Any: SQL values
-        self._retained: dict[int, tuple[Any, ...]] = {}  # Any: as above
+        self._rows: list[tuple[Any, ...]] = []
+        self._retained: dict[int, tuple[Any, ...]] = {}
         self.over: dict[ChannelRow, None] = {}
         """Channels that keep more than they should, for trimming."""
 

@@ -69,7 +69,7 @@ class QueueWriter:
         self._keys = keys
         self._room = room
         self._options = options
-        self._rows: list[tuple[Any, ...]] = []  # Any: SQL values
+        self._rows: list[tuple[Any, ...]] = []
         self._action = -1
         self._settled: dict[tuple[int, int], tuple[QueueRow, QueueSettlement]] = {}  # by queue and number
 

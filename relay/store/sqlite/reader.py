@@ -132,7 +132,7 @@ class SqliteReader:
 
     def states(self) -> Sequence[QueueState]:
         """As ``IQueueStore.states``."""
-        rows: list[Any] = self._connection.execute(_STATES).fetchall()  # Any: SQL values
+        rows: list[Any] = self._connection.execute(_STATES).fetchall()
         return [
             QueueState(realm, queue, waiting, dead, size, first, last, bool(paused))
             for realm, queue, waiting, dead, size, first, last, paused in rows
@@ -180,7 +180,7 @@ class ReadOp:
     def __init__(
         self,
         ask: Callable[[SqliteReader], object],
-        done: Callable[[Any], None],  # Any: what ``ask`` gives, or what ``failed`` does
+        done: Callable[[Any], None],
         failed: Callable[[RelayError], object],
     ) -> None:
         self._ask = ask
@@ -225,7 +225,7 @@ def _publications(text: str | None, frames: bytes | None) -> tuple[Publication, 
 def _items(text: str, frames: bytes | None) -> list[QueueItem]:
     found = []
     place = 0
-    rows: list[Any] = msgspec.json.decode(text)  # Any: SQL values
+    rows: list[Any] = msgspec.json.decode(text)
     for number, at_ms, due_ms, expires_ms, priority, deliveries, ordering_key, size, reason in rows:
         frame = (frames or b"")[place : place + size]
         found.append(QueueItem(number, at_ms, due_ms, expires_ms, priority, deliveries, ordering_key, frame, reason))

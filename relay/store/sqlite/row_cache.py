@@ -347,7 +347,7 @@ class RowCache:
         return number
 
 
-def _channel_values(channel: ChannelRow) -> tuple[Any, ...]:  # Any: SQL values
+def _channel_values(channel: ChannelRow) -> tuple[Any, ...]:
     retention = channel.retention
     return (
         channel.realm.number, channel.number, channel.epoch, channel.last, channel.kept, channel.bytes,
@@ -355,7 +355,7 @@ def _channel_values(channel: ChannelRow) -> tuple[Any, ...]:  # Any: SQL values
     )  # fmt: skip
 
 
-def _queue_values(queue: QueueRow) -> tuple[Any, ...]:  # Any: as above
+def _queue_values(queue: QueueRow) -> tuple[Any, ...]:
     return (
         queue.realm.number, queue.number, queue.last, queue.waiting, queue.waiting_bytes, queue.dead, queue.dead_bytes,
         queue.generation, queue.dead_generation, queue.paused,

@@ -417,5 +417,5 @@ class SqlitePresence:
         self._store.submit(CallOp(lambda writer: writer.seen(rows), done))
 
 
-def _itself(error: Any) -> Any:  # Any: a RelayError
+def _itself(error: Any) -> Any:
     return error

@@ -36,7 +36,7 @@ class LogRollbackMarkers:
         directory: str,
         log_directory: str,
         incarnation: bytes,
-        clock: Any,  # Any: IReactorTime
+        clock: Any,
     ) -> None:
         self._log = log_directory
         self._noting = LoopingCall(self._note)

@@ -93,7 +93,7 @@ class Round:
         self.watchers = [Watcher() for _ in clients]
         self._over = False
 
-    async def run(self, fault: Callable[[], Any]) -> float:  # Any: a coroutine
+    async def run(self, fault: Callable[[], Any]) -> float:
         """Seconds until the first acknowledgement after ``fault`` was over."""
         for client, watcher in zip(self.clients, self.watchers, strict=True):
             await client.subscribe(self.channel, watcher)
@@ -172,7 +172,7 @@ async def ended(number: int, server: Server, hold_s: float) -> None:
     await asyncio.to_thread(server.start)
 
 
-FAULTS: Final[dict[str, Callable[[Server, float], Any]]] = {  # Any: coroutines
+FAULTS: Final[dict[str, Callable[[Server, float], Any]]] = {
     "stopped": stopped,
     "killed": partial(ended, signal.SIGKILL),
     "restarted": partial(ended, signal.SIGTERM),
@@ -181,7 +181,7 @@ FAULTS: Final[dict[str, Callable[[Server, float], Any]]] = {  # Any: coroutines
 
 async def campaign(
     redis: RedisProcess, nodes: Sequence[NodeProcess], rounds: int, how: Sequence[str], seed: int, pace: float = 1.0
-) -> list[dict[str, Any]]:  # Any: texts and numbers, a row for each fault
+) -> list[dict[str, Any]]:
     """``pace`` makes the faults shorter."""
     chance = random.Random(seed)
     rows = {name: Counter[str](dict.fromkeys(COUNTED, 0)) for name in how}
@@ -231,7 +231,7 @@ def allowed(kind: str, way: str, fault: str) -> str:
 
 def broker_campaign(
     kind: str, rounds: int, how: Sequence[str], seed: int, pace: float = 1.0
-) -> list[dict[str, Any]]:  # Any: as above
+) -> list[dict[str, Any]]:
     """With a broker and nodes of its own."""
     chance = random.Random(seed)
     rows: dict[tuple[str, str], Counter[str]] = {}
@@ -265,7 +265,7 @@ def broker_campaign(
     ]  # fmt: skip
 
 
-def is_ok(rows: Sequence[dict[str, Any]]) -> bool:  # Any: as above
+def is_ok(rows: Sequence[dict[str, Any]]) -> bool:
     """Nothing that must not be."""
     return not any(row[name] for row in rows for name in WRONG if name not in row["allowed"].split(", "))
 
@@ -277,7 +277,7 @@ def redis_campaign(rounds: int, how: Sequence[str], seed: int, pace: float = 1.0
         return asyncio.run(campaign(redis, nodes, rounds, how, seed, pace))
 
 
-ENGINES: Final[dict[str, Callable[[int, Sequence[str], int], list[dict[str, Any]]]]] = {  # Any: as above
+ENGINES: Final[dict[str, Callable[[int, Sequence[str], int], list[dict[str, Any]]]]] = {
     "redis": redis_campaign,
     "redis-bus": partial(broker_campaign, "redis"),
     **{kind: partial(broker_campaign, kind) for kind in ("kafka", "nats", "rabbitmq", "mqtt")},

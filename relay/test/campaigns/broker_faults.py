@@ -149,7 +149,7 @@ async def one_round(
     return [(each, at - mended) for each, at in zip(figures, back, strict=True)]
 
 
-def bridge(section: dict[str, Any]) -> dict[str, Any]:  # Any: a configuration as JSON
+def bridge(section: dict[str, Any]) -> dict[str, Any]:
     """The routes of ``ways``."""
     soon = {"retry_s_max": 0.5}
     return section | {
@@ -163,7 +163,7 @@ def scene(kind: str) -> Iterator[tuple[BrokerProcess | RedisProcess, Outside | N
     """A broker; a node with bridges to it, and a second one on its bus, as far as it can be either."""
     with contextlib.ExitStack() as stack:
         server: BrokerProcess | RedisProcess
-        config: dict[str, Any] = {}  # Any: as above
+        config: dict[str, Any] = {}
         outside = None
         server = RedisProcess() if kind == "redis" else BROKERS[kind](SAVING if kind == "mqtt" else "")
         stack.callback(server.close)

@@ -49,7 +49,7 @@ LEASE_S: Final = 1.0
 BACK_OFF_S: Final = 0.5
 PUT_OFF_S: Final = 1.0
 SCHEDULED_S: Final = 2.0
-CONFIG: Final[dict[str, Any]] = {  # Any: a configuration as JSON
+CONFIG: Final[dict[str, Any]] = {
     "timing": {"drain_s": 0.2, "heartbeat_s": 1, "handshake_timeout_s": HANDSHAKE_S, "resume_window_s": 10},
     "limits": {"frames_per_s_max": 200, "bytes_per_s_max": 1_000_000},
     "channels": [{"pattern": "kept", "history": {}}],
@@ -98,11 +98,11 @@ class Line:
         """Connect."""
         return cls(*await asyncio.open_connection("127.0.0.1", port))
 
-    def say(self, kind: str, **more: Any) -> None:  # Any: JSON
+    def say(self, kind: str, **more: Any) -> None:
         """Send a frame."""
         self._writer.write(json.dumps({"kind": kind, **more}).encode() + b"\n")
 
-    async def hear(self, kind: str) -> dict[str, Any]:  # Any: JSON
+    async def hear(self, kind: str) -> dict[str, Any]:
         """The next frame of that kind; pings are answered meanwhile. Raises ``ConnectionError`` at the end."""
         while line := await self._reader.readline():
             frame: dict[str, Any] = json.loads(line)
@@ -144,7 +144,7 @@ class Run:
         elif late_s > LATE_S + self.lag_s:
             self.wrong.append(f"{what}: {late_s:.3f} s late")
 
-    async def run(self, steps: Sequence[int] = STEPS) -> dict[str, Any]:  # Any: numbers and lists for printing
+    async def run(self, steps: Sequence[int] = STEPS) -> dict[str, Any]:
         """Start, set the clock again and again, look at what came of it."""
         self.node.start()
         clients = [await self._talker(number) for number in range(self.sessions)]
@@ -187,7 +187,7 @@ class Run:
             if changed.state == "waiting":
                 self.wrong.append(f"session {number} over {way.name} was closed")
 
-        def event(event: Any) -> None:  # Any: the SDK's event
+        def event(event: Any) -> None:
             nonlocal last
             count, sent = event.value
             if count != last + 1:
@@ -325,7 +325,7 @@ def main() -> int:
     parser.add_argument("--reactors", default="uv,epoll")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
-    figures: dict[str, Any] = {}  # Any: as ``Run.run``
+    figures: dict[str, Any] = {}
     for reactor in options.reactors.split(","):
         run = Run(reactor, options.sessions, options.seconds)
         try:

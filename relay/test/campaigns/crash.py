@@ -50,7 +50,7 @@ DRAIN_S: Final = 60.0
 DISK_BYTES: Final = 48 << 20
 SYNCS: Final = "fsync,fdatasync,sync_file_range"
 QUEUE: Final = "crash.jobs"
-CONFIG: Final[dict[str, Any]] = {  # Any: a configuration as JSON
+CONFIG: Final[dict[str, Any]] = {
     "channels": [{"pattern": "crash.**", "history": {"kind": "durable", "messages_max": 0, "bytes_max": 0}}],
     "history": {"under_way_max": 10_000},
     "queues": [{"pattern": "crash.**", "backoff_s_min": 0.0, "deliveries_max": 1_000_000}],
@@ -123,7 +123,7 @@ class Campaign:
         self.start_s = 0.0
         self.in_flight = 0
 
-    async def run(self) -> dict[str, Any]:  # Any: the figures
+    async def run(self) -> dict[str, Any]:
         """The figures."""
         options = self.options
         begun = time.monotonic()
@@ -266,7 +266,7 @@ class Campaign:
         if status <= 0:
             self.problems.append(f"the node ended with status {status} after a failed sync")
 
-    async def _until(self, condition: Any, problem: str) -> None:  # Any: a callable
+    async def _until(self, condition: Any, problem: str) -> None:
         deadline = time.monotonic() + END_S
         while not condition():
             if time.monotonic() > deadline:
@@ -325,7 +325,7 @@ class Campaign:
     def _found(self) -> list[str]:
         return [*self.problems, *(each for channel in self.channels for each in channel.problems), *self.queue.problems]
 
-    def _figures(self, seconds: float) -> dict[str, Any]:  # Any: numbers, and the problems
+    def _figures(self, seconds: float) -> dict[str, Any]:
         channels = [*self.channels, *self._archive]
         problems = [*self.problems, *(each for one in channels for each in one.problems), *self.queue.problems]
         outcomes = [channel.outcomes for channel in channels]

@@ -265,7 +265,7 @@ class Reader(Bare):
             if not end.next:
                 return rows, end.epoch
 
-    async def queue(self, queue: str) -> dict[str, Any]:  # Any: JSON
+    async def queue(self, queue: str) -> dict[str, Any]:
         """What the node says of a queue."""
         final, _ = await self.answer(write(kinds.QUEUE_KIND, {"op": "info"}, name=queue))
         found: dict[str, Any] = msgspec.json.decode(final.body)

@@ -51,7 +51,7 @@ CLIENTS: Final = 20
 """Of MQTT, whose sessions wait for them."""
 GROWTH_MAX: Final = 64_000_000
 """Bytes that the node may take more at the end than after the first tenth."""
-CONFIG: Final[dict[str, Any]] = {  # Any: a configuration as JSON
+CONFIG: Final[dict[str, Any]] = {
     "log": {"level": "warn"}, "timing": {"drain_s": 0.2, "resume_window_s": 1},
     "channels": [{"pattern": "g.kept.**", "history": {}}],
     "stored_sessions": {"session_bytes_max": 20_000}, "limits": {"subscriptions_max": 20},
@@ -154,7 +154,7 @@ class Centrifuge:
         return client_frame(self._opcode, data, MASK)
 
 
-DIALECTS: Final[dict[str, Any]] = {"wamp": Wamp, "mqtt": Mqtt, "centrifuge": Centrifuge}  # Any: the classes above
+DIALECTS: Final[dict[str, Any]] = {"wamp": Wamp, "mqtt": Mqtt, "centrifuge": Centrifuge}
 
 
 class Campaign:
@@ -177,7 +177,7 @@ class Campaign:
             with suppress(OSError):
                 await self._connection(self._make(self._rng))
 
-    async def _connection(self, speaker: Any) -> None:  # Any: one of DIALECTS
+    async def _connection(self, speaker: Any) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", self._port)
         try:
             writer.write(speaker.login)
@@ -226,15 +226,15 @@ class Good:
                 await asyncio.sleep(0.05)
             await asyncio.sleep(0.2)
 
-    def _hear(self, event: Any) -> None:  # Any: the SDK's event
+    def _hear(self, event: Any) -> None:
         self.heard += event.value == self.heard + 1
 
 
-async def campaign(node: NodeProcess, names: list[str], wanted: int, seed: int) -> dict[str, Any]:  # Any: figures
+async def campaign(node: NodeProcess, names: list[str], wanted: int, seed: int) -> dict[str, Any]:
     """All dialects, one after the other; the figures."""
     good = Good(node)
     beside = asyncio.ensure_future(good.run())
-    figures: dict[str, Any] = {}  # Any: as above
+    figures: dict[str, Any] = {}
     most = 0
     for name in names:
         begun = time.monotonic()

@@ -65,7 +65,7 @@ class Campaign:
         self.problems: list[str] = []
         self.leaders: dict[int, set[int]] = defaultdict(set)  # by term
 
-    async def run(self) -> dict[str, Any]:  # Any: the figures
+    async def run(self) -> dict[str, Any]:
         """The figures."""
         begun = time.monotonic()
         chosen = self._chosen()
@@ -215,7 +215,7 @@ class Campaign:
             self.problems += log_differences(directories)
         cluster.close()
 
-    def _figures(self, seconds: float) -> dict[str, Any]:  # Any: as above
+    def _figures(self, seconds: float) -> dict[str, Any]:
         totals: Counter[str] = Counter()
         for each in self.counts.values():
             totals.update(each)
@@ -247,7 +247,7 @@ def _percentile_ms(times: list[float], percent: int) -> float | None:
     return round(sorted(times)[max(0, math.ceil(len(times) * percent / 100) - 1)] * 1000, 1) if times else None
 
 
-def show(figures: dict[str, Any]) -> None:  # Any: as above
+def show(figures: dict[str, Any]) -> None:
     """A table for people."""
     heads = "".join(f"{f'{name} p50, p99 ms':>22}" for name in TIMES.values())
     print(f"{'fault':20} {'rounds':>6}{heads} {'writes':>8} {'unknown':>8} {'injected':>8}")
@@ -286,7 +286,7 @@ def parser() -> argparse.ArgumentParser:
     return made
 
 
-async def _run(options: argparse.Namespace) -> dict[str, Any]:  # Any: the figures
+async def _run(options: argparse.Namespace) -> dict[str, Any]:
     """A campaign that leaves nothing behind when it is told to end."""
     task = asyncio.current_task()
     assert task is not None

@@ -195,7 +195,7 @@ class Traffic:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def _condition(call: Call) -> dict[str, Any]:  # Any: arguments of ``put``
+def _condition(call: Call) -> dict[str, Any]:
     if call.action != "cas":
         return {}
     old = call.argument[0]
@@ -230,7 +230,7 @@ class Watcher:
                 pass  # asked again, on the next connection
             await asyncio.sleep(0.05)
 
-    def _take(self, answer: dict[str, Any]) -> None:  # Any: JSON
+    def _take(self, answer: dict[str, Any]) -> None:
         for event in answer["events"]:
             if event["type"] == "put":
                 self.events.append((event["revision"], event["key"], event["value"].rstrip(PADDING)))

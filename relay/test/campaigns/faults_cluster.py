@@ -73,7 +73,7 @@ class FaultNode:
         self.log_file = self.folder / "log"
         self.process: subprocess.Popen[bytes] | None = None
         self.port = PORT if cluster.network is not None else free_port()
-        self.change: dict[str, Any] = {}  # Any: a configuration as JSON
+        self.change: dict[str, Any] = {}
         self.environment: dict[str, str] = {}
 
     @property
@@ -102,7 +102,7 @@ class FaultNode:
         found = [line for line in self.log.splitlines() if "Unhandled" in line]
         return [f"node {self.node} met a mistake: {line[-600:]}" for line in found[:1]]
 
-    def config(self) -> dict[str, Any]:  # Any: as above
+    def config(self) -> dict[str, Any]:
         """Its configuration."""
         cluster = self.cluster
         interface = "0.0.0.0" if cluster.network is not None else "127.0.0.1"

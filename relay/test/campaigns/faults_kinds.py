@@ -392,7 +392,7 @@ async def _wrong_file(scene: Scene) -> None:
     cluster = node.config()["cluster"]
     other = max(scene.cluster.nodes) + 1
     peers = cluster["peers"]
-    wrong: list[tuple[dict[str, Any], str]] = [  # Any: a configuration as JSON
+    wrong: list[tuple[dict[str, Any], str]] = [
         ({"name": "other"}, "belongs to cluster"),
         ({"node": other, "peers": [*peers, {"node": other, "address": "tcp:127.0.0.1:1"}]}, "belongs to node"),
         ({"peers": [*peers, {"node": other, "address": "tcp:127.0.0.1:1"}]}, "the log decides"),

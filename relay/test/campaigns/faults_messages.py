@@ -77,7 +77,7 @@ class Follower:
         assert event.offset is not None
         self.got[event.name].append((event.offset, event.value))
 
-    async def _work(self, queue: str, delivery: Any) -> None:  # Any: the SDK's delivery
+    async def _work(self, queue: str, delivery: Any) -> None:
         self._ledger.delivered(queue, delivery.offset, delivery.value)
         try:
             await delivery.ack()
@@ -207,7 +207,7 @@ class Messages:
                     self._spawn(client, self._one(client, put))
             await asyncio.sleep(PACE_S)
 
-    def _spawn(self, client: Client, coroutine: Coroutine[Any, Any, None]) -> None:  # Any: the loop's business
+    def _spawn(self, client: Client, coroutine: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(coroutine)
         self._under_way[client].add(task)
         task.add_done_callback(self._under_way[client].discard)
@@ -229,7 +229,7 @@ class Messages:
                 ledger.unanswered(number, "put" if put else "publication")
 
 
-def _offset(stored: Any) -> int:  # Any: an event, or the answer to a publication
+def _offset(stored: Any) -> int:
     return int(stored.offset)
 
 

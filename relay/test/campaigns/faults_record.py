@@ -39,12 +39,12 @@ class Call:
 
     key: str
     action: str  # read, write, cas
-    argument: Any  # Any: as ``kv_histories.register`` has it
+    argument: Any
     called: int
     began_s: float
     returned: int | None = None
     ended_s: float = 0.0
-    result: Any = None  # Any: as above
+    result: Any = None
     revision: int = 0
     end: str = "unknown"  # done, refused (a condition did not hold), not_done, unknown
 
@@ -61,14 +61,14 @@ class Record:
         self.calls: list[Call] = []
         self._moment = 0
 
-    def begin(self, key: str, action: str, argument: Any, now_s: float) -> Call:  # Any: as above
+    def begin(self, key: str, action: str, argument: Any, now_s: float) -> Call:
         """An operation is sent."""
         self._moment += 1
         call = Call(key, action, argument, self._moment, now_s)
         self.calls.append(call)
         return call
 
-    def end(self, call: Call, end: str, now_s: float, result: Any = None, revision: int = 0) -> None:  # Any: as above
+    def end(self, call: Call, end: str, now_s: float, result: Any = None, revision: int = 0) -> None:
         """It ended."""
         self._moment += 1
         call.end, call.ended_s, call.result, call.revision = end, now_s, result, revision

@@ -52,7 +52,7 @@ BODIES: Final[dict[int, type]] = {
     kinds.GOODBYE: handshake.Goodbye,
 }  # fmt: skip
 PARSERS: Final = ("binary", "text", "websocket", "names", "handshake", "filters")
-CONFIG: Final[dict[str, Any]] = {  # Any: a configuration as JSON
+CONFIG: Final[dict[str, Any]] = {
     "timing": {"handshake_timeout_s": 3, "drain_s": 0.2},
     "slow": {"queue_bytes_max": 262144, "stalled_s_max": 3},
     "log": {"level": "warn"},
@@ -206,12 +206,12 @@ class Garbage:
                 await asyncio.sleep(0.02)
             await asyncio.sleep(0.5)
 
-    def _heard_over(self, name: str, event: Any) -> None:  # Any: the SDK's event
+    def _heard_over(self, name: str, event: Any) -> None:
         self.got_over[name] += 1
         if event.value != self.got_over[name]:
             self.trouble.append(f"heard {event.value} over {name}, expected {self.got_over[name]}")
 
-    def _heard(self, event: Any) -> None:  # Any: the SDK's event
+    def _heard(self, event: Any) -> None:
         self.good_got += 1
         if event.value != self.good_got:
             self.trouble.append(f"heard {event.value}, expected {self.good_got}")
@@ -250,7 +250,7 @@ def _parse(what: str, unit: bytes, rng: random.Random) -> None:
         machine.receive(frame)
         machine.receive(mutated(frame, rng))
         return
-    dialect: Any = JsonLines() if what == "json" else BinaryStream()  # Any: either of two dialects
+    dialect: Any = JsonLines() if what == "json" else BinaryStream()
     if what == "binary":
         dialect.receive(hello(True))
     cut = rng.randrange(len(unit) + 1)
@@ -265,7 +265,7 @@ def _parse(what: str, unit: bytes, rng: random.Random) -> None:
 
 async def campaign(
     node: NodeProcess, ways: dict[str, Way], seconds: float, seed: int
-) -> dict[str, Any]:  # Any: figures for printing
+) -> dict[str, Any]:
     """Run it all; the figures."""
     warm = Garbage(node, ways, min(5.0, seconds / 4), seed + 1)
     await warm.run()

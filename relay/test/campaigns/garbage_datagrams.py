@@ -32,7 +32,7 @@ class _Line:
     """In the place of the client's line: speaks frames that are wrong."""
 
     def __init__(self) -> None:
-        self.transport: Any = None  # Any: a connection over datagrams
+        self.transport: Any = None
         self.open = asyncio.get_running_loop().create_future()
         self.over = False
         self.ready = True
@@ -112,7 +112,7 @@ async def attack(url: str, options: ClientOptions, rng: random.Random, tried: Co
     loop = asyncio.get_running_loop()
     address = parse(url)
     line = _Line()
-    taken: Any = line  # Any: it is no Line, and does what one does here
+    taken: Any = line
     make: Callable[..., Any] = maker(address, options, AsyncioRuntime(loop, options), taken)
     name = f"{address.scheme}{' in the secure channel' if address.key else ''}"
     transport, protocol = await loop.create_datagram_endpoint(

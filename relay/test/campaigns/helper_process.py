@@ -24,14 +24,14 @@ LAG_EVERY_S: Final = 0.05
 class Helper:
     """One process of ``python -m module``, with a JSON object as its task."""
 
-    def __init__(self, module: str, task: Any) -> None:  # Any: JSON, or a Struct
+    def __init__(self, module: str, task: Any) -> None:
         text = msgspec.json.encode(task).decode()
         self._module = module
         self._process = subprocess.Popen(
             [sys.executable, "-m", module, text], text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE
         )
 
-    def hear(self) -> Any:  # Any: JSON
+    def hear(self) -> Any:
         """The next thing that it says. Raises ``RuntimeError`` when it has ended."""
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
@@ -39,13 +39,13 @@ class Helper:
             raise RuntimeError(f"{self._module} ended with status {self._process.wait()}")
         return json.loads(line)
 
-    def order(self, what: Any) -> None:  # Any: JSON
+    def order(self, what: Any) -> None:
         """Tell it something."""
         assert self._process.stdin is not None
         self._process.stdin.write(json.dumps(what) + "\n")
         self._process.stdin.flush()
 
-    def end(self) -> Any:  # Any: JSON
+    def end(self) -> Any:
         """No more orders; the last thing that it says."""
         self.finish()
         found = self.hear()
@@ -72,7 +72,7 @@ def task(kind: type[T]) -> T:
     return msgspec.json.decode(sys.argv[1], type=kind)
 
 
-def say(what: Any) -> None:  # Any: JSON
+def say(what: Any) -> None:
     """Tell the campaign."""
     print(json.dumps(what), flush=True)
 

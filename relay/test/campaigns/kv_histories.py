@@ -161,7 +161,7 @@ class Run:
         operation = self.operations[place]
         self.moment += 1
         if isinstance(outcome, Failure):
-            error: Any = outcome.value  # Any: checked here
+            error: Any = outcome.value
             if not isinstance(error, RelayError):
                 outcome.raiseException()
             self.outcomes[error.outcome] += 1
@@ -181,7 +181,7 @@ class Run:
         ]
 
 
-def campaign(first: int, last: int) -> dict[str, Any]:  # Any: numbers and lists
+def campaign(first: int, last: int) -> dict[str, Any]:
     """The figures of all seeds from ``first`` to ``last``."""
     sums: dict[str, Any] = {"seeds": last - first + 1}
     broken: list[int] = []
@@ -189,7 +189,7 @@ def campaign(first: int, last: int) -> dict[str, Any]:  # Any: numbers and lists
         for seed in range(first, last + 1):
             run = Run(seed)
             run.go()
-            members: Any = run.cluster.running()  # Any: their machines are those patched in
+            members: Any = run.cluster.running()
             states = {digest(each.machines[1]) for each in members}
             if len(members) != 3 or len(states) != 1 or not linearizable(run.history(), "", register):
                 broken.append(seed)

@@ -29,7 +29,7 @@ UNDER_WAY: Final = 20
 LOAD_S: Final = (0.02, 0.4)
 END_S: Final = 30.0
 TOPIC: Final = "crash/t"
-CONFIG: Final[dict[str, Any]] = {"log": {"level": "warn"}}  # Any: a configuration as JSON
+CONFIG: Final[dict[str, Any]] = {"log": {"level": "warn"}}
 
 
 class Device:
@@ -87,7 +87,7 @@ class Device:
                 first, start, end = found
                 self._handle(first, packet_in(first, Reader(frames.data, start, end), V3))
 
-    def _handle(self, first: int, packet: Any) -> None:  # Any: as ``Said``
+    def _handle(self, first: int, packet: Any) -> None:
         assert self._writer is not None
         if first & 0xF0 == 0x30:
             if packet.qos < 2 or packet.id not in self.taken:
@@ -107,7 +107,7 @@ class Device:
             self._writer.write(b"\x70\x02" + packet[1].to_bytes(2))
 
 
-async def campaign(node: NodeProcess, rounds: int, rng: random.Random) -> dict[str, Any]:  # Any: figures
+async def campaign(node: NodeProcess, rounds: int, rng: random.Random) -> dict[str, Any]:
     """Numbers until the node has been killed so often; what came of it."""
     receiver, sender = Device("receiver", node.stream, "crash/#"), Device("sender", node.stream)
     running = [asyncio.create_task(receiver.run())]

@@ -34,7 +34,7 @@ UNDER_WAY: Final = 4
 """Questions over each transport that keep the node busy, while none of them waits for long."""
 BEFORE_S: Final = 5.0
 AFTER_S: Final = 20.0
-CONFIG: Final[dict[str, Any]] = {  # Any: a configuration as JSON
+CONFIG: Final[dict[str, Any]] = {
     "timing": {"drain_s": 0.2},
     "handlers": {"plugins": ["relay.test.campaigns.overload_work:Plugin"]},
     "log": {"level": "warn"},
@@ -54,7 +54,7 @@ def _clients(node: NodeProcess, way: Way, number: int, sessions: int, outstandin
 
 def campaign(
     node: NodeProcess, ways: Sequence[Way], sessions: int, outstanding: int, seconds: float, pace: float = 1.0
-) -> dict[str, Any]:  # Any: numbers and lists for printing
+) -> dict[str, Any]:
     """Load a node that has started; ``pace`` makes everything but the overload shorter."""
     processes = [_clients(node, way, at, max(2, sessions // len(ways)), outstanding) for at, way in enumerate(ways)]
     try:
@@ -104,7 +104,7 @@ def campaign(
     }
 
 
-def _normal_after(rows: Sequence[dict[str, Any]], before: float, after: float) -> float | None:  # Any: ``Second``
+def _normal_after(rows: Sequence[dict[str, Any]], before: float, after: float) -> float | None:
     """How long after the load was less the last unusually slow answer came; None: there were no answers."""
     usual = max((row["longest_s"] for row in rows if before - BEFORE_S + 2 <= row["at"] < before - 1), default=0.0)
     late = [row["at"] + 1 - after for row in rows if row["at"] > after and row["longest_s"] > max(2 * usual, NORMAL_S)]

@@ -114,8 +114,8 @@ class Clients:
             self.lost[changed.reason] += 1
         self.resumed += bool(changed.state == "ready" and changed.resumed)
 
-    def _listener(self, session: Session) -> Any:  # Any: a callback of the SDK
-        def event(event: Any) -> None:  # Any: the SDK's event
+    def _listener(self, session: Session) -> Any:
+        def event(event: Any) -> None:
             if event.value != session.got + 1:
                 self.wrong.append(f"session {session.number} got {event.value} after {session.got}")
             session.got = event.value

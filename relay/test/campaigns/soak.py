@@ -48,12 +48,12 @@ RSS_TOLERANCE: Final = 0.02
 RSS_ROWS: Final = 12
 LAG_S_MAX: Final = 2.0
 """Half of what datagrams wait for an acknowledgement at most."""
-CONFIG: Final[dict[str, Any]] = {  # Any: a configuration as JSON
+CONFIG: Final[dict[str, Any]] = {
     "timing": {"resume_window_s": 60, "drain_s": 0.2, "heartbeat_s": 10},
     "limits": {"provider_grace_s": 60},
     "log": {"level": "warn"},
 }
-CLUSTER_CONFIG: Final[dict[str, Any]] = {  # Any: as above
+CLUSTER_CONFIG: Final[dict[str, Any]] = {
     **CONFIG,
     # Histories that are full early: what grows until then is no leak.
     "channels": [{"pattern": "kept.*", "history": {"kind": "durable", "messages_max": 200}}],
@@ -67,7 +67,7 @@ WRONG: Final = (
 )  # fmt: skip
 """The figures that have to be 0."""
 
-Figures = dict[str, Any]  # Any: numbers and lists for printing
+Figures = dict[str, Any]
 Meanwhile = Callable[[NodeProcess, float], list[int]]
 
 
@@ -167,7 +167,7 @@ def soak_cluster(nodes: ClusterProcesses, load: Load, restart_s: float) -> Figur
 
 def _verdict(
     ways: Sequence[Way], seconds: float, found: Sequence[dict[str, Any]], broken: dict[str, Any], rss: Sequence[int]
-) -> dict[str, Any]:  # Any: as the processes say it
+) -> dict[str, Any]:
     figures: dict[str, Any] = {"transports": " ".join(way.name for way in ways), "seconds": seconds}
     for name, first in found[0].items():
         values = [each[name] for each in found]
@@ -224,7 +224,7 @@ def main() -> int:
     node = NodeProcess(CONFIG)
     ways = chosen(options.transports, node, parser)
 
-    def campaign() -> dict[str, Any]:  # Any: as ``soak``
+    def campaign() -> dict[str, Any]:
         figures = soak(node, [ways], load)
         figures["node_errors"] = node.log.count("Traceback")
         figures["ok"] = figures["ok"] and not figures["node_errors"]

@@ -68,7 +68,7 @@ class Member:
         self.resumed = 0
         self.reset = 0
 
-    def event(self, event: Any) -> None:  # Any: the SDK's event
+    def event(self, event: Any) -> None:
         """A publication of the group: the next number of its sender, or something is wrong."""
         sender, number, _ = event.value
         expected = self.got.get(sender, 0) + 1
@@ -83,7 +83,7 @@ class Member:
         else:
             self.twice += 1
 
-    def asked(self, call: Any) -> int:  # Any: the SDK's pull
+    def asked(self, call: Any) -> int:
         """A neighbour's question."""
         self.done[call.value] += 1
         return int(call.value) + 1
@@ -154,7 +154,7 @@ class Soak:
         kinds = self.share.channels
         return f"{kinds[member.group // len(self.share.doors) % len(kinds)]}.{member.group}"
 
-    async def _paced(self, per_s: float, end: float, act: Any) -> None:  # Any: a method without arguments
+    async def _paced(self, per_s: float, end: float, act: Any) -> None:
         due = time.monotonic()
         while (now := time.monotonic()) < end:
             # A machine that is too slow for the rate gets a lower one: arrears are let go.
@@ -164,7 +164,7 @@ class Soak:
                 due += 1 / per_s
             await asyncio.sleep(0.01)
 
-    def _spawn(self, coroutine: Any) -> None:  # Any: a coroutine
+    def _spawn(self, coroutine: Any) -> None:
         task = asyncio.create_task(coroutine)
         self.under_way.add(task)
         task.add_done_callback(self.under_way.discard)
@@ -229,7 +229,7 @@ class Soak:
             if other is not member
         )
 
-    def figures(self) -> dict[str, Any]:  # Any: numbers and lists
+    def figures(self) -> dict[str, Any]:
         """What came of it."""
         wrong = [each for member in self.members for each in member.wrong]
         resumed: Counter[str] = Counter()

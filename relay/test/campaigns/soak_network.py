@@ -33,7 +33,7 @@ async def main(ways: Ways) -> None:
     """Carry and break until there are no more orders."""
     lag = Lag()
     rng = random.Random(ways.seed)
-    networks: list[Any] = [  # Any: both have the same methods, the links are their own
+    networks: list[Any] = [
         BadDatagrams(("127.0.0.1", ports[0]), rng.randrange(1000)) if datagrams
         else Balancer(partial(rng.sample, ports, len(ports)))
         for ports, datagrams in ways.ports

@@ -166,7 +166,7 @@ def resident() -> int:
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
-def campaign(name: str, count: int, seed: int = 1) -> dict[str, Any]:  # Any: figures for printing
+def campaign(name: str, count: int, seed: int = 1) -> dict[str, Any]:
     """The figures of one transport."""
     target = TARGETS[name]()
     source = target.datagrams(random.Random(seed))

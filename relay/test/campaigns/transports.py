@@ -46,7 +46,7 @@ class Way:
         return self.name in DATAGRAMS
 
 
-def client_options(node: NodeProcess, **more: Any) -> ClientOptions:  # Any: of ClientOptions
+def client_options(node: NodeProcess, **more: Any) -> ClientOptions:
     """What clients need for every way to ``node``."""
     return ClientOptions(kcp=KCP, tls=TlsFiles(ca=str(node.folder / "certificate.pem")), **more)
 
@@ -56,7 +56,7 @@ def plain_ways(node: NodeProcess) -> list[Way]:
     return [Way("tcp", node.stream, "tcp://127.0.0.1:{}"), Way("ws", node.web, "ws://127.0.0.1:{}/ws")]
 
 
-def every_transport(node: NodeProcess, **limits: Any) -> dict[str, Way]:  # Any: keys of the section ``kcp``
+def every_transport(node: NodeProcess, **limits: Any) -> dict[str, Way]:
     """Add the listeners to ``node``, which has not started; the ways to it by name."""
     secure = free_port()
     udp, udps, kcp, quic = (free_port() for _ in range(4))

@@ -130,7 +130,7 @@ def outcomes(total: int) -> Iterator[tuple[Row, str, bool]]:
             yield row, *_caught(with_node, row, total)
 
 
-def _caught(made: Any, *arguments: Any) -> tuple[str, bool]:  # Any: one of the two above and what it takes
+def _caught(made: Any, *arguments: Any) -> tuple[str, bool]:
     try:
         said, right = made(*arguments)
         return said, right

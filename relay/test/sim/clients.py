@@ -133,7 +133,7 @@ class _Call:
 
     __slots__ = ("action", "argument", "called", "key", "node")
 
-    def __init__(self, key: str, action: str, argument: Any, called: int, node: int) -> None:  # Any: of the action
+    def __init__(self, key: str, action: str, argument: Any, called: int, node: int) -> None:
         self.key = key
         self.action = action
         self.argument = argument
@@ -272,7 +272,7 @@ class Clients:
     def _go(self, coroutine: Coroutine[Any, Any, None]) -> None:
         Deferred.fromCoroutine(coroutine).addErrback(self._mistake)
 
-    def _mistake(self, failure: Any) -> None:  # Any: Failure
+    def _mistake(self, failure: Any) -> None:
         if failure.check(GeneratorExit) is None:
             self._world.failed = self._world.failed or failure.value
 
@@ -338,7 +338,7 @@ class Clients:
         gate: Deferred[Any] = Deferred()
         self._gates[gate] = number
 
-        def told(result: Any) -> None:  # Any: a Result or a Failure
+        def told(result: Any) -> None:
             if not gate.called:
                 gate.callback(result)
 
@@ -394,12 +394,12 @@ class Clients:
         self._moment += 1
         return self._moment
 
-    def _call(self, key: str, action: str, argument: Any, node: int) -> _Call:  # Any: of the action
+    def _call(self, key: str, action: str, argument: Any, node: int) -> _Call:
         call = _Call(key, action, argument, self._now(), node)
         self._calls[call] = None
         return call
 
-    def _done(self, call: _Call, result: Any) -> None:  # Any: of the action
+    def _done(self, call: _Call, result: Any) -> None:
         if self._calls.pop(call, self) is not None:
             return  # its node had ended
         self.outcomes["ok"] += 1

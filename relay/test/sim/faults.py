@@ -206,7 +206,7 @@ class Faults:
 
         self._for(0.1 + 6 * dice.random() ** 3, heal)
 
-    def changed(self, node: Node, raft: Any) -> None:  # Any: RaftState
+    def changed(self, node: Node, raft: Any) -> None:
         """A node has another configuration. If majorities need not overlap, it is between the nodes that know of it and
         those that do not yet."""
         dice = self._wanted("retake", 0.15)

@@ -46,7 +46,7 @@ class _Seen:
     def __init__(self) -> None:
         self.applied = 0
         self.committed = 0
-        self.configuration: Any = None  # Any: Configuration
+        self.configuration: Any = None
         self.role = 0
         self.term = 0
         self.durable: tuple[int, int, int, int] | None = None  # last index and term, term, vote
@@ -99,7 +99,7 @@ class Invariants:
                     self._world.faults.changed(node, raft)
                 seen.configuration = raft.configuration
 
-    def _role(self, node: Node, group: int, raft: Any, seen: _Seen) -> None:  # Any: RaftState
+    def _role(self, node: Node, group: int, raft: Any, seen: _Seen) -> None:
         if raft.term < seen.term:
             self.violated(f"no regress: node {node.number} goes from term {seen.term} to {raft.term}")
         was = seen.role == LEADER and seen.term == raft.term
@@ -136,7 +136,7 @@ class Invariants:
         state = node.log.group(group).hard_state
         return state.term > term or (state.term, state.vote) == (term, candidate)
 
-    def _committed(self, node: Node, group: int, raft: Any, seen: _Seen) -> None:  # Any: RaftState
+    def _committed(self, node: Node, group: int, raft: Any, seen: _Seen) -> None:
         committed = raft.log.committed
         if committed < seen.committed:
             self.violated(f"no regress: node {node.number} committed {seen.committed}, now {committed}")
@@ -171,7 +171,7 @@ class Invariants:
         seen.committed = committed
 
     def _without_quorum(self, group: int, configuration: Any, index: int, raft: Any) -> str:
-        """Which voters have an entry durably, if they are no majority; else ''."""  # Any: Configuration, RaftState
+        """Which voters have an entry durably, if they are no majority; else ''."""
         term = raft.log.term_or_zero(index)
         for half in (configuration.incoming, configuration.outgoing):
             have = []
@@ -288,7 +288,7 @@ class Invariants:
         if node.groups is not None:
             self._world.faults.restored(node, node.groups.replicas[group].raw.raft.lead)
 
-    def applied(self, node: Node, group: int, entries: Any, results: Any) -> None:  # Any: Entry and Result
+    def applied(self, node: Node, group: int, entries: Any, results: Any) -> None:
         """The state machine of a node did ``entries``."""
         seen = self.seen(node, group)
         known = self._applied[group]

@@ -298,7 +298,7 @@ class World:
             for said in self.said:
                 said.due.discard((client, name))
 
-    def say(self, client: Client, kind: int, name: str, said: dict[str, Any], **more: Any) -> None:  # Any: fields
+    def say(self, client: Client, kind: int, name: str, said: dict[str, Any], **more: Any) -> None:
         """The next message; an answer is wanted, or not."""
         excused = self.now_s < self.killed_s + NEWS_S
         made = Said(client, len(self.said), at_s=self.now_s, excused=excused, **said)

@@ -52,7 +52,7 @@ MESSAGE_SEEDS: Final = "1-200"
 
 SIMULATED: Final = ("caught", "seconds", "seeds", "simulator")
 
-Verdict = dict[str, Any]  # Any: JSON
+Verdict = dict[str, Any]
 
 
 def load() -> dict[str, Verdict]:

@@ -67,7 +67,7 @@ class CheckedMachine(KeyValueMachine):
         self._node = node
         self._group = group
 
-    def apply(self, entries: Any) -> Any:  # Any: a sequence of Entry; results
+    def apply(self, entries: Any) -> Any:
         """Apply, then compare."""
         results = super().apply(entries)
         self._node.world.invariants.applied(self._node, self._group, entries, results)
@@ -205,7 +205,7 @@ class Node:
         if not self.damaged:
             self.world.invariants.violated(f"node {self.number} refuses to start: {why}")
 
-    def _write(self, log: WriteAheadLog, writes: list[Any]) -> None:  # Any: writes of the log
+    def _write(self, log: WriteAheadLog, writes: list[Any]) -> None:
         if writes:
             log.submit(writes)
             while log.run_once():

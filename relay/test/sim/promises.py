@@ -90,7 +90,7 @@ class CheckedGroup:
         self._group = group
         self._promises = promises
 
-    def __getattr__(self, name: str) -> Any:  # Any: whatever the group has
+    def __getattr__(self, name: str) -> Any:
         return getattr(self._group, name)
 
     def propose(self, data: bytes, done: Done) -> None:

@@ -21,7 +21,7 @@ DELAYS_S: Final = (0.0, 0.0, 0.02, 0.08)
 class Door:
     """The store, as ``node`` has it."""
 
-    def __init__(self, cluster: LinkedCluster, node: int, store: Any) -> None:  # Any: IQueueStore
+    def __init__(self, cluster: LinkedCluster, node: int, store: Any) -> None:
         self._cluster = cluster
         self._node = node
         self._store = store
@@ -34,7 +34,7 @@ class Door:
         """As ``IQueueStore``."""
         self._cluster.write(self._node, partial(self._store.settle, batch, done))
 
-    def __getattr__(self, name: str) -> Any:  # Any: its other methods
+    def __getattr__(self, name: str) -> Any:
         return getattr(self._store, name)
 
 

@@ -199,7 +199,7 @@ class World:
 
     # --- clients ----------------------------------------------------------------------------------------------------
 
-    def ask(self, client: Client, kind: int, queue: str, about: int = 0, **more: Any) -> None:  # Any: fields
+    def ask(self, client: Client, kind: int, queue: str, about: int = 0, **more: Any) -> None:
         """A request."""
         asked = Asked(kind, queue, about, self.now_s, self.safe(client, (queue, about)))
         if kind == kinds.PUSH:

@@ -17,7 +17,7 @@ class Event:
 
     def __init__(
         self, at_s: float, node: Any, function: Callable[..., object] | None, arguments: tuple[Any, ...]
-    ) -> None:  # Any: a Node, or None for what is nobody's; and its own arguments
+    ) -> None:
         self.at_s = at_s
         self.node = node
         self.life = 0 if node is None else node.life
@@ -92,7 +92,7 @@ class NodeClock:
 
     __slots__ = ("_node", "_schedule", "_since_s", "_started_s", "rate")
 
-    def __init__(self, schedule: Schedule, node: Any, rate: float, started_s: float) -> None:  # Any: a Node
+    def __init__(self, schedule: Schedule, node: Any, rate: float, started_s: float) -> None:
         self._schedule = schedule
         self._node = node
         self._since_s = schedule.now_s

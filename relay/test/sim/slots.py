@@ -299,12 +299,12 @@ STEPS_BY_WEIGHT: Final = (
 )  # fmt: skip
 
 
-def _answered(batch: Sequence[Any]) -> None:  # Any: Append or Put
+def _answered(batch: Sequence[Any]) -> None:
     for each in batch:
         each.context.append(1)
 
 
-def _keep(found: dict[int, list[Any]], node: int, items: Any) -> None:  # Any: Items
+def _keep(found: dict[int, list[Any]], node: int, items: Any) -> None:
     found[node] = list(items)
 
 

@@ -27,7 +27,7 @@ class Traveller:
         """Those that it has connected to."""
         self._core = core
         self._seq = self._received = 0
-        self._sent: list[tuple[int, str, object, dict[str, Any]]] = []  # Any: fields
+        self._sent: list[tuple[int, str, object, dict[str, Any]]] = []
 
     @property
     def session(self) -> str:
@@ -51,13 +51,13 @@ class Traveller:
         self.guest, self.here = None, False
         return guest
 
-    def send(self, kind: int, name: str = "", body: object = None, **more: Any) -> None:  # Any: fields
+    def send(self, kind: int, name: str = "", body: object = None, **more: Any) -> None:
         """A frame of the session: now, or when it is back."""
         self._sent.append((kind, name, body, {"seq": 0, **more}))
         if self.here and self.guest is not None and self.guest.peer.closed is None:
             self.guest.send(kind, name, body, **self._sent[-1][3])
 
-    def ask(self, kind: int, name: str = "", body: object = None, **more: Any) -> int:  # Any: fields
+    def ask(self, kind: int, name: str = "", body: object = None, **more: Any) -> int:
         """One that wants an answer; its ``seq``."""
         self._seq += 1
         self.send(kind, name, body, seq=self._seq, **more)

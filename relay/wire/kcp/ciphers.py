@@ -32,7 +32,7 @@ from relay.errors import ConfigError
 from relay.wire.kcp.salsa20 import Salsa20
 from relay.wire.kcp.segment import DATAGRAM_BYTES_MAX
 
-CFB: Any  # Any: a class that moves between releases
+CFB: Any
 try:
     from cryptography.hazmat.decrepit.ciphers.modes import CFB
 except ImportError:  # cryptography before 47
@@ -184,7 +184,7 @@ class AesCfb(CrcCipher):
     """AES in full-block CFB with a fixed vector."""
 
     def __init__(self, key: bytes) -> None:
-        self._cipher: Any = Cipher(algorithms.AES(key), CFB(INITIAL_VECTOR))  # Any: the mode is
+        self._cipher: Any = Cipher(algorithms.AES(key), CFB(INITIAL_VECTOR))
 
     def encrypted(self, plain: bytes) -> bytes:
         """In CFB."""

@@ -48,7 +48,7 @@ class ReplicaStorage:
         """See :class:`relay.cluster.raft.storage.Storage`, as all of these."""
         return self._log.initial_state()[0], self._conf_state
 
-    def entries(self, low: int, high: int, size_max: int) -> Any:  # Any: a sequence of Entry
+    def entries(self, low: int, high: int, size_max: int) -> Any:
         """Of the log."""
         return self._log.entries(low, high, size_max)
 
@@ -150,7 +150,7 @@ class SnapshotBuilder:
         chunks = _cut(replica.machine.snapshot(), self._host.options.snapshot_chunk_bytes)
         create = self._stores.snapshots.create
 
-        def created(writer: Any, error: BaseException | None) -> None:  # Any: SnapshotWriter
+        def created(writer: Any, error: BaseException | None) -> None:
             if error is not None:
                 self._taken(0, error)
             else:
@@ -181,7 +181,7 @@ class SnapshotBuilder:
     def _commit(self, writer: SnapshotWriter) -> None:
         snapshots, number = self._stores.snapshots, self._replica.number
 
-        def committed(result: Any, error: BaseException | None) -> None:  # Any: see ``work``
+        def committed(result: Any, error: BaseException | None) -> None:
             if error is not None:
                 self._taken(0, error)
                 return

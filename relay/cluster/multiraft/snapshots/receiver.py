@@ -121,7 +121,7 @@ class SnapshotReceiver:
                 pass  # it is read to its end once, so that it is known to be whole
             return _chunks(stores.snapshots, identity)  # it may be larger than the memory
 
-        def stored(chunks: Any, error: BaseException | None) -> None:  # Any: the chunks, or None
+        def stored(chunks: Any, error: BaseException | None) -> None:
             if receiving.ended:
                 return
             if error is not None:
@@ -178,7 +178,7 @@ class SnapshotReceiver:
             self._give_up(self._receiving)
 
 
-def _chunks(snapshots: Snapshots, identity: Any) -> Iterator[bytes]:  # Any: the store's own identity
+def _chunks(snapshots: Snapshots, identity: Any) -> Iterator[bytes]:
     """What a snapshot holds; the file is open from the first chunk to the last."""
     reader = snapshots.read(identity)
     try:

@@ -30,7 +30,7 @@ class _Sending:
         self.node = node
         self.message = message
         self.tick = tick  # of the last progress
-        self.reader: Any = None  # Any: SnapshotReader, and
+        self.reader: Any = None
         self.chunks: Iterator[bytes] | None = None  # its chunks
         self.reading = True
         self.sent = 0
@@ -67,7 +67,7 @@ class SnapshotSender:
         self._replica.wake()
         stores, number = self._stores, self._replica.number
 
-        def opened(reader: Any, error: BaseException | None) -> None:  # Any: SnapshotReader
+        def opened(reader: Any, error: BaseException | None) -> None:
             if sending.ended:
                 if error is None:
                     stores.background(reader.close, _ignore)
@@ -88,7 +88,7 @@ class SnapshotSender:
         sending.reading = True
         chunks = sending.chunks
 
-        def read(chunk: Any, error: BaseException | None) -> None:  # Any: bytes, or None at the end
+        def read(chunk: Any, error: BaseException | None) -> None:
             sending.reading = False
             if sending.ended:
                 return

@@ -77,12 +77,12 @@ class MultiHopRouter:
         self._passed_bytes_max = passed_bytes_max
         self._role = role
         self._learnt = learnt
-        self._upper: Any = None  # Any: IRaftReceiver, from ``start`` on
+        self._upper: Any = None
         self._ways = 0
         self._routes: dict[int, list[HopRoute]] = {}
         self._paths: list[PathAdvertisement] = []
         self._version = 1
-        self._soon: Any = None  # Any: IDelayedCall
+        self._soon: Any = None
         self._looks = LoopingCall(self._look)
         self._looks.clock = clock
 

@@ -136,7 +136,7 @@ class QueueLeader:
         except errors.RelayError as error:
             refuse(error)
 
-    def _consume(self, session: Any, node: int, ask: QueueRequest, message: Message) -> None:  # Any: as below
+    def _consume(self, session: Any, node: int, ask: QueueRequest, message: Message) -> None:
         session.peer = None if ask.away else CONNECTED
         if session.node != node:
             # It has moved. If this is a late word of the node that it has left, the other one consumes again.
@@ -154,7 +154,7 @@ class QueueLeader:
         for each in list(self._stand_ins.values()):
             self._release(_session(each))
 
-    def _release(self, session: Any) -> None:  # Any: as below
+    def _release(self, session: Any) -> None:
         if not self._queues.hosted.consumes(session):
             if session.ending is not None:
                 session.ending.cancel()
@@ -168,7 +168,7 @@ class QueueLeader:
                 self._becomes(each, internode.CUT)
                 each.ending = self._hub.wheel.after(GONE_S, partial(self._becomes, each, internode.ENDED))
 
-    def _stand_in(self, node: int, realm: str, sender: Any) -> Any:  # Any: a Sender; a session, as queues see it
+    def _stand_in(self, node: int, realm: str, sender: Any) -> Any:
         found = self._stand_ins.get(sender.session)
         if found is None:
             found = self._stand_ins[sender.session] = RemoteSessionProxy(self._hub, self._nodes, node, realm, sender)
@@ -179,7 +179,7 @@ class QueueLeader:
         found.user, found.sender = sender.user, sender  # it may speak for somebody else now
         return found
 
-    def _becomes(self, session: Any, what: int) -> None:  # Any: as above
+    def _becomes(self, session: Any, what: int) -> None:
         queues = self._queues.hosted
         if what == internode.AWAY:
             session.peer = None
@@ -209,5 +209,5 @@ class QueueLeader:
         self._nodes.tell(node, session, error_message(error, number))
 
 
-def _session(stand_in: RemoteSessionProxy) -> Any:  # Any: a session in all that queues look at
+def _session(stand_in: RemoteSessionProxy) -> Any:
     return stand_in

@@ -65,7 +65,7 @@ class IdentityRecord(msgspec.Struct, frozen=True):
     """An ``Identity``: what it may, and whatever else there is to say."""
 
     permit: Permit
-    said: dict[str, Any]  # Any: by the field
+    said: dict[str, Any]
 
     @classmethod
     def of(cls, identity: Identity) -> IdentityRecord:
@@ -179,7 +179,7 @@ def step(number: int, said: msgspec.Struct | bytes) -> Message:
     return Message(kinds.REPLY, "", body, kinds.RAW, kinds.MORE, number)
 
 
-def read(message: Message, type_: Any) -> Any:  # Any: what the type says
+def read(message: Message, type_: Any) -> Any:
     """What a step says. Raises ``msgspec.DecodeError``."""
     return msgspec.json.decode(message.body, type=type_)
 

@@ -33,10 +33,10 @@ _unpack = CHANNEL.unpack_from
 class ClientTransport(Protocol):
     """Where clients come: a UDP port, or one connection. ``padded``: it is a stream, whose frames end at 4 bytes."""
 
-    allocations: dict[Any, Allocation]  # Any: the client's address as the socket gives it
+    allocations: dict[Any, Allocation]
     padded: bool
 
-    def send(self, datagrams: Sequence[bytes], place: Any) -> None:  # Any: as above
+    def send(self, datagrams: Sequence[bytes], place: Any) -> None:
         """Send, or drop."""
 
     def released(self) -> None:
@@ -92,7 +92,7 @@ class Allocation:
         username: str,
         account: Account,
         traffic: RelayState,
-    ) -> None:  # Any: as in Wire
+    ) -> None:
         self.wire = wire
         self.client = client
         self.relay = relay

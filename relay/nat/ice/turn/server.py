@@ -112,7 +112,7 @@ class TurnServer:
         """Username and password, good for ``credentials_s``."""
         return accounts.credentials(self._secret, realm, user, self._wall() + self._config.credentials_s)
 
-    def receive(self, wire: ClientTransport, datagram: bytes, client: Any) -> None:  # Any: as in Wire
+    def receive(self, wire: ClientTransport, datagram: bytes, client: Any) -> None:
         """A STUN message that is no binding request."""
         try:
             asked = stun.decode(datagram, MESSAGE_BYTES_MAX)
@@ -186,7 +186,7 @@ class TurnServer:
 
     def _carry_out(
         self, wire: ClientTransport, client: Any, asked: StunMessage, key: bytes
-    ) -> bytes:  # Any: as in Wire
+    ) -> bytes:
         if stun.unknown_in(asked):
             raise _Refusal(stun.UNKNOWN_ATTRIBUTE)
         allocation = wire.allocations.get(client)
@@ -202,7 +202,7 @@ class TurnServer:
 
     # --- the methods ----------------------------------------------------------------------------------------------
 
-    def _allocate(self, wire: ClientTransport, client: Any, asked: StunMessage, key: bytes) -> bytes:  # Any: as in Wire
+    def _allocate(self, wire: ClientTransport, client: Any, asked: StunMessage, key: bytes) -> bytes:
         wishes, now = asked.attributes, self._clock()
         if wishes.get(stun.REQUESTED_TRANSPORT) != UDP:
             raise _Refusal(442 if stun.REQUESTED_TRANSPORT in wishes else 400)

@@ -93,7 +93,7 @@ class ExternalProxyDriver:
     policies: tuple[config.Policy, ...] = ()
     """Those that the program has."""
 
-    def __init__(self, reactor: Any, proxy: Proxy, folder: Path, node: Callable[[], str]) -> None:  # Any: all of it
+    def __init__(self, reactor: Any, proxy: Proxy, folder: Path, node: Callable[[], str]) -> None:
         self.error = ""
         self._reactor = reactor
         self._proxy = proxy

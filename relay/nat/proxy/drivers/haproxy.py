@@ -114,7 +114,7 @@ class HAProxy(ExternalProxyDriver):
     name = "haproxy"
     policies = get_args(config.Policy)
 
-    def __init__(self, reactor: Any, proxy: Proxy, folder: Path, node: Callable[[], str]) -> None:  # Any: as there
+    def __init__(self, reactor: Any, proxy: Proxy, folder: Path, node: Callable[[], str]) -> None:
         super().__init__(reactor, proxy, folder, node)
         self._socket = ""
         self._head = ""

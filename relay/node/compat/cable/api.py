@@ -110,7 +110,7 @@ class CableApi:
         """In relay's own words."""
         return await self._ask(node.SHOW_NODE)
 
-    async def _ask(self, operation: Operation[Any, Answer], **fields: object) -> Answer:  # Any: its request
+    async def _ask(self, operation: Operation[Any, Answer], **fields: object) -> Answer:
         try:
             request: Asked = msgspec.convert(fields, operation.request)
         except msgspec.ValidationError as error:

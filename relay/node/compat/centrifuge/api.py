@@ -365,7 +365,7 @@ def _stepped(step: messages.Stepped) -> Json:
     return {"result": _place(step.publish)}
 
 
-def _value(said: MessageShown | messages.Called) -> Any:  # Any: as JSON has it
+def _value(said: MessageShown | messages.Called) -> Any:
     """A body as Centrifuge's clients get it in JSON."""
     return next((each for each in (said.body, said.text, said.data) if each is not UNSET), None)
 

@@ -48,11 +48,11 @@ def routes(hub: Hub) -> list[Route]:
     return [*found, *(Route("OPTIONS", path, preflight) for path in {each.path for each in found})]
 
 
-Make = Callable[[Any, bytes, Callable[[bytes], bytes]], "HttpStreamProtocol"]  # Any: the Setting
+Make = Callable[[Any, bytes, Callable[[bytes], bytes]], "HttpStreamProtocol"]
 """Makes a machine of its setting, what the client sends (its content type), and what makes a head of another one."""
 
 
-def _stream(make: Make) -> Callable[[Request], Any]:  # Any: as Handler
+def _stream(make: Make) -> Callable[[Request], Any]:
     async def serve(request: Request) -> Response:
         headers = shared(request)
         if request.method == "HEAD":
@@ -65,21 +65,21 @@ def _stream(make: Make) -> Callable[[Request], Any]:  # Any: as Handler
     return serve
 
 
-def _lines(setting: Any, sent: bytes, start: Callable[[bytes], bytes]) -> HttpStreamProtocol:  # Any: as Make
+def _lines(setting: Any, sent: bytes, start: Callable[[bytes], bytes]) -> HttpStreamProtocol:
     if sent == PROTOBUF:
         return http_streaming.ProtobufStream(setting, start(PROTOBUF))
     return http_streaming.JsonLines(setting, start(b"application/json"))
 
 
-def _events(setting: Any, sent: bytes, start: Callable[[bytes], bytes]) -> HttpStreamProtocol:  # Any: as Make
+def _events(setting: Any, sent: bytes, start: Callable[[bytes], bytes]) -> HttpStreamProtocol:
     return http_streaming.ServerSent(setting, start(b"text/event-stream") + BEGINNING)
 
 
-def _one_way_lines(setting: Any, sent: bytes, start: Callable[[bytes], bytes]) -> HttpStreamProtocol:  # Any: as Make
+def _one_way_lines(setting: Any, sent: bytes, start: Callable[[bytes], bytes]) -> HttpStreamProtocol:
     return http_streaming.UnidirectionalLines(setting, start(b"application/json"))
 
 
-def _one_way_events(setting: Any, sent: bytes, start: Callable[[bytes], bytes]) -> HttpStreamProtocol:  # Any: as Make
+def _one_way_events(setting: Any, sent: bytes, start: Callable[[bytes], bytes]) -> HttpStreamProtocol:
     return http_streaming.UnidirectionalEvents(setting, start(b"text/event-stream") + BEGINNING)
 
 

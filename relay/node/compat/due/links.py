@@ -92,7 +92,7 @@ class DueLinkFactory(protocol.Factory):
 class _Link(protocol.Protocol):
     """Frames in; out, a count of what the transport has been given since it was full."""
 
-    transport: Any  # Any: whatever transport carries it
+    transport: Any
 
     def __init__(self, links: DueLinkFactory, name: str, frame_bytes_max: int) -> None:
         self._links = links
@@ -223,7 +223,7 @@ class OutgoingLink(protocol.Factory):
         self._links = links
         self._name = name
         self._endpoint = endpoint
-        self._connecting: Deferred[Any] | None = None  # Any: nobody looks at the result
+        self._connecting: Deferred[Any] | None = None
         self._open: _Asking | None = None
         self._waiting = bytearray()
         self._retry_s = 0.0
@@ -239,7 +239,7 @@ class OutgoingLink(protocol.Factory):
         _check_room(links, self._name, len(self._waiting) + len(frame))
         self._waiting += frame
         if self._connecting is None:
-            connecting: Deferred[Any] = self._endpoint.connect(self)  # Any: first the protocol, which is an _Asking
+            connecting: Deferred[Any] = self._endpoint.connect(self)
             self._connecting = connecting
             connecting.addCallback(lambda asking: asking.greeted)
             connecting.addTimeout(links.section.connect_s, links.clock).addCallbacks(self._greeted, self._failed)

@@ -59,7 +59,7 @@ class Locator:
         self._commands.start()
         self._events.start()
 
-    def stop(self) -> Deferred[Any]:  # Any: nobody looks at the result
+    def stop(self) -> Deferred[Any]:
         """Close behind what was written."""
         return gatherResults([self._commands.stop(), self._events.stop()])
 
@@ -90,8 +90,8 @@ class Locator:
 
         return self._done(self._commands.ask("HGETALL", f"{self._prefix}:user:{uid}:node").addCallback(read))
 
-    def _done(self, asked: Deferred[Any]) -> Deferred[bool]:  # Any: what Redis answers
-        def failed(failure: Any) -> bool:  # Any: a Failure
+    def _done(self, asked: Deferred[Any]) -> Deferred[bool]:
+        def failed(failure: Any) -> bool:
             self._warn("locator", f"the locator fails: {failure.getErrorMessage()}")
             return False
 
@@ -102,7 +102,7 @@ class Locator:
         for uid in self.nodes if self._commands.protocol is not None else ():
             self._read(uid)
 
-    def _subscribe(self, protocol: Any) -> None:  # Any: txredisapi's
+    def _subscribe(self, protocol: Any) -> None:
         self._done(protocol.subscribe(f"{self._prefix}:cluster:node:event").addCallback(self._read_all))
 
     def _heard(self, channel: bytes, content: bytes) -> None:

@@ -204,11 +204,11 @@ class _Machine(DueProtocol):
         super().__init__(entrance)
 
     @property
-    def identity(self) -> Any:  # Any: as ``DialectProtocol``
+    def identity(self) -> Any:
         return self._identity
 
     @identity.setter
-    def identity(self, identity: Any) -> None:  # Any: as ``DialectProtocol``
+    def identity(self, identity: Any) -> None:
         self._identity = identity
         if identity is not None:
             self.guest.speaks_for(identity.user)

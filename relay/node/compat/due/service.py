@@ -44,7 +44,7 @@ class DueService(NodeService):
     def __init__(self, node: NodeServices) -> None:
         config, core, section = node.config, node[CoreService], node.config.due_cluster
         assert section is not None
-        self.port: Any = None  # Any: the reactor's
+        self.port: Any = None
         self._section = section
         self._reactor = reactor = node.reactor
         self._id = section.id or core.node_id

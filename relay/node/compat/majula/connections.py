@@ -33,7 +33,7 @@ class NullTransport:
         self._entrance = entrance
         self._host = host
         self._over = False
-        self._producer: Any = None  # Any: an IPushProducer
+        self._producer: Any = None
         self.stream = DialectStreamProtocol(
             entrance, Peer(PendingConnection(entrance, None, host), self, label, machine), machine
         )
@@ -67,7 +67,7 @@ class NullTransport:
         """As ``loseConnection``."""
         self.loseConnection()
 
-    def registerProducer(self, producer: Any, streaming: bool) -> None:  # Any: an IPushProducer
+    def registerProducer(self, producer: Any, streaming: bool) -> None:
         """Tell it when to pause."""
         self._producer = producer
 

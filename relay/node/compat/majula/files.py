@@ -24,7 +24,7 @@ BLOCK_BYTES: Final = 4096
 """What a file counts at least."""
 PARTS: Final = ".relay-*.part"
 
-InThread = Callable[..., Awaitable[Any]]  # Any: what the function gives
+InThread = Callable[..., Awaitable[Any]]
 
 
 class _File:

@@ -49,7 +49,7 @@ class InboundStreams:
         """``answer`` gets the result once; as in Majula, that of a failure has the key ``error``."""
         self.keep(self._answer(node, function, params, answer), function)
 
-    def keep(self, work: Coroutine[Any, Any, None], function: str) -> None:  # Any: what it waits for
+    def keep(self, work: Coroutine[Any, Any, None], function: str) -> None:
         """Let ``work`` go on among those that are ``running``."""
         running = Deferred.fromCoroutine(work)
         self.running.add(running)

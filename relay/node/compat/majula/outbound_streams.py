@@ -30,7 +30,7 @@ ALL: Final = "0.0.0.0"
 class OutboundStreams:
     """All methods raise ``RelayError``. A port stays open until the node stops."""
 
-    def __init__(self, home: CoreAdapter, reactor: Any, wheel: TimerWheel) -> None:  # Any: IReactorTCP
+    def __init__(self, home: CoreAdapter, reactor: Any, wheel: TimerWheel) -> None:
         self._home = home
         self._reactor = reactor
         self._wheel = wheel

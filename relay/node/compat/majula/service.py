@@ -86,7 +86,7 @@ class MajulaService(NodeService):
             # The other node would take a close for the end of its file.
             stub.reset("the node is stopping", tell=False)
 
-    def stopService(self) -> Deferred[Any]:  # Any: nobody looks at the result
+    def stopService(self) -> Deferred[Any]:
         """As ``drain``; then wait for the disk."""
         super().stopService()
         self.drain()

@@ -34,7 +34,7 @@ UNKNOWN_HOST: Final = "0.0.0.0"
 class StreamSocket(protocol.Protocol):
     """A connection as the ``End`` of ``stub``, which is paused until the connection is made."""
 
-    transport: Any  # Any: a TCP transport of either reactor, or a stream of relay's tunnels
+    transport: Any
 
     def __init__(
         self, network: Network, wheel: TimerWheel, make: Callable[[StreamSocket], Stub], made: Callable[[Stub], None]
@@ -106,7 +106,7 @@ class TargetConnector:
 
     def __init__(
         self, network: Network, reactor: Any, wheel: TimerWheel, tunnel: Callable[[str], TunnelEndpoint | None]
-    ) -> None:  # Any: IReactorTCP and IReactorTime
+    ) -> None:
         self._network = network
         self._reactor = reactor
         self._wheel = wheel

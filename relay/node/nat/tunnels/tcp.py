@@ -41,7 +41,7 @@ class TcpIngress(protocol.ServerFactory):
         wheel: TimerWheel,
         config: Callable[[], Tunnels],
         visitors: set[IngressConnection],
-    ) -> None:  # Any: IReactorTCP
+    ) -> None:
         self.visitors = visitors
         self.name = name
         self.port = port
@@ -78,7 +78,7 @@ class TcpIngress(protocol.ServerFactory):
 class IngressConnection(TimerEntry, protocol.Protocol):
     """One connection, and the sink of its stream."""
 
-    transport: Any  # Any: a TCP transport of either reactor
+    transport: Any
 
     def __init__(self, door: TcpIngress, host: str, port: int) -> None:
         TimerEntry.__init__(self)

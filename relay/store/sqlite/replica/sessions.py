@@ -113,10 +113,10 @@ class ReplicaSessions:
         """Those of these sessions that ``holder`` has."""
         self._ask(lambda file: [found for each in numbers for found in _session(file, each, holder)], done)
 
-    def _ask(self, ask: Callable[[sqlite3.Connection], object], done: Callable[[Any], None]) -> None:  # Any: of ask
+    def _ask(self, ask: Callable[[sqlite3.Connection], object], done: Callable[[Any], None]) -> None:
         self._store.submit(CallOp(lambda writer: None, lambda _: self._read(ask, done)))
 
-    def _read(self, ask: Callable[[sqlite3.Connection], object], done: Callable[[Any], None]) -> None:  # Any: of ask
+    def _read(self, ask: Callable[[sqlite3.Connection], object], done: Callable[[Any], None]) -> None:
         self._store.ask(ReadOp(lambda reader: reader.at_one_moment(ask), done, lambda error: error))
 
 

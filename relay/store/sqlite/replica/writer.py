@@ -113,7 +113,7 @@ class EntryOp(Op):
     def __init__(self, index: int, data: bytes, done: Callable[[EntryOp], object]) -> None:
         self.index = index
         self.command: Command | None = None
-        self.batch: list[Any] = []  # Any: by the operation
+        self.batch: list[Any] = []
         self.result: object = None
         self.error: RelayError | None = None
         self.taken = False

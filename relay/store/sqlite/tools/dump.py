@@ -15,7 +15,7 @@ from relay.store.quota import READ_BYTES_MAX
 ROWS_MAX: Final = 1000
 """Names or messages of a page; of frames about ``READ_BYTES_MAX``."""
 
-Row = dict[str, Any]  # Any: SQL values
+Row = dict[str, Any]
 
 _CHANNELS: Final = (
     "SELECT n.name, c.channel, c.epoch FROM channel_names n JOIN channels c USING (realm, channel)"
@@ -58,7 +58,7 @@ def messages(connection: sqlite3.Connection, realm: str | None, queue: str | Non
 
 def _names(
     connection: sqlite3.Connection, sql: str, realm: str | None, name: str | None
-) -> Iterator[tuple[str, int, str, int, Any]]:  # Any: an epoch or a generation
+) -> Iterator[tuple[str, int, str, int, Any]]:
     """Each channel or queue: the realm's name and number, its own, and what else ``sql`` has of it."""
     realms = connection.execute("SELECT name, id FROM realms WHERE ?1 IS NULL OR name = ?1 ORDER BY name", (realm,))
     for realm_name, realm_number in realms.fetchall():
@@ -69,7 +69,7 @@ def _names(
             after = rows[-1][0]
 
 
-def _pages(connection: sqlite3.Connection, sql: str, owner: tuple[int, ...]) -> Iterator[tuple[Any, ...]]:  # Any: SQL
+def _pages(connection: sqlite3.Connection, sql: str, owner: tuple[int, ...]) -> Iterator[tuple[Any, ...]]:
     """Rows of ``owner``, whose first column is their place."""
     after = -1
     while page := _page(connection.execute(sql, (*owner, after, ROWS_MAX))):
@@ -77,7 +77,7 @@ def _pages(connection: sqlite3.Connection, sql: str, owner: tuple[int, ...]) -> 
         after = page[-1][0]
 
 
-def _page(cursor: sqlite3.Cursor) -> list[tuple[Any, ...]]:  # Any: SQL values
+def _page(cursor: sqlite3.Cursor) -> list[tuple[Any, ...]]:
     rows = []
     size = 0
     for row in cursor:

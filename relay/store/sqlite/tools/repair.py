@@ -246,7 +246,7 @@ class _Reading:
         self._table = table
         self.complete = True
 
-    def rows(self, new: sqlite3.Connection) -> Iterator[tuple[Any, ...]]:  # Any: SQL values
+    def rows(self, new: sqlite3.Connection) -> Iterator[tuple[Any, ...]]:
         """Rows, some of them twice. ``new`` has the names already."""
         yield from self._both_ways("", (), _KEYS[self._table])
         if self._table in _OWNED and not self.complete:
@@ -254,7 +254,7 @@ class _Reading:
             for realm, number in new.execute(f"SELECT realm, {owner} FROM {names}").fetchall():
                 yield from self._both_ways(f"WHERE realm = ? AND {owner} = ?", (realm, number), key)
 
-    def _both_ways(self, where: str, values: tuple[int, ...], key: str) -> Iterator[tuple[Any, ...]]:  # Any: as above
+    def _both_ways(self, where: str, values: tuple[int, ...], key: str) -> Iterator[tuple[Any, ...]]:
         before = self.complete
         self.complete = True
         yield from self._one_way(where, values, key, "ASC")
@@ -264,7 +264,7 @@ class _Reading:
 
     def _one_way(
         self, where: str, values: tuple[int, ...], key: str, way: str
-    ) -> Iterator[tuple[Any, ...]]:  # Any: as above
+    ) -> Iterator[tuple[Any, ...]]:
         order = ", ".join(f"{each} {way}" for each in key.split(", "))
         try:
             cursor = self._connection.execute(f"SELECT * FROM {self._table} {where} ORDER BY {order}", values)

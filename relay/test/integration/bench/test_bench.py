@@ -81,7 +81,7 @@ class Generators(SynchronousTestCase):
         cases += [("one-to-one", "unix", "relay-json"), ("echo", "ws", "relay"), ("rpc", "ws", "relay-json")]
         with node() as server:
             for name, transport, dialect in cases:
-                small: Any = {"connections": 6, "seconds": 0.05, "warmup": 0.02}  # Any: options by name
+                small: Any = {"connections": 6, "seconds": 0.05, "warmup": 0.02}
                 if name == "channels":
                     small["channels"] = 20
                 if name in ("queue", "durable"):

@@ -16,7 +16,7 @@ from relay.bridges.otel.exporter import END_S, OtlpPipeline
 from relay.config.tracing import Tracing
 from relay.test.support.fixtures.otel import WAIT_S, SpanCollector
 
-reactor: Any = running  # Any: with all its interfaces
+reactor: Any = running
 
 
 class CollectorTests(TestCase):

@@ -79,7 +79,7 @@ class Fairness(SynchronousTestCase):
             return await held[-1]
 
         service = OutsideService(name="s", procedures=(ServiceProcedure(name="p", path="/p"),), calls_max=10)
-        listed: Any = Listed()  # Any: for a catalog
+        listed: Any = Listed()
         provider = ServiceProvider(service, Registry(kind="etcd"), listed, SimpleNamespace(call=call), core.clock)
         provider.instances.update([Instance("x")])
         provider.instances.known["x"].well = True
@@ -100,11 +100,11 @@ class Fairness(SynchronousTestCase):
 class Calling(WithServers):
     """Calls over loopback."""
 
-    async def provide(self, paths: list[str], addresses: list[str], **settings: Any) -> None:  # Any: of the service
+    async def provide(self, paths: list[str], addresses: list[str], **settings: Any) -> None:
         """Procedures that are named as their paths."""
         procedures = tuple(ServiceProcedure(name=each, path=each) for each in paths)
         service = OutsideService(name="s", procedures=procedures, **{"timeout_s": 120.0} | settings)
-        listed: Any = Listed()  # Any: for a catalog
+        listed: Any = Listed()
         self.listed = listed
         self.listed.all = [Instance(each) for each in addresses]
         section = Registry(kind="etcd", look_s=0.05, timeout_s=60, instances_max=2)
@@ -121,12 +121,12 @@ class Calling(WithServers):
         self.provider.pull(self.session, message, answer)
         return answer
 
-    async def end(self, answer: FakeAnswer) -> Any:  # Any: body and codec, or the error
+    async def end(self, answer: FakeAnswer) -> Any:
         """How it ends."""
         await self.until(lambda: answer.done)
         return answer.error or answer.replies[0][:2]
 
-    async def call(self, name: str, body: bytes = b"", codec: int = kinds.RAW) -> Any:  # Any: as above
+    async def call(self, name: str, body: bytes = b"", codec: int = kinds.RAW) -> Any:
         """Both."""
         return await self.end(self.begin(name, body, codec))
 
@@ -137,10 +137,10 @@ class Calling(WithServers):
     def test_http(self):
         """Bodies, who calls, errors; an instance that is not reached is passed over, one that has the call is not asked
         twice; limits; health; one that drains ends its calls."""
-        held: list[Any] = []  # Any: requests
+        held: list[Any] = []
         health = [200]
 
-        def answer(request: Any) -> Any:  # Any: Twisted's
+        def answer(request: Any) -> Any:
             if request.path == b"/hold":
                 held.append(request)
                 return NOT_DONE_YET
@@ -185,10 +185,10 @@ class Calling(WithServers):
     def grpc_server(self) -> str:
         """One that takes four calls at once on a connection; its address."""
         self.release, self.health = threading.Event(), [b"\x08\x01"]
-        self.holding: list[Any] = []  # Any: contexts of grpcio's
+        self.holding: list[Any] = []
         self.addCleanup(self.release.set)
 
-        def hold(request: bytes, context: Any) -> bytes:  # Any: grpcio's
+        def hold(request: bytes, context: Any) -> bytes:
             self.holding.append(context)
             self.release.wait(120)
             return b"late"

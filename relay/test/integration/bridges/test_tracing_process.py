@@ -34,7 +34,7 @@ class Hook:
     """A webhook's receiver; ``taken``: header ``traceparent`` and events of each request."""
 
     def __init__(self) -> None:
-        self.taken: list[tuple[str, list[dict[str, Any]]]] = []  # Any: JSON
+        self.taken: list[tuple[str, list[dict[str, Any]]]] = []
         hook = self
 
         class Request(BaseHTTPRequestHandler):
@@ -60,7 +60,7 @@ class Hook:
 class ProcessTests(SynchronousTestCase):
     """The whole way."""
 
-    def begin(self, **tracing: Any) -> None:  # Any: settings
+    def begin(self, **tracing: Any) -> None:
         """Start a node."""
         self.collector, self.hook = SpanCollector(), Hook()
         self.addCleanup(self.collector.close)

@@ -76,7 +76,7 @@ class HttpTests(TestCase):
     timeout = 60
 
     def setUp(self):
-        reactor: Any = global_reactor  # Any: the module stands for whatever reactor trial runs on
+        reactor: Any = global_reactor
         self.reactor = reactor
         self.receiver = Listening()
         self.listen(0)

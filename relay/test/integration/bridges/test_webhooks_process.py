@@ -68,7 +68,7 @@ class Talker:
         self.lines = self.socket.makefile("rb")
         self.ask({"kind": "hello", "body": {"user": user}})
 
-    def ask(self, message: dict[str, Any]) -> dict[str, Any]:  # Any: JSON
+    def ask(self, message: dict[str, Any]) -> dict[str, Any]:
         """Send a frame; the next one that comes."""
         self.socket.sendall(json.dumps(message).encode() + b"\n")
         answer: dict[str, Any] = json.loads(self.lines.readline())

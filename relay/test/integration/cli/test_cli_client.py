@@ -94,7 +94,7 @@ class Command(ProcessProtocol):
 
     def processEnded(self, reason: Failure) -> None:  # noqa: N802 - Twisted's name
         """It is over."""
-        value: Any = reason.value  # Any: ProcessDone or ProcessTerminated
+        value: Any = reason.value
         for _, deferred in self._wanted:
             deferred.errback(AssertionError(f"ended with {value.exitCode}: {self.out!r} {self.err!r}"))
         self.ended.callback(value.exitCode if value.signal is None else -value.signal)

@@ -56,7 +56,7 @@ class AsyncioShell:
     async def node(self, method: str, *args: Any) -> Any:
         """Call a method of the node, in the reactor's thread."""
         function = getattr(self._node, method)
-        call: Any = blockingCallFromThread  # Any: its overloads are too much for to_thread
+        call: Any = blockingCallFromThread
         return await asyncio.to_thread(call, reactor, function, *args)
 
     def future(self) -> Any:

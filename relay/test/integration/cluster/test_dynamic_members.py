@@ -73,7 +73,7 @@ class Tokens(SynchronousTestCase):
 class Door(SynchronousTestCase):
     """Whom a node lets in, and whom a member dials."""
 
-    def comers(self, **settings: Any) -> DynamicMembers:  # Any: of the section
+    def comers(self, **settings: Any) -> DynamicMembers:
         """Whose links never start."""
         self.clock = Clock()
         self.ended: list[str] = []
@@ -183,7 +183,7 @@ class Nodes(SynchronousTestCase):
                 node.start()
         self.first = self.nodes.nodes[1]
 
-    def member(self, **section: Any) -> NodeProcess:  # Any: JSON
+    def member(self, **section: Any) -> NodeProcess:
         """One that knows the address of node 2."""
         port = self.nodes.nodes[2].config["cluster"]["listen"].split(":")[1]
         own = {"name": "test", "find": [f"127.0.0.1:{port}"], "listen": "tcp:0:interface=127.0.0.1", "look_s": 0.2}
@@ -191,16 +191,16 @@ class Nodes(SynchronousTestCase):
         self.addCleanup(node.close)
         return node.start()
 
-    def ask(self, operation: str, at: NodeProcess | None = None, **request: Any) -> Any:  # Any: JSON
+    def ask(self, operation: str, at: NodeProcess | None = None, **request: Any) -> Any:
         """By default at node 1."""
 
-        async def asked() -> Any:  # Any: as above
+        async def asked() -> Any:
             async with await connect((at or self.first).tcp) as client:
                 return (await client.pull(f"$admin.cluster.{operation}", request)).value
 
         return asyncio.run(asked())
 
-    def well(self, count: int) -> Any:  # Any: JSON
+    def well(self, count: int) -> Any:
         """The status when all is well with so many nodes."""
         found: Any = None
 
@@ -268,7 +268,7 @@ class Nodes(SynchronousTestCase):
         keys = self.ask("show")["groups"][0]
         return "".join(keys["voters"]) == voters and "4" in keys["voters"] + keys["learners"]
 
-    def tried(self, operation: str, **request: Any) -> Any:  # Any: JSON
+    def tried(self, operation: str, **request: Any) -> Any:
         """None when it was refused: a node has to catch up first, there is an election, or the leader is late."""
         try:
             return self.ask(operation, **request)
@@ -287,7 +287,7 @@ class Nodes(SynchronousTestCase):
     async def talk(self, one: NodeProcess, other: NodeProcess) -> None:
         """From member to member."""
         async with await connect(one.tcp, user="ann") as ann, await connect(other.tcp, user="bob") as bob:
-            got: list[Any] = []  # Any: values
+            got: list[Any] = []
             for channel in CHANNELS:
                 await again(partial(ann.publish, channel, "after"))
                 await again(partial(bob.publish, channel, "last"))
@@ -301,7 +301,7 @@ class Nodes(SynchronousTestCase):
                 break
 
 
-async def until_reached(client: Any, got: list[Any]) -> None:  # Any: a client, and values
+async def until_reached(client: Any, got: list[Any]) -> None:
     """A node that is busy hears of a subscription later than its client does."""
 
     async def publish() -> None:

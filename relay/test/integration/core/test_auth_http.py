@@ -221,7 +221,7 @@ class RealServerTests(TestCase):
     """The same over sockets: Twisted's own client and server."""
 
     def setUp(self):
-        reactor: Any = global_reactor  # Any: the module stands for whatever reactor trial runs on
+        reactor: Any = global_reactor
         self.reactor = reactor
         self.issuer = Issuer()
         site = Site(self.issuer)
@@ -234,7 +234,7 @@ class RealServerTests(TestCase):
         return f"http://127.0.0.1:{self.port.getHost().port}{path}"
 
     def authentication(self, **config: Any) -> AuthenticatorChain:
-        threads: Any = ThreadlessReactor()  # Any: no thread is needed here
+        threads: Any = ThreadlessReactor()
         return AuthenticatorChain(Auth(**config), self.reactor, self.agent, threads, (), lambda: NOW)
 
     async def test_keys(self) -> None:

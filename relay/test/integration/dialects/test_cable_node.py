@@ -52,7 +52,7 @@ class BackEnds(SynchronousTestCase):
         """It is the next that each client gets."""
         self.assertEqual([each.recv(len(packet)) for each in self.clients], [packet] * 2)
 
-    def ask(self, path: str, body: Any = None, key: str = KEY, **headers: str) -> tuple[int, Any]:  # Any: JSON
+    def ask(self, path: str, body: Any = None, key: str = KEY, **headers: str) -> tuple[int, Any]:
         """Status and body of the answer."""
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=WAIT_S)
         self.addCleanup(connection.close)

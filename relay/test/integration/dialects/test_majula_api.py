@@ -264,7 +264,7 @@ class Packages(WebCase):
         values = st.none() | st.integers() | st.floats(allow_nan=False) | texts
         keys = ["_target_node", "_provider", "target_node", "target_client", "a", "b", "min", "max", "rpc_provider"]
         methods = ["SUBSCRIBE", "UNSUBSCRIBE", "PUBLISH", "SEND", "REGISTER_RPC", "UNREGISTER_RPC", "RETURN_RESULT"]
-        usual: Any = rpc("")["args"]  # Any: JSON
+        usual: Any = rpc("")["args"]
         fields: dict[str, st.SearchStrategy[object]] = {
             "method": st.just("RPC") | st.sampled_from(methods) | st.sampled_from([*METHODS]), "topic": texts,
             "fun": texts, "invokeid": st.integers(), "result": values,
@@ -295,7 +295,7 @@ class Groups(WebCase):
         """Of the second member, which does not lead."""
         return self.own
 
-    def done(self, path: str, **args: object) -> tuple[int, Any]:  # Any: JSON
+    def done(self, path: str, **args: object) -> tuple[int, Any]:
         """The answer, when the cluster has had its time."""
         transport = self.begin(f"/majula/{path}", json.dumps({"group": "g"} | args).encode())
         self.cluster.run(0.2)
@@ -354,7 +354,7 @@ class Running(SynchronousTestCase):
         node.config["timing"]["handshake_timeout_s"] = 600
         node.start()
 
-        def ask(path: str) -> Any:  # Any: JSON
+        def ask(path: str) -> Any:
             with closing(HTTPConnection("127.0.0.1", port, timeout=WAIT_S)) as connection:
                 connection.request("GET", f"/{path}")
                 return json.load(connection.getresponse())

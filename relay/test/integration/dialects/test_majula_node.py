@@ -32,7 +32,7 @@ from relay.node.service import NodeServices
 from relay.test.support.fixtures.majula import TOKEN
 from relay.test.support.fixtures.tunnel import WAIT_S, Reader, Scene, TunnelNode, Writer, saying, scene, until
 
-REACTOR: Any = reactor  # Any: with all its interfaces
+REACTOR: Any = reactor
 
 
 class Visitor(Protocol):
@@ -54,7 +54,7 @@ class ThreeNodes(TestCase):
 
     timeout = 4 * WAIT_S
 
-    def start(self, name: str, *listeners: Listener, **options: Any) -> NodeServices:  # Any: of Majula
+    def start(self, name: str, *listeners: Listener, **options: Any) -> NodeServices:
         """A node, whose seconds pass only in ``until``."""
         majula = Majula(node=name, token=TOKEN, idle_timeout_s=3600, call_timeout_s=3600, **options)
         timing = Timing(drain_s=0, unready_s=0, close_timeout_s=0.2, handshake_timeout_s=600)
@@ -94,7 +94,7 @@ class ThreeNodes(TestCase):
         b = self.start("b", peers=(f"kcp://127.0.0.1:{kcp}",), forwards=forwards)
         c = self.start("c", peers=(f"tcp://127.0.0.1:{tcp}",), targets=(MajulaTarget(address=target, code="echo"),))
         await self.until(lambda: all(len(each[CoreService].hub.sessions) >= 3 for each in (b, c)), a, b, c)
-        visitors: list[Any] = [  # Any: with their transports
+        visitors: list[Any] = [
             await connectProtocol(TCP4ClientEndpoint(REACTOR, "127.0.0.1", each), Visitor())
             for each in (good, good, bad)
         ]
@@ -124,7 +124,7 @@ class ThreeNodes(TestCase):
         )  # fmt: skip
         await self.until(lambda: all(len(each[CoreService].hub.sessions) >= 2 for each in (b, c)), b, c)
 
-        async def visit(at: int, sent: bytes) -> Any:  # Any: with its transport
+        async def visit(at: int, sent: bytes) -> Any:
             visitor: Any = await connectProtocol(TCP4ClientEndpoint(REACTOR, "127.0.0.1", at), Visitor())
             visitor.transport.write(sent)
             return visitor
@@ -174,7 +174,7 @@ class Far:
         frame.source, frame.to, frame.version_seq = "n1", "relay", next(self._numbers)
         self.writer.write(frames.write(frame, 4096))
 
-    async def next(self, type_: int) -> Any:  # Any: JSON
+    async def next(self, type_: int) -> Any:
         """``Data`` of the next message of this type."""
         while True:
             head = await self._reader.readexactly(4)

@@ -20,7 +20,7 @@ from relay.http.message import Request, Response, RouteLimits
 from relay.http.site import Route, Site
 from relay.util.timer_wheel import TimerWheel
 
-reactor: Any = installed  # Any: the reactor, whichever interfaces it provides
+reactor: Any = installed
 T = TypeVar("T")
 MIB = 1_048_576
 LARGE = 64 * MIB
@@ -55,7 +55,7 @@ class SocketTests(TestCase):
         self.addCleanup(wheel.stop)
         large = RouteLimits(body_bytes_max=10**10, body_s=None)
         routes = Site([Route("PUT", "/", count, large), Route("GET", "/", much), Route("PUT", "/small", count)])
-        self.factory: Any = WrappingFactory(HttpFactory(routes, reactor, wheel))  # Any: its attributes have no types
+        self.factory: Any = WrappingFactory(HttpFactory(routes, reactor, wheel))
         self.port = reactor.listenTCP(0, self.factory, interface="127.0.0.1")
         self.addCleanup(self.port.stopListening)
         self.addCleanup(lambda: Deferred.fromCoroutine(self.settled()))

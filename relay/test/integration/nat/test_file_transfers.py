@@ -105,15 +105,15 @@ class BetweenClients(Transfers):
         """Chunks take the direct path once it stands; the user's client that takes files is found among others."""
         receiver = await self.receiver("r3")
         await self.client("r3")
-        directs: list[Any] = []  # Any: a Direct
+        directs: list[Any] = []
         ann = await self.client("ann")
         call, offered = ann.direct, receiver.offered
 
-        async def remembered(*given: Any, **more: Any) -> Any:  # Any: as ``direct``
+        async def remembered(*given: Any, **more: Any) -> Any:
             directs.append(await call(*given, **more))
             return directs[-1]
 
-        async def slowly(user: str, offer: Offer) -> Any:  # Any: as ``offered``
+        async def slowly(user: str, offer: Offer) -> Any:
             await until(lambda: directs and directs[-1].path == "direct")
             return await offered(user, offer)
 
@@ -184,7 +184,7 @@ class BetweenClients(Transfers):
 class Liars(Transfers):
     """Senders that speak the calls themselves."""
 
-    async def offer(self, name: str, size: int, root: str, user: str) -> Callable[..., Any]:  # Any: an awaitable
+    async def offer(self, name: str, size: int, root: str, user: str) -> Callable[..., Any]:
         """Offer a file to a new receiver; what sends a piece of it, or without arguments says ``done``."""
         await self.receiver(user)
         eve = await self.client("eve")
@@ -336,7 +336,7 @@ class Shelves(SynchronousTestCase):
         """A folder."""
         self.folder, self.now = temporary(self), 1000.0
 
-    def shelf(self, **settings: Any) -> FileRepository:  # Any: of FileStore
+    def shelf(self, **settings: Any) -> FileRepository:
         """As after a start."""
         shelf = FileRepository(FileStore(**settings), self.folder, maybeDeferred, lambda: self.now, lambda _: None)
         shelf.load()

@@ -52,7 +52,7 @@ async def exchange(reader: Reader, writer: Writer, data: bytes) -> bytes:
     return await reader.read()
 
 
-async def listed(admin: Client, name: str) -> list[dict[str, Any]]:  # Any: JSON
+async def listed(admin: Client, name: str) -> list[dict[str, Any]]:
     """What operators see of a name."""
     return [each for each in (await admin.pull("$admin.tunnel.list", {})).value["tunnels"] if each["tunnel"] == name]
 

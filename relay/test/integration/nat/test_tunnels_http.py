@@ -37,7 +37,7 @@ def site(name: bytes, proxied: bool = False) -> Handler:
 class Web(Scene):
     """Hosts and paths."""
 
-    async def web(self, tunnels: Tunnels, says: bytes, **fields: Any) -> Tunnel:  # Any: of Exposure
+    async def web(self, tunnels: Tunnels, says: bytes, **fields: Any) -> Tunnel:
         """A tunnel to a new ``site``."""
         return await self.expose(tunnels, site(says, "proxy_protocol" in fields), kind="http", **fields)
 

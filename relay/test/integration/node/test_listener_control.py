@@ -199,7 +199,7 @@ class NodeTests(SynchronousTestCase):
         self.addCleanup(self.node.close)
         self.node.start()
 
-    def refused(self, status: int, name: str, request: dict[str, Any]) -> str:  # Any: JSON
+    def refused(self, status: int, name: str, request: dict[str, Any]) -> str:
         """The sentence of a problem."""
         error = self.assertRaises(urllib.error.HTTPError, operate, self.node, name, request)
         self.assertEqual(error.code, status)

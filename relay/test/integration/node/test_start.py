@@ -40,7 +40,7 @@ class StartCase(SynchronousTestCase):
         self.addCleanup(shutil.rmtree, self.folder, True)
         self.web, self.stream = free_port(), free_port()
 
-    def configure(self, **settings: Any) -> str:  # Any: a configuration as JSON
+    def configure(self, **settings: Any) -> str:
         """The name of a file with these settings."""
         listeners = [
             {"name": "web", "address": f"tcp:{self.web}:interface=127.0.0.1", "protocols": ["http", "websocket"]},

@@ -458,9 +458,9 @@ class Nat(asyncio.DatagramProtocol):
 
     def __init__(self, port: int) -> None:
         self._port = port
-        self._client: Any = None  # Any: an address
-        self._near: Any = None  # Any: a datagram transport
-        self._far: Any = None  # Any: as above
+        self._client: Any = None
+        self._near: Any = None
+        self._far: Any = None
 
     async def open(self) -> int:
         """The port for the client."""

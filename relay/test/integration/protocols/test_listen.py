@@ -31,7 +31,7 @@ from relay.util.timer_wheel import TimerWheel
 from relay.wire import kinds
 from relay.wire.binary import encode_frame, encode_stream
 
-reactor: Any = installed  # Any: the reactor, whichever interfaces it provides
+reactor: Any = installed
 ANYWHERE = "tcp:0:interface=127.0.0.1"
 
 
@@ -116,7 +116,7 @@ class ListenCase(TestCase):
             listener, reactor, self.gate, self.flusher, self.wheel, limits or Limits(), Timing(), Slow(), self.site
         )
 
-    def start(self, address: str = ANYWHERE, **options: Any) -> ListenerService:  # Any: of Listener
+    def start(self, address: str = ANYWHERE, **options: Any) -> ListenerService:
         """A service that listens."""
         service = self.service(address, **options)
         service.startService()

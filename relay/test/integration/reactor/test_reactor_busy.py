@@ -19,8 +19,8 @@ SENT = b"".join(number.to_bytes(4) for number in range(6_000_000))
 TURN_BYTES_MAX = 64 * 1024
 TLS_TURN_BYTES_MAX = TURN_BYTES_MAX + 16 * 1024
 
-Listen = Callable[[Recorders], Any]  # Any: a port
-Connect = Callable[[Any], socket.socket]  # Any: the port's address
+Listen = Callable[[Recorders], Any]
+Connect = Callable[[Any], socket.socket]
 
 
 class Slow(Recorder):
@@ -76,7 +76,7 @@ class BusyPeerTests(ReactorTestCase):
     def flood(self, protocol: Slow, listen: Listen, connect: Connect) -> None:
         """Let ``protocol`` read what a peer sends to the port of ``listen``."""
 
-        def send(address: Any) -> None:  # Any: of several families
+        def send(address: Any) -> None:
             with connect(address) as peer:
                 peer.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 * 1024 * 1024)
                 peer.sendall(SENT)
@@ -92,7 +92,7 @@ class BusyPeerTests(ReactorTestCase):
         self.drive(body)
         self.assertEqual((sum(protocol.turns), protocol.sum), (len(SENT), zlib.crc32(SENT)))
 
-    def listen_tcp(self, servers: Recorders) -> Any:  # Any: a port
+    def listen_tcp(self, servers: Recorders) -> Any:
         """Listen on a free port of loopback."""
         return self.reactor.listenTCP(0, servers, interface="127.0.0.1")
 
@@ -124,17 +124,17 @@ class BusyPeerTests(ReactorTestCase):
         self.assertEqual(protocol.early, 0)
 
 
-def _connect(address: Any) -> socket.socket:  # Any: as Twisted types it
+def _connect(address: Any) -> socket.socket:
     return socket.create_connection(("127.0.0.1", address.port))
 
 
-def _connect_tls(address: Any) -> socket.socket:  # Any: as above
+def _connect_tls(address: Any) -> socket.socket:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     return context.wrap_socket(_connect(address))
 
 
-def _connect_unix(address: Any) -> socket.socket:  # Any: as above
+def _connect_unix(address: Any) -> socket.socket:
     peer = socket.socket(socket.AF_UNIX)
     peer.connect(address.name)
     return peer

@@ -38,7 +38,7 @@ class Kernel(asyncio.Transport):
             assert self.output is not None
             self.output.pause_writing()
 
-    def writelines(self, list_of_data: Any) -> None:  # Any: as in asyncio
+    def writelines(self, list_of_data: Any) -> None:
         """Take all, as one send."""
         self.write(b"".join(list_of_data))
 
@@ -59,7 +59,7 @@ class OneTurn:
     """Stands for the loop: keeps the end of the turn until it is asked for."""
 
     def __init__(self) -> None:
-        self._calls: list[Any] = []  # Any: callables of any kind
+        self._calls: list[Any] = []
 
     def call_soon(self, function: Any) -> None:
         """Keep ``function``."""

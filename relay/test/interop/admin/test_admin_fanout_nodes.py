@@ -43,7 +43,7 @@ class World:
     """The nodes, and a client on each that is subscribed to three channels. All tests share them."""
 
     def __init__(self) -> None:
-        settings: dict[str, Any] = {**CONFIG, "channels": CHANNELS}  # Any: sections of JSON
+        settings: dict[str, Any] = {**CONFIG, "channels": CHANNELS}
         settings["api"] = {**settings["api"], "nodes_timeout_s": TIMEOUT_S}
         self.nodes = ClusterProcesses(3, 1, **settings)
         atexit.register(self.nodes.close)
@@ -63,12 +63,12 @@ class World:
         """Whether a node hears from all others."""
         return bool(self.ask(node, "node.show", node="all")["sessions"] == len(USERS))
 
-    def ask(self, at: int, operation: str, /, **request: Any) -> Any:  # Any: JSON
+    def ask(self, at: int, operation: str, /, **request: Any) -> Any:
         """The reply of a node."""
         return operate(self.nodes.nodes[at], operation, request)
 
 
-def until(wanted: Callable[[], Any]) -> Any:  # Any: what it gives
+def until(wanted: Callable[[], Any]) -> Any:
     """Wait for something true."""
     end = time.monotonic() + 30
     while not (found := wanted()):
@@ -186,7 +186,7 @@ class NodesTests(SynchronousTestCase):
             self.world.ask(1, "cluster.transfer", group=group["group"], node=int(node))
         return 0
 
-    def members(self) -> Any:  # Any: JSON
+    def members(self) -> Any:
         """The nodes as the first one sees them."""
         return self.world.ask(1, "cluster.show")["nodes"]
 
@@ -228,11 +228,11 @@ class Traces:
         asked = urllib.request.Request(f"{page}api/v1/trace", json.dumps(wanted).encode(), headers)
         self._answer = urllib.request.urlopen(asked, timeout=30)
         self._socket = socket.socket(fileno=os.dup(self._answer.fileno()))
-        self._found: queue.SimpleQueue[Any] = queue.SimpleQueue()  # Any: JSON
+        self._found: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._reader = threading.Thread(target=self._read)
         self._reader.start()
 
-    def take(self, wanted: Callable[[Any], bool], wait_s: float) -> Any:  # Any: JSON
+    def take(self, wanted: Callable[[Any], bool], wait_s: float) -> Any:
         """The next one that is ``wanted``. Raises ``queue.Empty`` when nothing comes for ``wait_s``."""
         while not wanted(found := self._found.get(timeout=wait_s)):
             pass
@@ -254,6 +254,6 @@ class Traces:
         self._answer.close()
 
 
-def delivered(shown: Any) -> dict[str, int]:  # Any: JSON
+def delivered(shown: Any) -> dict[str, int]:
     """To how many sessions, by node."""
     return {each["node"]: each["count"] for each in shown["steps"] if each["step"] == "delivered"}

@@ -80,7 +80,7 @@ def modules() -> str:
 
 
 @functools.cache
-def generated() -> tuple[Any, Any]:  # Any: modules that mypy does not know
+def generated() -> tuple[Any, Any]:
     """Messages and services, as users generate them."""
     folder = modules()
     sys.path.insert(0, folder)
@@ -128,7 +128,7 @@ class Clients(SynchronousTestCase):
         self.addCleanup(self.channel.close)
         self.stub = self.services.RelayStub(self.channel)
 
-    def failed(self, code: Any, method: Any, request: Any, **more: Any) -> Any:  # Any: grpcio's and generated things
+    def failed(self, code: Any, method: Any, request: Any, **more: Any) -> Any:
         """The error of a call."""
         error = self.assertRaises(grpc.RpcError, method, request, timeout=WAIT_S, **more)
         self.assertEqual(error.code(), code, error.details())
@@ -264,7 +264,7 @@ class Clients(SynchronousTestCase):
 
     # --- sessions -------------------------------------------------------------------------------------------------
 
-    def session(self, *frames: Any) -> tuple[Any, queue.SimpleQueue[Any]]:  # Any: generated
+    def session(self, *frames: Any) -> tuple[Any, queue.SimpleQueue[Any]]:
         """A client that says hello and ``frames``; what comes, and where more is put."""
         out: queue.SimpleQueue[Any] = queue.SimpleQueue()
         for each in (self.messages.Frame(kind="HELLO"), *frames):
@@ -275,7 +275,7 @@ class Clients(SynchronousTestCase):
         self.expect(call, "WELCOME")
         return call, out
 
-    def expect(self, call: Any, kind: str) -> Any:  # Any: as above
+    def expect(self, call: Any, kind: str) -> Any:
         """The next frame, which is of this kind."""
         found = next(call)
         self.assertEqual(self.messages.Frame.Kind.Name(found.kind), kind, found)

@@ -88,7 +88,7 @@ class Real(WithServers):
         self.catalogs: list[ServiceCatalog] = []
         self.renewed: dict[ServiceCatalog, Instance] = {}
 
-    def catalog(self, **settings: Any) -> ServiceCatalog:  # Any: of the section
+    def catalog(self, **settings: Any) -> ServiceCatalog:
         """One whose first server is not there."""
         dead = self.server.address.replace(f"127.0.0.1:{self.server.port}", self.closed_port())
         given: dict[str, Any] = {"kind": self.server.kind, "servers": (dead, self.server.address)}
@@ -126,7 +126,7 @@ class Real(WithServers):
         self.server.start()
         await self.shows(second, FIRST)
 
-    def run_all(self, *parts: Any) -> None:  # Any: coroutine functions
+    def run_all(self, *parts: Any) -> None:
         """In turn, and close the catalogs."""
 
         async def body() -> None:
@@ -226,7 +226,7 @@ class KubernetesMock(WithServers):
         ]  # fmt: skip
         slices = {"items": [{"endpoints": ends, "ports": ports}, {"endpoints": None, "ports": None}]}
 
-        def answer(request: Any) -> bytes:  # Any: Twisted's
+        def answer(request: Any) -> bytes:
             self.assertEqual(request.path, b"/apis/discovery.k8s.io/v1/namespaces/prod/endpointslices")
             self.assertEqual(request.args, {b"labelSelector": [b"kubernetes.io/service-name=relay"]})
             request.setResponseCode(200 if request.getHeader("authorization") == "Bearer new" else 401)
@@ -264,7 +264,7 @@ class Whoami(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(self.headers["relay-user"].encode())
 
-    def log_message(self, *arguments: Any) -> None:  # Any: as logging has them
+    def log_message(self, *arguments: Any) -> None:
         """Nothing."""
 
 
@@ -306,7 +306,7 @@ class Nodes(SynchronousTestCase):
         first.wait_until(lambda: "looking for the service people fails" in first.log)
         self.assertEqual(asyncio.run(self.whoami(first)), "ann%20b")
 
-    async def whoami(self, node: NodeProcess) -> Any:  # Any: its value
+    async def whoami(self, node: NodeProcess) -> Any:
         """As a client."""
         async with await connect(node.tcp, user="ann b") as client:
             return (await client.pull("people.whoami")).value

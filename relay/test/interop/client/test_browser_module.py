@@ -37,7 +37,7 @@ class BrowserModule(TestCase):
         """The program."""
         self.program = require("node")
 
-    async def check(self, script: str, **settings: Any) -> None:  # Any: of the node's configuration
+    async def check(self, script: str, **settings: Any) -> None:
         """Run a script."""
         folder = tempfile.mkdtemp(prefix="relay")
         self.addCleanup(shutil.rmtree, folder)

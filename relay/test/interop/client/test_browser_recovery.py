@@ -35,7 +35,7 @@ class Recovery(SynchronousTestCase):
 
     def test_module(self):
         """Options, pages, a lost session, a lost frame, tags, what cannot be had, and a repeated publish."""
-        config: dict[str, Any] = {  # Any: JSON
+        config: dict[str, Any] = {
             "channels": [{"pattern": "mem.**", "history": {"messages_max": 50}}],
             "history": {"page_messages_max": 7},
             "timing": {"resume_window_s": 0.2},

@@ -54,13 +54,13 @@ class PageTests(SynchronousTestCase):
         self.tab = browsers.Tab()
         self.addCleanup(self.tab.close)
 
-    def node(self, config: dict[str, Any]) -> NodeProcess:  # Any: a configuration as JSON
+    def node(self, config: dict[str, Any]) -> NodeProcess:
         """A node that runs until the test ends."""
         node = NodeProcess(config)
         self.addCleanup(node.close)
         return node.start()
 
-    def screen(self, size: dict[str, Any], dark: bool = False) -> None:  # Any: as Chromium's protocol has it
+    def screen(self, size: dict[str, Any], dark: bool = False) -> None:
         """Another size and colour scheme."""
         self.tab.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
         scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}

@@ -34,7 +34,7 @@ async def known(ann: Client, bob: Client) -> None:
 class MeshTests(SynchronousTestCase):
     """Two or three nodes with one section, the same in all."""
 
-    def node(self, mesh: dict[str, Any], **more: Any) -> NodeProcess:  # Any: configuration as JSON
+    def node(self, mesh: dict[str, Any], **more: Any) -> NodeProcess:
         """One that has not started."""
         own = {"secret": SECRET, "look_s": 0.2, "forget_s": 1.0, "messages": {"answer_timeout_s": 4.0}}
         node = NodeProcess({"mesh": own | mesh, **more})
@@ -75,8 +75,8 @@ class MeshTests(SynchronousTestCase):
     async def talk(self, first: NodeProcess, second: NodeProcess) -> None:
         """A channel, a push and a procedure from one node to the other."""
         async with await connect(first.tcp, user="ann") as ann, await connect(second.tcp, user="bob") as bob:
-            events: asyncio.Queue[Any] = asyncio.Queue()  # Any: values
-            pushes: asyncio.Queue[Any] = asyncio.Queue()  # Any: as above
+            events: asyncio.Queue[Any] = asyncio.Queue()
+            pushes: asyncio.Queue[Any] = asyncio.Queue()
             await ann.subscribe("room", lambda event: events.put_nowait(event.value))
             ann.on_push("note", lambda push: pushes.put_nowait(push.value))
             await ann.register("add", lambda pull: sum(pull.value))
@@ -114,7 +114,7 @@ class MeshTests(SynchronousTestCase):
         """A message from one network to the other."""
         first, second = (f"unix:{node.socket}" for node in nodes)
         async with await connect(first, user="ann") as ann, await connect(second, user="bob") as bob:
-            events: asyncio.Queue[Any] = asyncio.Queue()  # Any: values
+            events: asyncio.Queue[Any] = asyncio.Queue()
             await ann.subscribe("room", lambda event: events.put_nowait(event.value))
             await known(ann, bob)
             await bob.publish("room", "hello")

@@ -84,11 +84,11 @@ class BackEnds(SynchronousTestCase):
         self.back = cent.Client(f"{self.node.page}api", KEY)
         self.addCleanup(self.back.close)
 
-    def history(self, channel: str, **more: Any) -> cent.HistoryResult:  # Any: of the request
+    def history(self, channel: str, **more: Any) -> cent.HistoryResult:
         """What was published there."""
         return self.back.history(cent.HistoryRequest(channel=channel, **more))
 
-    def publish(self, channel: str, data: Any, **more: Any) -> cent.PublishResult:  # Any: JSON, and of the request
+    def publish(self, channel: str, data: Any, **more: Any) -> cent.PublishResult:
         """Publish."""
         return self.back.publish(cent.PublishRequest(channel=channel, data=data, **more))
 
@@ -272,5 +272,5 @@ class Crowds(ApiCase):
         self.assertEqual(set(core.hub.sessions), {names[1], names[4], other})
 
 
-def _refuse(wanted: object, caller: object) -> Any:  # Any: raises
+def _refuse(wanted: object, caller: object) -> Any:
     raise Unsupported("the operation is not in this test")

@@ -73,7 +73,7 @@ def on_route(route: int) -> bytes:
     return HI[:5] + route.to_bytes(2) + HI[7:]
 
 
-def member_of(core: Core, config: Config, reactor: Any) -> service.DueService:  # Any: with what is used of it
+def member_of(core: Core, config: Config, reactor: Any) -> service.DueService:
     """On that core."""
     parts = SimpleNamespace(hub=core.hub, access=core.node, flusher=core.flusher, gate=core.gate, node_id="relay")
     node = type("Node", (), {"config": config, "reactor": reactor, "__getitem__": lambda *_: parts})
@@ -159,7 +159,7 @@ class LinkedCase(FramedCase):
     role: Literal["gate", "node"]
     links: DueLinkFactory
 
-    def join(self, limits: Limits | None = None, **section: Any) -> None:  # Any: of DueCluster
+    def join(self, limits: Limits | None = None, **section: Any) -> None:
         """A new node."""
         self.use(config=Config(limits=limits or Limits()))
         self.ours: list[WireTransport] = []
@@ -179,14 +179,14 @@ class LinkedCase(FramedCase):
         super().setUp()
         self.join()
 
-    def connect(self, factory: Any) -> Deferred[Any]:  # Any: as an endpoint
+    def connect(self, factory: Any) -> Deferred[Any]:
         """relay opens a link."""
         if not self.reachable:
             return fail(Refused())
         self.ours.append(self.attached(factory))
         return succeed(self.ours[-1].protocol)
 
-    def attached(self, factory: Any) -> WireTransport:  # Any: of links
+    def attached(self, factory: Any) -> WireTransport:
         """A connection of it."""
         transport = WireTransport(HERE)
         transport.protocol = factory.buildProtocol(HERE)
@@ -213,7 +213,7 @@ class LinkedCase(FramedCase):
                     found.append(request)
         return found
 
-    def ask(self, route: int, *parts: Any, **more: Any) -> str:  # Any: of Request
+    def ask(self, route: int, *parts: Any, **more: Any) -> str:
         """Code and result, in hexadecimal."""
         self.theirs.feed(link.write(Request(route, 9, *parts, **more)))
         answer = self.theirs.take()

@@ -29,7 +29,7 @@ def token_of(user: str) -> str:
 class Http(Transfers):
     """tus and Range."""
 
-    def ask(self, method: str, path: str, user: str = "", body: bytes = b"", **headers: str) -> Any:  # Any: an answer
+    def ask(self, method: str, path: str, user: str = "", body: bytes = b"", **headers: str) -> Any:
         """A request; its answer has ``content``."""
         connection = http.client.HTTPConnection("127.0.0.1", self.node.web, WAIT_S)
         self.addCleanup(connection.close)
@@ -39,7 +39,7 @@ class Http(Transfers):
         answer.content = answer.read()
         return answer
 
-    def create(self, size: int, name: bytes = b"a.txt", to: bytes = b"w2", user: str = "ann") -> Any:  # Any: as above
+    def create(self, size: int, name: bytes = b"a.txt", to: bytes = b"w2", user: str = "ann") -> Any:
         """Begin an upload."""
         metadata = f"filename {base64.b64encode(name).decode()},to {base64.b64encode(to).decode()}"
         return self.ask("POST", "/files", user, b"", **TUS, **{"Upload-Length": str(size), "Upload-Metadata": metadata})
@@ -126,7 +126,7 @@ window.receiver = await receiveFiles(relay, {
 class Browser(Transfers):
     """``relay-files.js`` in Chromium, with Python on the other side."""
 
-    async def run_in_page(self, code: str) -> Any:  # Any: JSON
+    async def run_in_page(self, code: str) -> Any:
         """The result of ``code``, the body of an async function; or the error's words."""
         script = f"(async () => {{ {code} }})().then(arguments[0], (error) => arguments[0](`${{error}}`))"
         return await asyncio.to_thread(self.tab.driver.execute_async_script, script)
@@ -146,7 +146,7 @@ class Browser(Transfers):
         await self.load()
         ann, seen = await self.client("ann"), list[int]()
 
-        def stop_early(progress: Any) -> None:  # Any: a Progress
+        def stop_early(progress: Any) -> None:
             if progress.done > CHUNK_BYTES:
                 raise InterruptedError
 

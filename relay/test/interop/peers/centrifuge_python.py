@@ -30,7 +30,7 @@ class Heard(SubscriptionEventHandler):  # type: ignore[misc]  # it has no types
     """What a subscription got."""
 
     def __init__(self) -> None:
-        self.got: asyncio.Queue[Any] = asyncio.Queue()  # Any: as it was published
+        self.got: asyncio.Queue[Any] = asyncio.Queue()
         self.states: list[tuple[bool, bool]] = []
         self.away = asyncio.Event()
 
@@ -59,7 +59,7 @@ async def scenario(form: str) -> None:
     """All of it in one form."""
     protobuf = form == "protobuf"
 
-    def body(value: object) -> Any:  # Any: bytes or a value, as the client wants it
+    def body(value: object) -> Any:
         return json.dumps(value).encode() if protobuf else value
 
     native = await connect(native_url, user="ann")

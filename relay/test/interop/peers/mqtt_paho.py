@@ -34,13 +34,13 @@ native_url, ticket, *places = sys.argv[1:]
 class Paho:
     """A connected client; ``got``: the messages that came."""
 
-    def __init__(self, name: str, where: str, version: int, clean: bool = True, **more: Any) -> None:  # Any: see below
+    def __init__(self, name: str, where: str, version: int, clean: bool = True, **more: Any) -> None:
         transport, _, port = where.partition(":")
         self.version = version
         self.got: queue.Queue[MQTTMessage] = queue.Queue()
         self.connected = threading.Event()
         self.subscribed = threading.Event()
-        self.codes: list[Any] = []  # Any: paho's reason codes
+        self.codes: list[Any] = []
         self.session_present = False
         old = {} if version == MQTTv5 else {"clean_session": clean}
         self.client = client = Client(
@@ -58,7 +58,7 @@ class Paho:
         client.on_connect = self._connected
         client.on_message = lambda client, data, message: self.got.put(message)
         client.on_subscribe = self._subscribed
-        new: dict[str, Any] = {}  # Any: as above
+        new: dict[str, Any] = {}
         if version == MQTTv5:
             new = {"clean_start": clean, "properties": properties(PacketTypes.CONNECT, SessionExpiryInterval=60)}
         client.connect("127.0.0.1", int(port), **new)
@@ -74,7 +74,7 @@ class Paho:
         self.codes = codes
         self.subscribed.set()
 
-    def subscribe(self, filter_: str, qos: int = 0, **options: Any) -> None:  # Any: those of MQTT 5
+    def subscribe(self, filter_: str, qos: int = 0, **options: Any) -> None:
         """Wait for SUBACK."""
         self.subscribed.clear()
         if self.version == MQTTv5:
@@ -110,7 +110,7 @@ class Paho:
         sock.close()
 
 
-def properties(kind: int, **values: Any) -> Properties:  # Any: as paho has them
+def properties(kind: int, **values: Any) -> Properties:
     """Of MQTT 5."""
     found = Properties(kind)
     for name, value in values.items():

@@ -108,7 +108,7 @@ class PlainFactory(ProtocolDetectorFactory):
         return self.made(self.entrance, host)
 
 
-def send_back(connection: Any, message: Message) -> None:  # Any: a FakeConnection
+def send_back(connection: Any, message: Message) -> None:
     """Each message, the way that it came."""
     peer = connection.peer
     if is_loose(message, peer.apart):

@@ -55,7 +55,7 @@ def main() -> None:
     )
 
     @component.on_join  # type: ignore[untyped-decorator]  # autobahn has no types
-    async def joined(session: Any, details: Any) -> None:  # Any: likewise
+    async def joined(session: Any, details: Any) -> None:
         await session.register(authenticate, "com.example.authenticate")
         await session.register(authorize, "com.example.authorize")
         await session.register(lambda: list(asked), "com.example.asked")

@@ -37,15 +37,15 @@ class Session(ApplicationSession):  # type: ignore[misc]  # autobahn has no type
         ticket = self.config.extra["ticket"]
         self.join(self.config.realm, ["ticket"] if ticket else ["anonymous"], "joe" if ticket else None)
 
-    def onChallenge(self, challenge: Any) -> str:  # Any: autobahn has no types
+    def onChallenge(self, challenge: Any) -> str:
         """The ticket."""
         return str(self.config.extra["ticket"])
 
-    def onJoin(self, details: Any) -> None:  # Any: as above
+    def onJoin(self, details: Any) -> None:
         """In."""
         self.config.extra["joined"].callback((self, details))
 
-    def onLeave(self, details: Any) -> None:  # Any: as above
+    def onLeave(self, details: Any) -> None:
         """Out, or never in."""
         joined = self.config.extra["joined"]
         if not joined.called:
@@ -56,7 +56,7 @@ class Session(ApplicationSession):  # type: ignore[misc]  # autobahn has no type
 class Returning(ApplicationSession):  # type: ignore[misc]  # as above
     """Comes back to its session; ``resumed``: whether it found it, by connection."""
 
-    def __init__(self, config: Any = None) -> None:  # Any: as above
+    def __init__(self, config: Any = None) -> None:
         super().__init__(config)
         self.known: tuple[int, str] | None = None
         self.resumed: list[bool] = []
@@ -66,13 +66,13 @@ class Returning(ApplicationSession):  # type: ignore[misc]  # as above
         session, token = self.known or (None, None)
         self.join("realm1", ["anonymous"], resumable=True, resume_session=session, resume_token=token)
 
-    def onWelcome(self, msg: Any) -> None:  # Any: as above
+    def onWelcome(self, msg: Any) -> None:
         """Remember what it takes to come back; autobahn does not."""
         self.known = msg.session, msg.resume_token
         self.resumed.append(bool(msg.resumed))
 
 
-async def comes_back(url: str, publisher: Any, topic: str) -> None:  # Any: as above
+async def comes_back(url: str, publisher: Any, topic: str) -> None:
     """A connection that breaks costs no event, and the handlers go on."""
     session = Returning()
     await ApplicationRunner(url, "realm1").run(lambda _: session, start_reactor=False, auto_reconnect=True)
@@ -104,7 +104,7 @@ class Upside:
         return uri, args, kwargs
 
 
-async def opened(url: str, serializer: str, ticket: str = "", realm: str = "realm1") -> Any:  # Any: as above
+async def opened(url: str, serializer: str, ticket: str = "", realm: str = "realm1") -> Any:
     """A session and its details."""
     extra: dict[str, Any] = {"joined": Deferred(), "ticket": ticket}
     wanted = [SERIALIZERS[serializer]()] if serializer else None
@@ -119,7 +119,7 @@ def equal(found: object, wanted: object, what: str) -> None:
         raise AssertionError(f"{what}: {found!r}, expected {wanted!r}")
 
 
-async def failure(promise: Any) -> ApplicationError:  # Any: a Deferred
+async def failure(promise: Any) -> ApplicationError:
     """The error that it ends with."""
     try:
         found = await promise
@@ -128,7 +128,7 @@ async def failure(promise: Any) -> ApplicationError:  # Any: a Deferred
     raise AssertionError(f"no error, but {found!r}")
 
 
-async def until(is_so: Any) -> None:  # Any: a function without arguments
+async def until(is_so: Any) -> None:
     """Wait for it."""
     while not is_so():
         later: Deferred[None] = Deferred()
@@ -162,7 +162,7 @@ async def scenario(url: str, native_url: str, ticket: str, prefix: str) -> None:
     def fail() -> None:
         raise ApplicationError(f"{prefix}.no", "no", 1, k=2)
 
-    def count(details: Any) -> int:  # Any: as above
+    def count(details: Any) -> int:
         for each in (1, 2):
             details.progress(each)
         return 3

@@ -63,7 +63,7 @@ class Desks:
 
     def ask(self, at: int, operation: str, /, caller: Caller = OPERATOR, wait_s: float = 0.0, **fields: Any) -> Any:
         """Its reply. Any: as above."""
-        found: list[Any] = []  # Any: the reply, or a failure
+        found: list[Any] = []
         self.begin(at, operation, caller, **fields).addBoth(found.append)
         self.until(lambda: found, wait_s)
         if isinstance(found[0], Failure):

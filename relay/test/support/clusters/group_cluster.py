@@ -94,7 +94,7 @@ class MemoryTransport:
 class Member:
     """One node: its disk, and while it runs its groups."""
 
-    def __init__(self, cluster: GroupCluster, node: int, **options: Any) -> None:  # Any: of GroupOptions
+    def __init__(self, cluster: GroupCluster, node: int, **options: Any) -> None:
         self.cluster = cluster
         self.node = node
         self.disk = SimulatedFiles(1 << 28)
@@ -171,7 +171,7 @@ class _LifeClock:
     def seconds(self) -> float:
         return self._member.cluster.clock.seconds()
 
-    def callLater(self, delay: float, function: Callable[..., object], *arguments: object) -> Any:  # Any: IDelayedCall
+    def callLater(self, delay: float, function: Callable[..., object], *arguments: object) -> Any:
         return self._member.cluster.clock.callLater(
             delay, lambda: self._member.life == self._life and function(*arguments)
         )
@@ -183,7 +183,7 @@ class GroupCluster:
     def __init__(
         self, nodes: int = 3, numbers: Sequence[int] = (1,), *, founders: int = 0, seed: int = 1,
         machine: Callable[[], Any] | None = None, clock: Clock | None = None, **options: Any,
-    ) -> None:  # fmt: skip  # Any: a state machine; of GroupOptions
+    ) -> None:  # fmt: skip
         self.machine = machine
         self.clock = clock or Clock()
         self.dice = Random(seed)
@@ -204,7 +204,7 @@ class GroupCluster:
     def __getitem__(self, node: int) -> Member:
         return self.members[node]
 
-    def clock_of(self, member: Member) -> Any:  # Any: IReactorTime, as far as it is used
+    def clock_of(self, member: Member) -> Any:
         return _LifeClock(member)
 
     # --- network --------------------------------------------------------------------------------------------------
@@ -275,7 +275,7 @@ class GroupCluster:
         for _ in range(round(seconds / STEP_S)):
             self.clock.advance(STEP_S)
 
-    def until(self, wanted: Callable[[], object], seconds: float = 20.0) -> Any:  # Any: what ``wanted`` gives
+    def until(self, wanted: Callable[[], object], seconds: float = 20.0) -> Any:
         """Let time pass until ``wanted()`` is true; what it gave."""
         for _ in range(round(seconds / STEP_S)):
             found = wanted()
@@ -299,12 +299,12 @@ class GroupCluster:
         assert isinstance(found, Member)
         return found
 
-    def propose(self, member: Member, data: bytes, number: int = 1) -> list[Any]:  # Any: [result, error] once there
+    def propose(self, member: Member, data: bytes, number: int = 1) -> list[Any]:
         outcome: list[Any] = []
         member.group(number).propose(data, lambda result, error: outcome.extend((result, error)))
         return outcome
 
-    def call(self, method: Callable[..., object], *arguments: object) -> Any:  # Any: the result
+    def call(self, method: Callable[..., object], *arguments: object) -> Any:
         """Call a method that takes ``done``, wait for it, and give its result or raise its error."""
         outcome: list[Any] = []
         method(*arguments, lambda result, error: outcome.extend((result, error)))

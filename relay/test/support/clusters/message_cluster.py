@@ -27,7 +27,7 @@ class MemoryTransport:
     def __init__(self, cluster: MessageCluster, node: int) -> None:
         self.cluster = cluster
         self.node = node
-        self.receiver: Any = None  # Any: Neighbours
+        self.receiver: Any = None
         self.links: dict[int, list[bytes]] = {}
         """What is on its way, by the node it goes to."""
         self.held: set[int] = set()

@@ -166,5 +166,5 @@ class Cluster:
             self.clock.advance(0)
 
 
-def take_over(node: Node, states: Any) -> None:  # Any: or an error, which a store in memory has not
+def take_over(node: Node, states: Any) -> None:
     node.leadership.take_over(states)

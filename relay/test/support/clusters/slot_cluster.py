@@ -118,7 +118,7 @@ class SlotCluster:
         """What the nodes' clocks show."""
         return NOW_MS + int(self.ahead_s * 1000)
 
-    def until(self, wanted: Callable[[], object], seconds: float = 20.0) -> Any:  # Any: what ``wanted`` gives
+    def until(self, wanted: Callable[[], object], seconds: float = 20.0) -> Any:
         """Let time pass until ``wanted()`` is true; what it gave."""
         return self.groups.until(wanted, seconds)
 

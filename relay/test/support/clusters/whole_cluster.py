@@ -65,7 +65,7 @@ class WholeCluster:
         end_s = self.messages.clock.seconds() + seconds
         self.until(lambda: self.messages.clock.seconds() >= end_s, seconds + 1)
 
-    def until(self, wanted: Callable[[], object], seconds: float = 20.0) -> Any:  # Any: what ``wanted`` gives
+    def until(self, wanted: Callable[[], object], seconds: float = 20.0) -> Any:
         """Let time pass until ``wanted()`` is true; what it gave."""
         return self.slots.until(wanted, seconds)
 

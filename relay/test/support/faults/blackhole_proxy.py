@@ -26,7 +26,7 @@ class SwallowingProxy(Factory):
     async def start(self) -> None:
         """Listen."""
         self._listening = await TCP4ServerEndpoint(self._reactor, 0, interface="127.0.0.1").listen(self)
-        host: Any = self._listening.getHost()  # Any: an IPv4Address
+        host: Any = self._listening.getHost()
         self.port = host.port
 
     async def stop(self) -> None:

@@ -62,7 +62,7 @@ STEPS: Final = st.one_of(
 class Worker:
     """One consumer's session. ``held``: what it was given and has not settled."""
 
-    def __init__(self, guest: Guest, welcome: Any) -> None:  # Any: Welcome
+    def __init__(self, guest: Guest, welcome: Any) -> None:
         self.guest = guest
         self.welcome = welcome
         self.received = 0
@@ -245,7 +245,7 @@ class Run:
             self.known[each.number] = self.kinds[_body(each)]
         self.done -= set(self.counts)
 
-    def _stored(self, dead: bool) -> list[Any]:  # Any: Item
+    def _stored(self, dead: bool) -> list[Any]:
         found: list[Any] = []
         keep: Any = found.extend
         self.core.queue_store.load("default", "jobs", 0, 100_000, dead, keep)
@@ -267,7 +267,7 @@ class Run:
                 elif message.kind == kinds.REPLY and message.seq in worker.asked:
                     self.certain.add(worker.asked.pop(message.seq))
 
-    def _delivered(self, worker: Worker, message: Any) -> None:  # Any: Message
+    def _delivered(self, worker: Worker, message: Any) -> None:
         self.deliveries += 1
         number = message.get(kinds.OFFSET)
         assert message.body in self.kinds, f"{message.body!r} was never put"
@@ -333,13 +333,13 @@ class Run:
         assert not window.total and not self.core.queues.desk.memory.bytes
 
 
-def _body(item: Any) -> bytes:  # Any: Item
+def _body(item: Any) -> bytes:
     from relay.wire.binary import decode_frame
 
     return decode_frame(item.frame).body
 
 
-def run(steps: list[Any]) -> Run:  # Any: STEPS
+def run(steps: list[Any]) -> Run:
     """Carry out ``steps`` and the end."""
     history = Run()
     for each in steps:
@@ -348,7 +348,7 @@ def run(steps: list[Any]) -> Run:  # Any: STEPS
     return history
 
 
-def campaign(examples: int, seed: int) -> dict[str, Any]:  # Any: JSON
+def campaign(examples: int, seed: int) -> dict[str, Any]:
     """Many histories; the figures. Stops at the first that breaks a promise, with its steps."""
     drawn = deliveries = messages = 0
     failure = ""
@@ -356,7 +356,7 @@ def campaign(examples: int, seed: int) -> dict[str, Any]:  # Any: JSON
     @settings(max_examples=examples, deadline=None, database=None, suppress_health_check=list(HealthCheck))
     @hypothesis_seed(seed)
     @given(st.lists(STEPS, min_size=30, max_size=120))
-    def histories(steps: list[Any]) -> None:  # Any: STEPS
+    def histories(steps: list[Any]) -> None:
         nonlocal drawn, deliveries, messages
         found = run(steps)
         drawn += 1

@@ -45,9 +45,9 @@ else:
 class Contract(_Case):
     """What the mixins share. The test case they are mixed into is trial's."""
 
-    store: Any  # Any: a factory, see the module
-    settled: Any  # Any: as above
-    trimmed: Any  # Any: as above
+    store: Any
+    settled: Any
+    trimmed: Any
 
     def setUp(self) -> None:
         """Time stands still."""

@@ -11,7 +11,7 @@ from relay.errors import BadBody, ConfigError, Conflict, Denied, NotFound, Unsup
 from relay.test.support.scenarios.client_scenarios import Check, Scenarios, Shell, watched
 
 
-async def later(client: Any, delay_s: float) -> None:  # Any: Client
+async def later(client: Any, delay_s: float) -> None:
     """Wait until the server's clock has gone on by that: it keeps a message for so long."""
     queue = f"later.{time.monotonic_ns()}"
     await client.enqueue(queue, deliver_at=int((time.time() + delay_s) * 1000))
@@ -19,7 +19,7 @@ async def later(client: Any, delay_s: float) -> None:  # Any: Client
         await (await anext(consumption)).ack()
 
 
-async def until_empty(client: Any, queue: str) -> dict[str, Any]:  # Any: Client; JSON
+async def until_empty(client: Any, queue: str) -> dict[str, Any]:
     """Ask until nothing waits in ``queue``; the last answer."""
     while True:
         info: dict[str, Any] = await client.queue(queue, "info")

@@ -30,20 +30,20 @@ from relay.wire.handshake import Members, UserPresence
 class Shell(Protocol):
     """The event loop under test, and the node."""
 
-    async def connect(self, *urls: str, **settings: Any) -> Client:  # Any: those of open_client
+    async def connect(self, *urls: str, **settings: Any) -> Client:
         """A client that is closed when the test ends."""
 
     def url(self, scheme: str = "tcp", form: str = "binary") -> str:
         """The node's URL."""
 
-    async def node(self, method: str, *args: Any) -> Any:  # Any: the method's own
+    async def node(self, method: str, *args: Any) -> Any:
         """Call a method of the ``ClientNode`` in its own thread."""
 
     @property
     def folder(self) -> str:
         """The node's folder."""
 
-    def future(self) -> Any:  # Any: a Waiter
+    def future(self) -> Any:
         """Something to await that another callback settles."""
 
 
@@ -57,7 +57,7 @@ class Check:
             raise AssertionError(f"{first!r} != {second!r}")
 
     @staticmethod
-    async def raises(type_: type[BaseException], awaitable: Awaitable[object]) -> Any:  # Any: of that type
+    async def raises(type_: type[BaseException], awaitable: Awaitable[object]) -> Any:
         """It must raise that; the error."""
         try:
             result = await awaitable
@@ -326,7 +326,7 @@ async def slow_consumers(shell: Shell) -> None:
 # --- connections that break ---------------------------------------------------------------------------------------
 
 
-def watched(states: list[Changed], ready: Any) -> Callable[[Changed], None]:  # Any: a Waiter
+def watched(states: list[Changed], ready: Any) -> Callable[[Changed], None]:
     """An ``on_state`` that notes all, and settles ``ready`` at the second connection."""
 
     def note(changed: Changed) -> None:

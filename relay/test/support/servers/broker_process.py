@@ -51,12 +51,12 @@ class BrokerProcess(ServerProcess):
         """More lines of its configuration."""
 
     @property
-    def section(self) -> dict[str, Any]:  # Any: a configuration as JSON
+    def section(self) -> dict[str, Any]:
         """How a node's configuration names it."""
         return {"kind": self.kind, "servers": [f"127.0.0.1:{self.port}"]}
 
     @property
-    def secure_section(self) -> dict[str, Any]:  # Any: as above
+    def secure_section(self) -> dict[str, Any]:
         """The same with TLS and a password."""
         secure = {"tls": {"ca": self.certificate}, "username": USER, "password": PASSWORD}
         return self.section | secure | {"servers": [f"127.0.0.1:{self.secure_port}"]}

@@ -33,7 +33,7 @@ class Tab:
         options.binary_location = require("chromium")
         options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
         service = Service(require("chromedriver"))
-        self.driver: Any = webdriver.Chrome(options=options, service=service)  # Any: selenium's, loosely typed
+        self.driver: Any = webdriver.Chrome(options=options, service=service)
 
     def sign_in(self, page: str, name: str) -> None:
         """Open the page and sign in."""
@@ -44,7 +44,7 @@ class Tab:
         self.wait(lambda: self.one("#me").text == name)
         self.wait(lambda: "lobby" in self.one("#title").text)
 
-    def one(self, css: str) -> Any:  # Any: as above
+    def one(self, css: str) -> Any:
         """The element that matches."""
         return self.driver.find_element(By.CSS_SELECTOR, css)
 
@@ -82,11 +82,11 @@ class Loop:
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:  # Any: what a coroutine yields is the loop's business
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Its result, waited for."""
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(WAIT_S)
 
-    def begin(self, coroutine: Coroutine[Any, Any, T]) -> None:  # Any: as above
+    def begin(self, coroutine: Coroutine[Any, Any, T]) -> None:
         """Let it run."""
         asyncio.run_coroutine_threadsafe(coroutine, self._loop)
 

@@ -52,7 +52,7 @@ class ClientNode:
     """Listens on loopback ports of the system's choice. ``token``: what ``user`` "tokened" must show. ``permit``: of
     the user "limited"."""
 
-    def __init__(self, reactor: Any, folder: str, **config: Any) -> None:  # Any: the reactor; keys of Config
+    def __init__(self, reactor: Any, folder: str, **config: Any) -> None:
         self.reactor = reactor
         self.folder = folder
         self.config = Config(**{"queues": QUEUES, **config})
@@ -164,7 +164,7 @@ class ClientNode:
     def break_connections(self, user: str | None = None) -> None:
         """Cut the connections of a user, or all, as a network does."""
         for connection in list(self.gate.connections):
-            peer: Any = connection.peer  # Any: the concrete class, for its transport
+            peer: Any = connection.peer
             if user is None or (connection.session is not None and connection.session.user == user):
                 peer._io.abortConnection()
 
@@ -190,7 +190,7 @@ class ClientNode:
         self.break_connections(user)
         for connection in list(self.gate.connections):
             if connection.session is None:
-                peer: Any = connection.peer  # Any: as above
+                peer: Any = connection.peer
                 peer._io.abortConnection()
 
     def lose(self, watcher: str, user: str) -> None:

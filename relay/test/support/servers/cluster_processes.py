@@ -23,7 +23,7 @@ LEADER_S = 60.0
 class ClusterProcesses:
     """``nodes`` by id; those up to ``voters`` found the cluster. ``settings`` are laid over the file of each."""
 
-    def __init__(self, voters: int = 3, learners: int = 0, **settings: Any) -> None:  # Any: JSON
+    def __init__(self, voters: int = 3, learners: int = 0, **settings: Any) -> None:
         self._settings = settings
         ports = {node: free_port() for node in range(1, voters + learners + 1)}
         peers = [
@@ -31,7 +31,7 @@ class ClusterProcesses:
         ]
         self.nodes = {node: NodeProcess(self.config(node, port, peers)) for node, port in ports.items()}
 
-    def config(self, node: int, port: int, peers: list[dict[str, Any]]) -> dict[str, Any]:  # Any: JSON
+    def config(self, node: int, port: int, peers: list[dict[str, Any]]) -> dict[str, Any]:
         """One node's own settings."""
         listen = f"tcp:{port}:interface=127.0.0.1"
         cluster = {"name": "test", "node": node, "listen": listen, "peers": peers}
@@ -90,7 +90,7 @@ async def _is_led(client: Client, channel: str) -> bool:
 @contextlib.contextmanager
 def cluster(
     voters: int = 3, learners: int = 0, before: Callable[[ClusterProcesses], object] | None = None, **settings: Any
-) -> Iterator[ClusterProcesses]:  # Any: as above
+) -> Iterator[ClusterProcesses]:
     """A cluster whose voters run, for the length of a ``with`` block. ``before`` is called before they start."""
     found = ClusterProcesses(voters, learners, **settings)
     try:

@@ -30,7 +30,7 @@ STOP_S = 30.0
 WAIT_S = 60.0
 
 
-def merged(base: dict[str, Any], over: dict[str, Any]) -> dict[str, Any]:  # Any: a configuration as JSON
+def merged(base: dict[str, Any], over: dict[str, Any]) -> dict[str, Any]:
     """``over`` laid over ``base``, section by section."""
     out = dict(base)
     for key, value in over.items():
@@ -62,7 +62,7 @@ class Terminal:
 class NodeProcess:
     """``config`` is laid over a default with a web and a stream listener. ``log``: what the node wrote."""
 
-    def __init__(self, config: dict[str, Any] | None = None, reactor: str = "auto") -> None:  # Any: as above
+    def __init__(self, config: dict[str, Any] | None = None, reactor: str = "auto") -> None:
         self.folder = Path(tempfile.mkdtemp(prefix="relay-node-"))
         self.web, self.stream = free_port(), free_port()
         local, others = "interface=127.0.0.1", ["wamp", "mqtt"]
@@ -210,7 +210,7 @@ class NodeProcess:
 
 
 @contextlib.contextmanager
-def running(config: dict[str, Any] | None = None, reactor: str = "auto") -> Iterator[NodeProcess]:  # Any: as above
+def running(config: dict[str, Any] | None = None, reactor: str = "auto") -> Iterator[NodeProcess]:
     """A node for the length of a ``with`` block."""
     node = NodeProcess(config, reactor)
     try:
@@ -219,7 +219,7 @@ def running(config: dict[str, Any] | None = None, reactor: str = "auto") -> Iter
         node.close()
 
 
-def report(figures: dict[str, Any], as_json: bool) -> int:  # Any: numbers and lists
+def report(figures: dict[str, Any], as_json: bool) -> int:
     """Print a campaign's figures; the exit status that its ``ok`` means."""
     if as_json:
         print(json.dumps(figures))
@@ -229,7 +229,7 @@ def report(figures: dict[str, Any], as_json: bool) -> int:  # Any: numbers and l
     return 0 if figures["ok"] else 1
 
 
-def run_campaign(node: NodeProcess, campaign: Callable[[], dict[str, Any]], as_json: bool) -> int:  # Any: as above
+def run_campaign(node: NodeProcess, campaign: Callable[[], dict[str, Any]], as_json: bool) -> int:
     """Run ``campaign`` on a node that is started for it; its report, with the end of the node's log if it is not ok."""
     try:
         node.start()

@@ -62,7 +62,7 @@ def _linked_to(node: NodeProcess, others: int) -> bool:
 
 @contextlib.contextmanager
 def sharing(
-    nodes: int = 2, config: dict[str, Any] | None = None, *settings: str  # Any: a configuration as JSON
+    nodes: int = 2, config: dict[str, Any] | None = None, *settings: str
 ) -> Iterator[tuple[RedisProcess, list[NodeProcess]]]:
     """A Redis and nodes that share it, for the length of a ``with`` block."""
     redis = RedisProcess(*settings)

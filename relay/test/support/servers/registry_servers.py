@@ -73,7 +73,7 @@ class Server:
         self.kill()
         shutil.rmtree(self.folder, ignore_errors=True)
 
-    def ask(self, method: str, path: str, body: Any = None) -> Any:  # Any: JSON, or bytes
+    def ask(self, method: str, path: str, body: Any = None) -> Any:
         """By HTTP. Raises ``OSError``."""
         data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
         request = urllib.request.Request(self.address + path, data, method=method)

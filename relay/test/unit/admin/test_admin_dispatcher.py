@@ -58,13 +58,13 @@ class TableTests(SynchronousTestCase):
         structs = [each for operation in OPERATIONS.values() for each in (operation.request, operation.reply)]
         while structs:
             struct = structs.pop()
-            found: Any = msgspec.inspect.type_info(struct)  # Any: a StructType
+            found: Any = msgspec.inspect.type_info(struct)
             numbers = [field.type.extra["number"] for field in found.fields]
             self.assertEqual(len(set(numbers)), len(numbers), struct)
             for field in found.fields:
                 self.assertTrue(description(field.type), (struct, field.name))
                 inner = getattr(bare(field.type), "item_type", None)
-                item: Any = getattr(inner, "cls", None)  # Any: a struct's class, or None
+                item: Any = getattr(inner, "cls", None)
                 if item is not None and item not in seen:
                     seen.add(item)
                     structs.append(item)
@@ -95,11 +95,11 @@ class OperationsCase(SynchronousTestCase):
         self.revocations.check(identity)
         return identity
 
-    def ask(self, operation: Any, request: Any, caller: Caller = OPERATOR) -> Any:  # Any: any of the table
+    def ask(self, operation: Any, request: Any, caller: Caller = OPERATOR) -> Any:
         """The reply; time passes while it takes several turns."""
         return self.done(self.desk.carry_out(operation, request, caller))
 
-    def done(self, awaitable: Awaitable[Any]) -> Any:  # Any: as above
+    def done(self, awaitable: Awaitable[Any]) -> Any:
         """The result of what may need some turns."""
         deferred: Deferred[Any] = Deferred.fromCoroutine(awaitable)  # type: ignore[arg-type]  # all are coroutines
         while not deferred.called:

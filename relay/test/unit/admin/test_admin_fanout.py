@@ -47,7 +47,7 @@ class TableTests(SynchronousTestCase):
                 if operation.nodes in ("one", "process"):
                     self.assertIn("node", operation.request.__struct_fields__)
                 if operation.pages is not None:
-                    shape: Any = msgspec.inspect.type_info(operation.reply)  # Any: a StructType
+                    shape: Any = msgspec.inspect.type_info(operation.reply)
                     rows = {each.name: each.type.type for each in shape.fields}[operation.pages.rows]
                     columns = rows.item_type.cls.__struct_fields__
                     self.assertLessEqual(set(operation.pages.ranks.values()), set(columns))
@@ -60,7 +60,7 @@ class TableTests(SynchronousTestCase):
         shown = [(each.channel, each.members, each.nodes) for each in merged([one, two]).channels]
         self.assertEqual(shown, [("a", 5, ("1", "2")), ("b", 1, ())])
         columns = ("sent", "errors", "refused", "sessions", "connections", "waiting_bytes")
-        empty: dict[str, Any] = dict.fromkeys(columns, ())  # Any: series
+        empty: dict[str, Any] = dict.fromkeys(columns, ())
         old = FiguresShown(step_s=1, end_at_ms=5, received=(1, 2, 3), lag_ms=(9, 1, 1), **empty)
         new = FiguresShown(step_s=1, end_at_ms=7, received=(10, 20), lag_ms=(2, 2), **empty)
         found = merged([new, old])

@@ -33,7 +33,7 @@ class Steps(Clock):
         super().__init__()
         self.took: list[float] = []
 
-    def callLater(self, delay: float, callable: Any, *args: object, **kw: object) -> Any:  # Any: as Twisted's
+    def callLater(self, delay: float, callable: Any, *args: object, **kw: object) -> Any:
         """Measure the call."""
 
         def measured() -> None:

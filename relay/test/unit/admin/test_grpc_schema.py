@@ -67,7 +67,7 @@ class ValuesTests(SynchronousTestCase):
         self.classes = GeneratedClasses(schema.file())
         self.values = ProtobufConverter(self.classes)
 
-    def read(self, struct: Any, **fields: Any) -> Any:  # Any: one of the table
+    def read(self, struct: Any, **fields: Any) -> Any:
         """A request, by way of its message."""
         return self.values.reader(struct)(self.classes[struct.__name__](**fields).SerializeToString())
 

@@ -53,7 +53,7 @@ class HooksTestCase(SynchronousTestCase):
         self.clock = Clock()
         self.session = FakeSession()
 
-    def hooks(self, *plugins: Plugin) -> Any:  # Any: sessions are fakes, and tests know which hooks are there
+    def hooks(self, *plugins: Plugin) -> Any:
         return Hooks(self.clock, 100, plugins)
 
     def texts(self, contains: str) -> list[str]:
@@ -63,7 +63,7 @@ class HooksTestCase(SynchronousTestCase):
     def observe(self):
         """Keep log events from now on."""
         self.events: list[Any] = []
-        observer: Any = self.events.append  # Any: ILogObserver is any callable
+        observer: Any = self.events.append
         globalLogPublisher.addObserver(observer)
         self.addCleanup(globalLogPublisher.removeObserver, observer)
 

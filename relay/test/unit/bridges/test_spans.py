@@ -83,7 +83,7 @@ class ClusterTests(SynchronousTestCase):
     def test_link(self):
         """The node that has accepted a message says how many others get it; there it is delivered as a part of it."""
         cluster = MessageCluster(2)
-        memories: list[Any] = [Memory(), Memory()]  # Any: Collectors
+        memories: list[Any] = [Memory(), Memory()]
         for core, memory in zip(cluster.cores.values(), memories, strict=True):
             spans = SpanRecorder(Tracing(url="http://127.0.0.1:1/", one_in=1), memory, core.hub, lambda: 0.0)
             spans.begin()
@@ -106,7 +106,7 @@ class QueueTests(SynchronousTestCase):
     def test_queue(self):
         """What waits keeps its place in the trace, whoever takes it whenever."""
         core = QueueCore()
-        memory: Any = Memory()  # Any: a Collector
+        memory: Any = Memory()
         spans = SpanRecorder(Tracing(url="http://127.0.0.1:1/", one_in=0), memory, core.hub, lambda: 0.0)
         spans.begin()
         self.addCleanup(spans.end)
@@ -131,7 +131,7 @@ class SpanTests(ApiCase):
     def begin(self, **settings: Any) -> SpanRecorder:
         """From now on."""
         config = Tracing(url="http://127.0.0.1:1/", **{"one_in": 1, **settings})
-        memory: Any = self.memory  # Any: a Collector
+        memory: Any = self.memory
         spans = SpanRecorder(config, memory, self.core.hub, self.core.rng.random)
         spans.begin()
         self.addCleanup(spans.end)

@@ -26,7 +26,7 @@ from relay.util.timer_wheel import TimerWheel
 class World:
     """A clock and a store, which outlive the outboxes that run one after the other."""
 
-    def __init__(self, **config: Any) -> None:  # Any: settings
+    def __init__(self, **config: Any) -> None:
         self.clock = Clock()
         self.wheel = TimerWheel(self.clock)
         self.wheel.start()
@@ -296,7 +296,7 @@ class RestartTests(SynchronousTestCase):
         world.outbox.stop()
         load = world.store.load
 
-        def fails(*args: Any) -> None:  # Any: those of ``load``
+        def fails(*args: Any) -> None:
             args[-1](Unavailable("starting"))
 
         self.patch(world.store, "load", fails)

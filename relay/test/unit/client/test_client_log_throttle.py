@@ -31,7 +31,7 @@ class Reports(SynchronousTestCase):
 
     def test_of_one_kind(self) -> None:
         """One line a second, with how many others there were."""
-        log: Any = Log()  # Any: it is not all of a runtime
+        log: Any = Log()
         callbacks = Callbacks(log)
         for _ in range(2):
             for _ in range(1000):
@@ -41,7 +41,7 @@ class Reports(SynchronousTestCase):
 
     def test_of_many_kinds(self) -> None:
         """A few lines a second."""
-        log: Any = Log()  # Any: as above
+        log: Any = Log()
         callbacks = Callbacks(log)
         for number in range(1000):
             callbacks.report(f"the channel {number}", ValueError())

@@ -15,7 +15,7 @@ from relay.cli.cluster_status import lines
 NODES = ("1", "2", "3")
 
 
-def view(node: str, link: dict[str, Any] | None = None, **slots: Any) -> View:  # Any: fields
+def view(node: str, link: dict[str, Any] | None = None, **slots: Any) -> View:
     """Of a node that is well, but for its ``link`` to node 3 and its group of ``slots``."""
     seen = [
         NodeSeen(node=each, up=True, here=each == node, member="voter", address=f"tcp:n{each}:1", round_trip_us=400)

@@ -185,7 +185,7 @@ class PartsTests(PullTestCase):
         self.callee.say(64, 1, {}, "p")
         self.assertEqual(self.heard(self.callee)[0][0], 65)
 
-    def heard(self, client: WampClient) -> list[list[Any]]:  # Any: elements of a message
+    def heard(self, client: WampClient) -> list[list[Any]]:
         """What came, when all has arrived."""
         self.all.settle()
         return client.heard()

@@ -37,7 +37,7 @@ class Patient(Toy):
     name = "patient"
     window_s = AWAY_S
 
-    def receive(self, data: bytes) -> Any:  # Any: an iterator of messages
+    def receive(self, data: bytes) -> Any:
         """As a toy; an acknowledgement changes what is stored."""
         if b"ack " in data:
             self.line.changed()

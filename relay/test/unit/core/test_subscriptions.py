@@ -168,7 +168,7 @@ class Tokens(SynchronousTestCase):
         self.ann = self.core.guest("ann")
         plain = self.core._identify
 
-        def identify(hello: Any, peer: Any) -> Any:  # Any: as the gate has them
+        def identify(hello: Any, peer: Any) -> Any:
             if not hello.token:
                 return plain(hello, peer)
             user, channel, seconds = hello.token.split()
@@ -178,7 +178,7 @@ class Tokens(SynchronousTestCase):
 
         self.core.identify = identify
 
-    def ask(self, token: str, name: str = "room.1") -> Any:  # Any: a Message
+    def ask(self, token: str, name: str = "room.1") -> Any:
         """Subscribe with it."""
         return self.ann.answer(self.ann.send(kinds.SUBSCRIBE, name, {"token": token}))
 

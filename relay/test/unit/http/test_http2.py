@@ -93,7 +93,7 @@ class Http2Tests(SynchronousTestCase):
 
     def answering(self, call: GrpcCall) -> Any:
         """What the paths mean."""
-        kinds: dict[str, Callable[[GrpcCall, int], Any]] = {  # Any: an IProtocol
+        kinds: dict[str, Callable[[GrpcCall, int], Any]] = {
             "/echo": partial(UnaryMethod, self.echo), "/never": partial(UnaryMethod, self.never),
             "/wrong": partial(UnaryMethod, wrong),
             "/count": partial(ServerStreamingMethod, self.count),

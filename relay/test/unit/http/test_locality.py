@@ -152,7 +152,7 @@ class ProxiesTests(SynchronousTestCase):
 class ListenerTests(SynchronousTestCase):
     """A listener asks, for WebSockets and for pages."""
 
-    def door(self, trusted: tuple[str, ...] = ("127.0.0.1",), **options: Any) -> Door:  # Any: of Door
+    def door(self, trusted: tuple[str, ...] = ("127.0.0.1",), **options: Any) -> Door:
         """A listener with both, behind a proxy on this machine."""
         site = Site([Route("GET", "/metrics", local_only(saying(b"relay_sessions 1\n")))])
         return Door("http", "websocket", site=site, proxies=Proxies(trusted=trusted), **options)

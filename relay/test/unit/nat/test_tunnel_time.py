@@ -40,7 +40,7 @@ class Session:
 class Timed(SynchronousTestCase):
     """One client with one tunnel. The test is also the carrier's ``Line``."""
 
-    def begin(self, quota: Quota | None = None, **wanted: Any) -> None:  # Any: of Wanted
+    def begin(self, quota: Quota | None = None, **wanted: Any) -> None:
         """Open the tunnel."""
         self.clock, self.pushed = Clock(), list[Any]()
         self.clock.advance(DAY_S)

@@ -57,7 +57,7 @@ class Procedures(SynchronousTestCase):
         self.core.permit = Permit(call=("$config.*",), publish=("config.**",), subscribe=("config.**",))
         self.ops = self.core.guest("ops")
 
-    def call(self, guest: Guest, verb: str, **arguments: Any) -> Any:  # Any: JSON
+    def call(self, guest: Guest, verb: str, **arguments: Any) -> Any:
         """The answer, or the number of its error."""
         seq = guest.send(kinds.PULL, f"$config.{verb}", arguments)
         self.core.pass_time(0.5)

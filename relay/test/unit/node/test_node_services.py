@@ -23,11 +23,11 @@ from relay.node.workers.sockets import SharedSockets
 from relay.test.support.paths import DOCS
 
 
-def kind(name: str, said: list[str], **methods: Any) -> type[NodeService]:  # Any: functions
+def kind(name: str, said: list[str], **methods: Any) -> type[NodeService]:
     """A capability that writes down what it is asked."""
 
-    def noting(method: str) -> Any:  # Any: a method
-        def note(self: NodeService, *args: Any) -> Any:  # Any: whatever it is
+    def noting(method: str) -> Any:
+        def note(self: NodeService, *args: Any) -> Any:
             said.append(" ".join([method, name, *(each.data for each in args if isinstance(each, Config))]))
             return methods[method](*args) if method in methods else None
 
@@ -98,7 +98,7 @@ class CapabilitiesTests(SynchronousTestCase):
         peers = (ClusterPeer(node=1, address="tcp:a:1"),)
         cluster = Cluster(name="c", node=1, listen="tcp:1", peers=peers)
         config = Config(redis=Redis(), cluster=cluster, mesh=Mesh(secret="s"), majula=Majula(token="t"))
-        anything: Any = (None,)  # Any: only whether a section is there is looked at
+        anything: Any = (None,)
         config = replace(config, registry=anything, bus=anything, bridges=anything, rooms=Rooms(classes=("a:B",)))
         config = replace(config, due_cluster=anything)
         self.assertEqual(rows, [each.__name__ for each in capabilities(config, WorkerIdentity(0, 2, SharedSockets(2)))])

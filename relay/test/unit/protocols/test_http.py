@@ -38,7 +38,7 @@ class HttpCase(SynchronousTestCase):
         )
         self.door = self.listener()
 
-    def listener(self, *protocols: str, **options: Any) -> Door:  # Any: of Door and Listener
+    def listener(self, *protocols: str, **options: Any) -> Door:
         """A listener with HTTP."""
         options.setdefault("http", Http(idle_timeout_s=5.0, request_bytes_max=2000))
         options.setdefault("timing", Timing(handshake_timeout_s=3.0))

@@ -31,7 +31,7 @@ class PeerCase(SynchronousTestCase):
         self.transport = WireTransport(CLIENT)
         self.door.transports.append(self.transport)
 
-    def peer(self, label: str = "tcp") -> Any:  # Any: a Peer with the fake transport's side set up
+    def peer(self, label: str = "tcp") -> Any:
         """A peer whose outbox the transport knows."""
         peer = Peer(self.arrival, self.transport, label, JsonLines())
         self.transport.registerProducer(peer.outbox, True)

@@ -30,14 +30,14 @@ PORTS = st.integers(0, 65_535)
 REST = b"\x16\x03 and the rest"
 
 
-def version_1(source: Any, port: int, target: str = "") -> bytes:  # Any: an address of ``ipaddress``
+def version_1(source: Any, port: int, target: str = "") -> bytes:
     """The line that a proxy writes."""
     name = "TCP4" if source.version == 4 else "TCP6"
     target = target or ("127.0.0.1" if source.version == 4 else "::1")
     return f"PROXY {name} {source} {target} {port} 443\r\n".encode()
 
 
-def version_2(source: Any, port: int, more: bytes = b"", command: int = 0x21) -> bytes:  # Any: as above
+def version_2(source: Any, port: int, more: bytes = b"", command: int = 0x21) -> bytes:
     """The header that a proxy writes, with further fields behind the addresses."""
     family = 0x11 if source.version == 4 else 0x21
     body: bytes = source.packed + bytes(len(source.packed)) + port.to_bytes(2) + (443).to_bytes(2) + more

@@ -26,7 +26,7 @@ NAMES = ["one", "two", "three"]
 MESSAGES = [publication(name) for name in NAMES]
 
 
-def fail_at(name: str) -> Any:  # Any: the callback of a FakeGate
+def fail_at(name: str) -> Any:
     """A core that makes a mistake when a message of that name comes."""
 
     def on_receive(connection: Any, message: Message) -> None:

@@ -48,7 +48,7 @@ class Authority:
     def _sign(
         self, subject: x509.Name, key: Any, authority: bool, usage: x509.ObjectIdentifier | None = None,
         address: str = "",
-    ) -> bytes:  # Any: a public key
+    ) -> bytes:
         start = datetime.datetime(2020, 1, 1)
         made = (
             x509.CertificateBuilder()
@@ -159,11 +159,11 @@ class TlsCase(SynchronousTestCase):
         """Write certificate and key."""
         return self.write(name + ".crt", pair[0]), self.write(name + ".key", pair[1])
 
-    def options(self, **more: Any) -> Tls:  # Any: of Tls
+    def options(self, **more: Any) -> Tls:
         """The configuration."""
         return Tls(certificate=self.certificate, key=self.key, **more)
 
-    def door(self, *protocols: str, tls: Tls | None = None, **more: Any) -> Door:  # Any: of Door
+    def door(self, *protocols: str, tls: Tls | None = None, **more: Any) -> Door:
         """A listener inside of TLS."""
         options = tls or self.options()
         door = Door(*(protocols or ("relay", "websocket")), tls=options, **more)

@@ -38,12 +38,12 @@ ODD: dict[str, str | None] = {"Connection": "Upgrade, close"}
 """Not what clients send: opened by Autobahn."""
 
 
-def door(**options: Any) -> Door:  # Any: of Door and Listener
+def door(**options: Any) -> Door:
     """A listener with WebSocket alone."""
     return Door("websocket", **options)
 
 
-def compressing(**options: Any) -> Door:  # Any: of Door and Listener
+def compressing(**options: Any) -> Door:
     """A listener that offers permessage-deflate."""
     return Door("websocket", websocket=WebSocket(compression=True, message_bytes_max=100_000), **options)
 
@@ -70,7 +70,7 @@ def closing(transport: WireTransport) -> tuple[int, str]:
 class HandshakeTests(SynchronousTestCase):
     """Who gets a WebSocket."""
 
-    def response(self, head: bytes, **options: Any) -> bytes:  # Any: of Door and Listener
+    def response(self, head: bytes, **options: Any) -> bytes:
         """What a listener answers to ``head``."""
         transport = door(**options).connect()
         transport.feed(head)

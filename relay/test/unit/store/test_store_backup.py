@@ -49,7 +49,7 @@ class BackupTests(TestCase):
         store.queues.put([QueuePut("r", "q", b"m", 1) for _ in range(3)], lambda _: None)
         store.run_once()
 
-    def page(self, store: SqliteStore) -> Any:  # Any: a Page
+    def page(self, store: SqliteStore) -> Any:
         """The channel."""
         return store.reader.read(HistoryQuery("r", "c", limit=1000))
 

@@ -87,7 +87,7 @@ class QueueTests(SynchronousTestCase):
 class ProofTests(SynchronousTestCase):
     """Sessions whose proof ends."""
 
-    def guest(self, core: Core, lasts_s: float, **more: Any) -> Guest:  # Any: fields of Identity
+    def guest(self, core: Core, lasts_s: float, **more: Any) -> Guest:
         """A session with a proof for ``lasts_s``, which is heard from now and then."""
         permissions = permissions_for(EVERYTHING, "ann")
         core.identify = lambda hello, peer: Identity(

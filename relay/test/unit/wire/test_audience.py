@@ -40,7 +40,7 @@ class WampOptions(SynchronousTestCase):
         ann, eve, guest = Subscriber("s1", "ann"), Subscriber("s2", "eve"), Subscriber("s3", "")
         boss = Subscriber("s4", "boss", "admin")
         one = number_of("s1")
-        cases: list[tuple[dict[str, Any], str]] = [  # Any: as options have them
+        cases: list[tuple[dict[str, Any], str]] = [
             ({"exclude": [one]}, "eve,,boss"), ({"eligible": [one]}, "ann"), ({"eligible": []}, "none"),
             ({"exclude_authid": ["eve"]}, "ann,,boss"), ({"eligible_authid": ["ann", "eve"]}, "ann,eve"),
             ({"exclude_authrole": ["anonymous"]}, "ann,eve,boss"), ({"eligible_authrole": ["anonymous"]}, ""),

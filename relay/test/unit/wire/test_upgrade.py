@@ -127,7 +127,7 @@ def transcript(case: SynchronousTestCase, data: bytes, short: object, **options:
     assert factory is not None
     made = factory.opening
 
-    def opening(arrival: Any) -> AutobahnProtocol:  # Any: an Arrival
+    def opening(arrival: Any) -> AutobahnProtocol:
         asked.append(arrival)
         return made(arrival)
 

@@ -72,7 +72,7 @@ class Recording:
         """A pong."""
         self.note(PONG, payload)
 
-    def onCloseFrame(self, code: int | None, reasonRaw: bytes | None) -> Any:  # noqa: N803  # Any: Autobahn's
+    def onCloseFrame(self, code: int | None, reasonRaw: bytes | None) -> Any:  # noqa: N803
         """A close frame, which Autobahn checks in here."""
         result = super().onCloseFrame(code, reasonRaw)  # type: ignore[misc]  # Autobahn's, by the other base
         if not self.code:
@@ -121,7 +121,7 @@ class Twin:
             factory = WebSocketClientFactory("ws://localhost/", reactor=Clock())
             factory.setProtocolOptions(serverConnectionDropTimeout=0, **OPTIONS)
             factory.protocol = RecordingClient
-        self.protocol: Any = factory.buildProtocol(None)  # Any: Autobahn is not typed
+        self.protocol: Any = factory.buildProtocol(None)
         transport = Transport()
         self.protocol.makeConnection(transport)
         if server:

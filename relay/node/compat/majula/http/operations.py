@@ -205,7 +205,7 @@ class WebSocketBackend:
             self._begin(lambda: self._operations.built_in(self._caller, function, args), done)
         return taken
 
-    def _begin(self, work: Callable[[], Coroutine[Any, Any, object]], done: Done) -> None:  # Any: what it waits for
+    def _begin(self, work: Callable[[], Coroutine[Any, Any, object]], done: Done) -> None:
         most = self._operations.hub.config.limits.pending_pulls_max
         if self._open >= most:
             done(errors.LimitExceeded(f"at most {most} unanswered packages per client (limits.pending_pulls_max)"))

@@ -19,7 +19,7 @@ def lines_said(test: SynchronousTestCase) -> list[str]:
     def noted(event: Any) -> None:
         lines.append(formatEvent(event))
 
-    observer: Any = noted  # Any: ILogObserver is any callable
+    observer: Any = noted
     globalLogPublisher.addObserver(observer)
     test.addCleanup(globalLogPublisher.removeObserver, observer)
     return lines

@@ -69,7 +69,7 @@ class AuthTestCase(SynchronousTestCase):
         self.peer = FakePeer()
 
     def authentication(self, config: Auth | None = None, *plugins: Any) -> AuthenticatorChain:
-        reactor: Any = self.reactor  # Any: it is a clock, a reactor for threads, and the threads
+        reactor: Any = self.reactor
         return AuthenticatorChain(config or Auth(), reactor, None, reactor, plugins, self.reactor.seconds)
 
 
@@ -103,7 +103,7 @@ class AnonymousTests(AuthTestCase):
         users = (StaticUser(name="ann", password_scrypt=CHEAP),)
         authentication = self.authentication(Auth(static=users))
         self.assertRaises(Unauthenticated, authentication.identify, Hello(user="bob"), self.peer)
-        reactor: Any = self.reactor  # Any: as above
+        reactor: Any = self.reactor
         beside = AuthenticatorChain(Auth(), reactor, None, reactor, (), self.reactor.seconds, alone=False)
         self.assertEqual(beside.methods, ())
 

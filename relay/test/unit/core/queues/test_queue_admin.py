@@ -114,7 +114,7 @@ class Commands(SynchronousTestCase):
 
         core = QueueCore(QueueRule(pattern="jobs", dead_letter="dead.jobs"))
         ann, worker = core.guest("ann"), core.worker()
-        lines: Any = []  # Any: events of the log
+        lines: Any = []
         globalLogPublisher.addObserver(lines.append)
         self.addCleanup(globalLogPublisher.removeObserver, lines.append)
         for number, publish in enumerate((refuse, lambda realm, message: fail(errors.Full("no room"))), 1):

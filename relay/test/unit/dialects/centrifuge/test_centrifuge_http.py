@@ -34,7 +34,7 @@ CONFIG = Config(
 class Node:
     """Core and listener."""
 
-    def __init__(self, core: Core | None = None, **options: Any) -> None:  # Any: of the listener
+    def __init__(self, core: Core | None = None, **options: Any) -> None:
         self.core = core or Core(CONFIG)
         site = Site(http_transports.routes(self.core.hub))
         self.door = Door("centrifuge", "websocket", "http", site=site, **options)
@@ -46,7 +46,7 @@ class Node:
         self.door.turn()
         self.door.turn()
 
-    def ask(self, path: str, body: bytes = b"", method: str = "POST", **headers: str) -> Any:  # Any: a transport
+    def ask(self, path: str, body: bytes = b"", method: str = "POST", **headers: str) -> Any:
         """Send a request."""
         transport = self.door.connect()
         fields = {"Host": "x", "Content-Length": str(len(body)), **headers}
@@ -273,7 +273,7 @@ def _text(value: Json) -> str:
     return json.dumps(value).replace(" ", "")
 
 
-def _raising(error: Exception) -> Any:  # Any: as ``Core.identify``
+def _raising(error: Exception) -> Any:
     def identify(*_: object) -> Identity:
         raise error
 

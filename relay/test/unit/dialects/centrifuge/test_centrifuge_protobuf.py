@@ -25,7 +25,7 @@ from relay.test.unit.dialects.centrifuge.test_centrifuge import SEEDS, lines
 from relay.wire.protobuf_fields import read_varint, sized
 from relay.wire.websocket import BINARY, TEXT, client_frame
 
-pb: Any = client_pb2  # Any: its classes are made when it is loaded
+pb: Any = client_pb2
 REPLIES: tuple[Json, ...] = (
     {}, {"id": 300, "publish": {}}, {"id": 2, "error": {"code": 111, "message": "é", "temporary": True}},
     {"id": 1, "connect": {"client": "c", "version": "v", "ping": 38, "pong": True, "node": "n", "subs": {

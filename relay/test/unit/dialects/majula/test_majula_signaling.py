@@ -34,12 +34,12 @@ def calls_of(hub: Hub) -> int:
     return len(hub.calls)
 
 
-def request(to: str, invoke_id: str = "i1") -> dict[str, Any]:  # Any: JSON
+def request(to: str, invoke_id: str = "i1") -> dict[str, Any]:
     """It says that it is somebody else's."""
     return {"type": REQUEST, "from": "forged", "data": {"to_node_id": to, "invoke_id": invoke_id}}
 
 
-def response(caller: str, address: str = "203.0.113.5:4000", invoke_id: str = "i1") -> dict[str, Any]:  # Any: JSON
+def response(caller: str, address: str = "203.0.113.5:4000", invoke_id: str = "i1") -> dict[str, Any]:
     """Of the node ``b``."""
     data = {"invoke_id": invoke_id, "from_node_id": caller, "to_node_id": "b", "public_addr": address}
     return {"type": RESPONSE, "from": "b", "data": data | {"success": True, "error_msg": ""}}
@@ -62,7 +62,7 @@ class SignalingCase(WebCase):
         self.assertEqual(said, [frame("register_response", "server", name, {"status": "success"})])
         return socket
 
-    def assert_fails(self, said: list[Any], words: str) -> None:  # Any: JSON
+    def assert_fails(self, said: list[Any], words: str) -> None:
         """The server's response to a request has them."""
         self.assertEqual(said, [frame(RESPONSE, "server", "a", {"error": ANY, "invoke_id": ANY})])
         self.assertIn(words, said[0]["data"]["error"])
@@ -205,10 +205,10 @@ class Nodes(SignalingCase):
 class Addresses(SignalingCase):
     """Over UDP."""
 
-    def told(self, question: bytes, host: str) -> list[Any]:  # Any: JSON
+    def told(self, question: bytes, host: str) -> list[Any]:
         """What the port answers."""
         port = StunPort(self.door.factory, self.door.clock)
-        sent: list[Any] = []  # Any: datagrams
+        sent: list[Any] = []
         port.send = lambda datagrams, place: sent.extend(datagrams)  # type: ignore[method-assign]  # it has no socket
         port.receive([(question, (host, 5000))])
         return sent

@@ -170,7 +170,7 @@ class Files(StreamCase):
         (self.folder / "there").write_bytes(b"old")
         self.use(files=MajulaFiles(folder=str(self.folder), write=True, bytes_max=10_000))
 
-    def open(self, filename: str, mode: str) -> Any:  # Any: JSON
+    def open(self, filename: str, mode: str) -> Any:
         """The result."""
         return self.n1.result("init", "_open_file_dynamic", {"stub_id": "stub-1", "filename": filename, "mode": mode})
 

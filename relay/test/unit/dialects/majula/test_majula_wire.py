@@ -156,7 +156,7 @@ class Frames(MajulaCase):
 
         @given(st.integers(-1, 25), JSON, TEXTS)
         @runs(200)
-        def meaningless(type_: int, value: Any, entity: str) -> None:  # Any: JSON
+        def meaningless(type_: int, value: Any, entity: str) -> None:
             self.n1.send(type_, value, entity=entity)
             self.assertEqual(self.n1.transport.ended, "")
 

@@ -149,14 +149,14 @@ class Authenticating(SynchronousTestCase):
 
         self.node.core.identify = identify
 
-    def asked(self, client: MqttClient, code: int, method: str, data: bytes) -> Any:  # Any: as ``Said``
+    def asked(self, client: MqttClient, code: int, method: str, data: bytes) -> Any:
         """What AUTH is answered with."""
         (found,) = client.asked(
             codec.packet(0xF0, bytes((code,)), codec.properties({codec.METHOD: method, 0x16: data}))
         )
         return found
 
-    def scram(self, password: str) -> tuple[MqttClient, Any, str]:  # Any: as above
+    def scram(self, password: str) -> tuple[MqttClient, Any, str]:
         """A client that logs in by SCRAM-SHA-256, what it heard last, and the signature that it expects."""
         first = "n=ann,r=abc"
         client = self.node.client(

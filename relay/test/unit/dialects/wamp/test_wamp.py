@@ -162,7 +162,7 @@ class Events(SynchronousTestCase):
         and then as the others again."""
         id_ = self.one.subscribe("x")
         (session,) = (each for each in self.node.core.hub.sessions.values() if each.subscriptions)
-        machine: Any = session.peer.machine if session.peer is not None else None  # Any: the dialect's
+        machine: Any = session.peer.machine if session.peer is not None else None
         self.assertEqual(machine.ready, {"x": 1})
         self.two.say(16, 1, {"disclose_me": True}, "x", [1])
         ((_, _, _, details, args),) = self.one.heard()
@@ -369,7 +369,7 @@ class Calls(SynchronousTestCase):
     def test_short_timeout(self) -> None:
         """The log tells of one that may mean seconds, once, and not where seconds are meant."""
         said: list[dict[str, Any]] = []
-        observer: Any = said.append  # Any: any function will do
+        observer: Any = said.append
         globalLogPublisher.addObserver(observer)
         self.addCleanup(globalLogPublisher.removeObserver, observer)
         for node in (self.node, WampNode(wamp=Wamp(timeout_unit="s"))):

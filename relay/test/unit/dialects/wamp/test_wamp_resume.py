@@ -16,7 +16,7 @@ class Resuming(SynchronousTestCase):
         self.node = WampNode()
         self.one, self.two = self.node.client(resumable=True), self.node.client(agent="test")
 
-    def again(self, **changed: Any) -> WampClient:  # Any: details of HELLO
+    def again(self, **changed: Any) -> WampClient:
         """The first client on a new connection."""
         details = {
             "resumable": True, "resume-session": self.one.session, "resume-token": self.one.welcome["resume_token"],
