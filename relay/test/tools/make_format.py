@@ -1,34 +1,46 @@
-"""Writes a small data directory with everything in it that a node stores, for ``relay/test/data/formatN``.
+"""Writes small data directories that hold everything a release stores, for ``relay/test/data/formatN``::
 
-Only names that programs may use are imported, so it runs over the sources of the release whose format is kept::
+    python -m relay.test.tools.make_format CHECKOUT DIRECTORY
 
-    PYTHONPATH=CHECKOUT python -P relay/test/tools/make_format.py FOLDER
+The nodes and commands run the sources in CHECKOUT; the clients are today's. DIRECTORY gets two fixtures:
 
-FOLDER gets ``node.tar.xz``, the data directory and the file of known servers that the command keeps, and
-``written.json``: the configuration, what the node answered when it stored each thing, and every row of its store. The
-node is stopped once in order and once by SIGKILL, with a message delivered and not acknowledged, so the logs of the
-store and of the cluster are as after a crash. Its clock is set, and so is that of the node that reads the directory:
-what is kept for a time is still there whenever that is.
+- ``node.tar.xz`` and ``written.json``: a node without a cluster, and the command's file of known server keys.
+- ``cluster.tar.xz`` and ``cluster.json``: three nodes.
+
+The JSON files hold the configuration and what the nodes answered when they stored each item. The nodes are stopped once
+gracefully and once with SIGKILL while messages are unacknowledged, so their logs need recovery. Their clocks are set
+to a fixed date, as are those of the nodes in ``test_data_formats``, so nothing in a fixture ever expires.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import functools
 import json
 import os
 import signal
 import subprocess
 import sys
-import tarfile
+import tempfile
 import urllib.request
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from threading import Thread
 from typing import Any
 
+import jwt
+
 from relay.bench.ports import free_port
 from relay.client import aio
 from relay.client.api import Client
+from relay.client.files.sending import send
+from relay.dialects.mqtt import codec
+from relay.test.support.fixtures.mqtt import V3, V5, ack, publish, subscribe
+from relay.test.support.fixtures.mqtt_socket import PUBACK, PUBCOMP, PUBREC, PUBREL, SUBACK, MqttSocket
+from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess
 
 BEGINNING = 1_735_689_600
@@ -43,11 +55,16 @@ DAY_S = 86_400
 LATER_S = 20 * DAY_S
 """When a message for later is due."""
 PASSWORD = "correct horse"
-Written = dict[str, Any]  # Any: JSON
+JWT_SECRET = "the secret of the stored data fixtures"
+FILE_CONTENT = bytes(range(256)) * 4
+CLUSTER = {"name": "kept", "secret": "the secret of the stored cluster", "keys": {"election_ttl_s": 3600}}
+RAFT_GROUPS = 4
+"""One group for the keys, and three for histories, queues and sessions."""
+Written = dict[str, Any]
 
 
-def configuration(webhook: int, peer: int, password: str) -> Written:
-    """What is stored durably: all of it."""
+def configuration(webhook: int, password: str) -> Written:
+    """Return settings that make the node store everything it can."""
     history = {"kind": "durable"}
     return {
         "auth": {
@@ -56,8 +73,11 @@ def configuration(webhook: int, peer: int, password: str) -> Written:
                 {"name": "bob", "password_scrypt": password},
                 {"name": "dan", "password_scrypt": password},
                 {"name": "eve", "password_scrypt": password, "realm": "tenant"},
-            ]
+                {"name": "ops", "password_scrypt": password, "permissions": {"call": ["$admin.**"]}},
+            ],
+            "jwt": [{"algorithms": ["HS256"], "secret": JWT_SECRET}],
         },
+        "files": {"free_bytes_min": 0},
         "channels": [
             {"pattern": "short", "history": {**history, "messages_max": 3}},
             {"pattern": "rooms.**", "history": history},
@@ -74,15 +94,10 @@ def configuration(webhook: int, peer: int, password: str) -> Written:
                 "channels": ["rooms.**"], "retry_s_max": 1,
             }
         ],
-        "cluster": {
-            "name": "kept", "node": 1, "listen": f"tcp:{peer}:interface=127.0.0.1",
-            "peers": [{"node": 1, "address": f"tcp:127.0.0.1:{peer}"}],
-            "keys": {"election_ttl_s": 3600},
-        },
     }  # fmt: skip
 
 
-async def place(client: Client, channel: str, value: Any, **options: Any) -> list[Any]:  # Any: as in ``publish``
+async def place(client: Client, channel: str, value: Any, **options: Any) -> list[Any]:
     """Publish; the offset and the epoch."""
     done = await client.publish(channel, value, **options)
     assert done is not None
@@ -93,7 +108,7 @@ async def channels(client: Client) -> Written:
     """Publications of all kinds; what a key was answered; a last value behind which others came."""
     found: Written = {}
 
-    async def publish(channel: str, value: Any, **options: Any) -> None:  # Any: as above
+    async def publish(channel: str, value: Any, **options: Any) -> None:
         found.setdefault(channel, []).append(await place(client, channel, value, **options))
 
     await publish("rooms.blue", "first", tags={"lang": "en"}, metadata={"trace": "7"})
@@ -129,7 +144,7 @@ async def queues(client: Client) -> Written:
 async def cluster(client: Client) -> Written:
     """Keys, a lease, a duty, a client's session and a snapshot; then more, so that the log goes on behind it."""
 
-    async def ask(name: str, **arguments: Any) -> dict[str, Any]:  # Any: JSON
+    async def ask(name: str, **arguments: Any) -> dict[str, Any]:
         answer: dict[str, Any] = (await client.pull(f"$raft.{name}", arguments)).value
         return answer
 
@@ -147,33 +162,92 @@ async def cluster(client: Client) -> Written:
     return found
 
 
-def set_clock(node: NodeProcess, unix_s: float) -> None:
-    """Let the node believe that it starts at this time."""
-    (node.folder / "sitecustomize.py").write_text(CLOCK.format(unix_s))
+def mqtt(node: NodeProcess, client: str, level: int = V3, **options: Any) -> MqttSocket:
+    """Connect an MQTT client as the user ann."""
+    return MqttSocket(node.stream, client, level, user="ann", password=PASSWORD.encode(), **options)
 
 
-async def first_life(node: NodeProcess) -> Written:
-    """Everything that is stored in order."""
-    async with await aio.connect(node.tcp, user="ann", password=PASSWORD) as ann:
-        found = {"node": ann.welcome.node, "channels": await channels(ann), "cluster": await cluster(ann)}
-    async with await aio.connect(node.tcp, user="dan", password=PASSWORD):
-        pass  # was here
-    async with await aio.connect(node.tcp, user="bob", password=PASSWORD) as bob:
+def busy_client(node: NodeProcess) -> MqttSocket:
+    """Connect the MQTT 5 client that is online when the nodes crash."""
+    return mqtt(node, "busy", V5, clean=False, properties={codec.SESSION_EXPIRY: DAY_S})
+
+
+def offline_session(subscriber_node: NodeProcess, publisher_node: NodeProcess) -> None:
+    """Leave an MQTT 3.1.1 session with a subscription and two waiting messages, and a retained message."""
+    with mqtt(subscriber_node, "sleeper", clean=False) as sleeper:
+        assert sleeper.request(subscribe(1, "sensors/#", options=2)) == (SUBACK, 1, 2)
+        sleeper.disconnect()
+    with mqtt(publisher_node, "sensor") as sensor:
+        assert sensor.request(publish("sensors/a", b"at least once", 1, 1))[0] == PUBACK
+        assert sensor.request(publish("sensors/b", b"exactly once", 2, 2))[0] == PUBREC
+        assert sensor.request(ack(PUBREL, 2))[0] == PUBCOMP
+        assert sensor.request(publish("status/door", b"open", 1, 3, retain=True))[0] == PUBACK
+        sensor.disconnect()
+
+
+def token(token_id: str) -> str:
+    """Return a token for the user tom. It expires in 2286, because PyJWT reads the real clock."""
+    return jwt.encode({"sub": "tom", "jti": token_id, "iat": BEGINNING, "exp": 10**10}, JWT_SECRET, "HS256")
+
+
+async def operations(node: NodeProcess) -> Written:
+    """Revoke a token and replace the reverse proxy's table."""
+    table = {"routes": [{"pool": "site"}], "pools": [{"name": "site", "backends": [{"address": "procedure:site"}]}]}
+    async with await aio.connect(node.tcp, user="ops", password=PASSWORD) as ops:
+        await ops.pull("$admin.token.revoke", {"token": "revoked"})
+        await ops.pull("$admin.proxy.set", {"table": table})
+        return {"proxy": (await ops.pull("$admin.proxy.get", {})).value}
+
+
+def start(nodes: Sequence[NodeProcess], unix_s: float) -> None:
+    """Start the nodes together, with their clocks set to ``unix_s``."""
+    for node in nodes:
+        (node.folder / "sitecustomize.py").write_text(CLOCK.format(unix_s))
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(NodeProcess.start, nodes))
+
+
+def add_secure_listener(node: NodeProcess) -> int:
+    """Add a listener for the secure channel, which uses the node's stored key, and return its port."""
+    port = free_port()
+    address = f"tcp:{port}:interface=127.0.0.1"
+    node.config["listeners"].append({"name": "sealed", "address": address, "protocols": ["relay"], "secure": {}})
+    return port
+
+
+async def first_run(first: NodeProcess, last: NodeProcess) -> Written:
+    """Store everything that precedes the graceful stop. Without a cluster, both arguments are the same node."""
+    async with await aio.connect(first.tcp, user="ann", password=PASSWORD) as ann:
+        found = {"node": ann.welcome.node, "channels": await channels(ann)}
+        if "cluster" in first.config:
+            found["cluster"] = await cluster(ann)
+    async with await aio.connect(first.tcp, user="dan", password=PASSWORD) as dan:
+        (first.folder / "notes.bin").write_bytes(FILE_CONTENT)
+        await send(dan, first.folder / "notes.bin", "ann", store="always")
+    async with await aio.connect(last.tcp, user="bob", password=PASSWORD) as bob:
         found["queues"] = await queues(bob)
-    async with await aio.connect(node.tcp, user="eve", password=PASSWORD, realm="tenant") as eve:
+    async with await aio.connect(last.tcp, user="eve", password=PASSWORD, realm="tenant") as eve:
         found["tenant"] = await place(eve, "rooms.blue", "another realm")
-    return found
+    offline_session(first, last)
+    return found | await operations(first)
 
 
-async def second_life(node: NodeProcess) -> Written:
-    """What a crash leaves: a message that somebody holds, and publications that are only in the log."""
-    ann = await aio.connect(node.tcp, user="ann", password=PASSWORD)
-    online = await ann.online("dan")
-    async for held in ann.consume("jobs", credits=1, ack="explicit"):
+async def crash(nodes: Sequence[NodeProcess]) -> Written:
+    """Kill the nodes while deliveries are unacknowledged and the last publication is only in the log."""
+    first = nodes[0]
+    with busy_client(first) as busy, mqtt(first, "sensor", will=("wills/sensor", b"gone", 1, True)) as sensor:
+        assert busy.request(subscribe(1, "orders/+", options=1, level=V5)) == (SUBACK, 1, 1)
+        assert sensor.request(publish("orders/7", b"in flight", 1, 1))[0] == PUBACK
+        packet_id = busy.receive().id
+        ann = await aio.connect(first.tcp, user="ann", password=PASSWORD)
+        online = await ann.online("dan")
+        held = await anext(aiter(ann.consume("jobs", credits=1, ack="explicit")))
         last = await place(ann, "rooms.blue", "before the crash")
-        node.signal(signal.SIGKILL)
-        return {"held": held.offset, "last": last, "last_seen": online.last_seen}
-    raise AssertionError("no message")
+        for node in nodes:
+            node.signal(signal.SIGKILL)
+        for node in nodes:
+            node.stop()
+    return {"held": held.offset, "last": last, "last_seen": online.last_seen, "packet_id": packet_id}
 
 
 class Refusing(BaseHTTPRequestHandler):
@@ -185,7 +259,7 @@ class Refusing(BaseHTTPRequestHandler):
         self.send_response(503)
         self.end_headers()
 
-    def log_message(self, format: str, *arguments: Any) -> None:  # Any: as its base
+    def log_message(self, format: str, *arguments: Any) -> None:
         """Nothing."""
 
 
@@ -202,47 +276,97 @@ def families(node: NodeProcess) -> list[str]:
         return sorted(line.removeprefix("# TYPE ") for line in answer.read().decode().splitlines() if "# TYPE" in line)
 
 
-def meet(port: int, config_home: Path) -> None:
+def meet(port: int, config_home: Path, **environment: str) -> None:
     """Let the command take the key of the node at first use, or compare it with the one it knows."""
     url = f"tcp://127.0.0.1:{port}?key=first-use"
-    relay("pub", "lobby", "hi", "--url", url, "--user", "ann", "--password", PASSWORD, XDG_CONFIG_HOME=str(config_home))
+    environment["XDG_CONFIG_HOME"] = str(config_home)
+    relay("pub", "lobby", "hi", "--url", url, "--user", "ann", "--password", PASSWORD, **environment)
 
 
-def main(folder: Path) -> None:
-    """Write both files."""
-    receiver = HTTPServer(("127.0.0.1", 0), Refusing)
-    Thread(target=receiver.serve_forever, daemon=True).start()
-    node, sealed = NodeProcess(), free_port()
-    password = relay("config", "password", "--stdin", text=f"{PASSWORD}\n").strip()
-    stored = configuration(receiver.server_port, free_port(), password)
-    node.config |= stored
-    address = f"tcp:{sealed}:interface=127.0.0.1"
-    node.config["listeners"].append({"name": "sealed", "address": address, "protocols": ["relay"], "secure": {}})
-    node.environment["PYTHONPATH"] = os.pathsep.join([str(node.folder), os.environ["PYTHONPATH"]])
-    try:
-        set_clock(node, BEGINNING)
-        found = asyncio.run(first_life(node.start()))
-        meet(sealed, node.folder)
-        found["metrics"] = families(node)
-        if node.stop():
+def use_sources(nodes: Sequence[NodeProcess], checkout: str) -> None:
+    """Make the nodes run the sources in ``checkout``."""
+    for node in nodes:
+        node.environment["PYTHONPATH"] = os.pathsep.join([str(node.folder), checkout])
+
+
+def restart(nodes: Sequence[NodeProcess]) -> None:
+    """Stop the nodes gracefully, and start them again a minute after their first start."""
+    for node in nodes:
+        node.signal()
+    for node in nodes:
+        if node.process.wait(60):
             raise RuntimeError(node.log)
-        set_clock(node, BEGINNING + 60)
-        found |= asyncio.run(second_life(node.start()))
-        node.stop()
-        data = node.folder / "data"
-        with tarfile.open(folder / "node.tar.xz", "w:xz") as archive:
-            archive.add(data, "data")
-            archive.add(node.folder / "relay", "relay")
-        found["sealed"] = sealed
-        found["identity"] = json.loads(relay("key", "show", "--data", str(data), "--json"))
-        found["check"] = json.loads(relay("store", "check", str(data), "--json"))
-        found["rows"] = [json.loads(line) for line in relay("store", "dump", str(data)).splitlines()]
-        found["config"] = stored
-    finally:
-        node.close()
+    start(nodes, BEGINNING + 60)
+
+
+def write_node(checkout: str, config: Written, archive: Path) -> Written:
+    """Write the data of a node without a cluster to ``archive``, and return what was stored."""
+    with contextlib.closing(NodeProcess(config)) as node:
+        sealed = add_secure_listener(node)
+        use_sources([node], checkout)
+        start([node], BEGINNING)
+        found = asyncio.run(first_run(node, node))
+        meet(sealed, node.folder, PYTHONPATH=checkout)
+        found |= {"config": config, "sealed": sealed, "metrics": families(node)}
+        restart([node])
+        found |= asyncio.run(crash([node]))
+        data = str(node.folder / "data")
+        pack(archive, {"data": node.folder / "data", "relay": node.folder / "relay"})
+        return found | {
+            "identity": json.loads(relay("key", "show", "--data", data, "--json", PYTHONPATH=checkout)),
+            "check": json.loads(relay("store", "check", data, "--json", PYTHONPATH=checkout)),
+            "rows": [json.loads(line) for line in relay("store", "dump", data, PYTHONPATH=checkout).splitlines()],
+        }
+
+
+def write_cluster(checkout: str, config: Written, archive: Path) -> Written:
+    """Write the data of three nodes to ``archive``, and return what was stored."""
+    config = config | {"cluster": CLUSTER}
+    with contextlib.closing(ClusterProcesses(3, **config)) as processes:
+        nodes = list(processes.nodes.values())
+        use_sources(nodes, checkout)
+        start(nodes, BEGINNING)
+        wait_for_leaders(nodes)
+        found = asyncio.run(first_run(nodes[0], nodes[-1]))
+        found |= {"config": config, "metrics": families(nodes[0])}
+        restart(nodes)
+        wait_for_leaders(nodes)
+        found |= asyncio.run(crash(nodes))
+        pack(archive, {f"n{number}": node.folder / "data" for number, node in processes.nodes.items()})
+        return found
+
+
+def wait_for_leaders(nodes: Sequence[NodeProcess]) -> None:
+    """Wait until every node has joined all Raft groups and knows their leaders."""
+    for node in nodes:
+        node.wait_until(functools.partial(_has_leaders, node))
+
+
+def _has_leaders(node: NodeProcess) -> bool:
+    known = [value for name, value in node.metrics().items() if name.startswith("relay_cluster_group_has_leader")]
+    return len(known) >= RAFT_GROUPS and all(known)
+
+
+def pack(archive: Path, directories: dict[str, Path]) -> None:
+    """Archive ``directories`` under the given names. The files are sparse, because log segments are mostly zeros."""
+    with tempfile.TemporaryDirectory() as staging:
+        for name, directory in directories.items():
+            subprocess.run(["cp", "-r", "--sparse=always", directory, f"{staging}/{name}"], check=True)
+        subprocess.run(["tar", "--sparse", "-cJf", archive, "-C", staging, *directories], check=True)
+
+
+def main(checkout: str, directory: Path) -> None:
+    """Write both fixtures."""
+    password = relay("config", "password", "--stdin", text=f"{PASSWORD}\n", PYTHONPATH=checkout).strip()
+    directory.mkdir(exist_ok=True)
+    with HTTPServer(("127.0.0.1", 0), Refusing) as receiver:
+        Thread(target=receiver.serve_forever, daemon=True).start()
+        config = configuration(receiver.server_port, password)
+        for write, name, record in ((write_node, "node", "written"), (write_cluster, "cluster", "cluster")):
+            found = write(checkout, config, directory / f"{name}.tar.xz")
+            (directory / f"{record}.json").write_text(json.dumps(found, indent=1, ensure_ascii=False) + "\n", "utf-8")
         receiver.shutdown()
-    (folder / "written.json").write_text(json.dumps(found, indent=1, ensure_ascii=False) + "\n", "utf-8")
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    main(os.path.abspath(sys.argv[1]), Path(sys.argv[2]))

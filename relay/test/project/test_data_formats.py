@@ -1,0 +1,389 @@
+"""Opens data directories that earlier revisions wrote, and checks through real nodes that nothing is missing.
+
+``relay/test/tools/make_format.py`` wrote the fixtures in ``relay/test/data``: ``format1`` with revision 5983718 and
+``format2`` with f7e17f4. Never regenerate them; add a new fixture when the format changes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import re
+import shutil
+import subprocess
+import tarfile
+import tempfile
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from threading import Thread
+from typing import Any
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.bench.ports import free_port
+from relay.client import aio
+from relay.client.api import Client
+from relay.client.files.receiving import Receiver
+from relay.errors import Conflict, Unauthenticated
+from relay.store.rollback_markers import MARK_SUFFIX, _inode
+from relay.test.support.fixtures.mqtt import ack, publish, subscribe
+from relay.test.support.fixtures.mqtt_socket import PUBACK, PUBCOMP, PUBREC, PUBREL, SUBACK
+from relay.test.support.paths import DATA
+from relay.test.support.servers.cluster_processes import ClusterProcesses
+from relay.test.support.servers.node_process import NodeProcess
+from relay.test.tools.make_format import (
+    BEGINNING,
+    FILE_CONTENT,
+    LATER_S,
+    PASSWORD,
+    Written,
+    add_secure_listener,
+    busy_client,
+    families,
+    meet,
+    mqtt,
+    place,
+    relay,
+    start,
+    token,
+    wait_for_leaders,
+)
+
+WAIT_S = 60.0
+
+
+class WebhookHandler(BaseHTTPRequestHandler):
+    """Accepts webhooks and appends their bodies to ``server.bodies``."""
+
+    def do_POST(self) -> None:
+        self.server.bodies.append(self.rfile.read(int(self.headers["content-length"])))
+        self.send_response(200)
+        self.end_headers()
+
+    def log_message(self, format: str, *arguments: Any) -> None:
+        """Keep the test output quiet."""
+
+
+def adopt_rollback_markers(directory: Path) -> None:
+    """Make an unpacked fixture look as if it had been written in place.
+
+    A rollback marker records its own inode, and a node that finds a different one treats the data as a restored backup
+    and starts new epochs. An upgrade leaves the inodes alone, so only that part of each marker is replaced.
+    """
+    for marker in directory.rglob(f"*{MARK_SUFFIX}*"):
+        words = marker.read_text().split()[:3] + [f"{number:020}" for number in _inode(str(marker))]
+        marker.write_text(" ".join(words) + "\n")
+
+
+def dump(data: Path) -> list[Written]:
+    """Return the rows of the store in a data directory."""
+    return [json.loads(line) for line in relay("store", "dump", str(data)).splitlines()]
+
+
+class FixtureCase(SynchronousTestCase):
+    """Unpacks ``archive`` and offers checks against ``record``, which says what was stored in it."""
+
+    archive: Path
+    record: Path
+    keys_have_digests = True
+    """Whether idempotency keys were stored with a digest of their message."""
+
+    def setUp(self) -> None:
+        self.written: Written = json.loads(self.record.read_text("utf-8"))
+        self.folder = Path(tempfile.mkdtemp(prefix="relay-format-"))
+        self.addCleanup(shutil.rmtree, self.folder)
+        with tarfile.open(self.archive) as archive:
+            archive.extractall(self.folder, filter="data")
+        adopt_rollback_markers(self.folder)
+
+    def configuration(self) -> Written:
+        """Start a webhook receiver, and return the recorded configuration with its address."""
+        self.receiver = HTTPServer(("127.0.0.1", 0), WebhookHandler)
+        self.receiver.bodies = []
+        self.addCleanup(self.receiver.server_close)
+        Thread(target=self.receiver.serve_forever, daemon=True).start()
+        self.addCleanup(self.receiver.shutdown)
+        config = self.written["config"]
+        config["webhooks"][0]["url"] = f"http://127.0.0.1:{self.receiver.server_port}/"
+        return config
+
+    def check_webhooks(self, rows: list[Written]) -> None:
+        """Every webhook event that was waiting in these rows of a store is delivered."""
+        frames = [base64.b64decode(row["frame"]) for row in rows if row.get("queue") == "$webhook.told"]
+        waiting = {re.search(rb'"id":"[^"]+"', frame)[0] for frame in frames}
+        self.assertGreater(len(waiting), 0)
+        self.assertEqual(len(waiting), len(frames))
+        deadline = time.monotonic() + WAIT_S
+        while missing := {each for each in waiting if not any(each in body for body in self.receiver.bodies)}:
+            self.assertLess(time.monotonic(), deadline, missing)
+            time.sleep(0.05)
+
+    def start_nodes(self, *nodes: NodeProcess) -> None:
+        """Start the nodes with their clocks set to two minutes after the crash."""
+        self.nodes = nodes
+        start(nodes, BEGINNING + 180)
+
+    def check_messages(self, voters: list[int] | None = None) -> None:
+        """Check everything that relay's own clients see; with ``voters``, the cluster's keys too."""
+        asyncio.run(asyncio.wait_for(self._check_messages(voters), WAIT_S))
+        self.assertEqual(set(self.written["metrics"]) - set(families(self.nodes[0])), set())
+
+    async def _check_messages(self, voters: list[int] | None) -> None:
+        first, middle, last = (self.nodes[index].tcp for index in (0, len(self.nodes) // 2, -1))
+        async with (
+            await aio.connect(first, user="ann", password=PASSWORD) as ann,
+            await aio.connect(middle, user="bob", password=PASSWORD) as bob,
+            await aio.connect(last, user="eve", password=PASSWORD, realm="tenant") as eve,
+        ):
+            self.assertEqual(ann.welcome.node, self.written["node"])
+            self.assertEqual((await ann.online("dan")).last_seen, self.written["last_seen"])
+            await self.history(ann, eve)
+            await self.positions(ann)
+            await self.queues(bob)
+            await self.paused(bob)
+            await self.inbox(ann, bob)
+            if voters:
+                await self.cluster(ann, voters)
+
+    async def repeat(self, send: Callable[[str], Awaitable[Any]], original: str) -> Any:
+        """Reuse an idempotency key through ``send``, and return the node's answer."""
+        if not self.keys_have_digests:
+            return await send("another message")
+        with self.assertRaises(Conflict):
+            await send("another message")
+        return await send(original)
+
+    async def history(self, ann: Client, eve: Client) -> None:
+        """All publications with all that belongs to them, also the one that only the log had; trimmed ones are gone."""
+        found = await ann.history("rooms.blue")
+        values = ["first", {"n": 2, "ü": [True, None]}, b"\x00\xff" * 40, "once", "before the crash"]
+        self.assertEqual([each.value for each in found.events], values)
+        self.assertEqual([found.events[-1].offset, found.epoch], self.written["last"])
+        first = found.events[0]
+        self.assertEqual((first.sender_user, first.metadata), ("ann", {"trace": "7"}))
+        self.assertEqual(first.fields["tags"], {"lang": "en"})
+        short = await ann.history("short")
+        self.assertEqual([(each.offset, each.value) for each in short.events], [(5, "4"), (6, "5"), (7, "6")])
+        self.assertEqual([each.value for each in (await ann.history("jobs.dead")).events], ["job 2"])
+        (other,) = (await eve.history("rooms.blue")).events
+        self.assertEqual((other.value, [other.offset, other.epoch]), ("another realm", self.written["tenant"]))
+
+    async def positions(self, ann: Client) -> None:
+        """Who was here before goes on from where it was, the last value is the marked one, a key is answered as
+        it was, and the next offset is the next."""
+        channels = self.written["channels"]
+        offset, epoch = channels["rooms.blue"][2]
+        async with ann.subscribe("rooms.blue", since=(offset, epoch)) as missed:
+            self.assertTrue(missed.recovered)
+            self.assertEqual([(await anext(missed)).value for _ in range(2)], ["once", "before the crash"])
+        async with ann.subscribe("rooms.blue", retained=True) as marked:
+            self.assertEqual((await anext(marked)).value, {"n": 2, "ü": [True, None]})
+        again = await self.repeat(partial(place, ann, "rooms.blue", idempotency_key="k1"), "once")
+        self.assertEqual(again, channels["rooms.blue"][3])
+        offset, epoch = channels["short"][-1]
+        self.assertEqual(await place(ann, "short", "7"), [offset + 1, epoch])
+
+    async def queues(self, bob: Client) -> None:
+        """What waited is delivered, what was held comes again, and the dead and the late stay."""
+        written = self.written["queues"]
+        again = await self.repeat(partial(bob.enqueue, "jobs", idempotency_key="q1"), "job with a key")
+        self.assertEqual(again.offset, written["key"])
+        (dead,) = (await bob.queue("jobs", "dead"))["messages"]
+        self.assertEqual((dead["offset"], dead["reason"]), (3, "no such file"))
+        rest = {2: "job 1", 4: "job 3", 5: "job 4", 6: "job 5"}
+        self.assertIn(self.written["held"], rest)
+        async for delivery in bob.consume("jobs", ack="explicit"):
+            self.assertEqual(delivery.value, rest.pop(delivery.offset))
+            await delivery.ack()
+            if not rest:
+                break
+        (late,) = (await bob.queue("jobs", "peek"))["messages"]
+        self.assertEqual((late["offset"], late["deliver_at"]), (written["later"], (BEGINNING + LATER_S) * 1000))
+        self.assertEqual((await bob.enqueue("jobs", "new")).offset, 9)
+
+    async def paused(self, bob: Client) -> None:
+        """A queue that was paused still is."""
+        info = await bob.queue("mails", "info")
+        self.assertEqual((info["paused"], info["waiting"]), (True, 1))
+        await bob.queue("mails", "resume")
+        delivery = await anext(aiter(bob.consume("mails", ack="explicit")))
+        self.assertEqual(delivery.value, "paused")
+        await delivery.ack()
+
+    async def inbox(self, ann: Client, bob: Client) -> None:
+        """What was pushed to a user is there, once."""
+        again = await self.repeat(partial(bob.push, "hello", user="ann", level=2, idempotency_key="p1"), "to ann")
+        self.assertEqual(again.offset, self.written["queues"]["inbox"])
+        self.assertEqual((await ann.queue("$inbox", "info"))["waiting"], 1)
+        delivery = await anext(aiter(ann.consume("$inbox", ack="explicit")))
+        self.assertEqual((delivery.name, delivery.value, delivery.sender_user), ("hello", "to ann", "bob"))
+        await delivery.ack()
+
+    async def cluster(self, ann: Client, voters: list[int]) -> None:
+        """Keys with their revisions, the lease, who is on duty, a client's numbered write, and the terms of Raft."""
+
+        async def ask(name: str, **arguments: Any) -> dict[str, Any]:
+            answer: dict[str, Any] = (await ann.pull(f"$raft.{name}", arguments)).value
+            return answer
+
+        was = self.written["cluster"]
+        now, recorded = await ask("range", prefix=""), was["pairs"]
+        # A cluster stores a revoked token as a key, and the token was revoked after the keys had been recorded.
+        later = [pair for pair in now["pairs"] if pair["key"].startswith("relay.shared.revoked.")]
+        self.assertEqual([pair for pair in now["pairs"] if pair not in later], recorded["pairs"])
+        self.assertEqual(now["revision"], recorded["revision"] + len(later))
+        self.assertEqual((await ask("lease_keep", leases=[was["lease"]]))["lost"], [])
+        duty = await ask("election", election="chief", candidate="c1")
+        self.assertEqual({key: duty[key] for key in was["duty"]}, was["duty"])
+        again = await ask("put", key="counted", value="2", client=was["session"], seq=1)
+        self.assertEqual(again, was["numbered"])
+        self.assertEqual((await ask("get", key="counted"))["value"], "1")
+        status = await ask("status")
+        self.assertGreater(status["term"], was["status"]["term"])
+        self.assertGreater(status["committed"], was["status"]["committed"])
+        self.assertGreaterEqual(status["snapshot"], was["status"]["snapshot"])
+        self.assertEqual((status["cluster"], status["voters"]), ("kept", voters))
+
+    def check_mqtt(self) -> None:
+        """Sessions keep their subscriptions, waiting messages and packet ids, at whichever node they reconnect."""
+        node = self.nodes[-1]
+        with mqtt(node, "sleeper", clean=False) as sleeper, busy_client(node) as busy, mqtt(node, "new") as new:
+            self.assertEqual((sleeper.session_present, busy.session_present), (True, True))
+            first, second = sleeper.receive(), sleeper.receive()
+            self.assertEqual((first.topic, first.payload, first.qos), ("sensors/a", b"at least once", 1))
+            self.assertEqual((second.topic, second.payload, second.qos), ("sensors/b", b"exactly once", 2))
+            sleeper.send(ack(PUBACK, first.id))
+            self.assertEqual(sleeper.request(ack(PUBREC, second.id))[:2], (PUBREL, second.id))
+            sleeper.send(ack(PUBCOMP, second.id))
+            resent = busy.receive()
+            self.assertEqual((resent.payload, resent.again, resent.id), (b"in flight", True, self.written["packet_id"]))
+            for subscriber, topic in ((sleeper, "sensors/c"), (busy, "orders/8")):
+                self.assertEqual(new.request(publish(topic, b"new", 1, 1))[0], PUBACK)
+                self.assertEqual(subscriber.receive().topic, topic)
+            self.assertEqual(new.request(subscribe(2, "status/#")), (SUBACK, 2, 0))
+            retained = new.receive()
+            self.assertEqual((retained.topic, retained.payload, retained.retain), ("status/door", b"open", True))
+
+    async def check_other_files(self) -> None:
+        """The stored file, the revoked token and the reverse proxy's table are there."""
+        url, inbox = self.nodes[0].tcp, self.folder / "inbox"
+        inbox.mkdir()
+        async with (
+            await aio.connect(url, user="ann", password=PASSWORD) as ann,
+            Receiver(ann, inbox, lambda file: file.user == "dan") as receiver,
+        ):
+            (stored,) = await receiver.waiting()
+            await receiver.fetch(stored)
+        self.assertEqual((inbox / "notes.bin").read_bytes(), FILE_CONTENT)
+        async with await aio.connect(url, token=token("valid")) as tom:
+            self.assertEqual(tom.welcome.user, "tom")
+        with self.assertRaises(Unauthenticated):
+            await aio.connect(self.nodes[-1].tcp, token=token("revoked"))
+        async with await aio.connect(url, user="ops", password=PASSWORD) as ops:
+            table = (await ops.pull("$admin.proxy.get", {})).value
+        self.assertEqual({key: table[key] for key in self.written["proxy"]}, self.written["proxy"])
+
+
+class SingleNodeChecks:
+    """Tests and checks for the fixtures of a single node."""
+
+    def test_rows(self) -> None:
+        """Every row of the store is read as it was, and the store is sound."""
+        data = str(self.folder / "data")
+        found = dump(self.folder / "data")
+        self.assertEqual(len(found), len(self.written["rows"]))
+        for was, now in zip(self.written["rows"], found, strict=True):
+            self.assertEqual({key: now.get(key) for key in was}, was)
+        report, before = json.loads(relay("store", "check", data, "--json")), self.written["check"]
+        counts = ("sound", "realms", "channels", "publications", "queues", "messages", "dead", "keys", "users")
+        self.assertEqual({key: report[key] for key in counts}, {key: before[key] for key in counts})
+
+    def start_node(self, config: Written) -> None:
+        """Start a node on the unpacked data."""
+        node = NodeProcess({**config, "data": str(self.folder / "data")})
+        self.addCleanup(node.close)
+        self.sealed = add_secure_listener(node)
+        self.start_nodes(node)
+
+    def keys(self) -> None:
+        """The node has its key, and the command that met it knows it again."""
+        key = json.loads(relay("key", "show", "--data", str(self.folder / "data"), "--json"))
+        self.assertEqual(key, self.written["identity"])
+        known = self.folder / "relay" / "known_keys.json"
+        text = known.read_text().replace(str(self.written["sealed"]), str(self.sealed))  # it listens there now
+        self.assertIn(key["fingerprint"], text)
+        known.write_text(text)
+        meet(self.sealed, self.folder)
+        self.assertEqual(known.read_text(), text)
+        known.write_text(text.replace("SHA256:", "SHA256:A"))
+        self.assertRaises(subprocess.CalledProcessError, meet, self.sealed, self.folder)
+
+
+class Format1Tests(SingleNodeChecks, FixtureCase):
+    """A cluster of one node, written by 5983718."""
+
+    archive, record = DATA / "format1" / "node.tar.xz", DATA / "format1" / "written.json"
+    keys_have_digests = False
+
+    def test_log(self) -> None:
+        """The cluster's write-ahead log is sound, with nothing torn."""
+        report = json.loads(relay("wal", "check", str(self.folder / "data" / "cluster" / "log"), "--json"))
+        self.assertEqual((report["sound"], report["torn_bytes"]), (True, 0))
+        self.assertGreater(report["records"], 10)
+
+    def test_node(self) -> None:
+        """A node that starts on the data has everything."""
+        config, port = self.configuration(), free_port()
+        config["cluster"]["listen"] = f"tcp:{port}:interface=127.0.0.1"
+        config["cluster"]["peers"][0]["address"] = f"tcp:127.0.0.1:{port}"
+        self.start_node(config)
+        self.check_messages(voters=[1])
+        self.check_webhooks(self.written["rows"])
+        self.keys()
+
+
+class Format2NodeTests(SingleNodeChecks, FixtureCase):
+    """A node without a cluster, written by f7e17f4."""
+
+    archive, record = DATA / "format2" / "node.tar.xz", DATA / "format2" / "written.json"
+
+    def test_node(self) -> None:
+        """A node that starts on the data has everything."""
+        self.start_node(self.configuration())
+        self.check_messages()
+        self.check_mqtt()
+        asyncio.run(asyncio.wait_for(self.check_other_files(), WAIT_S))
+        self.check_webhooks(self.written["rows"])
+        self.keys()
+
+
+class Format2ClusterTests(FixtureCase):
+    """A cluster of three nodes, written by f7e17f4."""
+
+    archive, record = DATA / "format2" / "cluster.tar.xz", DATA / "format2" / "cluster.json"
+
+    def test_cluster(self) -> None:
+        """Three nodes that start on the data form the same cluster and have everything."""
+        rows = dump(self.folder / "n1") + dump(self.folder / "n3")  # Each node queues its own webhook events.
+        cluster = ClusterProcesses(3, **self.configuration())
+        self.addCleanup(cluster.close)
+        for number, node in cluster.nodes.items():
+            node.config["data"] = str(self.folder / f"n{number}")
+        self.start_nodes(*cluster.nodes.values())
+        wait_for_leaders(self.nodes)
+        self.check_messages(voters=[1, 2, 3])
+        self.check_mqtt()
+        self.check_will()
+        self.check_webhooks(rows)
+        asyncio.run(asyncio.wait_for(self.check_other_files(), WAIT_S))
+
+    def check_will(self) -> None:
+        """The will of a client that was connected during the crash is published."""
+        with mqtt(self.nodes[1], "observer") as observer:
+            self.assertEqual(observer.request(subscribe(1, "wills/#")), (SUBACK, 1, 0))
+            will = observer.receive()
+        self.assertEqual((will.topic, will.payload), ("wills/sensor", b"gone"))
