@@ -59,7 +59,7 @@ CONFIG: Final[dict[str, Any]] = {
 PLANTED: Final = {
     "ack_before_commit": '''
 import time
-from relay.store import sqlite_writer
+from relay.store.sqlite import writer
 
 class Late:
     """The connection whose COMMIT is carried out with the next transaction, by a disk that takes its time: what it
@@ -78,14 +78,14 @@ class Late:
     def __getattr__(self, name):
         return getattr(self.real, name)
 
-class Writer(sqlite_writer.SqliteWriter):
+class Writer(writer.SqliteWriter):
     def __init__(self, connection, *rest):
         super().__init__(Late(connection), *rest)
 ''',
     "no_sync": """
-from relay.store import sqlite_writer
+from relay.store.sqlite import writer
 
-class Writer(sqlite_writer.SqliteWriter):
+class Writer(writer.SqliteWriter):
     def __init__(self, connection, *rest):
         connection.execute("PRAGMA synchronous = OFF")
         super().__init__(connection, *rest)

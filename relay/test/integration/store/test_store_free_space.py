@@ -18,12 +18,12 @@ from relay.test.support.requirements import require
 CHILD = """
 import os, sys
 from relay.config.store import Store
-from relay.interfaces.records import Append, Retention
+from relay.interfaces.records import HistoryAppend, Retention
 from relay.store.sqlite.store import SqliteStore
 store = SqliteStore(sys.argv[1], Store(), lambda: 1, os.urandom)
 store.open()
 for size in sys.stdin:
-    batch = [Append("r", "c", bytes(int(size)), 1, Retention())]
+    batch = [HistoryAppend("r", "c", bytes(int(size)), 1, Retention())]
     store.history.append(batch, lambda _: None)
     store.run_once()
     print(batch[0].offset, type(batch[0].error).__name__, batch[0].error, flush=True)

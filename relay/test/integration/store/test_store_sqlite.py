@@ -31,7 +31,7 @@ CHILD = """
 import os, sqlite3, sys
 from twisted.internet import reactor
 from relay.config.store import Store
-from relay.interfaces.records import Append, Retention
+from relay.interfaces.records import HistoryAppend, Retention
 from relay.store.sqlite.store import SqliteStore
 from relay.test.integration.store.test_store_sqlite import Faulty, io_error
 sqlite3.connect, real = (lambda *a, **k: real(*a, factory=Faulty, **k)), sqlite3.connect
@@ -42,7 +42,7 @@ def told(batch):
     print("told", batch[0].error, flush=True)
 def go():
     Faulty.fault = io_error
-    store.history.append([Append("r", "c", b"x", 1, Retention())], told)
+    store.history.append([HistoryAppend("r", "c", b"x", 1, Retention())], told)
 reactor.callWhenRunning(go)
 reactor.run()
 """
