@@ -21,7 +21,7 @@ class UnknownTestError(Exception):
         if suggestions:
             message += ". Did you mean:" + "".join(f"\n    {each}" for each in suggestions[:SUGGESTIONS_MAX])
         else:
-            message += "; use a name such as unit, unit/core, test_hub or test_hub.SomeClass.test_something"
+            message += "; use a name such as unit, unit/core, test_names or test_names.SomeClass.test_something"
         super().__init__(message)
 
 

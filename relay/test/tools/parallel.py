@@ -27,8 +27,8 @@ Runs ruff, mypy and all the tests. With names, runs only those tests.
 
   bin/test unit                             a directory of relay/test
   bin/test unit/core relay/test/interop     several directories
-  bin/test relay/test/unit/core/test_hub.py a file
-  bin/test test_hub test_wamp.SomeClass     a module, a class or a method
+  bin/test unit/wire/test_names.py          a file
+  bin/test test_names test_wamp.SomeClass   a module, a class or a method
 
 Directories run in parallel. Other names run in one process, which prints each
 test. Unknown options go to trial; write them as --option=value.
