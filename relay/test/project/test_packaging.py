@@ -18,6 +18,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.site import STATIC
 from relay.test.support.paths import ROOT
+from relay.test.support.requirements import find
 from relay.test.support.servers.node_process import NodeProcess
 
 DIRECTORIES = (".ci", "bench", "bin", "docs", "relay", "twisted")
@@ -133,7 +134,7 @@ class WheelTests(SynchronousTestCase):
     def test_pages(self) -> None:
         """The browser's modules and the page come from the installed package, byte for byte as in the sources."""
         installed = self.install()
-        if shutil.which("cc"):
+        if find("python-headers"):
             self.assertEqual(self.compiled(installed), (0, "relay uses its compiled code\n"))
         node = NodeProcess()
         self.addCleanup(node.close)
