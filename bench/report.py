@@ -1,4 +1,4 @@
-"""Parts of ``docs/benchmarks.md``: each script writes its own between two marks and leaves the rest alone."""
+"""Parts of ``docs/internals/benchmarks.md``: each script writes its own between two marks and leaves the rest alone."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 import interpreter
 
 DOCS = Path(__file__).parent.parent / "docs"
-PAGE = DOCS / "benchmarks.md"
+PAGE = DOCS / "internals/benchmarks.md"
 TITLE = """# Benchmarks
 
 What relay does on one core, beside others in the same run. The parts below are written by `bench/compare` and

@@ -6,7 +6,7 @@ import (
 	"fmt"
 )
 
-// relay's binary form (docs/protocol.md section 2): as messages for a WebSocket, and with lengths on a stream. With
+// relay's binary form (docs/reference/protocol.md section 2): as messages for a WebSocket, and with lengths on a stream. With
 // bare set there is no session, and whatever comes back is taken as the answer: for a server that only echoes.
 type relayMessages struct {
 	token string
@@ -14,7 +14,7 @@ type relayMessages struct {
 	books *books // nil: the session cannot be resumed, and calls have no deadline
 }
 
-// What the SDKs count for a resume (docs/protocol.md section 6). Only the reader of a connection touches it.
+// What the SDKs count for a resume (docs/reference/protocol.md section 6). Only the reader of a connection touches it.
 type books struct {
 	received   uint64
 	unreported int

@@ -1,4 +1,4 @@
-# A node that other machines reach. Everything not said here is at its default: docs/configuration.md lists all
+# A node that other machines reach. Everything not said here is at its default: docs/reference/configuration.md lists all
 # settings, "relay config show FILE" prints what is in effect, "relay config check FILE" what is wrong.
 #
 #   relay run --config=docs/examples/relay.yaml
@@ -7,7 +7,7 @@ data: ./relay-data                  # what the node keeps: its id, later message
 
 listeners:
   # Browsers: the page, HTTP and WebSocket on one port. Behind a proxy on this machine that speaks TLS with them, and
-  # whose X-Forwarded-For says who they are: docs/proxies.md.
+  # whose X-Forwarded-For says who they are: docs/deployment/load-balancers.md.
   - name: web
     address: tcp:8080:interface=127.0.0.1
     protocols: [http, websocket]

@@ -2,7 +2,7 @@
 
     RELAY_WEBHOOK_SECRET='the secret of the configuration' python3 webhook_receiver.py 9000
 
-The port 0 takes any; the first line printed is the URL. ``docs/presence.md`` describes what comes.
+The port 0 takes any; the first line printed is the URL. ``docs/guides/presence.md`` describes what comes.
 """
 
 from __future__ import annotations

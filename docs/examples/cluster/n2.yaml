@@ -1,4 +1,4 @@
-# Node 2 of 3; made by "relay raft init". Settings: docs/configuration.md; clusters: docs/cluster.md.
+# Node 2 of 3; made by "relay raft init". Settings: docs/reference/configuration.md; clusters: docs/deployment/cluster.md.
 #
 #   relay run --config=docs/examples/cluster/n2.yaml
 

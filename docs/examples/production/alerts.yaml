@@ -1,4 +1,4 @@
-# What to be woken for, for one node and for a cluster. Each annotation says what to do; docs/operating.md has more.
+# What to be woken for, for one node and for a cluster. Each annotation says what to do; docs/deployment/monitoring.md has more.
 groups:
   - name: relay
     rules:
@@ -14,7 +14,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} starts again and again"
-          description: "The log has the reason at the end of each life; status 70 is the store: docs/store.md."
+          description: "The log has the reason at the end of each life; status 70 is the store: docs/internals/storage.md."
       - alert: RelayStoreFull
         expr: relay_store_full == 1 or relay_store_room_bytes < 104857600
         for: 1m
@@ -35,7 +35,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} closes receivers that do not keep up"
-          description: "slow.policy and slow.queue_bytes_max, or less to send: docs/operating.md."
+          description: "slow.policy and slow.queue_bytes_max, or less to send: docs/deployment/monitoring.md."
       - alert: RelayLoginsRefused
         expr: sum by (instance) (rate(relay_refused_total{reason=~"unauthenticated|expired|auth_unavailable"}[5m])) > 5
         for: 5m
@@ -72,7 +72,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "The webhook {{ $labels.webhook }} takes no events"
-          description: "The log says with which status it answers: docs/presence.md."
+          description: "The log says with which status it answers: docs/guides/presence.md."
 
   - name: relay-cluster                  # says nothing where there is no cluster
     rules:

@@ -1,4 +1,4 @@
-# One node behind nginx on the same machine. "relay config check FILE" says what is wrong; docs/configuration.md has all
+# One node behind nginx on the same machine. "relay config check FILE" says what is wrong; docs/reference/configuration.md has all
 # settings.
 
 data: /var/lib/relay

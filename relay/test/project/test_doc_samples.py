@@ -69,7 +69,7 @@ class SampleCase(SynchronousTestCase):
 
     def setUp(self) -> None:
         require("docs")
-        self.all = list(samples(ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))))
+        self.all = list(samples(ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))))
 
     def of(self, language: str, page: str = "") -> list[Sample]:
         """The samples in a language, of one page or all."""
@@ -92,7 +92,7 @@ class WordTests(SampleCase):
 
     def test_python_imports(self) -> None:
         """What is imported of relay is there, in lines within a sentence, too."""
-        pages = [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]
+        pages = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
         text = "\n".join(each.read_text("utf-8") for each in pages)
         lines = sorted(set(re.findall(r"from relay\.[\w.]+ import [\w, ]*\w", text)))
         self.assertGreater(len(lines), 5)
@@ -100,7 +100,7 @@ class WordTests(SampleCase):
 
     def test_links(self) -> None:
         """Links in the introductory pages lead to files and headings that exist."""
-        for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md", "docs/installation.md", "docs/quickstart.md"):
+        for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md", "docs/getting-started/quickstart.md"):
             page = ROOT / name
             for path, anchor in re.findall(r"\]\(([^)#:]+)(?:#([^)]+))?\)", page.read_text("utf-8")):
                 target = page.parent / path
@@ -111,7 +111,7 @@ class WordTests(SampleCase):
 
     def test_plugins(self) -> None:
         """The modules of handlers.md can be imported."""
-        for sample in self.of("python", "handlers.md"):
+        for sample in self.of("python", "plugins.md"):
             exec(compile(sample.code, sample.place, "exec"), {"__name__": "sample"})
 
     def test_types(self) -> None:

@@ -23,7 +23,7 @@ from relay.test.support.paths import DOCS
 from relay.wire import kinds
 from relay.wire.message import Message
 
-PAGE = DOCS / "node.md"
+PAGE = DOCS / "guides/node-api.md"
 CHATS = ChannelRule(pattern="chat.*", history=ChannelHistory())
 
 

@@ -21,7 +21,7 @@ from relay.config.loader.env import override
 from relay.test.support.paths import DOCS
 from relay.test.support.requirements import require
 
-PAGE = DOCS / "operating.md"
+PAGE = DOCS / "deployment/monitoring.md"
 
 
 class CopyCase(SynchronousTestCase):

@@ -133,7 +133,7 @@ class DocumentationTests(CommandCase):
 
     def test_page_is_current(self):
         """``docs/configuration.md`` is what ``relay config docs`` prints."""
-        path = DOCS / "configuration.md"
+        path = DOCS / "reference/configuration.md"
         require("docs")
         self.assertEqual(self.run_command("docs").stdout, path.read_text("utf-8"), "run: relay config docs > docs/…")
 

@@ -356,7 +356,7 @@ class DocsTests(SynchronousTestCase):
 
     def test_samples(self):
         """One publishes, one subscribes and hears it."""
-        page = PROTO.with_name("grpc.md")
+        page = PROTO.parent / "integrations" / "grpc.md"
         require("docs")
         node = world("uv").node
         samples = [each for each in samples_of(page) if each.language == "python"]

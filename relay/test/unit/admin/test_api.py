@@ -264,7 +264,7 @@ class DocumentTests(ApiCase):
 
     def test_page(self):
         """docs/http-api.md has a line for each operation, as the table says it."""
-        page = (DOCS / "http-api.md").read_text("utf-8")
+        page = (DOCS / "guides/http-api.md").read_text("utf-8")
         for name, operation in OPERATIONS.items():
             self.assertIn(f"| `{name}` | `{operation.permission}` | {operation.about} |\n", page)
 

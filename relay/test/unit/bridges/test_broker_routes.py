@@ -330,7 +330,7 @@ class CheckTests(SynchronousTestCase):
 
     def test_documentation(self):
         """Its samples have none but the files that are not on this machine."""
-        page = (DOCS / "bridges.md").read_text("utf-8")
+        page = (DOCS / "integrations/brokers.md").read_text("utf-8")
         samples = re.findall(r"^```yaml\n((?:bridges|bus):.*?)^```", page, re.MULTILINE | re.DOTALL)
         self.assertGreaterEqual(len(samples), 6)
         for each in samples:

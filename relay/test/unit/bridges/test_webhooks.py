@@ -343,7 +343,7 @@ class ConfigurationTests(SynchronousTestCase):
 
     def test_documented(self):
         """The examples of ``docs/presence.md`` are configurations without a mistake."""
-        text = (DOCS / "presence.md").read_text("utf-8")
+        text = (DOCS / "guides/presence.md").read_text("utf-8")
         examples = re.findall(r"```yaml\n(.*?)```", text, re.DOTALL)
         self.assertEqual(len(examples), 2)
         for number, example in enumerate(examples):

@@ -218,7 +218,7 @@ class PageTests(unittest.TestCase):
 
     def test_every_option_is_there_with_its_default(self) -> None:
         """The table of options names each one, and says the default that it has."""
-        page = DOCS / "clients.md"
+        page = DOCS / "guides/clients.md"
         require("docs")
         told: dict[str, str] = {}
         for line in page.read_text().splitlines():
@@ -236,7 +236,7 @@ class PageTests(unittest.TestCase):
 
     def test_its_programs_are_programs(self) -> None:
         """The examples compile, and use what there is."""
-        page = DOCS / "clients.md"
+        page = DOCS / "guides/clients.md"
         require("docs")
         programs = re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
         self.assertEqual(len(programs), 3)

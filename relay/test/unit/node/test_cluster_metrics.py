@@ -408,8 +408,8 @@ class DocumentTests(SynchronousTestCase):
         links = messages.transports[1]
         text += text_of(RouteCollector(MultiHopRouter(1, 1, links, messages.clock, address=str, passed_bytes_max=1)))
         named = {line.split()[2] for line in text.splitlines() if line.startswith("# TYPE")}
-        page = (DOCS / "operating.md").read_text()
+        page = (DOCS / "deployment/monitoring.md").read_text()
         told = set(re.findall(r"`(relay_cluster_\w+)`", page))
         self.assertEqual(sorted(told), sorted(named))
-        watched = set(re.findall(r"relay_cluster_\w+", (DOCS / "cluster.md").read_text()))
+        watched = set(re.findall(r"relay_cluster_\w+", (DOCS / "deployment/cluster.md").read_text()))
         self.assertEqual({name.removesuffix("_bucket") for name in watched} - named, set())

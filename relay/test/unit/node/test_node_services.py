@@ -93,7 +93,7 @@ class CapabilitiesTests(SynchronousTestCase):
 
     def test_documented(self) -> None:
         """``docs/architecture.md`` has them in their order."""
-        text = (DOCS / "architecture.md").read_text("utf-8")
+        text = (DOCS / "internals/architecture.md").read_text("utf-8")
         rows = re.findall(r"^\| `(\w+)` \| `node/", text, re.MULTILINE)
         peers = (ClusterPeer(node=1, address="tcp:a:1"),)
         cluster = Cluster(name="c", node=1, listen="tcp:1", peers=peers)

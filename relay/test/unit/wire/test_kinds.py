@@ -10,7 +10,7 @@ from relay import errors
 from relay.test.support.paths import DOCS
 from relay.wire import kinds
 
-SPECIFICATION = DOCS / "protocol.md"
+SPECIFICATION = DOCS / "reference/protocol.md"
 
 
 def table(heading: str) -> list[list[str]]:
