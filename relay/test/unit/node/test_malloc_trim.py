@@ -16,7 +16,9 @@ class HeapTests(SynchronousTestCase):
 
     def test_holes(self) -> None:
         """What is freed between blocks that stay is given back."""
-        heap = HeapTrimmer(trimmer())
+        trim = trimmer()
+        trim()  # Otherwise the blocks may reuse memory that earlier tests freed, and the process does not grow.
+        heap = HeapTrimmer(trim)
         blocks = [b"x" * (BLOCK_BYTES + at) for at in range(1024)]
         full = resident_bytes()
         blocks = blocks[15::16]
