@@ -1,99 +1,89 @@
 """Checks the samples in the documentation.
 
-Those of the README and clients.md run unchanged, the browser samples pass ``tsc --strict``, and every name that a
-sample uses is defined or imported in it.
+Samples marked ``<!-- run -->`` run against a real node (``support/doc_samples.py`` explains the markers). There is one
+test for each page and language: ``bin/test test_doc_samples.PythonTests.test_guides_rpc``, and likewise
+``BrowserTests`` and ``ShellTests``. All other samples are checked without running them.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
+import os
 import re
+import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import ClassVar, Final
 
-import attrs
+from selenium.common.exceptions import TimeoutException
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.interop.admin.test_console import TYPESCRIPT
+from relay.test.support.doc_samples import DOCS, Sample, Setup, node_for, pages, samples, with_ports
 from relay.test.support.paths import ROOT
 from relay.test.support.requirements import require
 from relay.test.support.servers import browsers, npm
-from relay.test.support.servers.node_process import NodeProcess
+from relay.test.support.servers.node_process import NodeProcess, inherited
 
 BROWSER: Final = ROOT / "relay" / "client" / "browser"
 STRICT: Final = (
     "--strict", "--noEmit", "--target", "es2022", "--module", "es2022", "--moduleResolution", "bundler",
     "--lib", "es2023,dom,dom.iterable",
 )  # fmt: skip
-_SAMPLE: Final = re.compile(r"^```(python|js|sh)\n(.*?)^```", re.MULTILINE | re.DOTALL)
-PROGRAMS: Final = {
-    "asyncio.run(main())": ("room.1 ann {'text': 'hello'}", "job 7"),
-    "react(lambda reactor": ("HELLO",),
-}
-"""What a sample of clients.md prints, by what it has in it; each prints one of the lines."""
-PAGES: Final = {
-    "onPush": ["1 here", "room.1", "a note: see you", "3"],
-    "Queues": ["task 7", "1 at work"],
-}
+SAMPLE_S: Final = 60
+IMPORT_MODULE: Final = """
+const [code, lines] = [arguments[0], window.lines = []];
+const shown = (value) => (value?.constructor === Object || Array.isArray(value) ? JSON.stringify(value) : `${value}`);
+console.log = (...values) => lines.push(values.map(shown).join(" "));
+window.onerror = (error) => { window.failure = `${error}`; };
+window.onunhandledrejection = ({ reason }) => { window.failure = `${reason}`; };
+const script = document.createElement("script");
+script.type = "module";
+script.textContent = `${code}\\n;window.ended = true;`;
+script.onerror = () => { window.failure = "an import failed"; };
+document.head.append(script);
+"""
+"""Runs a module in the page, and records what it logs (objects as JSON), whether it ended, and any uncaught error."""
 
 
-@attrs.frozen
-class Sample:
-    """One block of code; ``place``: file and line."""
-
-    place: str
-    language: str
-    code: str
-
-
-def samples(*pages: Path) -> Iterator[Sample]:
-    """All of these pages."""
-    for page in pages:
-        text = page.read_text("utf-8")
-        for found in _SAMPLE.finditer(text):
-            line = text.count("\n", 0, found.start()) + 1
-            yield Sample(f"{page.name}:{line}", found[1], found[2])
-
-
-def with_ports(code: str, node: NodeProcess) -> str:
-    """Replace the default ports in ``code`` with those of ``node``."""
-    return code.replace(":8000", f":{node.stream}").replace(":8080", f":{node.web}")
+def identifier(place: str) -> str:
+    """Turn ``guides/key-value.md`` into ``guides_key_value``."""
+    return re.sub(r"\W", "_", place.replace(".md", ""))
 
 
 class SampleCase(SynchronousTestCase):
-    """Needs the documentation, which an installed package has not."""
+    """Loads the samples, and skips in an installed package, which has no documentation."""
 
     def setUp(self) -> None:
         require("docs")
-        self.all = list(samples(ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))))
+        self.all = [sample for page in (ROOT / "README.md", *pages()) for sample in samples(page)]
 
     def of(self, language: str, page: str = "") -> list[Sample]:
-        """The samples in a language, of one page or all."""
+        """Return the samples in ``language``, from one page or from all."""
         found = [each for each in self.all if each.language == language and each.place.startswith(page)]
         self.assertGreater(len(found), 1)
         return found
 
 
 class WordTests(SampleCase):
-    """What can be seen without running them."""
+    """Checks that need no node."""
 
     def test_python_names(self) -> None:
         """Every name is built in, defined or imported."""
         with tempfile.TemporaryDirectory() as folder:
             for sample in self.of("python"):
-                (Path(folder) / f"{sample.place.replace(':', '_')}.py").write_text(sample.code)
+                (Path(folder) / f"{identifier(sample.place)}.py").write_text(sample.code)
             command = [sys.executable, "-m", "ruff", "check", "--isolated", "--no-cache", "--select=E9,F821", folder]
             found = subprocess.run(command, capture_output=True, text=True, check=False)
         self.assertEqual(found.returncode, 0, found.stdout + found.stderr)
 
     def test_python_imports(self) -> None:
-        """What is imported of relay is there, in lines within a sentence, too."""
-        pages = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
-        text = "\n".join(each.read_text("utf-8") for each in pages)
+        """Everything that a page imports from relay exists, even if the import is part of a sentence."""
+        text = "\n".join(each.read_text("utf-8") for each in (ROOT / "README.md", *pages()))
         lines = sorted(set(re.findall(r"from relay\.[\w.]+ import [\w, ]*\w", text)))
         self.assertGreater(len(lines), 5)
         subprocess.run([sys.executable, "-c", "\n".join(lines)], check=True, capture_output=True)
@@ -110,12 +100,13 @@ class WordTests(SampleCase):
                     self.assertIn(anchor, [re.sub(r"[^\w -]", "", each).replace(" ", "-") for each in headings], name)
 
     def test_plugins(self) -> None:
-        """The modules of handlers.md can be imported."""
-        for sample in self.of("python", "plugins.md"):
-            exec(compile(sample.code, sample.place, "exec"), {"__name__": "sample"})
+        """The modules in the plugin guide can be imported."""
+        for sample in self.of("python", "guides/plugins.md"):
+            if not sample.runs:
+                exec(compile(sample.code, sample.place, "exec"), {"__name__": "sample"})
 
     def test_types(self) -> None:
-        """``relay.d.ts`` and its like take the browser's samples, under TypeScript's strict rules."""
+        """The browser samples pass ``tsc --strict`` with relay's type declarations."""
         require("npm")
         compiler = npm.packages(TYPESCRIPT) / "typescript" / "bin" / "tsc"
         with tempfile.TemporaryDirectory() as folder:
@@ -123,9 +114,9 @@ class WordTests(SampleCase):
                 (Path(folder) / types.name).write_text(types.read_text("utf-8"))
             for sample in self.of("js"):
                 if re.search(r'from "(?!/relay)', sample.code):
-                    continue  # a client that others make
+                    continue  # uses a third-party client
                 code = sample.code.replace('from "/relay', 'from "./relay')
-                (Path(folder) / f"{sample.place.replace(':', '_').replace('.md', '')}.ts").write_text(code)
+                (Path(folder) / f"{identifier(sample.place)}.ts").write_text(code)
             command = ["node", str(compiler), *STRICT, *map(str, sorted(Path(folder).glob("*.ts")))]
             found = subprocess.run(command, capture_output=True, text=True, check=False)
         self.assertEqual(found.stdout + found.stderr, "")
@@ -162,43 +153,111 @@ class ReadmeTests(SampleCase):
         self.assertEqual(self.output("python", sys.executable), ["room.1 {'text': 'hello'}", "6"])
 
 
-class RunTests(SampleCase):
-    """Runs samples against a node, changing only the port numbers."""
+class PageCase(SynchronousTestCase):
+    """Gives each subclass a test for every page that has runnable samples in its ``language``.
+
+    The samples of a test run in order, and share a node as long as the page does not change the setup. Tests do not
+    share nodes, because histories, queues and sessions left by one page would change the output of another.
+    """
+
+    language: ClassVar[str]
+
+    def __init_subclass__(cls) -> None:
+        for page in pages():
+            if re.search(rf"^<!-- run -->\n+```{cls.language}$", page.read_text("utf-8"), re.MULTILINE):
+                setattr(cls, f"test_{identifier(str(page.relative_to(DOCS)))}", cls._test_for(page))
+
+    @staticmethod
+    def _test_for(page: Path) -> Callable[[PageCase], None]:
+        def test(self: PageCase) -> None:
+            """The page's samples end without an error, and print what the page says."""
+            nodes: dict[Setup, NodeProcess] = {}
+            for sample in samples(page):
+                if sample.runs and sample.language == self.language:
+                    if sample.setup not in nodes:
+                        node = nodes[sample.setup] = node_for(sample.setup)
+                        self.addCleanup(node.close)
+                        node.start()
+                    self.check(sample, nodes[sample.setup])
+
+        return test
+
+    def check(self, sample: Sample, node: NodeProcess) -> None:
+        """Run ``sample`` against ``node``, and compare its output with the page."""
+        raise NotImplementedError
+
+    def missing(self, sample: Sample, node: NodeProcess, output: str) -> list[str]:
+        """Return the lines that the page promises and ``output`` lacks."""
+        return [line for line in sample.output if with_ports(line, node).strip() not in output]
+
+    def check_program(self, program: list[str], sample: Sample, node: NodeProcess) -> str:
+        """Check a sample that is the last argument of ``program``, and return its standard error."""
+        path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
+        environment = inherited() | node.environment | {"PATH": path, "RELAY_URL": node.tcp}
+        # Files instead of pipes: a background job that the sample leaves behind would keep a pipe open.
+        with tempfile.TemporaryFile("w+") as stdout, tempfile.TemporaryFile("w+") as stderr:
+            process = subprocess.Popen(
+                [*program, with_ports(sample.code, node)], cwd=node.folder, env=environment,
+                stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr, start_new_session=True,
+            )  # fmt: skip
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(SAMPLE_S)
+            status = process.returncode
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+            stdout.seek(0)
+            stderr.seek(0)
+            output, errors = stdout.read(), stderr.read()
+        report = f"{sample.place} {'did not end' if status is None else 'ended'}, and printed:\n{output}{errors}"
+        self.assertEqual((status, self.missing(sample, node, output + errors)), (0, []), report)
+        return errors
+
+
+class PythonTests(PageCase):
+    """Runs the Python samples, which must not log any error either."""
+
+    language = "python"
+
+    def check(self, sample: Sample, node: NodeProcess) -> None:
+        self.assertEqual(self.check_program([sys.executable, "-c"], sample, node), "", sample.place)
+
+
+class ShellTests(PageCase):
+    """Runs the shell samples with ``sh -e`` in the node's directory, with ``relay`` on the path."""
+
+    language = "sh"
+
+    def check(self, sample: Sample, node: NodeProcess) -> None:
+        if "curl" in sample.code:
+            require("curl")
+        self.check_program(["sh", "-ec"], sample, node)
+
+
+class BrowserTests(PageCase):
+    """Runs each JavaScript sample as a module in a freshly loaded page of the node."""
+
+    language = "js"
 
     def setUp(self) -> None:
-        super().setUp()
-        self.node = NodeProcess()
-        self.addCleanup(self.node.close)
-        self.node.start()
+        self.tab = browsers.Tab()
+        self.addCleanup(self.tab.close)
+        # The node's page forbids inline scripts.
+        self.tab.driver.execute_cdp_cmd("Page.setBypassCSP", {"enabled": True})
 
-    def test_python(self) -> None:
-        """Each program ends by itself, and prints what it promises."""
-        for sample in self.of("python", "clients.md"):
-            code = with_ports(sample.code, self.node)
-            done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=False)
-            self.assertEqual((done.returncode, done.stderr), (0, ""), sample.place)
-            wanted = next(lines for part, lines in PROGRAMS.items() if part in code)
-            self.assertIn(done.stdout.strip(), wanted, sample.place)
+    def check(self, sample: Sample, node: NodeProcess) -> None:
+        driver = self.tab.driver
+        driver.get(node.page)
+        driver.execute_script(IMPORT_MODULE, with_ports(sample.code, node))
 
-    def test_browser(self) -> None:
-        """Each module, on a page of the node."""
-        require("chromium")
-        tab = browsers.Tab()
-        self.addCleanup(tab.close)
-        tab.driver.execute_cdp_cmd("Page.setBypassCSP", {"enabled": True})  # the page itself allows no such scripts
-        for sample in self.of("js", "clients.md"):
-            tab.driver.get(self.node.page)
-            tab.driver.execute_script(
-                "window.said = []; window.onerror = (error) => said.push(String(error));"
-                "console.log = (...words) => said.push(words.map((each) => each?.text ?? each).join(' '));"
-                "const made = document.createElement('script'); made.type = 'module'; made.textContent = arguments[0];"
-                "document.head.append(made);", sample.code,
-            )  # fmt: skip
-            wanted = next(lines for part, lines in PAGES.items() if part in sample.code)
+        def problems() -> list[str]:
+            ended, lines = driver.execute_script("return [window.ended, window.lines]")
+            missing = self.missing(sample, node, "\n".join(lines))
+            return [] if ended and not missing else [f"ended: {bool(ended)}", f"missing: {missing}", *lines]
 
-            def said() -> list[str]:
-                return list(tab.driver.execute_script("return window.said"))
+        def failure() -> str | None:
+            return driver.execute_script("return window.failure")
 
-            tab.wait(lambda wanted=wanted: len(said()) >= len(wanted))  # type: ignore[misc]  # a default binds it
-            for line in wanted:
-                self.assertTrue(any(each.startswith(line) for each in said()), (sample.place, line, said()))
+        with contextlib.suppress(TimeoutException):
+            self.tab.wait(lambda: bool(failure()) or not problems())
+        self.assertEqual((failure(), problems()), (None, []), sample.place)

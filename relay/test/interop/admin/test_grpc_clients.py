@@ -34,7 +34,7 @@ from relay.admin.auth import hash_of
 from relay.admin.grpc import schema
 from relay.bench.ports import free_port
 from relay.test.interop.protocols.test_front_proxies import Proxy
-from relay.test.project.test_doc_samples import samples as samples_of
+from relay.test.support.doc_samples import samples as samples_of
 from relay.test.support.fixtures.token import SECRET
 from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess
