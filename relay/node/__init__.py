@@ -1,17 +1,19 @@
-"""One process put together: the parts of a node made from its configuration, and what belongs to the process.
+"""Builds a node from its configuration, as an ordered list of Twisted services.
 
-    tap ─▶ process ─▶ capability: a service over those that parts lists
+``relay.tap`` calls ``process.main``, which creates the services that ``assembly`` lists. ``service`` defines their base
+class and container, and ``docs/architecture.md`` describes their order.
 
-stores, redis_stores, core, redis, authentication, webhooks, cluster_member, mesh, handlers, direct, clients, admin,
-listeners                   the capabilities, one each; ``docs/architecture.md`` has them in their order
-cluster, cluster_metrics    the cluster's log and links, and its metrics; ``message_metrics``: messages between nodes
-exchange                    messages between the clients of this node and those of others
-sharing                     what all nodes have: memberships of users, revoked tokens
-agent                       the node's HTTP client
-keys                        files with the node's keys and those of other servers
-plugins                     loads the application's plugins
-signals, logs               what a running process is asked by signals; where it writes its log
-heap                        freed memory goes back to the system
-check                       checks across settings: conflicts, missing files, unsafe combinations
-advice                      what the log says at the start about settings that may surprise
+Modules:
+    storage, core, auth, handlers, rooms, admission, admin, listeners: One service each.
+    endpoints, grpc, listener_control: Listener protocols and routes, and opening and closing listeners.
+    config_view, key_files, plugins: Settings for the admin API, key files, and plugin loading.
+
+Packages:
+    bridges: Brokers, Redis, registries, webhooks and OpenTelemetry.
+    checks: Configuration and preflight checks.
+    cluster: Cluster and mesh membership.
+    compat: Server-side APIs of the systems that relay can replace.
+    nat: Direct paths, tunnels, the reverse proxy and file transfer.
+    process: The reactor, logging, signals and resource limits.
+    workers: Running one node as several processes.
 """

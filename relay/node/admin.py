@@ -1,4 +1,4 @@
-"""Administration: the operations of the table, who may ask for them, and the metrics."""
+"""The service that sets up the admin API, its authentication and the metrics endpoint."""
 
 from __future__ import annotations
 
@@ -46,7 +46,12 @@ from relay.node.storage import StorageService
 
 
 class AdminService(NodeService):
-    """``api`` and ``metrics`` are served by listeners; the operations are procedures ``$admin.…``, too."""
+    """Registers all admin operations and exposes them over HTTP and as ``$admin.…`` procedures.
+
+    Attributes:
+        api: The REST API, served by HTTP listeners.
+        metrics: The ``/metrics`` endpoint, served by HTTP listeners.
+    """
 
     def __init__(self, node: NodeServices) -> None:
         config, core, gate = node.config, node[CoreService], node[AdmissionService].gate
@@ -105,7 +110,7 @@ class AdminService(NodeService):
         return attrs.evolve(found, remote_admin=self._remote_requests)
 
     def reconfigure(self, config: Config) -> None:
-        """Other keys, and perhaps another door."""
+        """Apply new API keys, access rules, log levels and buffer sizes."""
         self._open_door(config)
         self.api.keys.configure(config.api)
         self._everywhere.configure(config.api)
@@ -115,17 +120,17 @@ class AdminService(NodeService):
         self.refusals.count_max = config.api.refusals_max
 
     def startService(self) -> None:
-        """Remember what the log says from now on."""
+        """Start buffering log events for the admin API."""
         super().startService()
         globalLogPublisher.addObserver(self._lines)
 
     def stopService(self) -> None:
-        """The opposite."""
+        """Stop buffering log events."""
         super().stopService()
         globalLogPublisher.removeObserver(self._lines)
 
     def tick(self, now_s: float) -> None:
-        """One more second in the figures of the console; levels of the log that were set for a while end."""
+        """Sample the console's statistics, and expire temporary log levels."""
         self._levels.expire(now_s)
         self._figures.take()
 
@@ -141,7 +146,7 @@ class AdminService(NodeService):
 
 
 def _member(node: NodeServices) -> ClusterBackend | None:
-    """This node's part in a cluster, if it has one; what belongs to one is loaded only where it does."""
+    """Return the backend for cluster operations, or None on a standalone node. Only the one in use is imported."""
     if node.config.cluster is not None and not node.keeps_data:
         from relay.node.workers.shared_state import SharedStateService
 

@@ -1,4 +1,4 @@
-"""The gate between listeners and the core: who may connect, and the goodbye to everybody."""
+"""The service that admits client connections and drains them at shutdown."""
 
 from __future__ import annotations
 
@@ -12,7 +12,12 @@ from relay.node.service import NodeService, NodeServices
 
 
 class AdmissionService(NodeService):
-    """``gate`` has all their connections. ``common``: by protocol, what its connections share."""
+    """Connects the listeners to the core through admission control.
+
+    Attributes:
+        gate: Tracks the connections of all listeners.
+        common: State shared by the connections of each protocol, keyed by protocol name.
+    """
 
     def __init__(self, node: NodeServices) -> None:
         self.common: dict[str, object] = {}
@@ -21,16 +26,15 @@ class AdmissionService(NodeService):
         self.gate.listeners(node.config.listeners)
 
     def reconfigure(self, config: Config) -> None:
-        """Other networks for connections to come, other rates for all."""
+        """Apply network filters to future connections, and rate limits to all connections."""
         self.gate.listeners(config.listeners)
         self.gate.reconfigured()
 
     def drain(self) -> Deferred[None]:
-        """As the service says."""
+        """Disconnect all clients and migrate their sessions to other nodes."""
         return Deferred.fromCoroutine(self._drain())
 
     async def _drain(self) -> None:
-        """Say goodbye to everybody, and hand the sessions over to other nodes."""
         hub = self.gate.hub
         timing = hub.config.timing
         until_s = hub.clock.seconds() + timing.handover_max_s

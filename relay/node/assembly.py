@@ -1,4 +1,4 @@
-"""What a node consists of, and in which order. A new capability needs its module and one line here."""
+"""Lists the node's services in start-up order. To add a service, write its module and list it here."""
 
 from __future__ import annotations
 
@@ -26,10 +26,15 @@ if TYPE_CHECKING:
 
 
 def capabilities(config: Config, place: WorkerIdentity | None = None) -> Iterator[type[NodeService]]:
-    """They are made and started in this order, and stop in the opposite one; each may use those before it. ``place``:
-    as in ``Capabilities``."""
+    """Yield the service classes that ``config`` needs.
+
+    Services are created and started in this order, and stopped in reverse. Each may use the ones before it.
+
+    Args:
+        place: This process's worker identity, or None in a single-process node.
+    """
     yield StorageService
-    # Without their sections nothing of Redis, the cluster and the mesh is loaded.
+    # Optional services are imported only if they are configured.
     if config.redis is not None:
         from relay.node.bridges.redis_stores import RedisStorageService
 
@@ -74,7 +79,7 @@ def capabilities(config: Config, place: WorkerIdentity | None = None) -> Iterato
 
 
 def _with_others(config: Config, place: WorkerIdentity | None) -> Iterator[type[NodeService]]:
-    """What joins this process to other workers, nodes and systems."""
+    """Yield the services that connect this process to other workers, nodes and external systems."""
     if config.registry is not None:
         from relay.node.bridges.registry import RegistryService
 

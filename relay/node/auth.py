@@ -1,4 +1,4 @@
-"""Who a client is: authenticators, revoked tokens, and the threads that check passwords."""
+"""The authentication service: authenticators, token revocations and the thread pool for password hashing."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class AuthService(NodeService):
-    """Those of the configuration, of plugins, and of a Redis that keeps users."""
+    """Authenticates clients with the configured authenticators, those from plugins, and the Redis user directory."""
 
     def __init__(self, node: NodeServices) -> None:
         config = node.config
@@ -42,27 +42,27 @@ class AuthService(NodeService):
         self._authorize(config)
 
     def identify(self, hello: Hello, peer: IPeer) -> Identity | Awaitable[Identity]:
-        """Who ``hello`` speaks for; see ``AuthenticatorChain.identify``."""
+        """Authenticate a client's hello frame. See ``AuthenticatorChain.identify``."""
         found = self._authentication.identify(hello, peer, self._realms.get(peer.listener, "default"))
         return found if self._users is None else self._users.let_in(found)
 
     async def of_token(self, token: str) -> Identity:
-        """Who a JSON Web Token speaks for; see ``AuthenticatorChain.of_token``."""
+        """Verify a JSON Web Token and return its identity. See ``AuthenticatorChain.of_token``."""
         return await self._authentication.of_token(token)
 
     def startService(self) -> None:
-        """Start the threads."""
+        """Start the thread pool."""
         super().startService()
         self._threads.start()
 
     def stopService(self) -> None:
-        """End requests and threads."""
+        """Cancel pending authentication requests and stop the thread pool."""
         super().stopService()
         self._authentication.stop()
         self._threads.stop()
 
     def reconfigure(self, config: Config) -> None:
-        """Other authenticators and realms, for sessions to come."""
+        """Use the new authenticators and default realms for future sessions."""
         self._authorize(config)
         made = self._made(config)
         self._authentication.stop()
@@ -70,7 +70,7 @@ class AuthService(NodeService):
         self._realms = _realms(config)
 
     def _authorize(self, config: Config) -> None:
-        """Have an authorizer asked from now on; what it is asked about is as configured then."""
+        """Install the authorizer hook, once, if one is configured. The hook reads the current settings on each use."""
         procedures = config.auth.procedures
         if procedures is not None and procedures.authorizer and not self._authorizes:
             self._authorizes = True
@@ -97,5 +97,5 @@ def _users_in_redis(node: NodeServices) -> RedisUserDirectory | None:
 
 
 def _realms(config: Config) -> dict[str, str]:
-    """The realm of each listener's sessions, where their proof names none."""
+    """Map each listener to the realm for sessions whose credentials do not name one."""
     return {each.label: each.realm for each in config.listeners}

@@ -1,4 +1,4 @@
-"""The configuration in force as operators are shown it: a row for each setting, without secrets."""
+"""Lists the active configuration for the admin API, one row per setting, with secrets masked."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from relay.config.loader.load import mask_secrets
 
 _NONE: Any = object()
 _LOGIN: Final = re.compile(r"//[^/\s\"]*@")
-"""User and password in a URL."""
+"""Matches the user name and password in a URL."""
 
 
 def settings(config: Config) -> Iterator[SettingShown]:
-    """All settings with a value of their own, in the order of the documentation."""
+    """Yield every leaf setting, in the order of the documentation."""
     return _walk(mask_secrets(config), (), None)
 
 
 def _walk(value: msgspec.Struct, path: shapes.Path, before: msgspec.Struct | None) -> Iterator[SettingShown]:
-    """``before``: the section as it is by default, where that has a value."""
+    """Yield the settings of a section. ``before`` is the section's default value, if it has one."""
     for field in shapes.struct(type(value)).fields:
         found, place = getattr(value, field.name), (*path, field.encode_name)
         default = getattr(before, field.name, _NONE) if before is not None else _default(field)

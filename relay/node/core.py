@@ -1,8 +1,8 @@
-"""The core of a node, joined: whose constructor gets what.
+"""The service that creates the core's objects and wires them together, in this order:
 
-reactor ─▶ flusher ─▶ hub ─▶ router ─▶ sessions ─▶ access ─▶ application
-                       ▲                                        ▲
-                     hooks ◀──────────── plugins ───────────────┘
+    reactor ─▶ flusher ─▶ hub ─▶ router ─▶ sessions ─▶ access ─▶ application
+                           ▲                                        ▲
+                         hooks ◀──────────── plugins ───────────────┘
 """
 
 from __future__ import annotations
@@ -50,7 +50,12 @@ INCARNATION_BYTES: Final = 3
 
 
 class CoreService(NodeService):
-    """``prefix`` begins the ids of the node's sessions; ``entrances``: the open listeners, by label."""
+    """Owns the hub, router, sessions, admin dispatcher and application handlers.
+
+    Attributes:
+        prefix: The prefix of this process's session IDs.
+        entrances: The contexts of the open listeners, by label.
+    """
 
     def __init__(self, node: NodeServices) -> None:
         config, reactor, storage = node.config, node.reactor, node[StorageService]
@@ -99,21 +104,21 @@ class CoreService(NodeService):
         self.entrances: dict[str, ListenerContext] = {}
 
     def provide(self, instance: object) -> None:
-        """Let clients call the methods of a part of relay; there has to be a door to them in ``Hub.doors``."""
+        """Expose an internal object's procedures to clients. Their prefix needs an access check in ``Hub.doors``."""
         self.application.add(instance, own=True)
         self.hub.provide(self.application.providers())
 
     def http_client(self) -> IAgent:
-        """For requests to the URLs of the configuration."""
+        """Return the shared HTTP agent for requests to configured URLs."""
         if self._agent is None:
-            # A sixth of the time to start, for nodes that ask no URL.
+            # Imported lazily: it adds a sixth to start-up time, and many nodes never make an HTTP request.
             from relay.util.http_agent import PersistentAgent
 
             self._agent = PersistentAgent(self._reactor)
         return self._agent
 
     def startService(self) -> None:
-        """Tick, and read which queues there are."""
+        """Start the timers, and load the stored queues, last values and sessions."""
         super().startService()
         self.hub.start()
         self.hub.clock_watch.start()
@@ -125,7 +130,7 @@ class CoreService(NodeService):
             self.sessions.stored.load(self._storage.sessions)
 
     def stopService(self) -> None:
-        """Hand the stores what sessions and plugins have left until their end."""
+        """Stop the timers, and flush the final writes of sessions and plugins to the stores."""
         super().stopService()
         self.router.presence.users.stop()
         self.hub.wheel.stop()
@@ -136,13 +141,13 @@ class CoreService(NodeService):
         self.router.queues.desk.flush()
 
     def reconfigure(self, config: Config) -> None:
-        """Other limits and rules."""
+        """Apply the new limits, rules and schedules."""
         self.hub.reconfigure(config)
         self.router.queues.desk.reconfigure()
         self.router.queues.schedules.reconfigure()
 
     def tick(self, now_s: float) -> None:
-        """Look at the event loop's lag, at slow peers and at the heap, and call the plugins' hook."""
+        """Measure event loop lag, check for slow clients, trim the heap and call the plugins' tick hook."""
         metrics = self.hub.metrics
         metrics.lag_s = 0.0 if self._due is None else max(0.0, now_s - self._due)
         metrics.lag_s_max = max(metrics.lag_s_max, metrics.lag_s)
@@ -155,12 +160,12 @@ class CoreService(NodeService):
 
 
 def _is_member(node: NodeServices) -> bool:
-    """Whether this process has the groups of slots of a cluster."""
+    """Return whether this process runs a cluster's Raft groups for slots (shards)."""
     return node.config.cluster is not None and not node.config.cluster.alone and node.keeps_data
 
 
 def _memory(node: NodeServices) -> Callable[[], IHistory]:
-    """What gives the history in memory: this process's, that of all workers, or the cluster's."""
+    """Return a getter for the in-memory history store: this process's, the workers' or the cluster's."""
     if _is_member(node):
         from relay.node.cluster.service import ClusterNodeService
 
@@ -173,7 +178,7 @@ def _memory(node: NodeServices) -> Callable[[], IHistory]:
 
 
 def _durable(node: NodeServices) -> Callable[[], IHistory]:
-    """What gives the durable history: this node's own, or its cluster's, which is a capability behind this one."""
+    """Return a getter for the durable history store. It is lazy because the cluster service is created later."""
     if node.place is not None and not _is_member(node):
         from relay.node.workers.shared_state import SharedStateService
 
@@ -186,7 +191,7 @@ def _durable(node: NodeServices) -> Callable[[], IHistory]:
 
 
 def _queues(node: NodeServices) -> Callable[[], IQueueStore]:
-    """The same of queues."""
+    """Return a getter for the queue store: this node's or the cluster's."""
     if not _is_member(node):
         return lambda: node[StorageService].queues
     from relay.node.cluster.service import ClusterNodeService
@@ -195,21 +200,21 @@ def _queues(node: NodeServices) -> Callable[[], IQueueStore]:
 
 
 def _memory_bytes() -> int:
-    """What the process takes."""
+    """Return the process's resident memory size."""
     from relay.admin.metrics import resident_bytes
 
     return resident_bytes()
 
 
 def _memory_bytes_most() -> int:
-    """The most that it took."""
+    """Return the process's peak resident memory size."""
     from relay.admin.metrics import resident_bytes_most
 
-    return max(resident_bytes_most(), _memory_bytes())  # the kernel counts the first one seldomer
+    return max(resident_bytes_most(), _memory_bytes())  # the kernel updates the peak less often
 
 
 def _shared(node: NodeServices) -> tuple[IHistory | None, IPresence | None]:
-    """The histories that nodes share in a Redis, and where it is kept when users were last here."""
+    """Return the Redis history store, if there is one, and the store of users' last-seen times."""
     if node.config.redis is None:
         return None, node[StorageService].presence
     from relay.node.bridges.redis_stores import RedisStorageService
@@ -219,7 +224,7 @@ def _shared(node: NodeServices) -> tuple[IHistory | None, IPresence | None]:
 
 
 def node_id(data: Path) -> str:
-    """The node's id, kept in the data directory; made at the first start. Raises ``ConfigError``."""
+    """Read the node's ID from the data directory, creating it on first start. May raise ``ConfigError``."""
     file = data / NODE_ID_FILE
     try:
         data.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""The addresses of listeners in their parts: Twisted's endpoint strings, and ``udp:HOST:PORT``."""
+"""Parses and validates listener addresses: Twisted endpoint strings and ``udp:HOST:PORT``."""
 
 from __future__ import annotations
 
@@ -25,31 +25,31 @@ ENDPOINT_OPTIONS: Final = {
     "unix": ("address", "mode", "backlog", "lockfile"),
     "systemd": ("domain", "index", "name"),
 }
-"""Kinds of endpoints with their options, in the order in which they may stand without a name."""
+"""The options of each endpoint type, in positional order."""
 
 
 @attrs.frozen
 class Endpoint:
-    """A Twisted endpoint string in its parts."""
+    """A parsed endpoint string."""
 
     kind: str
     options: dict[str, str]
 
     @property
     def interface(self) -> str:
-        """The address that is listened on, '' for all."""
+        """The address to listen on, or "" for all interfaces."""
         return self.options.get("interface", "")
 
     @property
     def local(self) -> bool:
-        """Whether only this machine reaches it."""
+        """Whether the endpoint is reachable from this host only."""
         if self.kind in ("tcp", "tcp6", "udp"):
             return self.interface == "localhost" or (self.interface != "" and is_loopback(self.interface))
         return self.kind == "unix"
 
 
 def endpoint(address: str) -> Endpoint:
-    """The parts of a listener's address. Raises ``ConfigError`` that says what is wrong with it."""
+    """Parse a listener's address. Raise ``ConfigError`` if it is invalid."""
     if address.startswith("udp:"):
         host, port = datagram_address(address)
         return Endpoint("udp", {"port": str(port), "interface": "" if host in ("0.0.0.0", "::") else host})
@@ -101,7 +101,7 @@ def _check_options(kind: str, options: dict[str, str], address: str) -> None:
 
 
 def _check_foreign(kind: str, address: str) -> None:
-    """An endpoint that is none of the usual: Twisted, or a plugin of it, has to know it."""
+    """Validate any other type of endpoint, which Twisted or one of its plugins must be able to parse."""
     known = {each.prefix for each in getPlugins(IStreamServerEndpointStringParser)}
     if kind not in known:
         meant = endpoint_for(address)
@@ -109,6 +109,6 @@ def _check_foreign(kind: str, address: str) -> None:
             raise ConfigError(f"{address}: not an endpoint; write `address: {meant}`")
         raise ConfigError(f"{address}: there is no endpoint type {kind!r}{nearest(kind, ENDPOINT_OPTIONS)}")
     try:
-        serverFromString(cast(Any, None), address)  # only its syntax is looked at: no reactor is needed
+        serverFromString(cast(Any, None), address)  # only parses it, so no reactor is needed
     except (ValueError, TypeError, KeyError, IndexError, OSError) as error:
         raise ConfigError(f"{address}: {error}") from None

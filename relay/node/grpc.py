@@ -1,4 +1,4 @@
-"""What answers gRPC on all listeners, made when the first client comes."""
+"""Creates the gRPC admin service, shared by all listeners, when the first gRPC client connects."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ T = TypeVar("T")
 
 
 class LazyGrpcService:
-    """One per node. Called, it gives the ``GrpcMethods``."""
+    """A callable that returns the node's ``GrpcMethods``, building them on first use."""
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
         self._made: Deferred[GrpcMethods] | None = None
 
     def __call__(self) -> Deferred[GrpcMethods]:
-        """Those of the node; later for who comes while they are made."""
+        """Return a Deferred that fires with the methods once they are built."""
         if self._made is None:
-            # In a thread, and only where somebody speaks gRPC: a tenth of a second, in which nobody would be served.
+            # Build in a thread: it takes a tenth of a second, during which the reactor would serve no clients.
             reactor = self._node.reactor
             self._made = deferToThreadPool(reactor, reactor.getThreadPool(), self._make)
         found: Deferred[GrpcMethods] = Deferred()
@@ -47,6 +47,6 @@ class LazyGrpcService:
 
 
 def _hand_on(tell: Callable[[T], None], result: T) -> T:
-    """Let one more know of a result."""
+    """Pass ``result`` to a callback, and return it for the next one in the chain."""
     tell(result)
     return result

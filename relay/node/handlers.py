@@ -1,4 +1,4 @@
-"""The application's code in the node: its plugins begin and end, and its handlers stop."""
+"""The service that starts and stops the application's plugins and handlers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ log = Logger(namespace="relay.parts")
 
 
 class HandlerService(NodeService):
-    """The core calls handlers and hooks; this is their life."""
+    """Manages the lifecycle of plugins and handlers. The core is what calls them."""
 
     def __init__(self, node: NodeServices) -> None:
         self._core = node[CoreService]
@@ -29,17 +29,17 @@ class HandlerService(NodeService):
         Deferred.fromCoroutine(core.hooks.start(core.access)).addErrback(self._not_started)
 
     def stopService(self) -> Deferred[None] | None:
-        """Tell callers of what is under way that the node stops, and stop the plugins."""
+        """Fail the calls that are still in flight, and stop the plugins."""
         started = self.running
         super().stopService()
         self._core.application.stop()
-        if not started:  # the node could not start: nor have the plugins
+        if not started:  # start-up failed before the plugins were started
             return None
         return Deferred.fromCoroutine(self._core.hooks.stop())
 
     def _not_started(self, failure: Failure) -> None:
-        """A plugin that does not start is a mistake of the configuration: the node stops, with status 1."""
+        """Stop the node with exit status 1. A plugin that fails to start is a configuration error."""
         log.critical("{error}", error=failure.getErrorMessage())
-        # twistd has no way to say with which status it is to end; this one comes after all its own.
+        # twistd offers no way to set the exit status. This handler runs after twistd's own cleanup.
         atexit.register(os._exit, 1)
         self._reactor.callWhenRunning(self._reactor.stop)

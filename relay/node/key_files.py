@@ -1,4 +1,4 @@
-"""The files of the secure channel's keys (docs/secure.md): a node's or a client's own, and those of known servers."""
+"""Key files for the secure channel (docs/secure.md): private identity keys and known server fingerprints."""
 
 from __future__ import annotations
 
@@ -19,9 +19,12 @@ IDENTITY_FILE: Final = "identity.key"
 
 
 def load_identity(data: Path) -> bytes:
-    """The node's private key, 32 bytes, from ``identity.key`` in its data directory; made when it is not there.
+    """Return the node's 32-byte private key from ``identity.key`` in ``data``, creating the file if needed.
 
-    The file is PEM (PKCS 8), so ``openssl pkey`` reads it, and only its owner may. Raises ``ConfigError``.
+    The file is in PEM format (PKCS 8), which ``openssl pkey`` can read, and is readable by its owner only.
+
+    Raises:
+        ConfigError: If the file cannot be read or created.
     """
     file = data / IDENTITY_FILE
     try:
@@ -35,7 +38,7 @@ def load_identity(data: Path) -> bytes:
 
 
 def read_identity(file: Path) -> bytes:
-    """The private key, 32 bytes, in a PEM file. Raises ``ConfigError``."""
+    """Return the 32-byte Ed25519 private key in a PEM file, or raise ``ConfigError``."""
     try:
         key = load_pem_private_key(file.read_bytes(), None)
     except OSError as error:
@@ -48,7 +51,7 @@ def read_identity(file: Path) -> bytes:
 
 
 def write_identity(file: Path) -> bytes:
-    """Make a key and keep it in ``file``, readable by its owner only; its 32 private bytes. Raises ``OSError``."""
+    """Generate a key, save it with owner-only permissions and return its 32 bytes. May raise ``OSError``."""
     key = Ed25519PrivateKey.generate()
     pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     atomic_write(file, pem, mode=PRIVATE_MODE)
@@ -56,8 +59,11 @@ def write_identity(file: Path) -> bytes:
 
 
 class KnownKeys(MutableMapping[str, str]):
-    """Fingerprints of servers by address, for keys taken at first use: a JSON object in ``file``, written at each
-    change. Raises ``ConfigError`` when the file holds something else or cannot be read or written."""
+    """Maps server addresses to key fingerprints, for trust on first use.
+
+    The mapping is saved to ``file`` as JSON after each change. ``ConfigError`` is raised if the file is invalid or
+    cannot be read or written.
+    """
 
     def __init__(self, file: Path) -> None:
         self._file = file

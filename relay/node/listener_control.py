@@ -1,8 +1,8 @@
-"""Listeners that an operator has started or stopped: over the configuration's, until the node stops.
+"""Starts and stops listeners at run time through the admin API.
 
-    file ──over()──▶ the configuration in force          whenever the file is read
-      └────keep()──▶ what of the operator's still counts  after a reload: a new listener that the file has, too, is the
-                                                         file's; a stopped one starts again with what the file says
+These changes override the configuration file until the node stops, and survive a reload. If the file later defines a
+listener that was started at run time, the file's version takes over. A stopped listener restarts with the file's
+current settings.
 """
 
 from __future__ import annotations
@@ -30,26 +30,31 @@ if TYPE_CHECKING:
     from relay.protocols.listener_context import ListenerContext
 
 STARTED_MAX: Final = 100
-"""Listeners that an operator has started beside those of the configuration."""
+"""The most listeners that can be started in addition to the configured ones."""
 ANSWER_S: Final = 0.2
-"""Clients of a stopped listener are asked to leave after this: one of them may wait for the answer."""
+"""The delay before disconnecting a stopped listener's clients, one of which may be waiting for the response."""
 
 WAYS: Final[dict[str, Callable[[Listener], bool]]] = {
     "the HTTP API and the console": lambda each: "http" in each.protocols and each.http.api,
     "relay's protocol": lambda each: each.transport != "stun" and not {"relay", "websocket"}.isdisjoint(each.protocols),
 }
-"""By which an operator comes in, and so could start a listener again."""
+"""The ways in which an operator can reach the node. The last listener that offers one cannot be stopped."""
 
 
 class ListenerOverrides:
-    """``started``: new ones; ``stopped``: those of either, each with its settings. By label."""
+    """The run-time changes to the configured listeners.
+
+    Attributes:
+        started: The listeners added at run time, by label.
+        stopped: The stopped listeners, whether configured or added, by label.
+    """
 
     def __init__(self) -> None:
         self.started: dict[str, Listener] = {}
         self.stopped: dict[str, Listener] = {}
 
     def over(self, config: Config) -> Config:
-        """``config`` with the listeners that there are to be."""
+        """Return ``config`` with the started listeners added and the stopped ones removed."""
         known = {each.label for each in config.listeners}
         listeners = (*config.listeners, *(each for label, each in self.started.items() if label not in known))
         return msgspec.structs.replace(
@@ -57,7 +62,7 @@ class ListenerOverrides:
         )
 
     def keep(self, config: Config) -> None:
-        """See the module; ``config`` is the file's."""
+        """Reconcile the overrides with ``config``, the newly loaded file, dropping those that are obsolete."""
         known = {each.label: each for each in config.listeners}
         for label in known.keys() & self.started.keys():
             del self.started[label]
@@ -69,13 +74,13 @@ class ListenerOverrides:
 
 
 class ListenerControl:
-    """What operators do with the listeners (``relay.admin.handlers.listeners.ListenerBackend``)."""
+    """Implements ``relay.admin.handlers.listeners.ListenerBackend``."""
 
     def __init__(self, node: NodeServices, listeners: ListenersService) -> None:
         self._node = node
         self._listeners = listeners
         self._leaving: dict[str, ListenerContext] = {}
-        """Of stopped listeners, as long as they have connections."""
+        """The contexts of stopped listeners that still have connections."""
         self.switched = ListenerOverrides()
         self._others: Callable[[tuple[str, float]], object] = _nobody
         if node.place is not None:
@@ -86,7 +91,7 @@ class ListenerControl:
             self._others = partial(work.tell_all, node.place.count, "send away")
 
     def states(self) -> Iterator[ListenerState]:
-        """Those of the configuration first."""
+        """Yield the state of each listener, starting with the configured ones."""
         switched = self.switched
         known = {each.label: each for each in self._node.config.listeners}
         found = {**switched.stopped, **known}
@@ -94,7 +99,7 @@ class ListenerControl:
             yield self._state(label, found[label])
 
     def start(self, name: str, settings: object) -> ListenerState:
-        """As ``relay.admin.handlers.listeners.ListenerBackend``."""
+        """Start the known listener ``name``, or a new one if ``settings`` is given."""
         config, switched = self._node.config, self.switched
         known = {each.label: each for each in config.listeners}
         there: Listener | None
@@ -133,7 +138,7 @@ class ListenerControl:
         return self._state(label, listener)
 
     async def stop(self, name: str, over_s: float) -> ListenerState:
-        """As ``relay.admin.handlers.listeners.ListenerBackend``."""
+        """Stop a listener and disconnect its clients gradually over ``over_s`` seconds."""
         config, switched = self._node.config, self.switched
         listener = next((each for each in config.listeners if each.label == name), None)
         if listener is None:
@@ -157,7 +162,7 @@ class ListenerControl:
             if entrance.calls is not None:
                 entrance.calls.stop()
             self._others((name, over_s))
-            # A moment later: who has asked for this may be among them, and is to get the answer.
+            # Wait briefly, so that the operator gets the response even if connected to this listener.
             self._node.reactor.callLater(ANSWER_S, self._send_away, name, over_s)
         return self._state(name, listener)
 
@@ -196,8 +201,8 @@ class ListenerControl:
 
 
 def _check(wanted: Config, config: Config) -> None:
-    """What one more listener makes wrong. Raises ``Conflict``."""
-    from relay.node.checks.config import problems  # it needs most of relay: only who checks waits for that
+    """Raise ``Conflict`` if ``wanted``, which adds one listener to ``config``, has a new problem."""
+    from relay.node.checks.config import problems  # imported lazily: it loads most of relay
 
     place = f"listeners[{len(wanted.listeners) - 1}]."
     before = problems(config)
@@ -207,4 +212,4 @@ def _check(wanted: Config, config: Config) -> None:
 
 
 def _nobody(what: object) -> None:
-    """This process is the whole node."""
+    """Do nothing, because there are no other workers to notify."""

@@ -1,4 +1,4 @@
-"""The listeners of the configuration: their sockets, what they serve over HTTP, and what a reload changes of them."""
+"""The service that opens the configured listeners, assembles their HTTP routes and updates them on reload."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ log = Logger(namespace="relay.tap")
 
 
 class ListenersService(NodeService, MultiService):
-    """A service over those of the listeners."""
+    """The parent service of all listeners."""
 
     def __init__(self, node: NodeServices) -> None:
         MultiService.__init__(self)
@@ -56,18 +56,18 @@ class ListenersService(NodeService, MultiService):
         self._answers = LazyGrpcService(node)
         self._majula: MajulaWeb | None = None
         self.failed: dict[str, str] = {}
-        """Why those of the configuration that are not among them do not listen."""
+        """The error for each configured listener that failed to start, by label."""
         self.run_time = ListenerControl(node, self)
         ListenerOperations(self._core.desk, self.run_time)
         for listener in node.config.listeners:
             self.add(node.config, listener)
 
     def tick(self, now_s: float) -> None:
-        """See whether further connections can be had."""
+        """Check whether the process has run out of file descriptors."""
         self._descriptors.look()
 
     def drain(self) -> Deferred[None]:
-        """Accept no more, a moment after ``/readyz`` and gRPC's health have begun to say so."""
+        """Stop accepting connections, after giving ``/readyz`` and gRPC health checks time to report the drain."""
         told = any(not {"http", GRPC}.isdisjoint(each.protocols) for each in self._node.config.listeners)
         wait_s = self._node.config.timing.unready_s if told else 0.0
         return deferLater(self._node.reactor, wait_s, self._close)
@@ -79,9 +79,9 @@ class ListenersService(NodeService, MultiService):
                 service.entrance.calls.stop()
 
     def reconfigure(self, config: Config) -> None:
-        """Listeners that are gone stop accepting, new ones start, the others take what changed.
+        """Stop removed listeners, start new ones and update the rest.
 
-        One that cannot is logged and tried again by the next reload; it does not keep the others from theirs.
+        A listener that fails is logged and retried at the next reload. It does not affect the others.
         """
         wanted = {each.label: each for each in config.listeners}
         self.failed = {}
@@ -112,11 +112,11 @@ class ListenersService(NodeService, MultiService):
         def failed(failure: Failure) -> None:
             log.error("changing a listener failed: {error}", error=failure.getErrorMessage())
 
-        # A port is free one turn after it was closed; the same address may be wanted again.
+        # Wait for the ports to close, which takes a reactor iteration, because a new listener may reuse an address.
         gatherResults(closing, consumeErrors=True).addCallback(add).addErrback(failed)
 
     def add(self, config: Config, listener: Listener) -> None:
-        """Make its service, which listens at once where the node runs. Raises ``ConfigError``."""
+        """Create a listener's service, which listens immediately if the node is running. May raise ``ConfigError``."""
         service = self._make(config, listener)
         service.entrance.web = _web(config, listener)
         try:
@@ -180,7 +180,7 @@ class ListenersService(NodeService, MultiService):
         return self._majula.routes(listener, config.api.request_bytes_max)
 
     def _given(self, listener: Listener) -> socket | None:
-        """The socket that this process has for it, where others listen there, too."""
+        """Return this worker's shared socket for the listener, if there is one."""
         return None if self._node.place is None else self._node.place.sockets.own(listener)
 
     def _healthy(self) -> tuple[int, object]:
@@ -197,7 +197,7 @@ class ListenersService(NodeService, MultiService):
 
 
 def _web(config: Config, listener: Listener) -> HttpLocation | None:
-    """Where somebody is sent who asks ``listener`` for HTTP: to itself, else to the first that has it."""
+    """Return where to direct HTTP clients of ``listener``: to itself, or to the first listener that serves HTTP."""
     for each in (listener, *config.listeners):
         found = endpoint(each.address)
         port = found.options.get("port", "0")

@@ -1,11 +1,11 @@
-"""Finds plugins: those that ``twisted.plugin`` discovers, and those that the configuration names.
+"""Loads the application's plugins, in this order:
 
-    discovered    objects in modules of ``relay.plugins`` that provide ``IPlugin`` and ``IRelayPlugin``, by name
-    named         ``module:attribute`` of ``handlers.plugins``, in that order: an object, or a class that is made;
-                  the module may be beside the configuration file
+1. Discovered plugins, sorted by name: objects in ``relay.plugins`` that provide ``IPlugin`` and ``IRelayPlugin``.
+2. The ``module:attribute`` entries of ``handlers.plugins``. Each is an object, or a class to instantiate. The
+   module may be in the configuration file's directory.
 
-A discovered module that cannot be imported is logged and left out; a named one that cannot be had stops the start. So
-does a plugin with a hook whose name is nearly right: it would never be called.
+A discovered module that cannot be imported is logged and skipped, but a configured one prevents start-up. So does a
+misspelled hook name, because that hook would never be called.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from relay.util.coroutines import MISTAKES
 NAME_CHARACTERS_MAX: Final = 64
 TICK_S_MIN: Final = 0.001
 TICK_S_MAX: Final = 86_400
-# What a hook's name may begin with; a plugin's own attributes begin otherwise.
+# Attributes with these prefixes must be hooks, so plugins cannot use the prefixes for anything else.
 HOOK_PREFIXES: Final = ("before_", "after_", "session_")
 
 log = Logger(namespace="relay.plugin_load")
 
 
 def load_plugins(handlers: Handlers) -> list[Any]:
-    """All plugins, in the order in which they are asked. Raises ``ConfigError``."""
+    """Return all plugins in the order in which their hooks are called. May raise ``ConfigError``."""
     found: list[Any] = []
     if handlers.discover:
         drop_ins.__path__ += [each for each in pluginPackagePaths(drop_ins.__name__) if each not in drop_ins.__path__]
@@ -53,14 +53,14 @@ def load_plugins(handlers: Handlers) -> list[Any]:
 
 
 def look_beside(path: str | None) -> None:
-    """Find modules beside the configuration file ``path``, too, behind all others."""
+    """Append the directory of the configuration file ``path`` to ``sys.path``."""
     folder = os.path.dirname(os.path.abspath(path)) if path else ""
     if folder and folder not in sys.path:
         sys.path.append(folder)
 
 
 def attribute_of(reference: str, setting: str) -> Any:
-    """What ``module:attribute`` in ``setting`` names. Raises ``ConfigError``."""
+    """Import and return the object named by ``module:attribute``, or raise a ``ConfigError`` about ``setting``."""
     where = f"{setting}, {reference!r}"
     module_name, _, attribute = reference.partition(":")
     if not module_name or not attribute:
@@ -80,7 +80,7 @@ def attribute_of(reference: str, setting: str) -> Any:
 
 
 def _named(reference: str) -> Any:
-    """The plugin that ``reference`` names, or one of that class."""
+    """Return the plugin that ``reference`` names, instantiating it if it is a class."""
     found = attribute_of(reference, "handlers.plugins")
     if not isinstance(found, type):
         return found

@@ -1,4 +1,4 @@
-"""Rooms for games (``relay.rooms``), on a node whose configuration names classes of them."""
+"""The service that hosts game rooms (``relay.rooms``). It runs when ``rooms.classes`` is configured."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from relay.node.service import NodeService, NodeServices
 
 
 class RoomService(NodeService):
-    """They leave a node that stops before its clients do."""
+    """Runs the room manager. At shutdown, rooms migrate to other nodes before the clients are disconnected."""
 
     def __init__(self, node: NodeServices) -> None:
         core, gate = node[CoreService], node[AdmissionService].gate
@@ -39,16 +39,16 @@ class RoomService(NodeService):
         return attrs.evolve(found, rooms=self._rooms)
 
     def startService(self) -> None:
-        """Begin to beat."""
+        """Start the room manager's timers."""
         super().startService()
         self._rooms.start()
 
     def drain(self) -> Deferred[None]:
-        """Move the rooms; those that no node takes close, while their players can still be told."""
+        """Migrate the rooms. Close those that no node accepts, while their players can still be notified."""
         return Deferred.fromCoroutine(self._drain())
 
     def stopService(self) -> None:
-        """End for good."""
+        """Stop the room manager."""
         super().stopService()
         self._rooms.stop()
 
@@ -59,14 +59,13 @@ class RoomService(NodeService):
 
 
 class RoomCollector(Collector):
-    """On ``/metrics``."""
+    """Collects the numbers of rooms, members and migrations."""
 
     def __init__(self, host: RoomHost, classes: RoomTypes) -> None:
         self._host = host
         self._classes = classes
 
     def collect(self) -> Iterator[Metric]:
-        """All families."""
         rooms = GaugeMetricFamily("relay_rooms", "Rooms on this node.", labels=["pattern"])
         members = GaugeMetricFamily("relay_room_members", "Players and spectators in them.", labels=["pattern"])
         counted: Counter[str] = Counter()

@@ -1,8 +1,8 @@
-"""What a node can do, each part of it a service of its own: the base class, and the service over all of them.
+"""The base class of a node's services, and the container that runs them.
 
-made, started      in the order of ``relay.node.assembly``; each may use those before it, as ``node[Core]``
-drained, stopped   in the opposite order, each when the one behind it is done
-reconfigured       in order; when one refuses, those before it take back the old configuration
+Services are created, started and reconfigured in the order of ``relay.node.assembly``. Each can look up an earlier one
+by class, as in ``node[CoreService]``. They are drained and stopped one at a time in reverse order. If one rejects a new
+configuration, the earlier ones are rolled back.
 """
 
 from __future__ import annotations
@@ -31,45 +31,54 @@ log = Logger(namespace="relay.parts")
 Made = TypeVar("Made", bound="NodeService")
 
 TICK_S: Final = 1.0
-"""How often slow peers, hooks and the event loop's lag are looked at."""
+"""The interval between calls to ``NodeService.tick``, in seconds."""
 
 
 class NodeService(Service):
-    """The constructor makes everything that needs no running reactor. It may raise ``ConfigError`` with one sentence,
-    as may ``startService``."""
+    """The base class of a node's services.
+
+    The constructor creates everything that does not need a running reactor. Both it and ``startService`` may raise
+    ``ConfigError`` with a one-line message.
+    """
 
     collectors: tuple[Collector, ...] = ()
-    """What it counts, for ``/metrics``."""
+    """The Prometheus collectors that this service adds to ``/metrics``."""
 
     def __init__(self, node: NodeServices) -> None:
-        """``node`` has the configuration, the reactor, and the capabilities before this one."""
+        """Create the service. ``node`` provides the configuration, the reactor and the earlier services."""
 
     def collaborators(self, found: HubCollaborators) -> HubCollaborators:
         """Return ``found`` with the objects of this service that the hub calls."""
         return found
 
     def startService(self) -> None:
-        """Begin to work."""
+        """Start the service."""
         super().startService()  # type: ignore[no-untyped-call]  # twisted's is untyped
 
     def stopService(self) -> Deferred[Any] | None:
-        """End for good; fires when that is done. Called without ``startService`` when the node could not start."""
+        """Stop the service permanently. If start-up fails, this is called without a preceding ``startService``."""
         stopped: Deferred[Any] | None = super().stopService()  # type: ignore[no-untyped-call]  # as above
         return stopped
 
     def reconfigure(self, config: Config) -> None:
-        """Take what can change while the node runs. Raises ``ConfigError``; then nothing has changed."""
+        """Apply the settings that can change at run time, or raise ``ConfigError`` without changing anything."""
 
     def tick(self, now_s: float) -> None:
-        """``TICK_S`` have passed. ``now_s``: the reactor's time."""
+        """Do periodic work. This is called every ``TICK_S`` seconds with the reactor's time."""
 
     def drain(self) -> Deferred[None] | None:
-        """The node is about to stop: finish what others wait for. Fires when that is done or cannot be."""
+        """Finish outstanding work before shutdown. A returned Deferred fires when it is done or abandoned."""
 
 
 class NodeServices(MultiService):
-    """See the module. ``file``: the configuration's; ``tried_out``: there is none. ``place``: this process's among
-    those of the node; None: it is the only one. ``levels``: of the log. Raises ``ConfigError``."""
+    """Creates a node's services and runs them in order. The constructor may raise ``ConfigError``.
+
+    Attributes:
+        file: The configuration file, for reloads.
+        tried_out: Whether the node was started without a configuration file.
+        place: This process's worker identity, or None in a single-process node.
+        levels: The log level filter.
+    """
 
     def __init__(
         self,
@@ -88,7 +97,7 @@ class NodeServices(MultiService):
         self.levels = levels or LogLevelFilter(config.log)
         self.tried_out = file is not None and file.path is None
         self.keeps_data = place is None or not place.number
-        """Whether the data directory is this process's."""
+        """Whether this process owns the data directory, as the only process or the primary worker."""
         self.draining = False
         self._made: dict[type[NodeService], NodeService] = {}
         for kind in kinds:
@@ -96,7 +105,7 @@ class NodeServices(MultiService):
             made.setServiceParent(self)  # type: ignore[no-untyped-call]  # twisted's is untyped
 
     def __getitem__(self, kind: type[Made]) -> Made:
-        """The capability of that class. Raises ``KeyError`` when the node has none, or has not made it yet."""
+        """Return the service of class ``kind``. Raise ``KeyError`` if it is absent or has not been created yet."""
         made = self._made[kind]
         assert isinstance(made, kind)
         return made
@@ -109,11 +118,11 @@ class NodeServices(MultiService):
         return found
 
     def collectors(self) -> list[Collector]:
-        """What all of them count that there are yet."""
+        """Return the metrics collectors of the services created so far."""
         return [collector for each in self._made.values() for collector in each.collectors]
 
     def reconfigure(self, config: Config) -> None:
-        """Take what can change while the node runs. Raises ``ConfigError``; then nothing has changed."""
+        """Apply ``config`` to every service. On ``ConfigError``, roll back to the current configuration."""
         done: list[NodeService] = []
         try:
             for each in self._made.values():
@@ -123,35 +132,35 @@ class NodeServices(MultiService):
             for each in reversed(done):
                 try:
                     each.reconfigure(self.config)
-                except ConfigError as error:  # a file that it names has changed since
+                except ConfigError as error:  # a file that the old configuration refers to has changed
                     log.error("returning to the old configuration failed: {error}", error=str(error))
             raise
         self.config = config
 
     def changed(self, config: Config, by: NodeService) -> None:
-        """``by`` has changed something while the node runs, which ``config`` has now: those behind it take it."""
+        """Adopt ``config`` after service ``by`` changed it at run time, and pass it to the later services."""
         self.config = config
         made = list(self._made.values())
         for each in made[made.index(by) + 1 :]:
             each.reconfigure(config)
 
     def tick(self, now_s: float) -> None:
-        """``TICK_S`` have passed."""
+        """Run every service's periodic work."""
         for each in self._made.values():
             each.tick(now_s)
 
     def drain(self) -> Deferred[None]:
-        """Prepare all of them for the end of the node; fires when they are."""
+        """Drain the services in reverse order, and fire when all have finished."""
         self.draining = True
         return Deferred.fromCoroutine(self._in_turn("drain"))
 
     def stopService(self) -> Deferred[None]:
-        """Stop all of them; fires when they are."""
+        """Stop the services in reverse order, and fire when all have stopped."""
         Service.stopService(self)
         return Deferred.fromCoroutine(self._in_turn("stopService"))
 
     async def _in_turn(self, method: str) -> None:
-        """The last first. One that fails does not keep the others from theirs."""
+        """Call ``method`` on each service in reverse order, waiting for each. Log failures and continue."""
         for each in reversed(self._made.values()):
             try:
                 waiting = getattr(each, method)()

@@ -1,4 +1,4 @@
-"""What the node keeps in memory and on the disk."""
+"""The service that opens and closes the node's in-memory and on-disk stores."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from relay.util.monotonic_clock import awake_or_asleep
 
 
 class StorageService(NodeService):
-    """The stores. Those that the configuration needs open with the node, so that a mistake is found at the start."""
+    """Owns the node's stores. Those that the configuration needs are opened at start-up, to report errors early."""
 
     def __init__(self, node: NodeServices) -> None:
         config = node.config
         store = config.store
         if not node.keeps_data:
-            store = msgspec.structs.replace(store, kind="memory")  # of which nothing is used
+            store = msgspec.structs.replace(store, kind="memory")  # a placeholder: secondary workers do not use it
         self.stores = StoreFactory(store, config.data, node.reactor, time.time, steady_s=awake_or_asleep)
         if any(each.history is not None and each.history.kind == "durable" for each in config.channels):
             _ = self.stores.history_durable
@@ -31,7 +31,7 @@ class StorageService(NodeService):
             self._from_afar(node, config.last_values.kind == "durable")
 
     def _from_afar(self, node: NodeServices, last_values: bool) -> None:
-        """The data directory is worker 0's."""
+        """Use the primary worker's stores over RPC, because it owns the data directory."""
         from relay.node.workers.links import WorkerLinkService
         from relay.node.workers.remote_stores import RemoteLastValues, RemotePresenceStore
 
@@ -39,11 +39,11 @@ class StorageService(NodeService):
         self.last_values = RemoteLastValues(lambda: node[WorkerLinkService].work) if last_values else None
 
     def startService(self) -> None:
-        """Open them. Raises ``ConfigError``."""
+        """Open the stores. May raise ``ConfigError``."""
         super().startService()
         self.stores.start()
 
     def stopService(self) -> Deferred[None]:
-        """Write what waits, and close them."""
+        """Flush pending writes and close the stores."""
         super().stopService()
         return self.stores.stop()

@@ -1,5 +1,5 @@
-"""The drop-in folder: modules in any directory ``relay/plugins`` on the path are looked through for ``IRelayPlugin``.
+"""The drop-in package for plugins. ``relay.node.plugins`` searches it for ``IRelayPlugin`` providers.
 
-This is Twisted's convention for packages that plugins are dropped into (``twisted.plugin``): other distributions put
-their modules into a directory ``relay/plugins`` *without* an ``__init__.py``. ``relay.node.plugins`` looks there.
+Following the ``twisted.plugin`` convention, other distributions add their modules to a ``relay/plugins`` directory on
+``sys.path`` that has no ``__init__.py``.
 """

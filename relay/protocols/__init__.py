@@ -1,18 +1,15 @@
-"""Transports and listeners: one thin Protocol and Factory for each transport.
+"""Listeners and transports: the Twisted protocols and factories that connect sockets to the core.
 
-    listen ─▶ entrance ─▶ (proxy, tls, secure) ─▶ greeting ─▶ sniff ─┬─▶ stream ────▶ the core
-                                                                     ├─▶ websocket ─▶ the core
-                                                                     └─▶ http ──────▶ the site
+    listener ─▶ (PROXY header, TLS, secure channel) ─▶ detection ─┬─▶ stream ────▶ the core
+                                                                  ├─▶ websocket ─▶ the core
+                                                                  └─▶ http ──────▶ the site
 
-==============================  =======================================================================================
-listen, entrance                a listener of the configuration as a service, and what its connections share
-proxy, tls, secure              what may stand before the first byte of a protocol
-greeting, sniff                 which protocol a connection speaks, told by its first bytes
-stream, websocket, http         the protocols; ``origin``: which pages may open a WebSocket
-peer                            a connection as the core sees it
-datagrams, datagram_port        many datagrams per system call; ports that serve many connections
-udp, kcp, quic                  one port each; ``*_endpoint`` makes it from the configuration, ``*_opening`` begins
-                                connections, ``*_transport`` is one connection as a transport
-deadlines                       many deadlines on one timer
-==============================  =======================================================================================
+Modules:
+    listener, listener_context, systemd: A listener's service, its shared state, and socket activation.
+    proxy_protocol, tls, tls_sni, secure: Optional layers below the application protocol.
+    detection, sniff, rejection: Protocol detection from the first bytes, and replies to rejected clients.
+    stream, websocket, http, grpc, grpc_disabled, tunnel: The protocols over streams.
+    peer, send_buffer, dialect_output: A connection as the core sees it, and its output.
+    datagram: The sockets, timers and base classes for transports over UDP.
+    udp, kcp, quic, stun, cable_udp: The transports over UDP.
 """

@@ -1,9 +1,7 @@
-"""Cable over UDP: a packet in each datagram, nothing acknowledged, nothing sent again.
+"""Cable over UDP, with one packet per datagram and no acknowledgements or retransmission.
 
-    CONNECT from an address ─▶ its connection, which is served as a stream is ─▶ each packet written is a datagram
-
-A client is known by its address, not by the id in its packets, which anybody could write. Its address is not proved:
-the protocol has no way to.
+A CONNECT packet creates a connection for its source address, which is then served like a stream. Clients are identified
+by address, because anyone could forge the ID in a packet. The protocol has no way to validate that address.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ DATAGRAM_BYTES_MAX: Final = 65_507
 
 
 class PacketTransport:
-    """One client's; a ``StreamTransport``. What comes while it is paused is lost, as datagrams may be."""
+    """The ``StreamTransport`` of one client. Datagrams that arrive while it is paused are dropped."""
 
     nodelay = True
 
@@ -38,7 +36,7 @@ class PacketTransport:
         self._unsent = b""
 
     def write(self, data: bytes) -> None:
-        """Send the packets that ``data`` completes; one that fits into no datagram is lost."""
+        """Send each packet that ``data`` completes as a datagram, dropping any that is too large."""
         data, at, whole = self._unsent + data, 0, []
         while at < len(data) and 0 < (size := packets.size_of(data, at)) <= len(data) - at:
             if size <= DATAGRAM_BYTES_MAX:
@@ -49,7 +47,7 @@ class PacketTransport:
             self._port.send(whole, self._place)
 
     def loseConnection(self) -> None:
-        """Forget the client."""
+        """Remove the client and report the connection as lost."""
         if self._open:
             self._open = False
             self._port.forget(self._place)
@@ -58,25 +56,25 @@ class PacketTransport:
     abortConnection = loseConnection
 
     def pauseProducing(self) -> None:
-        """Take no packets."""
+        """Start dropping incoming packets."""
         self.paused = True
 
     def resumeProducing(self) -> None:
-        """Take them again."""
+        """Resume delivering incoming packets."""
         self.paused = False
 
     def registerProducer(self, producer: object, streaming: bool) -> None:
-        """Nobody is ever paused: there is no buffer."""
+        """Do nothing, because there is no send buffer to fill."""
 
     def unregisterProducer(self) -> None:
-        """Likewise."""
+        """Do nothing, because producers are never registered."""
 
     def setTcpNoDelay(self, enabled: bool) -> None:
-        """Nothing is ever delayed."""
+        """Do nothing, because datagrams are never delayed."""
 
 
 class CablePort(DatagramPort):
-    """``ignored``: datagrams that were no packet, or nobody's."""
+    """The UDP port for Cable clients. ``ignored`` counts datagrams that were invalid or could not be delivered."""
 
     def __init__(self, factory: ProtocolDetectorFactory, reactor: Any) -> None:
         super().__init__(factory, reactor)
@@ -84,7 +82,7 @@ class CablePort(DatagramPort):
         self._clients: dict[Address, PacketTransport] = {}
 
     def receive(self, batch: Batch) -> None:
-        """All datagrams of one wake-up."""
+        """Dispatch a batch of datagrams to their connections."""
         for datagram, place in batch:
             client = None
             if datagram and packets.size_of(datagram, 0) == len(datagram):
@@ -95,47 +93,46 @@ class CablePort(DatagramPort):
                 client.protocol.dataReceived(datagram)
 
     def send(self, datagrams: list[bytes], place: Address) -> None:
-        """To a client."""
+        """Send datagrams to a client's address."""
         assert self._socket is not None
         self._socket.send(datagrams, place)
 
     def forget(self, place: Address) -> None:
-        """That client's connection is over."""
+        """Remove a closed connection, and close a stopping port after its last one."""
         del self._clients[place]
         if self.closing and not self._clients:
             self._close()
 
     def _begin(self, place: Address) -> PacketTransport | None:
-        """A new connection, in the place of the one that this address had."""
+        """Create a connection for an address, replacing any existing one."""
         protocol = None if self.closing else self.factory.buildProtocol(address_of(place))
         if protocol is None:
             return None
         if place in self._clients:
             self._clients[place].loseConnection()
         client = self._clients[place] = PacketTransport(self, place, protocol)
-        protocol.makeConnection(client)  # type: ignore[arg-type]  # it has what is used of ITransport
+        protocol.makeConnection(client)  # type: ignore[arg-type]  # implements enough of ITransport
         return client
 
     def _busy(self) -> bool:
         return bool(self._clients)
 
     def _stop_timers(self) -> None:
-        """There are none: the core notices who falls silent."""
+        """Do nothing. The port has no timers, because the core detects idle clients."""
 
 
 @implementer(IStreamServerEndpoint)
 class CableEndpoint:
-    """Listens as an endpoint for streams does; ``opened`` gives the socket."""
+    """A server endpoint that starts a ``CablePort``. ``given`` is an already bound socket to use."""
 
     def __init__(self, reactor: Any, address: str, reuse_port: bool, given: Any = None) -> None:
-        # Any: IReactorFDSet; a bound socket that is there already
         self._reactor = reactor
         self._address = address
         self._reuse_port = reuse_port
         self._given = given
 
     def listen(self, factory: IProtocolFactory) -> Deferred[IListeningPort]:
-        """A port that is listened on. Raises ``ConfigError`` or ``OSError``."""
+        """Start listening. May raise ``ConfigError`` or ``OSError``."""
         assert isinstance(factory, ProtocolDetectorFactory)
         port = CablePort(factory, self._reactor)
         made = self._given or bound_socket(self._address, self._reuse_port)

@@ -1,4 +1,4 @@
-"""What sources, sinks and the bus count, for ``/metrics``."""
+"""Prometheus metrics for broker sources, sinks and the bus."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from relay.bridges.brokers.reconnect import ReconnectingService
 
 
 class BrokerCollector(Collector):
-    """``relay_WHAT_…``, by the broker's kind and the name of each of ``routes``."""
+    """Collects the ``relay_<what>_…`` metrics of ``routes``, labelled by broker kind and route name."""
 
     def __init__(self, what: str, routes: Sequence[ReconnectingService]) -> None:
         self._what = what
@@ -19,11 +19,11 @@ class BrokerCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         name, labels = f"relay_{self._what}", ["kind", "route"]
-        up = GaugeMetricFamily(f"{name}_up", "1 while it is connected to its broker.", labels=labels)
-        failed = CounterMetricFamily(f"{name}_failures", "Connections lost or not had; refused writes.", labels=labels)
-        delivered = CounterMetricFamily(f"{name}_delivered", "Messages that were passed on.", labels=labels)
-        waiting = GaugeMetricFamily(f"{name}_waiting", "Messages in the outbox, or for relay's store.", labels=labels)
-        dropped = CounterMetricFamily(f"{name}_dropped", "Messages that are not passed on.", labels=[*labels, "reason"])
+        up = GaugeMetricFamily(f"{name}_up", "1 while the route is connected to its broker.", labels=labels)
+        failed = CounterMetricFamily(f"{name}_failures", "Connection failures and rejected writes.", labels=labels)
+        delivered = CounterMetricFamily(f"{name}_delivered", "Messages forwarded.", labels=labels)
+        waiting = GaugeMetricFamily(f"{name}_waiting", "Messages in the outbox or being stored.", labels=labels)
+        dropped = CounterMetricFamily(f"{name}_dropped", "Messages dropped, by reason.", labels=[*labels, "reason"])
         for route in self._routes:
             which, counts = [route.site.broker.kind, route.site.name], route.counts
             up.add_metric(which, route.up)

@@ -1,4 +1,4 @@
-"""The sources and sinks of the section ``bridges``, joined to the core."""
+"""Connects the broker sources and sinks of the ``bridges`` section to the core."""
 
 from __future__ import annotations
 
@@ -32,7 +32,11 @@ from relay.wire.message import Message
 
 
 class BridgeService(NodeService):
-    """Of several workers the first has the connections and the outboxes; the others hand it their publications."""
+    """Imports messages from external brokers and exports messages to them.
+
+    With several workers, the primary worker owns the connections and outboxes. The others forward their publications to
+    it.
+    """
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
@@ -102,7 +106,7 @@ class BridgeService(NodeService):
     # --- IService -----------------------------------------------------------------------------------------------------
 
     def startService(self) -> None:
-        """Send what waits from before, too."""
+        """Connect to the brokers and resume sending messages left in the outboxes."""
         super().startService()
         for feed in self._outboxes.values():
             feed.outbox.start()
@@ -110,11 +114,11 @@ class BridgeService(NodeService):
             each.startService()
 
     def drain(self) -> Deferred[None]:
-        """Take nothing more from brokers: other nodes do, or this one after its next start."""
+        """Stop consuming from brokers. Other nodes take over, or this node resumes after a restart."""
         return _stop(self._sources)
 
     def stopService(self) -> Deferred[None]:
-        """What was not sent stays in the store."""
+        """Disconnect from the brokers. Unsent messages stay in the store."""
         super().stopService()
         stopped = _stop((*self._sources, *self._sinks))
         for feed in self._outboxes.values():

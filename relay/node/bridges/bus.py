@@ -1,4 +1,4 @@
-"""Messages to other nodes through a broker: those of a cluster (``relay.cluster.routing``), over other links."""
+"""Exchanges messages between nodes through a broker, using the cluster's routing (``relay.cluster.routing``)."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from relay.node.service import NodeService, NodeServices
 
 TOLD_S: Final = 0.5
 FEATURE: Final = "nodes-by-bus"
-"""In the welcome: the nodes share messages and presence, and nothing that is stored."""
+"""Feature name in the welcome frame: the nodes share messages and presence, but no stored data."""
 
 
 class BusService(LeaderlessStatus, NodeService):
-    """Where the configuration has the section ``bus``."""
+    """Links this node to the others on a broker. Runs when the ``bus`` section is configured."""
 
     together = "are on a bus"
 
@@ -35,7 +35,7 @@ class BusService(LeaderlessStatus, NodeService):
         assert config is not None
         self._group = config.group
         options = options_for(config.messages, TOLD_S, node.config.limits.frame_bytes_max)
-        # Events for a node are kept for as long as its link is, not only while it is heard.
+        # Buffer events for a silent node for as long as its link stays open.
         options = attrs.evolve(options, silent_s=config.silent_s)
         number = 1 + int.from_bytes(os.urandom(6), "big")
         site = ConnectionParams(node.reactor, config, "bus", core.node_id)
@@ -52,20 +52,20 @@ class BusService(LeaderlessStatus, NodeService):
         return self._connector.extend(found)
 
     def seen(self) -> ClusterShown:
-        """The nodes on the bus, for operators."""
+        """Describe the nodes on the bus for the admin API."""
         own = NodeSeen(node=str(self._bus.links.node), up=self._bus.up, here=True)
         return ClusterShown(by="bus", name=self._group, nodes=(own, *others(self._exchange)))
 
     # --- IService -----------------------------------------------------------------------------------------------------
 
     def startService(self) -> None:
-        """Look for the other nodes."""
+        """Connect to the broker and discover the other nodes."""
         super().startService()
         self._exchange.start()
         self._bus.startService()
 
     def stopService(self) -> Deferred[None]:
-        """Say goodbye to them."""
+        """Notify the other nodes and disconnect."""
         super().stopService()
         self._exchange.stop()
         return self._bus.stopService()

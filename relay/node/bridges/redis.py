@@ -1,6 +1,7 @@
-"""What a node does with a Redis beside storing: messages to other nodes, and users that a back end keeps there.
+"""Uses Redis to exchange messages between nodes and to look up users that a backend stores there.
 
-Messages between nodes are those of a cluster (``relay.cluster.routing``), over other links.
+Messages use the cluster's routing (``relay.cluster.routing``) with Redis as the transport. For data stored in Redis,
+see ``redis_stores``.
 """
 
 from __future__ import annotations
@@ -29,11 +30,15 @@ from relay.wire.names import is_pattern
 
 TOLD_S: Final = 0.2
 FEATURE: Final = "nodes-by-redis"
-"""In the welcome: what reaches other nodes does so at most once, and not while their Redis is away."""
+"""Feature name in the welcome frame: delivery to other nodes is at most once, and stops while Redis is down."""
 
 
 class RedisService(LeaderlessStatus, NodeService):
-    """Where the configuration has the section ``redis``. ``users`` is None where it does not keep them."""
+    """Links this node to the others that share its Redis. Runs when the ``redis`` section is configured.
+
+    Attributes:
+        users: The Redis user directory, or None if ``redis.users`` is not set.
+    """
 
     together = "share a Redis"
 
@@ -62,7 +67,7 @@ class RedisService(LeaderlessStatus, NodeService):
         return found if self._connector is None else self._connector.extend(found)
 
     def _link(self, node: NodeServices) -> RedisTransport:
-        """To the other nodes. Each hears what is stored in histories, too, of whatever node."""
+        """Create the transport to the other nodes. It also receives every publication stored in a Redis history."""
         config, stores = self._config, self._stores
         history = stores.history
         assert history is not None
@@ -75,7 +80,7 @@ class RedisService(LeaderlessStatus, NodeService):
                 place.heard(*each)
 
         options = options_for(config.messages, TOLD_S, node.config.limits.frame_bytes_max)
-        # No two lives of processes have the same, so that a copied data directory does no harm.
+        # The number is unique to this run of the process, so a copied data directory causes no conflict.
         number = int.from_bytes(os.urandom(6), "big")
         return RedisTransport(
             number, stores.connect, stores.names, node.reactor, os.urandom, options.room, config.silent_s,
@@ -83,7 +88,7 @@ class RedisService(LeaderlessStatus, NodeService):
         )  # fmt: skip
 
     def _followed(self, known: Iterable[Place]) -> Iterator[Place]:
-        """The channels with a history in Redis that clients here listen to."""
+        """Yield the realm and name of each channel that has a Redis history and local subscribers."""
         hub = self._core.hub
         for name, realm in hub.realms.items():
             for channel in realm.channels:
@@ -96,14 +101,14 @@ class RedisService(LeaderlessStatus, NodeService):
                 yield name, channel
 
     def _connect(self, links: RedisTransport, node: NodeServices) -> NodeConnector:
-        """Exchange messages with the other nodes."""
+        """Create the message exchange on top of ``links``."""
         options = options_for(self._config.messages, TOLD_S, node.config.limits.frame_bytes_max)
         connector = NodeConnector(node, links.node, links.node, links, options, features=(FEATURE,))
         links.use(connector.exchange.neighbours)
         return connector
 
     def seen(self) -> ClusterShown:
-        """The nodes that share the Redis, for operators."""
+        """Describe the nodes that share the Redis for the admin API."""
         if self._exchange is None or self._links is None:
             return ClusterShown(by="alone")
         own = NodeSeen(node=str(self._links.node), up=self._stores.commands.protocol is not None, here=True)
@@ -117,7 +122,7 @@ class RedisService(LeaderlessStatus, NodeService):
     # --- IService -----------------------------------------------------------------------------------------------------
 
     def startService(self) -> None:
-        """Look for the other nodes, and follow what the back end says of users."""
+        """Discover the other nodes and start watching for changes to users."""
         super().startService()
         if self._exchange is not None and self._links is not None:
             self._exchange.start()
@@ -126,7 +131,7 @@ class RedisService(LeaderlessStatus, NodeService):
             self.users.start()
 
     def stopService(self) -> None:
-        """Say goodbye to the other nodes."""
+        """Notify the other nodes and stop watching users."""
         super().stopService()
         if self._exchange is not None and self._links is not None:
             self._exchange.stop()

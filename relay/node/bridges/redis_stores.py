@@ -1,4 +1,4 @@
-"""The connection to a Redis, and what nodes keep there together: histories, and when users were last here."""
+"""The Redis connection and the stores that nodes share through it: histories and users' last-seen times."""
 
 from __future__ import annotations
 
@@ -21,8 +21,13 @@ from relay.protocols.listener import endpoint_words
 
 
 class RedisStorageService(NodeService):
-    """Where the configuration has the section ``redis``. ``history`` is None on a node of a cluster or mesh: there it
-    does not reach the others. ``names`` begins all keys; ``presence`` is the node's own store, too."""
+    """Provides the Redis-backed stores. Runs when the ``redis`` section is configured.
+
+    Attributes:
+        names: The prefix of all Redis keys.
+        history: The history store. None in a cluster or mesh, where its publications would not reach other nodes.
+        presence: The store of last-seen times, which also writes to the node's own store.
+    """
 
     def __init__(self, node: NodeServices) -> None:
         config, own = node.config, node[StorageService].presence
@@ -43,7 +48,7 @@ class RedisStorageService(NodeService):
             )
 
     def connect(self, *args: Any, **more: Any) -> RedisConnection:
-        """One more connection, not begun yet; ``args`` as those of ``RedisConnection`` from ``up`` on."""
+        """Create another connection without starting it. ``args`` are ``RedisConnection``'s from ``up`` onwards."""
         config = self._config
         login = RedisCredentials(
             username=config.username, password=str(config.password), database=config.database,
@@ -52,22 +57,22 @@ class RedisStorageService(NodeService):
         return RedisConnection(self._endpoint, login, self._outages, self._reactor, *args, **more)
 
     def startService(self) -> None:
-        """Connect, and go on while Redis is away."""
+        """Start connecting. The node starts even if Redis is down."""
         super().startService()
         self.commands.start()
 
     def stopService(self) -> None:
-        """Close the connection behind what the node has written on it."""
+        """Close the connection after flushing the commands already written."""
         super().stopService()
         self.commands.stop()
 
     def _find(self) -> IStreamClientEndpoint:
-        """Its endpoint."""
+        """Return the endpoint of the Redis server, resolved through Sentinel if that is configured."""
         config = self._config
         if not config.sentinels:
             found: IStreamClientEndpoint = clientFromString(self._reactor, config.address)
             return found
-        from relay.bridges.redis.sentinel import SentinelEndpoint  # for who has Sentinels
+        from relay.bridges.redis.sentinel import SentinelEndpoint  # only needed with Sentinel
 
         kind, _, _, *options = [*endpoint_words(config.address), "", ""]
         more = "".join(f":{each}" for each in options if each)
@@ -89,5 +94,5 @@ class RedisStorageService(NodeService):
 
 
 def _where(config: Redis) -> str:
-    """How the log names it."""
+    """Describe the Redis server for log messages."""
     return f"{config.service} of {', '.join(config.sentinels)}" if config.sentinels else config.address

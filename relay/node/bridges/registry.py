@@ -1,4 +1,4 @@
-"""A node that has a registry: it finds nodes and services there, and follows its configuration."""
+"""Connects the node to a service registry, to discover nodes and external services and to poll for configuration."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ LOOKING: Final = "following the configuration in the registry"
 
 
 class RegistryService(NodeService):
-    """Where the configuration has the section ``registry``."""
+    """Uses etcd, Consul, ZooKeeper or Kubernetes. Runs when the ``registry`` section is configured."""
 
     def __init__(self, node: NodeServices) -> None:
         section = node.config.registry
@@ -54,11 +54,11 @@ class RegistryService(NodeService):
             self._follows = Poller(LOOKING, centre.follow, section.look_s, reactor)
 
     def nodes(self, name: str) -> IRegistry:
-        """Where the nodes of that mesh or cluster find each other."""
+        """Return the discovery backend for the mesh or cluster called ``name``."""
         return CatalogNodeDiscovery(self._section, self._catalog, name, self._reactor)
 
     def startService(self) -> None:
-        """Begin to ask."""
+        """Start polling the registry."""
         super().startService()
         for each in self._providers:
             each.start()
@@ -66,12 +66,12 @@ class RegistryService(NodeService):
             self._follows.start()
 
     def drain(self) -> None:
-        """A node that stops takes no other configuration."""
+        """Stop polling for configuration changes."""
         if self._follows is not None:
             self._follows.stop()
 
     def stopService(self) -> Deferred[None]:
-        """Leave the registry."""
+        """Deregister this node and close the connections."""
         super().stopService()
         self.drain()
         return Deferred.fromCoroutine(self._leave())
@@ -89,9 +89,16 @@ class RegistryService(NodeService):
 def catalog_for(
     section: Registry, reactor: Any, account: str = ACCOUNT
 ) -> ServiceCatalog:
-    """``account``: a pod's. Raises ``ConfigError``."""
+    """Create the client for the configured kind of registry.
+
+    Args:
+        account: The directory of the pod's Kubernetes service account.
+
+    Raises:
+        ConfigError: If the CA certificates cannot be loaded.
+    """
     if section.kind == "zookeeper":
-        from relay.bridges.registries.zookeeper import ZooKeeper  # it needs kazoo
+        from relay.bridges.registries.zookeeper import ZooKeeper  # imported lazily: requires kazoo
 
         return ZooKeeper(section, reactor)
     ca, of_pod = section.ca, os.path.join(account, "ca.crt")
@@ -105,10 +112,10 @@ def catalog_for(
 
 
 def calls_for(service: OutsideService, reactor: Any) -> ServiceClient:
-    """Raises ``ConfigError``."""
+    """Create the HTTP or gRPC client for an external service. Raise ``ConfigError`` if its CA cannot be loaded."""
     trust = authorities(service.ca, "registry.services.ca")
     if service.protocol == "grpc":
-        from relay.bridges.services.grpc_client import GrpcServiceClient  # it needs h2
+        from relay.bridges.services.grpc_client import GrpcServiceClient  # imported lazily: requires h2
 
         return GrpcServiceClient(service, trust, reactor)
     return HttpServiceClient(
@@ -117,18 +124,18 @@ def calls_for(service: OutsideService, reactor: Any) -> ServiceClient:
 
 
 class ServiceCollector(Collector):
-    """Reads the services when asked."""
+    """Collects the metrics of external services."""
 
     def __init__(self, providers: list[ServiceProvider]) -> None:
         self._providers = providers
 
     def collect(self) -> Iterator[Metric]:
-        """Both families."""
+        """Yield the instance and call counts."""
         instances = GaugeMetricFamily(
-            "relay_service_instances", "Instances of a service outside relay.", labels=["service", "state"]
+            "relay_service_instances", "Instances of an external service.", labels=["service", "state"]
         )
         calls = CounterMetricFamily(
-            "relay_service_calls", "Calls of a service outside relay, by their end.", labels=["service", "outcome"]
+            "relay_service_calls", "Calls to an external service, by outcome.", labels=["service", "outcome"]
         )
         for each in self._providers:
             usable = len(each.instances.usable())

@@ -1,11 +1,9 @@
-"""The configuration from a key of etcd or Consul (``registry.config_key``).
+"""Loads the configuration from a key in etcd or Consul (``registry.config_key``).
 
-::
+The key is read at start-up and every ``look_s`` seconds, and copied to a file in the data directory. That copy is
+loaded as a layer below the node's own configuration file. If the node rejects it, the previous copy is restored.
 
-    key ── at the start, and every ``look_s`` ─▶ a copy in the data directory ─▶ read under the node's file, as any file
-                                                   └─ the node refuses it ─▶ the copy before is put back
-
-So a node starts without the registry once it has had the key, and a text with a mistake stops no node.
+A node that has fetched the key once can therefore start without the registry, and an invalid value cannot stop it.
 """
 
 from __future__ import annotations
@@ -34,7 +32,11 @@ WITH_KEYS: Final[Mapping[str, type[Etcd] | type[Consul]]] = {"etcd": Etcd, "cons
 
 
 class RemoteConfig:
-    """``apply`` reads the whole configuration and uses it; it raises ``ConfigError`` when it does not."""
+    """Keeps a local copy of the configuration key up to date.
+
+    Args:
+        apply: Reloads and applies the whole configuration, or raises ``ConfigError``.
+    """
 
     def __init__(self, section: Registry, data: str, keys: KeyValueCatalog, apply: Callable[[], object]) -> None:
         self._key = section.config_key
@@ -45,18 +47,23 @@ class RemoteConfig:
 
     @property
     def has_copy(self) -> bool:
-        """Whether the node has had the key before."""
+        """Whether the key has been fetched before."""
         return self._copy.exists()
 
     async def follow(self) -> None:
-        """One look, for a node that runs. Raises ``Unavailable``."""
+        """Poll the key once, logging an invalid configuration. Raise ``Unavailable`` if it cannot be fetched."""
         try:
             await self.take()
         except ConfigError as error:
             log.error("the node keeps its configuration, as the new one has an error: {error}", error=str(error))
 
     async def take(self) -> None:
-        """Use the key, if it has changed. Raises ``Unavailable``, and ``ConfigError`` once for each text."""
+        """Fetch the key and apply it if it has changed.
+
+        Raises:
+            Unavailable: If the key cannot be read or the copy cannot be written.
+            ConfigError: If the value is invalid. This is raised once for each such value.
+        """
         text = await self._keys.read(self._key)
         if text is None:
             raise Unavailable(f"there is no key {self._key}")
@@ -84,7 +91,14 @@ class RemoteConfig:
 
 
 def fetch_at_start(section: Registry, data: str, apply: Callable[[], object]) -> str:
-    """Blocks. Why the node begins with the copy that it had, or ''. Raises ``ConfigError`` when it has none."""
+    """Fetch and apply the key at start-up, blocking until done.
+
+    Returns:
+        "" on success, or the reason why the node falls back to its local copy.
+
+    Raises:
+        ConfigError: If fetching fails and there is no local copy.
+    """
     for mistake in check_registry(Config(registry=section)):
         raise ConfigError(mistake)
     keys = WITH_KEYS[section.kind](section, RegistryServers(section.addresses, blocking(section)), None)

@@ -1,4 +1,4 @@
-"""Traces for OpenTelemetry, while the configuration has the section ``tracing``."""
+"""The service that exports OpenTelemetry traces."""
 
 from __future__ import annotations
 
@@ -23,40 +23,40 @@ if TYPE_CHECKING:
 
 
 class TracingService(NodeService):
-    """Nothing of OpenTelemetry is loaded without the section."""
+    """Records and exports spans while the ``tracing`` section is configured. Imports OpenTelemetry only then."""
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
         self._config: Tracing | None = None
         self._ways: list[OtlpPipeline] = []
-        """To the collector of this configuration, behind those of earlier ones, which still count."""
+        """The export pipelines, with the current one last. Earlier ones are retained for their counters."""
         self._spans: SpanRecorder | None = None
         self._ending: list[Deferred[None]] = []
         self.collectors = (SpanCollector(self),)
 
     def startService(self) -> None:
-        """Begin: all procedures of the node are there now."""
+        """Start tracing. All of the node's procedures are registered by now."""
         super().startService()
         self._use(self._node.config.tracing)
 
     def stopService(self) -> Deferred[Any] | None:
-        """Send what waits, for a short time."""
+        """Flush pending spans, with a short timeout."""
         super().stopService()
         self._use(None)
         return DeferredList(self._ending) if self._ending else None
 
     def reconfigure(self, config: Config) -> None:
-        """Another collector, or another part of the messages."""
+        """Apply a new collector or sampling rate."""
         if self.running:
             self._use(config.tracing)
 
     def tick(self, now_s: float) -> None:
-        """Others may be recorded."""
+        """Renew the recorder's allowance of traces per second."""
         if self._spans is not None:
             self._spans.tick()
 
     def counts(self) -> tuple[int, int]:
-        """Spans that a collector has taken, and those that it has not."""
+        """Return the numbers of spans accepted by a collector and of spans lost."""
         return sum(each.counts[0] for each in self._ways), sum(each.counts[1] for each in self._ways)
 
     def _use(self, config: Tracing | None) -> None:
@@ -73,7 +73,7 @@ class TracingService(NodeService):
             self._ending = [each for each in self._ending if not each.called] + [self._ways[-1].close()]
         self._config, self._spans = config, None
         if config is not None:
-            from relay.bridges.otel.exporter import OtlpPipeline  # for nodes that are traced
+            from relay.bridges.otel.exporter import OtlpPipeline  # only needed with tracing
             from relay.bridges.otel.spans import SpanRecorder
 
             reactor, place = self._node.reactor, self._node.place
@@ -84,14 +84,13 @@ class TracingService(NodeService):
 
 
 class SpanCollector(MetricsCollector):
-    """What became of spans, on ``/metrics``."""
+    """Collects the counts of exported and lost spans."""
 
     def __init__(self, tracing: TracingService) -> None:
         self._tracing = tracing
 
     def collect(self) -> Iterator[Metric]:
-        """All families."""
-        family = CounterMetricFamily("relay_trace_spans", "Spans by what became of them.", labels=["outcome"])
+        family = CounterMetricFamily("relay_trace_spans", "Spans, by export outcome.", labels=["outcome"])
         for outcome, count in zip(("taken", "lost"), self._tracing.counts(), strict=True):
             family.add_metric([outcome], count)
         yield family

@@ -22,7 +22,11 @@ if TYPE_CHECKING:
 
 
 class WebhookService(NodeService):
-    """``webhooks`` is there from the first configuration on that has one."""
+    """Sends the node's lifecycle events to webhooks and to other local observers.
+
+    Attributes:
+        webhooks: The dispatcher, or None until a webhook is first configured.
+    """
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
@@ -31,24 +35,25 @@ class WebhookService(NodeService):
         self.reconfigure(node.config)
 
     def tell_also(self, take: Callable[[LifecycleEvent], None]) -> None:
-        """Another part of the node hears what webhooks may; of several workers, that in the first."""
+        """Register another observer of lifecycle events. With several workers, it is called in the primary worker."""
         self._others.append(take)
         self.reconfigure(self._node.config)
 
     def startService(self) -> None:
-        """Send what waits from before, too."""
+        """Start sending, including events left over from the previous run."""
         super().startService()
         if self.webhooks is not None:
             self.webhooks.startService()
 
     def stopService(self) -> None:
-        """What was not sent stays in the store."""
+        """Stop sending. Unsent events stay in the store."""
         super().stopService()
         if self.webhooks is not None:
             self.webhooks.stopService()
 
     def reconfigure(self, config: Config) -> None:
-        """Other webhooks; without any, nothing is listened for. Of several workers the first has them."""
+        """Apply the new webhooks. Events are collected only if needed, and other workers forward them to the primary.
+        """
         core = self._node[CoreService]
         if not self._node.keeps_data:
             from relay.node.workers.links import WorkerLinkService
@@ -59,7 +64,7 @@ class WebhookService(NodeService):
         if self.webhooks is not None:
             self.webhooks.reconfigure(config.webhooks)
         elif config.webhooks:
-            from relay.bridges.webhooks import WebhookDispatcher  # for nodes that have one
+            from relay.bridges.webhooks import WebhookDispatcher  # only needed with webhooks
 
             self.webhooks = WebhookDispatcher(
                 config.webhooks, store=self._node[StorageService].queues, agent=core.http_client,
@@ -74,11 +79,11 @@ class WebhookService(NodeService):
         hub.on_occurrence = partial(_tell, takers) if len(takers) > 1 else next(iter(takers), None)
 
     def shown(self) -> tuple[WebhookShown, ...]:
-        """All of them, for operators."""
+        """Describe all webhooks for the admin API."""
         return tuple(map(_shown, self.webhooks or ()))
 
     def hurry(self, realm: str, name: str) -> None:
-        """Send now what waits for one."""
+        """Send a webhook's pending events now, without waiting for the retry delay."""
         for each in self.webhooks or ():
             if (each.config.realm, each.config.name) == (realm, name):
                 each.hurry()

@@ -1,4 +1,4 @@
-"""What is wrong with the sections ``bridges`` and ``bus``; a part of ``relay.node.checks.config``."""
+"""Checks the ``bridges`` and ``bus`` sections."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ ONLY: Final = {
     "virtual_host": ("rabbitmq",), "exchange": ("rabbitmq",), "options": ("kafka",), "transactions": ("kafka",),
     "jetstream": ("nats",), "start": ("kafka", "nats"),
 }  # fmt: skip
-"""Settings that mean something to some brokers alone."""
+"""Settings that apply to some kinds of broker only."""
 
 
 def problems(config: Config) -> Iterator[str]:
-    """One sentence for each."""
+    """Yield a message for each problem."""
     if config.bus is not None:
         yield from _broker("bus", config.bus)
         for other in ("cluster", "mesh", "redis"):

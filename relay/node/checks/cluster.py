@@ -1,4 +1,4 @@
-"""Mistakes in the sections that join nodes, ``cluster``, ``mesh`` and ``registry``."""
+"""Checks the ``cluster``, ``mesh`` and ``registry`` sections."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from relay.wire.names import check_name
 SECRET_BYTES_MIN: Final = 16
 _URL: Final = re.compile(r"https?://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5})?(/[!-~]*)?")
 ANY_PORT: Final = "tcp:0"
-"""Where a member listens whose file does not say."""
+"""The listen address of a non-voting member that does not set ``cluster.listen``."""
 
 
 def check_cluster(config: Config) -> Iterator[str]:
-    """Nodes have one id and one address each; other machines link with a secret only."""
+    """Check the peer list or join settings, and that a node reachable from other hosts has a secret."""
     cluster = config.cluster
     if cluster is None:
         return
@@ -71,7 +71,7 @@ def _peers(cluster: Cluster) -> Iterator[str]:
         if peer.node in MEMBERS:
             yield f"cluster.peers[{index}].node: {MEMBERS[0]} to {MEMBERS[-1]} are the numbers that members draw"
         try:
-            clientFromString(cast(Any, None), peer.address)  # only its syntax is looked at: no reactor is needed
+            clientFromString(cast(Any, None), peer.address)  # only parses it, so no reactor is needed
         except (ValueError, TypeError, KeyError, IndexError, OSError) as error:
             yield f"cluster.peers[{index}].address: expected a client endpoint such as tcp:10.0.0.2:7400: {error}"
 
@@ -87,7 +87,7 @@ def _member(cluster: Cluster) -> Iterator[str]:
     if cluster.token and MULTICAST in cluster.find:
         yield "cluster.find: announcements by multicast are checked with the secret; with a token name HOST:PORT"
     if isinstance(cluster.token, str) and cluster.token:
-        from relay.cluster.membership.join_tokens import read_token  # it loads the links
+        from relay.cluster.membership.join_tokens import read_token  # imported lazily: it loads the links
 
         try:
             read_token(cluster.token)
@@ -96,7 +96,7 @@ def _member(cluster: Cluster) -> Iterator[str]:
 
 
 def check_mesh(config: Config) -> Iterator[str]:
-    """Nodes find each other in one way, and prove that they belong."""
+    """Check the mesh's secret, address and discovery, and that no cluster is configured as well."""
     mesh = config.mesh
     if mesh is None:
         return
@@ -131,7 +131,7 @@ def _find(key: str, section: Mesh | Cluster, config: Config) -> Iterator[str]:
 
 
 def check_registry(config: Config) -> Iterator[str]:
-    """It can be asked, and has what it is asked for."""
+    """Check the registry's addresses and credentials, and that it supports the features in use."""
     registry = config.registry
     if registry is None:
         return

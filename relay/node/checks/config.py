@@ -53,7 +53,7 @@ def problems(config: Config) -> list[str]:
 
 def _brokers(config: Config) -> Iterator[str]:
     if config.bridges or config.bus is not None:
-        from relay.node.checks import brokers  # for nodes that have one
+        from relay.node.checks import brokers  # only needed with brokers
 
         yield from brokers.problems(config)
 

@@ -1,7 +1,7 @@
-"""What the machine has against a configuration that is right: ports that others have, folders that cannot be written.
+"""Preflight checks of the host: ports that are in use and directories that are not writable.
 
-Looked for before the start, when there is still a terminal to tell it to; and by ``relay config check``. ``--port``
-moves a listener to another port.
+They run before start-up, while errors can still reach the terminal, and in ``relay config check``. This module also
+implements ``--port``, which moves a listener to another port.
 """
 
 from __future__ import annotations
@@ -22,11 +22,18 @@ from relay.node.endpoints import endpoint
 from relay.protocols.listener import endpoint_words, why_not
 
 TRIES_MAX: Final = 100
-"""Ports behind one that is taken, of which the first free one is told."""
+"""How many ports to try when looking for a free one to suggest."""
 
 
 def moved(config: Config, ports: Iterable[str]) -> Config:
-    """``config`` with listeners on other ports: ``8081`` for the page's, ``NAME=8001``. Raises ``ConfigError``."""
+    """Return ``config`` with the ``--port`` options applied.
+
+    Args:
+        ports: Values such as ``8081`` for the first HTTP listener, or ``NAME=8001`` for a named listener.
+
+    Raises:
+        ConfigError: If a port is invalid or the listener does not exist.
+    """
     listeners = list(config.listeners)
     for each in ports:
         name, _, text = each.rpartition("=")
@@ -42,7 +49,7 @@ def moved(config: Config, ports: Iterable[str]) -> Config:
 
 
 def _called(config: Config, name: str) -> int | None:
-    """The listener of that name; without one that of the page."""
+    """Return the index of the listener called ``name``. An empty name prefers the first HTTP listener."""
     with_port = [index for index, each in enumerate(config.listeners) if _port(each)]
     if name:
         return next((index for index in with_port if config.listeners[index].label == name), None)
@@ -67,7 +74,7 @@ def _with_port(address: str, port: str) -> str:
 
 
 def ports(config: Config) -> Iterator[str]:
-    """What keeps the node from listening now, as this user: first the ports that others have, with free ones."""
+    """Yield a message for each address that this user cannot bind. Ports in use come first, with free alternatives."""
     page = _called(config, "")
     wanted = {_port(each) for each in config.listeners}
     taken, free, others = [], [], []
@@ -93,13 +100,13 @@ def ports(config: Config) -> Iterator[str]:
 
 
 def free_port(listener: Listener) -> int:
-    """The listener's port, or the next one that is free now."""
+    """Return the listener's port if it is free, or else the next free one."""
     port = int(_port(listener))
     return next((each for each in range(port, port + TRIES_MAX) if _try(listener, each) is None), port)
 
 
 def _try(listener: Listener, port: int) -> OSError | None:
-    """Why nobody can listen there now."""
+    """Try to bind the listener to ``port``, and return the error if that fails."""
     found = endpoint(listener.address)
     interface = "127.0.0.1" if found.interface == "localhost" else found.interface
     family = socket.AF_INET6 if found.kind == "tcp6" or ":" in interface else socket.AF_INET
@@ -120,14 +127,14 @@ def _try(listener: Listener, port: int) -> OSError | None:
 
 
 def folders(config: Config) -> Iterator[tuple[str, bool]]:
-    """What keeps the node from writing its files, and whether that is so for every user."""
+    """Yield a message for each directory that is not writable, with a flag that is true if it affects every user."""
     named = {"data": Path(config.data).absolute()}
     if config.log.file:
         named["log.file"] = Path(config.log.file).absolute().parent
     for setting, folder in named.items():
         there = folder
         while setting == "data" and not os.path.lexists(there):
-            there = there.parent  # it is made
+            there = there.parent  # the node creates missing data directories
         if not there.is_dir():
             yield f"{setting}: {there} is {'no folder' if there.exists() else 'not there'}", True
         elif not os.access(there, os.W_OK | os.X_OK):

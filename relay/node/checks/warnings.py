@@ -1,5 +1,7 @@
-"""What there is to say about a configuration that works, and whose effect may surprise: at the start, in the log, and
-by ``relay config check``."""
+"""Warnings about valid configurations that may have surprising effects.
+
+They are logged at start-up and printed by ``relay config check``.
+"""
 
 from __future__ import annotations
 
@@ -15,24 +17,24 @@ log = Logger(namespace="relay.node.advice")
 
 
 def advise(config: Config) -> None:
-    """Log all of it, a line each."""
+    """Log each note about ``config``."""
     for sentence, serious in notes(config):
         say = log.warn if serious else log.info
         say("{sentence}", sentence=sentence)
 
 
 def notes(config: Config) -> Iterator[tuple[str, bool]]:
-    """The sentences, and whether each is a warning."""
+    """Yield each note's text, with True for a warning or False for information."""
     for sentence in _refused(config):
         yield sentence, True
-    # Where nobody comes in without proof, only ``/metrics`` is at stake.
+    # If every client must authenticate, only ``/metrics`` is exposed.
     anonymous = asks_anonymous(config.auth, not elsewhere(config))
     for sentence in _proxies(config, anonymous):
         yield sentence, anonymous
 
 
 def _refused(config: Config) -> Iterator[str]:
-    """Anonymous sessions are let in by default, until somebody configures another way to come in."""
+    """Warn if anonymous access, which is on by default, was turned off by configuring another auth method."""
     auth = config.auth
     if IF_ALONE in auth.order and auth.anonymous.enabled and not asks_anonymous(auth, not elsewhere(config)):
         order = ", ".join(KINDS)
@@ -44,12 +46,12 @@ def _refused(config: Config) -> Iterator[str]:
 
 
 def _proofs(config: Config) -> list[str]:
-    """The settings by which users prove who they are."""
+    """Return the names of the configured settings that authenticate users."""
     return [f"auth.{each}" for each in proofs(config.auth)] + [each for each in (elsewhere(config),) if each]
 
 
 def _proxies(config: Config, anonymous: bool) -> Iterator[str]:
-    """A proxy on this machine that sends neither the client's Host nor its address makes everybody local."""
+    """Warn that a local proxy makes all clients look local unless it forwards their Host header or address."""
     exposed = [each.label for each in config.listeners if _may_be_proxied(each, anonymous)]
     if _proofs(config) and exposed:
         yield (
@@ -61,7 +63,7 @@ def _proxies(config: Config, anonymous: bool) -> Iterator[str]:
 
 
 def _may_be_proxied(listener: Listener, anonymous: bool) -> bool:
-    """``anonymous``: more is at stake than what HTTP shows."""
+    """Return whether an undeclared proxy could expose the listener. With ``anonymous``, not only HTTP matters."""
     if listener.protocols == ("proxy",):
         return False
     if listener.transport != "stream" or not (anonymous or {"http", "websocket"} & set(listener.protocols)):

@@ -1,14 +1,14 @@
-"""``$config.…``: applications' own configuration in the cluster's keys, which clients read and watch.
+"""The ``$config.…`` procedures, which store application configuration in the cluster's key-value store.
 
-=========  =============================================  ==============================================================
-put        name, text, format, revision ─▶ revision       the text is read once, here; a mistake is refused
-get        name ─▶ name, revision, format, text, value    ``value``: the text as JSON would have it
-watch      name ─▶ the same, now and after each change    ``revision`` 0: there is none. A slow client gets the newest
-delete     name ─▶ deleted
-=========  =============================================  ==============================================================
+Procedures:
+    put(name, text, format, revision): Parses and stores the text, or rejects it. Returns the new revision.
+    get(name): Returns name, revision, format, text and ``value``, the parsed text as JSON.
+    watch(name): Streams the result of ``get`` now and after each change. Revision 0 means that the entry does
+        not exist. A slow client skips to the latest revision.
+    delete(name): Returns whether the entry existed.
 
-A key is ``relay.config.REALM/NAME``. Beside the permission to call, reading needs ``subscribe`` and writing ``publish``
-for ``config.NAME``.
+Entries are stored under the key ``relay.config.REALM/NAME``. In addition to permission to call the procedure, reading
+requires ``subscribe`` and writing requires ``publish`` on ``config.NAME``.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from relay.wire.names import check_name
 PREFIX: Final = "$config"
 KEYS: Final = "relay.config."
 TEXT_LETTERS_MAX: Final = 65_536
-"""Text and value together must fit ``cluster.keys.value_bytes_max``, too."""
+"""The text and its parsed value together must also fit in ``cluster.keys.value_bytes_max``."""
 _MISTAKES: Final = (
     ValueError, TypeError, OverflowError, RecursionError, SyntaxError, yaml.YAMLError, errors.ConfigError,
 )  # fmt: skip
@@ -42,13 +42,13 @@ Format = Literal["json", "yaml", "toml", "xml", "text"]
 
 
 class ConfigName(msgspec.Struct, forbid_unknown_fields=True):
-    """Which configuration."""
+    """A request that names a configuration entry."""
 
     name: str
 
 
 class StoredConfig(msgspec.Struct, frozen=True):
-    """The value of a key, as JSON."""
+    """A configuration entry as it is stored in its key, encoded as JSON."""
 
     format: str = ""
     text: str = ""
@@ -56,7 +56,7 @@ class StoredConfig(msgspec.Struct, frozen=True):
 
 
 def stored(text: str, form: Format) -> bytes:
-    """Raises ``BadBody``."""
+    """Parse ``text`` and encode the entry for storage. Raise ``BadBody`` if it is invalid."""
     try:
         return msgspec.json.encode(StoredConfig(form, text, _READERS[form](text)))
     except _MISTAKES as error:
@@ -71,7 +71,7 @@ def _yaml(text: str) -> object:
 
 class _NoTypes(ElementTree.TreeBuilder):
     def doctype(self, name: str, pubid: str | None, system: str | None) -> None:
-        """Entities are declared there."""
+        """Reject DOCTYPE declarations, because they can define entities."""
         raise ValueError("a DOCTYPE is not taken")
 
 
@@ -81,7 +81,7 @@ def _xml(text: str) -> object:
 
 
 def _element(element: ElementTree.Element) -> object:
-    """Its text, or an object: attributes as ``@NAME``, children by name, as a list where several have one."""
+    """Convert an element to its text, or to a dict of ``@NAME`` attributes and children, listing repeated tags."""
     children: dict[str, list[object]] = {}
     for each in element:
         children.setdefault(each.tag, []).append(_element(each))
@@ -98,7 +98,11 @@ _READERS: Final[dict[str, Callable[[str], object]]] = {
 
 @app.route(PREFIX)
 class AppConfig:
-    """``aside(function, *arguments)`` calls it in a thread: a long YAML text takes longer than an election."""
+    """Implements the ``$config`` procedures.
+
+    Args:
+        aside: Runs a function in a thread. Parsing a long YAML text can take longer than the Raft election timeout.
+    """
 
     def __init__(self, keys: KeyValueClient, aside: Callable[..., Awaitable[bytes]]) -> None:
         self._keys = keys
@@ -115,7 +119,10 @@ class AppConfig:
         format: Format = "json",
         revision: Annotated[int, Meta(ge=0, le=2**63 - 1)] | None = None,
     ) -> dict[str, int]:
-        """Set it; with ``revision`` only if it was last changed there, or with 0 is new. Raises ``Conflict``."""
+        """Store an entry and return its new revision.
+
+        If ``revision`` is given, raise ``Conflict`` unless the entry is at that revision. Use 0 to require a new entry.
+        """
         key = _key(ctx, name, "publish")
         compare = () if revision is None else (Compare(key, "mod", "=", revision),)
         result = await self._keys.execute(Txn((Put(key, await self._aside(stored, text, format)),), compare))
@@ -125,13 +132,13 @@ class AppConfig:
 
     @app.pull
     async def delete(self, ctx: app.Context, asked: ConfigName) -> dict[str, bool]:
-        """Remove it; whether there was one."""
+        """Delete an entry and report whether it existed."""
         result = await self._keys.execute(Txn((Delete(_key(ctx, asked.name, "publish")),)))
         return {"deleted": bool(result.outputs[0])}
 
     @app.pull
     async def get(self, ctx: app.Context, asked: ConfigName) -> dict[str, object]:
-        """The newest. Raises ``NotFound``."""
+        """Return the current entry, or raise ``NotFound``."""
         name, key = asked.name, _key(ctx, asked.name, "subscribe")
         await self._keys.barrier()
         if not self._revision(key):
@@ -140,9 +147,9 @@ class AppConfig:
 
     @app.pull
     async def watch(self, ctx: app.Context, asked: ConfigName) -> AsyncGenerator[dict[str, object], None]:
-        """The newest, and each newer one."""
+        """Stream the current entry and each later change."""
         name, key = asked.name, _key(ctx, asked.name, "subscribe")
-        if not self._listens:  # one for all clients: a node has few
+        if not self._listens:  # all clients share one watcher, because a node has a limited number
             self._keys.listen(KEYS, self._changed)
             self._listens = True
         await self._keys.barrier()
@@ -165,7 +172,7 @@ class AppConfig:
 
     def _changed(self, events: list[Event] | None) -> None:
         for key in list(self._watching) if events is None else {each.pair.key for each in events}:
-            if key in self._watching:  # not now: entries are being applied
+            if key in self._watching:  # wake them later, because log entries are being applied
                 self._keys.clock.callLater(0, _wake, self._watching.pop(key))
 
     def _revision(self, key: str) -> int:
@@ -188,7 +195,7 @@ def _wake(watching: set[Deferred[None]]) -> None:
 
 
 def _key(ctx: app.Context, name: str, action: Literal["publish", "subscribe"]) -> str:
-    """Raises ``BadName``, ``Denied``."""
+    """Return the storage key for ``name``. Raise ``BadName`` if it is invalid, or ``Denied`` without permission."""
     check_name(f"config.{name}")
     if not ctx.session.identity.permissions.allows(action, f"config.{name}"):
         raise errors.Denied(f"no permission `{action}` for config.{name}")

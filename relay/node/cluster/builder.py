@@ -1,5 +1,4 @@
-"""The cluster's part of a node, put together: the log and snapshots of ``relay.store`` under the groups of
-``relay.cluster``, threads and the end of the process."""
+"""Builds the cluster service: its write-ahead log, snapshot store, background threads and fatal-error handlers."""
 
 from __future__ import annotations
 
@@ -38,23 +37,30 @@ log = Logger(namespace="relay.node.cluster")
 
 DIRECTORY: Final = "cluster"
 MEMBER_DIRECTORY: Final = "member"
-"""In it a member has what other nodes have in the data directory. It is emptied at each start."""
+"""The subdirectory that a non-voting member uses as its data directory. It is emptied at each start."""
 LOG_DIRECTORY: Final = "log"
 SNAPSHOT_DIRECTORY: Final = "snapshots"
 SWITCH_INTERVAL_S: Final = 0.0005
-"""How long the log's thread waits for the interpreter's lock behind a busy loop; Python's 5 ms would be in every
-commit."""
+"""How long the log thread waits for the GIL while the reactor is busy. Python's default would add 5 ms to every commit.
+"""
 CACHED_S: Final = 5.0
-"""Entries of the log stay in memory for so long, up to twice as long: by then they are applied and replicated."""
+"""Log entries stay cached for one to two times this long, by which time they have been applied and replicated."""
 EXIT_STATUS_REFUSED: Final = 1
 
 
 def new_member(config: Cluster, data: Path) -> tuple[Cluster, Path]:
-    """The section of a member with the number of this life, and its directory, emptied. Raises ``ConfigError``."""
+    """Prepare a non-voting member for this run.
+
+    Returns:
+        The ``cluster`` section with a random node number, and the member's emptied directory.
+
+    Raises:
+        ConfigError: If the directory is in use or cannot be prepared.
+    """
     directory = data / MEMBER_DIRECTORY
     try:
         data.mkdir(parents=True, exist_ok=True, mode=0o700)
-        # Held until the process ends: a second one must not empty the directory under this one.
+        # The lock is held until exit, so that a second process cannot empty the directory while it is in use.
         OsFileSystem().lock(f"{directory}.lock")
         if directory.exists():
             shutil.rmtree(directory)
@@ -74,7 +80,7 @@ def make_cluster(
     messages: MessageOptions | None = None,
     registries: Sequence[IRegistry] = (),
 ) -> ClusterService:
-    """The service, with its directory opened and its log recovered, which blocks. Raises ``ConfigError``."""
+    """Create the cluster service, blocking while its log is recovered. Raise ``ConfigError`` if that fails."""
     directory = data / DIRECTORY
     identity = load_identity(directory, config.name, config.node, secrets.token_bytes)
     kept = open_kept(config, directory, identity.incarnation, reactor)
@@ -94,8 +100,11 @@ def make_cluster(
 
 
 def open_kept(config: Cluster, directory: Path, incarnation: bytes, reactor: Any) -> ClusterStorage:
-    """Log, snapshots and threads in ``directory`` of that incarnation. Raises ``ConfigError`` when they cannot be
-    trusted or had."""
+    """Open the log and snapshots in ``directory`` and create their threads.
+
+    Raises:
+        ConfigError: If the files are inaccessible, corrupt or rolled back.
+    """
     options = LogOptions(
         segments_max=config.log_bytes_max // LogOptions().segment_bytes,
         groups_max=min(config.groups_max + 1, LogOptions().groups_max),
@@ -115,7 +124,7 @@ def open_kept(config: Cluster, directory: Path, incarnation: bytes, reactor: Any
     except OSError as error:
         raise ConfigError(f"{error.filename or directory}: {error.strerror or error}") from None
     threads = LogThreads(wal, reactor.callFromThread)
-    pool = ThreadPool(0, 1, "relay-snapshots")  # one thread: what is asked for is done in order
+    pool = ThreadPool(0, 1, "relay-snapshots")  # a single thread runs the jobs in order
     ageing = LoopingCall(wal.table.age_cache)
     ageing.clock = reactor
     started = False
@@ -163,7 +172,7 @@ def _background(
 
 
 def _end_fatal(error: BaseException) -> None:
-    """What is in memory or on the disk cannot be trusted: nothing more may be acknowledged."""
+    """Exit immediately. The state in memory or on disk is unreliable, so no more writes may be acknowledged."""
     try:
         os.write(2, f"relay: fatal: cluster: {type(error).__name__}: {error}\n".encode())
     finally:  # also when standard error is closed
@@ -171,7 +180,7 @@ def _end_fatal(error: BaseException) -> None:
 
 
 def _end_refused(why: str) -> None:
-    """A node that may not take part does not run: it would answer clients without the cluster's state."""
+    """Exit because the node may not join. Otherwise it would serve clients without the cluster's state."""
     try:
         os.write(2, f"relay: {why}\n".encode())
     finally:  # also when standard error is closed
@@ -179,7 +188,7 @@ def _end_refused(why: str) -> None:
 
 
 def log_bytes(kept: ClusterStorage) -> int:
-    """How large the log of all groups is on the disk."""
+    """Return the size on disk of the write-ahead log that all Raft groups share."""
     wal = kept.stores.log
     assert isinstance(wal, WriteAheadLog)
     return wal.counters.segments * wal.options.segment_bytes

@@ -1,4 +1,4 @@
-"""What a node had before it was one of several, handed over to the cluster (``relay store import``)."""
+"""Imports a formerly standalone node's histories and queues into the cluster (``relay store import``)."""
 
 from __future__ import annotations
 
@@ -23,26 +23,30 @@ log = Logger(namespace="relay.node.joining")
 Done = Callable[[RelayError | None], None]
 
 AGAIN_S: Final = 1.0
-"""Before the cluster is asked again."""
+"""The delay before retrying a write after a temporary error."""
 
 
 class DataImport:
-    """``directory``: where the copy is, if there is one."""
+    """Writes the data staged by ``relay store import`` to the cluster.
+
+    Args:
+        directory: The directory that holds the staged copy, if there is one.
+    """
 
     def __init__(self, directory: str, clock: Any) -> None:
         self._directory = directory
         self._clock = clock
         self.happened: Callable[[QueuePut | QueueSettlement | Pause], object] = _nothing
-        """Hears what has become of queues: this node may run them."""
+        """Called with each imported queue change, because this node may be the queue's leader."""
         self._under_way: Deferred[None] | None = None
 
     def begin(self, slots: SlotManager, queues: SlotQueues) -> None:
-        """The cluster takes something now."""
+        """Start the import. Call this once the cluster accepts writes."""
         self._under_way = Deferred.fromCoroutine(self._hand_over(slots, queues))
         self._under_way.addErrback(_not_done)
 
     def stop(self) -> None:
-        """The rest comes with the next start."""
+        """Cancel the import. It resumes at the next start."""
         if self._under_way is not None:
             self._under_way.cancel()
 
@@ -67,7 +71,7 @@ class DataImport:
             log.info("the cluster has what this node had before: {count} parts of histories and messages", count=count)
 
     async def _until_done(self, ask: Callable[[Done], object]) -> None:
-        """Ask until the cluster has taken it, or never will."""
+        """Retry a write until it succeeds or fails permanently."""
         while True:
             asked: Deferred[RelayError | None] = Deferred()
             try:
@@ -93,7 +97,7 @@ def _store(store: Callable[..., object], record: QueuePut | QueueSettlement, don
 
 
 def _nothing(what: object) -> None:
-    """There are no queues."""
+    """Ignore a queue change. This is the default until queues are shared."""
 
 
 def _not_done(failure: Failure) -> None:

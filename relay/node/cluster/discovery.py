@@ -1,4 +1,4 @@
-"""The registries that a section ``mesh`` or ``cluster`` names in ``find``."""
+"""Creates the node discovery backends listed in ``mesh.find`` or ``cluster.find``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from relay.node.service import NodeServices
 
 
 def registries(node: NodeServices, section: Mesh | Cluster) -> list[IRegistry]:
-    """Where ``node`` looks for others, and lets itself be found."""
+    """Return the multicast, registry and DNS backends through which ``node`` finds peers and announces itself."""
     found: list[IRegistry] = []
     key = type(section).__name__.lower()
     if MULTICAST in section.find:
@@ -21,7 +21,7 @@ def registries(node: NodeServices, section: Mesh | Cluster) -> list[IRegistry]:
             MulticastDiscovery(secret, section.name, group, section.interface, section.look_s, node.reactor, key)
         )
     if REGISTRY in section.find:
-        from relay.node.bridges.registry import RegistryService  # only a node with that section loads it
+        from relay.node.bridges.registry import RegistryService  # only needed with a registry
 
         found.append(node[RegistryService].nodes(section.name))
     names = [host_and_port(each) for each in section.find if each not in (MULTICAST, REGISTRY)]

@@ -1,4 +1,4 @@
-"""A node of a mesh: it finds others by itself, and their clients are one."""
+"""The mesh service: nodes discover each other and route messages between their clients, without shared storage."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ NODE_BYTES: Final = 6
 
 
 class MeshService(NodeService):
-    """Where the configuration has the section ``mesh``."""
+    """Joins this node to a mesh. Runs when the ``mesh`` section is configured."""
 
     def __init__(self, node: NodeServices) -> None:
         section = node.config.mesh
@@ -62,7 +62,7 @@ class MeshService(NodeService):
         return self._connector.extend(found)
 
     def startService(self) -> None:
-        """Take links, and look for others."""
+        """Listen for links and start discovering peers."""
         super().startService()
         self._port = self._listen()
         self._exchange.start()
@@ -70,7 +70,7 @@ class MeshService(NodeService):
         self._mesh.start(self._port.getHost().port)
 
     def stopService(self) -> Any:
-        """Leave the others."""
+        """Leave the mesh and stop listening."""
         super().stopService()
         self._exchange.stop()
         self._routes.stop()
@@ -78,7 +78,7 @@ class MeshService(NodeService):
         return None if self._port is None else self._port.stopListening()
 
     def _listen(self) -> Any:
-        """Raises ``ConfigError``."""
+        """Listen on ``mesh.listen``, or by default on ``PORT`` or any free port. Raise ``ConfigError`` on failure."""
         wanted = self._section.listen
         found = self._try(wanted or f"tcp:{PORT}")
         if isinstance(found, Failure) and not wanted:

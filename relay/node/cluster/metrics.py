@@ -245,7 +245,7 @@ class MessageCollector(Collector):
         waiting = GaugeMetricFamily(
             "relay_cluster_messages_waiting_bytes", "Bytes that wait for the link to a peer.", labels=["peer"]
         )
-        peers: dict[str, list[PeerNode]] = {}  # a node of a cluster stands for its workers
+        peers: dict[str, list[PeerNode]] = {}  # a node's workers are reported as one peer
         for each in sorted(neighbours.all, key=lambda each: each.node):
             if node_of(each.node) != node_of(exchange.delivery.node):
                 peers.setdefault(str(node_of(each.node)), []).append(each)

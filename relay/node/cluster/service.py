@@ -1,4 +1,4 @@
-"""A node of a cluster: the replicated state, what all nodes have, and messages to clients of other nodes."""
+"""The service that makes a node part of a Raft cluster, with replicated state and messaging between nodes."""
 
 from __future__ import annotations
 
@@ -50,13 +50,14 @@ from relay.node.storage import StorageService
 log = Logger(namespace="relay.parts")
 
 ENVELOPE_BYTES: Final = 1024
-"""Of a command with one last value, beside it, at most: names have 255 bytes."""
+"""The maximum overhead of a command that carries one last value (retained message). Names have up to 255 bytes."""
 LEAVE_S: Final = 2.0
-"""What a stopping node has in the cluster is handed over within this, or goes when its lease is over."""
+"""The timeout for each handover step at shutdown. Anything not handed over is released when the node's lease expires.
+"""
 
 
 class ClusterNodeService(NodeService):
-    """Where the configuration has the section ``cluster``."""
+    """Connects the core to the cluster. Runs when the ``cluster`` section is configured."""
 
     def __init__(self, node: NodeServices) -> None:
         config, core, reactor = node.config, node[CoreService], node.reactor
@@ -113,7 +114,7 @@ class ClusterNodeService(NodeService):
         return self.connector.extend(found)
 
     def startService(self) -> None:
-        """Look for the other nodes."""
+        """Start the Raft groups and connect to the other nodes."""
         super().startService()
         self.exchange.start()
         self.processes.start(self.exchange.neighbours)
@@ -128,8 +129,11 @@ class ClusterNodeService(NodeService):
         self.exchange.delivery.meeting.begin(self._expected, within_s)
 
     def _expected(self) -> list[int]:
-        """The nodes for which clients wait at the start. A member waits for itself until it has joined, however long:
-        before that it knows no revoked token."""
+        """Return the nodes that clients must wait for at start-up.
+
+        A non-voting member returns itself until it has joined, however long that takes, because it does not know about
+        revoked tokens before then.
+        """
         section, dialers = self._service.config, self._service.message_links.dialers
         if section.is_member:
             if self._joined_s is None:
@@ -144,7 +148,7 @@ class ClusterNodeService(NodeService):
         return [node for node, each in dialers.items() if not each.absent] + routed
 
     def _begun(self, groups: MultiRaft) -> None:
-        """The replicated state is there."""
+        """Start the features that depend on replicated state, now that the Raft groups are running."""
         self._api.start(groups, self._reactor, self._core.application)
         assert self._api.keys is not None
         aside = partial(deferToThreadPool, self._reactor, self._reactor.getThreadPool())
@@ -156,42 +160,42 @@ class ClusterNodeService(NodeService):
             self.stores.slots.start(groups, kept.stores, self._api.keys, lambda: log_bytes(kept))
 
     def history(self) -> IHistory:
-        """Durable histories: one for all nodes. There is none on a node that is alone."""
+        """Return the cluster-wide durable history store. A single-node cluster has none."""
         assert self.stores is not None
         return self.stores.history
 
     def memory(self) -> IHistory:
-        """The same of histories in memory."""
+        """Return the cluster-wide in-memory history store."""
         return self._memory
 
     def queues(self) -> IQueueStore:
-        """The same of queues."""
+        """Return the cluster-wide queue store."""
         assert self.stores is not None
         return self.stores.queues
 
     def elections(self) -> RaftElections:
-        """The node's candidacies. Raises ``Unavailable`` while it starts."""
+        """Return the node's leader elections. Raise ``Unavailable`` during start-up."""
         if self._api.elections is None:
             raise Unavailable(NOT_YET)
         return self._api.elections
 
     def seen(self) -> ClusterShown:
-        """The cluster as it is now, for operators."""
+        """Describe the cluster's current state for the admin API."""
         return cluster_seen(self._service, self._api, self.exchange, self._routes)
 
     def members(self) -> Iterable[int]:
-        """The numbers of the nodes that should be there: by the log, or before it by the file. Members come and go."""
+        """Return the numbers of the permanent nodes, from the Raft log or, during start-up, from the configuration."""
         if self._api.keys is None:
             return [each.node for each in self._service.config.peers]
         status = self._api.keys.group.status()
         return [node for node in (*status.voters, *status.learners) if node not in MEMBERS]
 
     def leader(self) -> int:
-        """The number of the node that leads; 0: none is known."""
+        """Return the leader's node number, or 0 if it is unknown."""
         return 0 if self._api.keys is None else self._api.keys.group.leader
 
     async def hand_over(self, node: int, number: int) -> int:
-        """Have ``node`` (0: the best of the others) lead the group ``number``; who does then."""
+        """Transfer leadership of Raft group ``number`` to ``node`` (0 picks the best peer). Return the new leader."""
         groups = self._service.groups
         if groups is None:
             raise Unavailable(NOT_YET)
@@ -202,7 +206,7 @@ class ClusterNodeService(NodeService):
         return group.leader
 
     async def change(self, change: Change, node: int) -> MembersChanged:
-        """Add ``node``, give it a vote, or remove it: on the node that leads."""
+        """Add, promote or remove ``node``. This must run on the leader."""
         group = self._group()
         ask = {"add": group.add_learner, "promote": group.promote, "remove": group.remove}[change]
         found = await told(lambda done: ask(node, done))
@@ -214,7 +218,7 @@ class ClusterNodeService(NodeService):
         return self._api.keys.group
 
     def drain(self) -> Deferred[None]:
-        """Hand over what this node has in the cluster."""
+        """Hand this node's sessions, leases and in-memory histories over to the other nodes."""
         self._core.router.last_values.submit()
         return Deferred.fromCoroutine(self._leave())
 
@@ -227,7 +231,7 @@ class ClusterNodeService(NodeService):
             await step().addTimeout(LEAVE_S, self._reactor).addErrback(_not_left)
 
     def stopService(self) -> Deferred[None]:
-        """Say goodbye to the other nodes, and close the log."""
+        """Notify the other nodes and close the log."""
         super().stopService()
         self.exchange.stop()
         self.processes.stop()
@@ -240,8 +244,10 @@ class ClusterNodeService(NodeService):
 
 
 def message_options(config: Config) -> MessageOptions:
-    """Of the links between nodes. A frame takes a page of a history, which may end with a message of the largest size
-    and have another as its last value."""
+    """Return the options for message links between nodes.
+
+    A frame must fit one page of history, which may end with a maximum-size message and carry another as its last value.
+    """
     section = config.cluster
     assert section is not None
     told_s = 0.2 if section.profile == "lan" else 1.0

@@ -1,4 +1,4 @@
-"""What all nodes of a cluster have, taken over by this one: memberships of users, revoked tokens."""
+"""Applies changes in the cluster-wide tables to this node: users' channel memberships and revoked tokens."""
 
 from __future__ import annotations
 
@@ -25,7 +25,11 @@ _REVOCATION: Final = msgspec.json.Decoder(Revocation)
 
 
 class SharedTableSync:
-    """``tables`` is for ``relay.cluster.coordination.shared_tables``."""
+    """Keeps local memberships and revocations in step with the replicated tables.
+
+    Attributes:
+        tables: The change handler for each table, to pass to ``relay.cluster.coordination.shared_tables``.
+    """
 
     def __init__(self, hub: Hub, sessions: SessionManager, revocations: Revocations) -> None:
         self._hub = hub
@@ -34,7 +38,7 @@ class SharedTableSync:
         self.tables = {MEMBERS: self._member, REVOKED: self._revoked}
 
     def _member(self, value: bytes | None, before: bytes | None) -> None:
-        """A user is a member of a channel from now on, or no more."""
+        """Add or remove a user's channel membership."""
         memberships = self._sessions.memberships
         try:
             if value is not None:
@@ -45,7 +49,7 @@ class SharedTableSync:
             log.warn("taking over a membership from another node failed: {error}", error=error)
 
     def _revoked(self, value: bytes | None, before: bytes | None) -> None:
-        """A token or a user's tokens are let in no more: sessions that came in with them end."""
+        """Record the revocation of a token or a user, and close the sessions that it affects."""
         if value is None:
             return
         line = _REVOCATION.decode(value)

@@ -1,5 +1,7 @@
-"""Durable histories of a cluster on this node: the stores under ``relay.cluster.slots``, and what the node had before
-it joined."""
+"""Sets up the cluster's replicated stores for histories, queues, sessions and last values.
+
+The data is sharded into slots; see ``relay.cluster.slots``.
+"""
 
 from __future__ import annotations
 
@@ -47,16 +49,24 @@ from relay.store.sqlite.tools.export import held_by
 SLOTS_DIRECTORY: Final = "slots"
 LIFE_BITS: Final = 63
 CATCH_UP_S: Final = 1.0
-"""A session that moves waits no longer for histories; then it begins again."""
+"""How long a migrating session waits for histories to catch up before it starts afresh."""
 KEYS_S_MIN: Final = 120.0
-"""Nodes ask again for a put that was not answered, by a key of their own."""
+"""The minimum lifetime of idempotency keys. Nodes use their own keys to retry unanswered enqueue requests."""
 
 log = Logger(namespace="relay.node.slots")
 
 
 class SlotStores:
-    """``slots`` and ``history`` are for the cluster and the core. ``refuse`` ends a node that cannot begin; ``data``
-    has the cluster's directory. Raises ``ConfigError`` when the node has histories of its own."""
+    """Owns this node's SQLite replicas and connects the replicated stores to the core.
+
+    Args:
+        told: Delivers a stored publication to local subscribers.
+        refuse: Terminates a node that cannot start.
+        data: The directory that contains the cluster's directory.
+
+    Raises:
+        ConfigError: If the node has standalone histories or queues that have not been imported.
+    """
 
     def __init__(
         self,
@@ -108,11 +118,11 @@ class SlotStores:
         self._values_known: Callable[[], object] = _nothing
 
     def share_values(self, learnt: ReplicatedLastValues, known: Callable[[], object]) -> None:
-        """Have all nodes know all last values; before ``start``. ``known``: this one does."""
+        """Replicate last values. Call this before ``start``. ``known`` is called once they are loaded."""
         self._learnt, self._values_known = learnt, known
 
     def share_queues(self, node: int, core: CoreService, exchange: MessageExchange) -> None:
-        """Have the clients of all nodes use all queues."""
+        """Make every queue available to the clients of every node."""
         hub, queues = core.hub, core.router.queues
         nodes = QueueLocator(node, self.slots, exchange)
         clients = QueueProxy(hub, nodes, queues.hosted, core.router.behind, core.prefix)
@@ -130,7 +140,7 @@ class SlotStores:
     def share_sessions(
         self, core: CoreService, exchange: MessageExchange, own: ISessionStore | None
     ) -> ReplicatedSessions:
-        """Have stored sessions and wills outlive the node; ``own``: where it kept them before."""
+        """Replicate stored sessions and wills so that they outlive the node. ``own`` is its previous local store."""
         first = self._dice.getrandbits(LIFE_BITS - 1)
         store = SlotSessions(self.slots, exchange, self._reactor, core.prefix, first, self._command_bytes_max, own)
         replicated = ReplicatedSessions(core.hub, core.sessions, store)
@@ -141,7 +151,7 @@ class SlotStores:
     def tell_workers(
         self, told: Told, skipped: Callable[[], object], values: Callable[[str, Sequence[LastValue]], object]
     ) -> None:
-        """The node has workers: they hear of publications, that some were passed over, and of last values."""
+        """Register callbacks that pass publications, gaps in histories and last values on to the other workers."""
         self._workers = told, values
         self.slots.on_skipped.append(lambda has: skipped())
 
@@ -167,20 +177,22 @@ class SlotStores:
     def share_memory(
         self, core: CoreService, exchange: MessageExchange, new: Callable[[], TransferableStore]
     ) -> IHistory:
-        """One history in memory for all nodes; ``new`` makes an empty one."""
+        """Return an in-memory history store shared by all nodes. ``new`` creates an empty local store."""
         memory = MemoryNode(SlotLeaders(self.slots), exchange, core.router.histories, core.hub.wheel, self._reactor)
         self._memory = memory
         memory.lead(self.slots, new)
         return memory.history
 
     async def hand_over_memory(self) -> None:
-        """The node is about to stop: wait until others lead the groups whose histories it has, and have taken them."""
+        """Before shutdown, wait until other nodes lead this node's Raft groups and hold their in-memory histories."""
         if self._memory is not None and self._memory.leader is not None:
             await self._memory.leader.hand_over()
 
     def catch_up(self, then: Callable[[bool], object]) -> None:
-        """Call with True when the clients here have been told of all that was stored anywhere before; with False when
-        that is not so soon."""
+        """Call ``then(True)`` once local clients have been sent everything stored so far on any node.
+
+        Call ``then(False)`` instead on an error or a timeout.
+        """
         if self._memory is not None and self._in_memory:
             self._memory.settle(lambda: self._catch_up(then))
         else:
@@ -205,13 +217,13 @@ class SlotStores:
             each.catch_up(done)
 
     def start(self) -> None:
-        """Begin to trim."""
+        """Start trimming histories periodically."""
         self._ticker.start(self._options.trim_interval_s, now=False).addErrback(
             lambda failure: log.failure("trimming the cluster's histories has failed", failure)
         )
 
     def stop(self) -> Deferred[Any]:
-        """Close the stores, when the groups have stopped."""
+        """Close the stores. Call this after the Raft groups have stopped."""
         if self._ticker.running:
             self._ticker.stop()
         self._joining.stop()
@@ -241,7 +253,7 @@ class SlotStores:
 
 
 def _keys_s(config: Config) -> float:
-    """How long idempotency keys last: the longest that any part of the configuration says."""
+    """Return the lifetime of idempotency keys, which is the longest that any setting requires."""
     return max([
         config.history.idempotency_window_s, KEYS_S_MIN, *(each.idempotency_s for each in config.queues),
         *(each.missed_s + KEYS_S_MIN for each in config.schedules),
@@ -249,9 +261,9 @@ def _keys_s(config: Config) -> float:
 
 
 def slots_directory(data: str) -> Path:
-    """Where the stores of the cluster's histories are."""
+    """Return the directory of the cluster's SQLite replicas."""
     return Path(data) / DIRECTORY / SLOTS_DIRECTORY
 
 
 def _nothing() -> None:
-    """Nobody shares last values."""
+    """Do nothing. This is the default callback until last values are shared."""

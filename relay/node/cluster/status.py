@@ -1,4 +1,4 @@
-"""The cluster as operators are shown it, read from the running parts when somebody looks."""
+"""Builds the cluster status for the admin API from the running services."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def others(exchange: MessageExchange, routes: MultiHopRouter | None = None) -> list[NodeSeen]:
-    """The other nodes, as messages see them."""
+    """Describe the peer nodes and the state of their message links."""
     neighbours = exchange.neighbours
     found = [
         NodeSeen(
@@ -44,8 +44,11 @@ def _routed(seen: NodeSeen, routes: MultiHopRouter) -> NodeSeen:
 
 
 class MeshStatus:
-    """Nodes that exchange messages and share nothing else, for ``relay.admin.handlers.cluster``. ``by``: how they are
-    linked."""
+    """The backend of ``relay.admin.handlers.cluster`` for nodes that only exchange messages.
+
+    Args:
+        by: How the nodes are linked.
+    """
 
     def __init__(
         self, by: Literal["mesh", "workers"], name: str, exchange: MessageExchange, routes: MultiHopRouter | None = None
@@ -56,31 +59,31 @@ class MeshStatus:
         self._exchange = exchange
 
     def seen(self) -> ClusterShown:
-        """This node and the others."""
+        """Describe this node and its peers."""
         own = NodeSeen(node=str(self._exchange.delivery.node), up=True, here=True)
         return ClusterShown(by=self._by, name=self._name, nodes=(own, *others(self._exchange, self._routes)))
 
     def members(self) -> tuple[int, ...]:
-        """They come and go: nobody expects one."""
+        """Return no nodes, because there is no fixed membership."""
         return ()
 
     def leader(self) -> int:
-        """Nobody leads."""
+        """Return 0, because there is no leader."""
         return 0
 
     def hand_over(self, node: int, number: int) -> Deferred[int]:
-        """Nobody can."""
+        """Fail with ``Unsupported``, because there is no leader."""
         return fail(Unsupported("these nodes have no leader: only a cluster has one"))
 
     def change(self, change: Change, node: int) -> Deferred[MembersChanged]:
-        """Nobody has to be told who is there."""
+        """Fail with ``Unsupported``, because there is no fixed membership."""
         return fail(Unsupported("these nodes come and go by themselves: only a cluster has members"))
 
 
 def cluster_seen(
     service: ClusterService, api: CoordinationService, exchange: MessageExchange, routes: MultiHopRouter
 ) -> ClusterShown:
-    """Members, links and the replicated state."""
+    """Describe the cluster's nodes, links and replicated state."""
     config, own = service.config, service.identity.node
     addresses = {each.node: each.address for each in config.peers}
     addresses |= {node: dialer.address for node, dialer in service.transport.dialers.items()}
@@ -111,7 +114,7 @@ def cluster_seen(
 
 
 def _groups(service: ClusterService, api: CoordinationService) -> tuple[GroupSeen, ...]:
-    from relay.cluster.slots.manager import KEY, SlotMap  # only a cluster loads it
+    from relay.cluster.slots.manager import KEY, SlotMap  # only needed in a cluster
 
     assert service.groups is not None
     pair = api.machine.state.keys.get(KEY)
@@ -134,23 +137,23 @@ def _texts(nodes: Iterable[int]) -> tuple[str, ...]:
 
 
 class LeaderlessStatus:
-    """What operators may ask of a cluster, for nodes that meet in another server."""
+    """A mixin that implements the cluster admin operations for nodes linked through Redis or a broker."""
 
     together: str
-    """What they do, for errors."""
+    """Completes "nodes that …" in error messages."""
 
     def members(self) -> tuple[int, ...]:
-        """They come and go: nobody expects one."""
+        """Return no nodes, because there is no fixed membership."""
         return ()
 
     def leader(self) -> int:
-        """Nobody leads."""
+        """Return 0, because there is no leader."""
         return 0
 
     def hand_over(self, node: int, number: int) -> Deferred[int]:
-        """Nobody can."""
+        """Fail with ``Unsupported``, because there is no leader."""
         return fail(Unsupported(f"nodes that {self.together} have no leader"))
 
     def change(self, change: Change, node: int) -> Deferred[MembersChanged]:
-        """Nobody has to be told who is there."""
+        """Fail with ``Unsupported``, because there is no fixed membership."""
         return fail(Unsupported(f"nodes that {self.together} come and go by themselves: only a cluster has members"))

@@ -1,4 +1,4 @@
-"""Direct paths between clients: the node carries their invitations, and relays where there is none (``relay.nat``)."""
+"""The service for peer-to-peer paths between clients: signaling, with a TURN server as fallback (``relay.nat``)."""
 
 from __future__ import annotations
 
@@ -39,9 +39,11 @@ ID_BYTES = 9
 
 
 class DirectPathService(NodeService):
-    """The procedures ``$direct.…`` and ``$turn.credentials``; with a section ``direct.turn``, the TURN server.
+    """Provides the ``$direct.…`` and ``$turn.credentials`` procedures, and runs TURN if ``direct.turn`` is set.
 
-    ``doors``: the UDP addresses of all listeners."""
+    Attributes:
+        doors: The demultiplexers for the UDP addresses of all listeners.
+    """
 
     def __init__(self, node: NodeServices) -> None:
         core = self._core = node[CoreService]
@@ -62,17 +64,17 @@ class DirectPathService(NodeService):
         return attrs.evolve(found, signaling=self._calls)
 
     def startService(self) -> None:
-        """Raises ``ConfigError`` for addresses that the machine does not have."""
+        """Start TURN if it is configured. Raise ``ConfigError`` if this host lacks one of its addresses."""
         super().startService()
         self.reconfigure(self._node.config)
 
     def stopService(self) -> Deferred[Any] | None:
-        """All allocations end."""
+        """Release all TURN allocations."""
         self._stop_turn()
         return super().stopService()
 
     def reconfigure(self, config: Config) -> None:
-        """Other limits and servers, for calls and requests to come. Without its section, TURN ends."""
+        """Apply new limits and servers to future calls, and start or stop TURN as configured."""
         if config.direct.turn is None:
             self._stop_turn()
         else:
@@ -80,7 +82,7 @@ class DirectPathService(NodeService):
         self._calls.config = config.direct
 
     def tick(self, now_s: float) -> None:
-        """Allocations expire."""
+        """Expire TURN allocations."""
         if self.turn is not None:
             self.turn.tick()
 
@@ -96,7 +98,7 @@ class DirectPathService(NodeService):
                 )
         most = at_most_half(config.allocations_max, "direct.turn.allocations_max")
         config = structs.replace(config, allocations_max=most)
-        # All workers have the node's key, so that any of them issues what the first one accepts.
+        # The default secret derives from the node's key, so any worker can issue credentials that worker 0 accepts.
         secret = str(config.secret).encode() or hmac.digest(load_identity(data), b"turn credentials", "sha256")
         if self.turn is not None:
             self.turn.reconfigure(config, secret)
@@ -124,19 +126,19 @@ class DirectPathService(NodeService):
         return Credentials(tuple(urls), *self.turn.credentials(realm, user), config.credentials_s)
 
     def _listeners(self) -> tuple[Listener, ...]:
-        """Of the whole node: the configuration of a further worker has only those that it serves."""
+        """Return all of the node's listeners. A secondary worker's configuration lists only those that it serves."""
         place = self._node.place
         return place.sockets.listeners if place is not None and place.number else self._node.config.listeners
 
     def _servers(self) -> tuple[tuple[str, ...], bool]:
-        """Where clients may ask for their outside address: ports of this node, under the name that they know it by."""
+        """Return the node's STUN URLs and whether it offers TURN. Clients fill in the host name that they use."""
         listeners = [each for each in self._listeners() if each.address.startswith("udp:")]
         ports = [datagram_address(each.address)[1] for each in listeners if each.transport in ("udp", "stun")]
         return tuple(dict.fromkeys(f"stun::{port}" for port in ports if port)), self.turn is not None
 
 
 class DirectCollector(Collector):
-    """Calls, what has opened their paths, and what TURN relays."""
+    """Collects the metrics of direct calls, NAT traversal attempts and TURN traffic."""
 
     def __init__(
         self, calls: SignalingService, experience: StrategyStats, turn: Callable[[], TurnServer | None]
@@ -146,7 +148,6 @@ class DirectCollector(Collector):
         self._experience = experience
 
     def collect(self) -> Iterator[Metric]:
-        """All families."""
         yield GaugeMetricFamily("relay_direct_calls", "Calls between clients that ring or stand.", len(self._calls))
         attempts = CounterMetricFamily(
             "relay_direct_attempts", "Attempts at a direct path that callers have reported, by their kinds of NAT.",

@@ -1,4 +1,4 @@
-"""The store of files for users who are away (``relay.nat.files``); loaded when the configuration has ``files``."""
+"""The service that stores files for offline users (``relay.nat.files``)."""
 
 from __future__ import annotations
 
@@ -33,13 +33,17 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.files")
 
 FOLDER: Final = "files"
-"""In the data directory."""
+"""The store's subdirectory of the data directory."""
 THREADS_MAX: Final = 4
 OFF: Final = "this node stores no files; `files: {}` in its configuration, and a restart, switch that on"
 
 
 class FileService(NodeService):
-    """``shelf`` is None without the section ``files`` at the start."""
+    """Runs the file store.
+
+    Attributes:
+        shelf: The store, or None if the ``files`` section was not configured at start-up.
+    """
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
@@ -61,7 +65,7 @@ class FileService(NodeService):
         core.provide(FileProcedures(self.shelf))
 
     def routes(self) -> list[Route]:
-        """For listeners that serve HTTP."""
+        """Return the HTTP routes for uploads and downloads."""
         if self.shelf is None:
             return []
         from relay.nat.files.http_api import FileHttpApi
@@ -69,7 +73,7 @@ class FileService(NodeService):
         return FileHttpApi(self.shelf, self._node[AuthService].of_token, shared).routes()
 
     def startService(self) -> None:
-        """Read which files there are."""
+        """Load the metadata of the stored files."""
         super().startService()
         if self.shelf is not None:
             try:
@@ -79,17 +83,17 @@ class FileService(NodeService):
             self._threads.start()
 
     def stopService(self) -> None:
-        """Wait for the disk."""
+        """Wait for pending disk I/O."""
         super().stopService()
         self._threads.stop()
 
     def reconfigure(self, config: Config) -> None:
-        """Other quotas, for files to come."""
+        """Apply the new quotas to future files."""
         if self.shelf is not None and config.files is not None:
             self.shelf.config = config.files
 
     def tick(self, now_s: float) -> None:
-        """Delete what has expired."""
+        """Delete expired files."""
         if self.shelf is not None and not self._sweeping:
             self._sweeping = True
             sweep = Deferred.fromCoroutine(self._sweep(self.shelf))
@@ -104,7 +108,7 @@ class FileService(NodeService):
             self._sweeping = False
 
     def _door(self, session: Session, name: str) -> None:
-        """Everybody may ask: the permission is for the user whom a file is for."""
+        """Allow any session to call the store if it is enabled. Permissions are checked per recipient."""
         if self.shelf is None or self._node.config.files is None:
             raise errors.Unsupported(OFF)
 
@@ -114,13 +118,12 @@ class FileService(NodeService):
 
 
 class FileCollector(Collector):
-    """On ``/metrics``."""
+    """Collects the number and size of stored files."""
 
     def __init__(self, shelf: FileRepository) -> None:
         self._shelf = shelf
 
     def collect(self) -> Iterator[Metric]:
-        """All families."""
         sizes = [each.record.size for each in self._shelf.files.values()]
         yield GaugeMetricFamily("relay_files_stored", "Files in the store, unfinished ones too.", value=len(sizes))
         yield GaugeMetricFamily("relay_files_stored_bytes", "Their size, as it counts for quotas.", value=sum(sizes))

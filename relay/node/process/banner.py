@@ -1,4 +1,4 @@
-"""What a terminal shows when the node runs: where to go, and commands that work as they stand there."""
+"""The start-up banner, which shows the node's URLs and example commands."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from relay.node.endpoints import endpoint
 
 PLACES_MAX: Final = 8
 USUAL: Final = "tcp://127.0.0.1:8000"
-"""Where the command ``relay`` looks by itself."""
+"""The default server address of the ``relay`` command."""
 ANYWHERE: Final = ("", "localhost", "0.0.0.0")
 
 
 def banner(config: Config, ticket: str = "", path: str = "") -> str:
-    """A few lines. ``ticket`` is put behind the console's address; ``path``: the configuration file."""
+    """Return the banner's text. ``ticket`` is appended to the console URL, and ``path`` is the configuration file."""
     lines = []
     others: dict[str, str] = {}
     for listener in config.listeners:
@@ -42,7 +42,7 @@ def banner(config: Config, ticket: str = "", path: str = "") -> str:
 
 
 def place_of(listener: Listener) -> str:
-    """Host and port, or the path, by which this machine reaches a listener."""
+    """Return the ``host:port`` or socket path at which local clients reach a listener."""
     found = endpoint(listener.address)
     port = found.options.get("port")
     if port is None:
@@ -60,7 +60,7 @@ def _scheme(listener: Listener, kind: str) -> str:
 
 
 def _to_try(config: Config, path: str) -> list[str]:
-    """Commands for the terminal beside."""
+    """Return example commands to run in another terminal."""
     command = _command()
     urls = [
         _scheme(each, endpoint(each.address).kind) + place_of(each)

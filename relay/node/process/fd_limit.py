@@ -1,4 +1,4 @@
-"""File descriptors: each connection takes one, and the system gives a process only so many."""
+"""Raises and monitors the process's limit on file descriptors. Each connection needs one."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ CURE: Final = "raise it for the node: `ulimit -n`, or LimitNOFILE= of its system
 
 
 def take_all(connections_max: int) -> None:
-    """Raise the soft limit to the hard one, and say so when that is too little for the configuration."""
+    """Raise the soft limit to the hard limit, and log a message if that is below ``connections_max``."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     if 0 <= hard < connections_max:
@@ -27,7 +27,7 @@ def take_all(connections_max: int) -> None:
 
 
 def at_most_half(wanted: int, setting: str) -> int:
-    """How many descriptors to give where ``setting`` asks for ``wanted``: connections and stores need the others."""
+    """Cap ``setting``'s value ``wanted`` at half the descriptor limit, leaving the rest for connections and stores."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if not 0 <= soft // 2 < wanted:
         return wanted
@@ -37,13 +37,13 @@ def at_most_half(wanted: int, setting: str) -> int:
 
 
 class FdExhaustionMonitor:
-    """Notices that there are none left: then the kernel, or libuv, turns connections away without a word."""
+    """Warns when file descriptors run out, because the kernel or libuv then drops connections silently."""
 
     def __init__(self, clock: IReactorTime) -> None:
         self._seldom = LogThrottle(clock, 10.0)
 
     def look(self) -> None:
-        """Try to get one."""
+        """Try to open a descriptor, and log a rate-limited warning if none is left."""
         try:
             os.close(os.open(os.devnull, os.O_RDONLY))
         except OSError as error:

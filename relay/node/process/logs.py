@@ -1,12 +1,11 @@
-"""Writing the log: observers of twisted.logger for text and JSON, and levels that change while the node runs.
+"""Log output: ``twisted.logger`` observers for text and JSON, and log levels that can change at run time.
 
     text   2025-01-02T03:04:05.678Z info  relay.core.sessions.manager: session s1 begins
     json   {"time":"2025-…","level":"info","logger":"relay.core.sessions","message":"…","fields":{"session":"s1"}}
 
-One event is one line. What comes from outside cannot forge another: control characters are escaped, and the lines of
-a traceback, which follow a text line, are indented. ``fields`` are the values that the program gave with the event;
-those that JSON has no form for are text. A traceback is ``traceback`` in JSON. What is said about a message that is a
-part of a trace has the trace's id: at the end of a text line, as ``trace_id`` and ``span_id`` in JSON.
+Each event is one line. To prevent log injection, control characters are escaped and traceback lines are indented. In
+JSON, ``fields`` holds the event's values, converted to strings where necessary, and ``traceback`` holds any traceback.
+Events about a traced message include the trace ID, at the end of a text line or as ``trace_id`` and ``span_id``.
 """
 
 from __future__ import annotations
@@ -32,11 +31,11 @@ from relay.errors import ConfigError
 from relay.wire.trace_context import SPAN_ID, TRACE_ID
 
 NAMES_KNOWN_MAX: Final = 10_000
-"""Names whose level is remembered; there are as many as modules that log."""
+"""The size of the cache of levels by logger name. There is normally one name per module that logs."""
 FIELD_CHARACTERS_MAX: Final = 4096
 
 LogLevelConstant = Any
-"""One of twisted.logger.LogLevel; Any because their library, constantly, has no types."""
+"""A ``twisted.logger.LogLevel``. It is ``Any`` because the constantly library has no type annotations."""
 
 _LEGACY_KEYS: Final = ("format", "message", "time", "system", "isError", "failure", "why")
 _ESCAPES: Final = {
@@ -46,7 +45,7 @@ _ESCAPES: Final = {
 
 
 class LevelOverride(msgspec.Struct, frozen=True):
-    """A level that holds until ``until_s`` of the reactor's time; None: until the node stops."""
+    """A log level set at run time. It lasts until reactor time ``until_s``, or until shutdown if that is None."""
 
     level: str
     until_s: float | None = None
@@ -54,9 +53,9 @@ class LevelOverride(msgspec.Struct, frozen=True):
 
 @implementer(ILogFilterPredicate)
 class LogLevelFilter:
-    """Which events are written: the level of the longest name in ``levels`` that the event's name begins with.
+    """Filters log events by the level configured for the longest prefix of their logger name.
 
-    ``relay.core`` is the beginning of ``relay.core.sessions.manager``, not of ``relay.corex``.
+    Prefixes match whole components: ``relay.core`` matches ``relay.core.sessions.manager`` but not ``relay.corex``.
     """
 
     def __init__(self, log: Log) -> None:
@@ -64,11 +63,11 @@ class LogLevelFilter:
         self._levels: dict[str, LogLevelConstant] = {}
         self._level: LogLevelConstant = LogLevel.info
         self.changed: dict[str, LevelOverride] = {}
-        """What an operator has set over the configuration, by the beginning of names; '' for all others."""
+        """Run-time overrides of the configured levels, by name prefix. The key "" overrides the default level."""
         self.set(log)
 
     def set(self, log: Log) -> None:
-        """Use the levels of ``log`` from the next event on, below what was changed."""
+        """Apply the configured levels in ``log``. Run-time overrides still take precedence."""
         self.log = log
         levels = {"": log.level, **log.levels, **{name: each.level for name, each in self.changed.items()}}
         self._level = LogLevel.levelWithName(levels.pop(""))
@@ -76,24 +75,24 @@ class LogLevelFilter:
         self._known = {}
 
     def change(self, name: str, level: str, until_s: float | None = None) -> None:
-        """Use this level over the configuration's; '': that again."""
+        """Override the level for the prefix ``name``, or remove the override if ``level`` is empty."""
         self.changed.pop(name, None)
         if level:
             self.changed[name] = LevelOverride(level, until_s)
         self.set(self.log)
 
     def expire(self, now_s: float) -> None:
-        """Take back what was changed until now or before; ``now_s``: the reactor's time."""
+        """Remove the overrides that have expired by reactor time ``now_s``."""
         over = [name for name, each in self.changed.items() if each.until_s is not None and each.until_s <= now_s]
         for name in over:
             self.change(name, "")
 
     def names(self) -> list[str]:
-        """Names of events that came lately, written or not."""
+        """Return the logger names of recent events, including filtered ones."""
         return sorted(filter(None, self._known))
 
     def level(self, name: str) -> LogLevelConstant:
-        """The least level that is written of the events called ``name``."""
+        """Return the minimum level that is written for the logger ``name``."""
         found = self._known.get(name)
         if found is None:
             beginning = name
@@ -106,7 +105,7 @@ class LogLevelFilter:
         return found
 
     def __call__(self, event: LogEvent) -> LogLevelConstant:
-        """As ``ILogFilterPredicate``: no for what is below its level, else maybe."""
+        """Return ``no`` for an event below its logger's level, and ``maybe`` otherwise."""
         level = event.get("log_level")
         if level is not None and level < self.level(event.get("log_namespace") or ""):
             return PredicateResult.no
@@ -114,7 +113,7 @@ class LogLevelFilter:
 
 
 def text_line(event: LogEvent) -> str:
-    """The event as a line of text, with the lines of its traceback; ends with a newline."""
+    """Format an event as a newline-terminated line of text, followed by any traceback."""
     name, level = event.get("log_namespace") or "-", _level(event)
     trace = CURRENT.get()[TRACE_ID]
     about = f" [trace {trace}]" if trace else ""
@@ -126,7 +125,7 @@ def text_line(event: LogEvent) -> str:
 
 
 def json_line(event: LogEvent) -> str:
-    """The event as one JSON object; ends with a newline."""
+    """Format an event as a newline-terminated JSON object."""
     line: dict[str, Any] = {
         "time": _time(event),
         "level": _level(event),
@@ -150,10 +149,10 @@ FORMATS: Final[dict[str, Callable[[LogEvent], str]]] = {"text": text_line, "json
 
 
 class LogFile:
-    """A file that lines are appended to; it is opened anew after it was renamed or removed, as logrotate does."""
+    """An append-only log file that is reopened if it is renamed or removed, for example by logrotate."""
 
     def __init__(self, path: str) -> None:
-        """Opens the file. Raises ``ConfigError``."""
+        """Open the file, or raise ``ConfigError``."""
         self._path = Path(path).absolute()  # twistd changes its directory later
         try:
             self._file = self._open()
@@ -161,11 +160,11 @@ class LogFile:
             raise ConfigError(f"log.file: {path}: {error.strerror or error}") from None
 
     def write(self, text: str) -> None:
-        """Append. Raises ``OSError``."""
+        """Append ``text``. May raise ``OSError``."""
         if self._moved():
             self._file.close()
             self._file = self._open()
-        # Unbuffered: what cannot be written now is not tried again behind our back.
+        # The file is unbuffered, so data from a failed write is not retried later.
         data = text.encode("utf-8", "backslashreplace")
         while data:
             data = data[self._file.write(data) :]
@@ -202,9 +201,12 @@ class _Stream:
 
 @implementer(ILogObserver)
 class LogWriter:
-    """Writes the events that ``levels`` lets through. ``lost``: events that could not be written.
+    """A log observer that writes the events that ``levels`` allows.
 
-    When writing fails (a full disk) that is said once on ``complaints``, and again after it has worked in between.
+    A write failure, such as a full disk, is reported to ``complaints`` once until a write succeeds again.
+
+    Attributes:
+        lost: The number of events that could not be written.
     """
 
     def __init__(
@@ -239,10 +241,12 @@ class LogWriter:
 
 
 def observer(log: Log, levels: LogLevelFilter, default_file: str = "") -> LogWriter:
-    """The observer for ``log``; without ``log.file`` it writes to ``default_file``, else to standard output.
+    """Create the log observer. It writes to ``log.file``, or else ``default_file``, or else standard output.
 
-    Standard output and error are taken as they are now: twistd redirects them into the log later. Raises
-    ``ConfigError`` for a file that cannot be opened.
+    The standard streams are captured now, because twistd later redirects them into the log.
+
+    Raises:
+        ConfigError: If the file cannot be opened.
     """
     path = log.file or default_file
     out: LogFile | _Stream = LogFile(path) if path else _Stream(sys.stdout)
@@ -250,7 +254,7 @@ def observer(log: Log, levels: LogLevelFilter, default_file: str = "") -> LogWri
 
 
 def _time(event: LogEvent) -> str:
-    """The event's time in UTC (ISO 8601), to the millisecond."""
+    """Format the event's time as ISO 8601 in UTC, with milliseconds."""
     moment = datetime.fromtimestamp(event.get("log_time", 0.0), UTC)
     return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
@@ -266,17 +270,17 @@ def _traceback(event: LogEvent) -> str:
 
 
 def _plain(value: object) -> object:
-    """``value`` where JSON has a form for it, else its text."""
+    """Return ``value`` if it is a JSON scalar, and otherwise its string form."""
     if value is None or isinstance(value, bool | float | str) or (isinstance(value, int) and abs(value) <= WHOLE_MAX):
         return value
     try:
         return str(value)[:FIELD_CHARACTERS_MAX]
-    except Exception as error:  # noqa: BLE001 - the object's own __str__; a line must not be lost for it
+    except Exception as error:  # noqa: BLE001 - a failing __str__ must not lose the log line
         return f"<{type(value).__name__} without text: {type(error).__name__}>"
 
 
 def _encodable(value: Any) -> Any:
-    """``value`` with lone surrogates escaped: JSON is UTF-8, which has none."""
+    """Escape the lone surrogates in ``value``, which UTF-8 cannot encode."""
     if isinstance(value, str):
         return value.encode("utf-8", "backslashreplace").decode()
     if isinstance(value, dict):

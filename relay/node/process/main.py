@@ -1,5 +1,8 @@
-"""One relay process: the capabilities of the node, and what belongs to the process: signals, the log, the collector of
-garbage, the status at its end."""
+"""The top-level service of a relay process.
+
+It runs the node's services, and handles signals, logging, configuration reloads, garbage collector tuning and the exit
+status.
+"""
 
 from __future__ import annotations
 
@@ -45,22 +48,22 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.tap")
 
 GIVE_UP_S: Final = 5.0
-"""A node that cannot start waits so long for what had begun."""
+"""How long a node that failed to start waits for its services to stop."""
 CONSOLE_LINK_S: Final = 3600.0
-"""How long the link to the console works that a terminal shows at the start; it signs in once."""
+"""The lifetime of the single-use console sign-in link that is printed at start-up."""
 GC_THRESHOLDS: Final = (50_000, 20, 100)
-"""Objects of the hot path hold no cycles; what is left to find is rare, and looking for it makes a node pause."""
+"""Collect rarely: hot-path objects have no reference cycles, and each collection pauses the node."""
 
 
 def keep_what_is() -> None:
-    """What exists now lives as long as the node: the collector need not look at it again."""
+    """Freeze the objects created during start-up, so that the garbage collector never scans them again."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
 
 
 class Node(MultiService):
-    """``parts`` is there while it runs."""
+    """The service that twistd runs. ``parts`` holds the node's services once they have been created."""
 
     def __init__(
         self,
@@ -71,14 +74,14 @@ class Node(MultiService):
         logfile: str = "",
         ports: Sequence[str] = (),
     ) -> None:
-        """``ports``: those of the command line, which a reload must not take back."""
+        """Create the node. ``ports`` holds the ``--port`` options, which are applied again on each reload."""
         MultiService.__init__(self)
         self.config = config
         self.path = path
         self.parts: NodeServices | None = None
         self.user: int | None = None
         self.group: int | None = None
-        """Whom the node works as after a start as root, where twistd is told."""
+        """The user and group that twistd switches to after starting as root."""
         self._banner = banner
         self._daemon = daemon
         self._logfile = logfile
@@ -91,16 +94,16 @@ class Node(MultiService):
         self._signals: Signals | None = None
         self._writer: LogWriter | None = None
         self._early = False
-        """It was told to read its configuration again before it ran."""
+        """Whether SIGHUP arrived before the node was running."""
 
     def setServiceParent(self, parent: Any) -> None:
-        """Give twistd's application our way of writing logs, unless its command line names another."""
+        """Install relay's log observer on twistd's application. A logger named on the command line overrides it."""
         MultiService.setServiceParent(self, parent)
         if hasattr(parent, "setComponent"):
             self._writer = observer(self.config.log, self._levels, self._logfile)
             parent.setComponent(ILogObserver, self._writer)
-            # Whoever rotates logs, or has changed the configuration, may send these before the node runs, or while it
-            # stops: they would end it.
+            # Log rotation or a reload may send these signals during start-up or shutdown. By default, they would kill
+            # the process.
             signal.signal(signal.SIGUSR1, signal.SIG_IGN)
             signal.signal(signal.SIGHUP, self._told_early)
             if self._daemon:
@@ -112,7 +115,7 @@ class Node(MultiService):
     # --- start ----------------------------------------------------------------------------------------------------
 
     def privilegedStartService(self) -> None:
-        """Make the capabilities and listen, while low ports are still allowed."""
+        """Create the services and open the ports, before twistd drops root privileges."""
         from twisted.internet import reactor
 
         make_steady(reactor)
@@ -131,7 +134,7 @@ class Node(MultiService):
                 hand_over(self.config, self._logfile, self.user, self.group)
 
     def _place(self) -> WorkerIdentity | None:
-        """This process among those that the node has."""
+        """Return the identity of the primary worker, or None if the node has a single process."""
         if self.config.workers == 1:
             return None
         from relay.node.workers.identity import first
@@ -139,7 +142,7 @@ class Node(MultiService):
         return first(self.config, self.path, self._written)
 
     def startService(self) -> None:
-        """Begin to work."""
+        """Start the services, the periodic tick and signal handling."""
         if self.parts is None:
             self.privilegedStartService()
         parts = self.parts
@@ -156,7 +159,7 @@ class Node(MultiService):
 
     @contextmanager
     def _mistakes(self) -> Iterator[None]:
-        """A mistake in the configuration ends the process with one sentence, and what had begun before."""
+        """Handle a ``ConfigError`` by stopping the services, printing a one-line message and exiting."""
         try:
             yield
         except ConfigError as error:
@@ -165,15 +168,15 @@ class Node(MultiService):
             if self._shell is not None:
                 log.critical("{error}", error=str(error))
                 self._shell.tell(f"relay: {error}")
-                raise  # twistd ends, and so does the command that the shell waits for
+                raise  # twistd exits, along with the command that the shell is waiting for
             if self._logfile or self.config.log.file:
                 log.critical("{error}", error=str(error))
-            # twistd has replaced sys.stderr by its log; this is for the person at the terminal.
+            # twistd has redirected sys.stderr to the log, but this message is for the terminal.
             print(f"relay: {error}", file=sys.__stderr__, flush=True)
             raise SystemExit(1) from None
 
     def _give_up(self, parts: NodeServices) -> None:
-        """Stop all of them. The reactor does not run yet and never will: it is turned by hand."""
+        """Stop the services, iterating the reactor manually because it will never run."""
         reactor = parts.reactor
         ended = parts.stopService()
         until = reactor.seconds() + GIVE_UP_S
@@ -181,7 +184,7 @@ class Node(MultiService):
             reactor.iterate(0.01)
 
     def _running(self) -> None:
-        """The reactor runs: say where to go, and set what exists apart from what comes and goes."""
+        """Finish start-up once the reactor runs: log warnings, print the banner and tune garbage collection."""
         assert self.parts is not None
         log.info("node {node} is running (pid {pid})", node=self.parts[CoreService].node_id, pid=os.getpid())
         advise(self.config)
@@ -190,11 +193,11 @@ class Node(MultiService):
         if self._shell is not None:
             self._shell.release()
         if self._banner:
-            # twistd has replaced sys.stdout by its log; this is for the person at the terminal.
+            # twistd has redirected sys.stdout to the log, but the banner is for the terminal.
             terminal = sys.__stdout__
             ticket = ""
             if terminal is not None and terminal.isatty():
-                # Not into a file: whoever reads that later could sign in.
+                # Never write the ticket to a file, where anyone who read it later could sign in.
                 keys = self.parts[AdminService].api.keys
                 ticket = "#" + keys.issue(Caller(who="the terminal"), CONSOLE_LINK_S, once=True)
             print(banner(self.config, ticket, self.path or ""), file=terminal, flush=True)
@@ -205,7 +208,7 @@ class Node(MultiService):
     # --- signals --------------------------------------------------------------------------------------------------
 
     def _drain(self) -> None:
-        """Accept no more, say goodbye, then stop the reactor."""
+        """Stop accepting connections, disconnect the clients, then stop the reactor."""
         assert self.parts is not None and self._signals is not None
         signals = self._signals
         self.parts.drain().addBoth(lambda _: signals.stop())
@@ -220,7 +223,7 @@ class Node(MultiService):
         log.info("reopened the log")
 
     def _reload(self) -> None:
-        """Read the configuration again; what is wrong with it is logged, and nothing changes."""
+        """Reload the configuration. If it is invalid, log the error and keep the current one."""
         try:
             self.reload()
         except ConfigError as error:
@@ -229,8 +232,14 @@ class Node(MultiService):
     # --- the configuration's file, for operators ----------------------------------------------------------------------
 
     def changes(self, sent: Sent | None = None) -> tuple[list[str], list[str]]:
-        """What the file, or ``sent`` in its place, would change at once, and after a restart. Raises ``ConfigError``
-        with all mistakes."""
+        """Preview a reload of the configuration file, or of ``sent`` if it is given.
+
+        Returns:
+            The settings that would change immediately, and those that would need a restart.
+
+        Raises:
+            ConfigError: If the configuration is invalid. The message lists every error.
+        """
         parts = self.parts
         assert parts is not None
         from relay.node.checks.config import problems  # imported lazily: it loads most of relay
@@ -245,13 +254,14 @@ class Node(MultiService):
         return differences(parts.config, config)
 
     def reload(self) -> tuple[list[str], list[str]]:
-        """Take it as it is now; as ``changes``. Raises ``ConfigError``; then nothing has changed."""
+        """Apply the configuration file and return the same lists as ``changes``. On ``ConfigError``, nothing changes.
+        """
         parts = self.parts
         assert parts is not None
         whole, config = self._read(parts)
         before = parts.config
         live, restart = differences(before, config)
-        # What needs a restart stays as it was until then.
+        # These settings keep their current values until a restart.
         config = msgspec.structs.replace(config, data=before.data, reactor=before.reactor)
         parts.reconfigure(config)
         parts[ListenersService].run_time.switched.keep(whole)
@@ -262,7 +272,7 @@ class Node(MultiService):
         return live, restart
 
     def _read(self, parts: NodeServices) -> tuple[Config, Config]:
-        """What the file says, and that with what operators have changed over it."""
+        """Return the file's configuration, both without and with the run-time listener overrides."""
         from relay.node.checks.config import check  # imported lazily: it loads most of relay
 
         whole = moved(load(self.path, os.environ), self._ports)
@@ -273,7 +283,7 @@ class Node(MultiService):
     # --- the end ------------------------------------------------------------------------------------------------------
 
     def stopService(self) -> Any:
-        """Everything ends; called by the reactor's shutdown."""
+        """Stop all services. The reactor calls this at shutdown."""
         if self._signals is not None:
             self._signals.remove()
         if self._ticker is not None and self._ticker.running:

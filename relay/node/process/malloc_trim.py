@@ -1,7 +1,7 @@
-"""Memory that the process has freed goes back to the system.
+"""Returns freed memory to the operating system.
 
-glibc keeps what is freed in the middle of its heaps, and each thread has heaps of its own. Left alone, a node is as
-large as the sum of all peaks that any of them ever had: a snapshot, a crowd of sessions that came and went.
+glibc retains memory freed in the middle of its heaps, and gives threads separate heaps (arenas). Without trimming, a
+node stays as large as the sum of every arena's peak, such as from a snapshot or a burst of sessions.
 """
 
 from __future__ import annotations
@@ -14,32 +14,32 @@ from typing import Final
 from relay.admin.metrics import resident_bytes
 
 HEAPS: Final = 2
-"""Instead of eight for each core. Threads mostly wait, for the disk or for the interpreter."""
+"""The arena limit, instead of glibc's eight per core. Threads mostly wait for the disk or the GIL anyway."""
 M_ARENA_MAX: Final = -8
 PAUSE_S: Final = 10.0
-"""Between two trims, at least: each walks all free blocks."""
+"""The minimum interval between trims, each of which walks all free blocks."""
 GROWTH_BYTES: Final = 1 << 20
 GROWTH_SHARE: Final = 1 / 128
-"""A process that has grown by less than the larger of these two since the last trim is left alone …"""
+"""Trimming is skipped until the process has grown by both this fraction and ``GROWTH_BYTES``."""
 ALONE_S: Final = 300.0
-"""… but no longer than this: what it frees does not show in its size."""
+"""The maximum interval between trims, because freed memory does not show in the process's size."""
 
 
 def share_heaps() -> None:
-    """Have threads that begin from now on share ``HEAPS``: a trim does not reach the end of a thread's own."""
+    """Limit future threads to ``HEAPS`` shared arenas, because trimming cannot shrink the top of a thread's arena."""
     library = ctypes.CDLL(None)
     if hasattr(library, "malloc_trim") and "MALLOC_ARENA_MAX" not in os.environ:
         library.mallopt(M_ARENA_MAX, HEAPS)
 
 
 def trimmer() -> Callable[[], object]:
-    """What gives free pages back; other C libraries than glibc do that by themselves."""
+    """Return a function that releases free pages. It does nothing without glibc, as other libraries do not need it."""
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     return (lambda: None) if trim is None else (lambda: trim(ctypes.c_size_t(0)))
 
 
 class HeapTrimmer:
-    """One per process. ``size()``: its resident bytes."""
+    """Trims the process's heap periodically. ``size`` returns the resident size in bytes."""
 
     def __init__(self, trim: Callable[[], object], size: Callable[[], int] = resident_bytes) -> None:
         self._trim = trim
@@ -49,7 +49,7 @@ class HeapTrimmer:
         self._alone_s = 0.0
 
     def look(self, now_s: float) -> None:
-        """Trim, if the process has grown, or has not been for long."""
+        """Trim if the process has grown or has not been trimmed for ``ALONE_S``."""
         if now_s < self._due_s:
             return
         self._due_s = now_s + PAUSE_S

@@ -1,7 +1,7 @@
-"""Starting as root and working as somebody else (``twistd --uid``), and starting as a daemon, while a shell waits.
+"""Support for dropping root privileges (``twistd --uid``) and for reporting start-up errors from a daemon.
 
-Ports and data are opened as root. What the node made by then is given to the user it works as; certificates that this
-user may not read are told at the start, not when the first of them is renewed.
+Ports and data files are opened as root, and the files are then transferred to the target user. Certificates that this
+user cannot read are reported at start-up rather than at their first renewal.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ MISTAKE: Final = f"{ConfigError.__module__}.{ConfigError.__name__}"
 
 
 class DaemonStartupTerminal:
-    """The terminal of the shell that waits until twistd's daemon runs; made before twistd lets go of it."""
+    """Keeps the launching shell's terminal open for start-up errors. Create it before twistd daemonizes."""
 
     def __init__(self) -> None:
         terminal = sys.__stderr__
@@ -32,26 +32,25 @@ class DaemonStartupTerminal:
             setattr(sys, "__stderr__", _Terse(terminal))  # noqa: B010 - its type is final
 
     def tell(self, line: str) -> None:
-        """Write a line there."""
+        """Write a line to the terminal."""
         if self._file is not None:
             with suppress(OSError):
                 os.write(self._file, f"{line}\n".encode())
 
     def release(self) -> None:
-        """The daemon runs: a terminal that it held would not close."""
+        """Close the terminal once the daemon is running, so that the daemon does not hold it open."""
         if self._file is not None:
             os.close(self._file)
             self._file = None
 
 
 class _Terse:
-    """Standard error without twistd's beginning of a sentence that is there as a whole already."""
+    """Wraps standard error to drop twistd's truncated copy of a ``ConfigError`` that was already printed."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
 
     def write(self, text: str) -> int:
-        """As ``TextIO``."""
         return len(text) if MISTAKE in text else self._stream.write(text)
 
     def __getattr__(self, name: str) -> Any:
@@ -59,7 +58,7 @@ class _Terse:
 
 
 def hand_over(config: Config, logfile: str, uid: int, gid: int | None) -> None:
-    """Give the data directory, what is in it, and the log to ``uid``, where root has them. Raises ``ConfigError``."""
+    """Transfer root's files in the data directory, and the log file, to ``uid``. May raise ``ConfigError``."""
     data = Path(config.data)
     log = config.log.file or logfile
     try:
@@ -75,7 +74,7 @@ def hand_over(config: Config, logfile: str, uid: int, gid: int | None) -> None:
 
 
 def out_of_reach(config: Config) -> Iterator[str]:
-    """A sentence for each file of a certificate that this user may not read again."""
+    """Yield a warning for each certificate file that the current user cannot read."""
     for listener in config.listeners:
         tls = listener.tls
         for path in (tls.certificate, tls.key, tls.client_ca) if tls is not None else ():

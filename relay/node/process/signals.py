@@ -1,12 +1,11 @@
-"""What a node does when it is told by signals.
+"""The node's signal handlers.
 
-    SIGTERM, SIGINT   drain: admit nobody, say goodbye to everybody, stop; exit status 0. A second one stops at once.
-    SIGHUP            read the configuration again and apply what can change live; not while draining, when listeners
-                      that are closed must stay closed
-    SIGUSR1           open the log file anew, as rules for rotating the logs of twistd ask for
+    SIGTERM, SIGINT   Drain the clients and exit with status 0. A second signal stops immediately.
+    SIGHUP            Reload the configuration. Ignored while draining, so that closed listeners stay closed.
+    SIGUSR1           Reopen the log file, as log rotation rules for twistd expect.
 
-twistd sends itself the signal that stopped its reactor (status 143), so the node has handlers of its own while it runs;
-they only wake the reactor, which does the rest in its own thread of control.
+twistd re-raises the signal that stopped its reactor, which gives status 143, so the node installs its own handlers.
+They only wake the reactor, which does the actual work.
 """
 
 from __future__ import annotations
@@ -26,8 +25,13 @@ STOPPING: Final = (signal.SIGTERM, signal.SIGINT)
 
 
 class Signals:
-    """``reactor`` is woken by ``callFromThread``; ``drain`` begins an orderly stop, ``reload`` reads again, ``reopen``
-    begins the log file anew."""
+    """Runs a callback in the reactor for each signal.
+
+    Args:
+        drain: Starts a graceful shutdown.
+        reload: Reloads the configuration.
+        reopen: Reopens the log file.
+    """
 
     def __init__(
         self,
@@ -44,18 +48,18 @@ class Signals:
         self._before: dict[int, Any] = {}
 
     def install(self) -> None:
-        """Take the signals over; in the main thread only, once the reactor runs."""
+        """Install the handlers. Call this in the main thread, once the reactor is running."""
         for number in (*STOPPING, signal.SIGHUP, signal.SIGUSR1):
             self._before[number] = signal.signal(number, self._caught)
 
     def remove(self) -> None:
-        """Give them back."""
+        """Restore the previous handlers."""
         for number, handler in self._before.items():
             signal.signal(number, handler)
         self._before.clear()
 
     def stop(self) -> None:
-        """Stop the reactor; a further signal, or the end of a drain, may find it stopping already."""
+        """Stop the reactor, unless a second signal or a finished drain has already done so."""
         with suppress(ReactorNotRunning):
             self._reactor.stop()
 

@@ -1,23 +1,18 @@
-"""The processes of one node: worker 0, which is the node, and its children.
+"""Runs one node as several processes: the primary worker (worker 0) and the secondary workers that it spawns.
 
-::
+Every worker runs the same services. Clients' messages pass between workers over Unix sockets, as they do between nodes.
+The primary worker also has a control channel to each of the others.
 
-    Node ─ Crew ── line: configuration, sockets, drain ──▶ process ─ the same capabilities
-             │                                                │
-             └─ Links ◀══ messages of clients, as between nodes ══▶ Links
-
-==============  ====================================================================================================
-``place``       which of the processes this is, and how many there are
-``crew``        worker 0 starts the others, and starts them again
-``process``     what such a process does: ``python -m relay.node.workers.main``
-``line``        what the two say to each other beside clients' messages
-``sockets``     the listening sockets of all, held by worker 0
-``links``       every worker is linked to every other by a Unix socket: ``relay.cluster.routing`` runs over that
-``pages``       HTTP connections to any worker are served by worker 0
-``datagrams``   those that came to a worker which does not have their connection
-``keeping``     histories, queues, last values: worker 0 has them for all
-``stores``      its stores, as the others use them
-``cluster``     where the node is one of a cluster; ``procedures``: those of its keys
-``tables``      memberships and revoked tokens, which all have
-==============  ====================================================================================================
+Modules:
+    identity: The worker's number and the number of workers.
+    supervisor: Starts and restarts the secondary workers.
+    main: The entry point of a secondary worker.
+    control_channel: Carries configuration, sockets and commands to a secondary worker.
+    sockets: The listening sockets of all workers.
+    links: Message links between the workers, using ``relay.cluster.routing``.
+    http_handoff, datagram_handoff: Pass connections and datagrams to the worker that must handle them.
+    shared_state, remote_stores: Access to the primary worker's histories, queues and last values.
+    shared_tables: Memberships and revoked tokens, replicated to all workers.
+    cluster, procedures: Access to the cluster and its procedures through the primary worker.
+    connection_counts, metrics: Node-wide totals.
 """

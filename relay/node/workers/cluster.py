@@ -1,12 +1,10 @@
-"""Workers of a cluster's node: worker 0 is the member, and the others have the replicated state through it.
+"""Gives secondary workers access to the cluster through worker 0, the only process that runs Raft.
 
-====================  ================================================================================================
-who leads             worker 0 tells; requests for queues and histories in memory go to the leaders straight
-durable histories     through worker 0, which tells what any node has stored
-last values, tables   what the log says is passed on; what the workers have is written by worker 0
-wills                 stored under the worker's own life: they are published when it dies, too
-``$raft``             answered by worker 0 (``procedures``)
-====================  ================================================================================================
+- Worker 0 announces the leaders. Requests for queues and in-memory histories go directly to those leaders.
+- Durable histories go through worker 0, which passes on the publications that any node stores.
+- Worker 0 writes the workers' last values and table changes, and passes on those from the Raft log.
+- Wills are stored under the worker's own incarnation, so they are also published if that worker dies.
+- Worker 0 answers ``$raft`` calls; see ``procedures``.
 """
 
 from __future__ import annotations
@@ -38,12 +36,19 @@ if TYPE_CHECKING:
 
 Device = tuple[str, str, str]
 CHANGE_BYTES: Final = 1024
-"""Of a change beside its parts and messages, about."""
+"""The approximate size of a session change, excluding its parts and messages."""
 
 
 class ClusterSnapshot(msgspec.Struct, frozen=True):
-    """What worker 0 tells the others. ``groups``: by slot; ``leaders``: of each, with the term; ``leader``,
-    ``members``: of the cluster; ``troubled``: as of ``ISharedSessions``."""
+    """The cluster state that worker 0 sends to the other workers.
+
+    Attributes:
+        groups: The Raft group of each slot.
+        leaders: The leader and term of each Raft group.
+        leader: The cluster's leader.
+        members: The cluster's permanent nodes.
+        troubled: The value of ``ISharedSessions.troubled``.
+    """
 
     groups: tuple[int, ...] = ()
     leaders: dict[int, tuple[int, int]] = {}
@@ -53,7 +58,7 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
 
 
 class ClusterServer:
-    """Worker 0's side; ``count``: how many workers there are."""
+    """Serves the cluster's state to the other workers from worker 0. ``count`` is the number of workers."""
 
     def __init__(
         self,
@@ -101,12 +106,12 @@ class ClusterServer:
             self._work.tell_all(self._count, what, piece)
 
     def greet(self, worker: int) -> None:
-        """It has just come."""
+        """Send the current state to a worker that has just connected."""
         self.look()
         self._work.tell(worker, "state", self._state)
 
     def look(self) -> None:
-        """Tell what has changed."""
+        """Send the state to all workers if it has changed."""
         member, stores = self._member, self._member.stores
         state = ClusterSnapshot(leader=member.leader(), members=tuple(member.members()))
         if stores is not None:
@@ -118,7 +123,7 @@ class ClusterServer:
 
 
 class ClusterView:
-    """The cluster as another worker knows it: ``Leaders``. ``changed`` is called when others may lead."""
+    """A secondary worker's copy of the cluster state. Implements ``Leaders``, and calls ``changed`` on updates."""
 
     def __init__(self, work: InternalRpc, changed: Callable[[], object]) -> None:
         self.state = ClusterSnapshot()
@@ -130,35 +135,38 @@ class ClusterView:
         self._changed()
 
     def group(self, realm: str, name: str) -> int:
-        """That of a channel or queue; 0 while there are none."""
+        """Return the Raft group of a channel or queue, or 0 if the groups are not known yet."""
         groups = self.state.groups
         return groups[slot_number(realm, name)] if groups else 0
 
     def leader(self, group: int) -> tuple[int, int]:
-        """The node, 0 for none, and the term."""
+        """Return the group's leader, or 0 if it has none, and its term."""
         return self.state.leaders.get(group, (0, 0))
 
 
 class RemoteClusterBackend:
-    """For ``relay.admin.handlers.cluster``: what is about the cluster is carried out by worker 0, or by the leader."""
+    """The backend of ``relay.admin.handlers.cluster`` in a secondary worker.
+
+    Cluster operations are forwarded to worker 0 or the leader, so this only supplies their node numbers.
+    """
 
     def __init__(self, known: ClusterView) -> None:
         self._known = known
 
     def members(self) -> Iterable[int]:
-        """The numbers of the nodes that should be there."""
+        """Return the numbers of the cluster's permanent nodes."""
         return self._known.state.members
 
     def leader(self) -> int:
-        """The number of the node that leads; 0: none is known."""
+        """Return the leader's node number, or 0 if it is unknown."""
         return self._known.state.leader
 
     def seen(self) -> ClusterShown:
-        """Raises ``Unavailable``."""
+        """Raise ``Unavailable``, because only worker 0 can describe the cluster."""
         raise Unavailable("the node's first worker knows the cluster")
 
     def hand_over(self, *asked: object) -> Deferred[Any]:
-        """Asked only while no leader is known."""
+        """Fail with ``Unavailable``. A request is handled here only if there is no leader to forward it to."""
         return fail(Unavailable("no leader is known"))
 
     change = hand_over
@@ -166,24 +174,27 @@ class RemoteClusterBackend:
 
 @implementer(IQueueRouting)
 class RemoteQueues(QueueTransport):
-    """Another worker leads no queue."""
+    """Routes a secondary worker's queue requests to the cluster's leaders."""
 
     def __init__(self, exchange: MessageExchange, known: ClusterView) -> None:
         super().__init__(exchange.delivery.node, exchange)
         self._known = known
 
     def leader(self, realm: str, queue: str) -> int:
-        """As ``IQueueRouting``."""
+        """Return the node that leads the queue."""
         return self._known.leader(self._known.group(realm, queue))[0]
 
     def leads(self, realm: str, queue: str) -> bool:
-        """As ``IQueueRouting``."""
+        """Return False, because a secondary worker never leads a queue."""
         return False
 
 
 @implementer(ISharedSessions)
 class RemoteSessions:
-    """Of another worker, whose life is ``holder``. Sessions are adopted by worker 0, and move on from there."""
+    """A secondary worker's access to the replicated sessions. ``holder`` identifies the worker's incarnation.
+
+    Worker 0 adopts orphaned sessions, and they migrate to other workers from there.
+    """
 
     def __init__(self, work: InternalRpc, known: ClusterView, holder: str, first: int) -> None:
         self.first = first
@@ -192,16 +203,16 @@ class RemoteSessions:
         self._holder = holder
 
     def serve(self, core: ISessionHolder) -> None:
-        """``core`` hears of the sessions that it has lost."""
+        """Notify ``core`` whenever it loses ownership of a session."""
         self._work.take("lost", int, lambda worker, number, answer: core.lost(number))
 
     @property
     def troubled(self) -> bool:
-        """As ``ISharedSessions``."""
+        """The value of ``ISharedSessions.troubled`` that worker 0 last reported."""
         return self._known.state.troubled
 
     def claim(self, device: Device, done: Callable[[OwnedSession | RelayError | None], object]) -> None:
-        """As ``ISharedSessions``."""
+        """Claim a device's stored session through worker 0."""
 
         def found(held: tuple[OwnedSession | None, Error | None] | None, error: RelayError | None) -> None:
             done(error if held is None else held[0] or error_of(held[1]))
@@ -209,11 +220,11 @@ class RemoteSessions:
         self._work.ask(0, "claim", device, tuple[OwnedSession | None, Error | None], found)
 
     def take(self) -> Sequence[StoredSession]:
-        """It has none of its own."""
+        """Return no sessions, because a secondary worker has no local store."""
         return ()
 
     def change(self, batch: Sequence[SessionChange], done: Callable[[RelayError | None], None]) -> None:
-        """As ``ISharedSessions``."""
+        """Send session changes to worker 0, and call ``done`` with the first error or None."""
         *pieces, last = _pieces(batch)
         failed: list[RelayError | None] = []
         for piece in pieces:
@@ -224,7 +235,7 @@ class RemoteSessions:
 
 
 def _pieces(batch: Sequence[SessionChange]) -> Iterator[list[SessionChange]]:
-    """For one request each; a long change goes on in the next, with further messages."""
+    """Split ``batch`` into request-sized pieces. A large change's messages continue in the next piece."""
     piece: list[SessionChange] = []
     size = 0
     for each in batch:

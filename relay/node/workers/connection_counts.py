@@ -1,7 +1,7 @@
-"""How many connections each address has, over all workers: limits hold for the node.
+"""Shares per-address connection counts between workers, so that connection limits apply to the whole node.
 
-    a connection more or less ─▶ ``STEP_S`` later ─▶ what is so now, to all other workers
-    a worker comes ─▶ all of it, to that one; it dies ─▶ it has none
+Changed counts are sent to the other workers after ``STEP_S``. A worker that connects receives all counts, and the
+counts of one that dies are dropped.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from relay.node.service import NodeService, NodeServices
 from relay.node.workers.links import WorkerLinkService
 
 STEP_S: Final = 0.02
-"""In which more may come than are allowed."""
+"""The delay before sending changed counts. A limit can be exceeded during this time."""
 ROWS_MAX: Final = 10_000
-"""In one message."""
+"""The most addresses in one message."""
 
 
 class ConnectionCountService(NodeService):
-    """Of one worker. '' stands for those that are not counted by address."""
+    """Exchanges one worker's counts with the others. The address "" covers connections not counted by address."""
 
     def __init__(self, node: NodeServices) -> None:
         assert node.place is not None

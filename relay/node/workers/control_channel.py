@@ -1,8 +1,8 @@
-"""What worker 0 and another worker say to each other: notes with open files, over a socket that ends with either.
+"""The control channel between worker 0 and a secondary worker.
 
-    worker 0 ─▶   configure (number, count, folder; files: the configuration, then the sockets of ``listeners``)
-                  drain, reopen
-    the other ─▶  up, failed (text)
+It carries messages and file descriptors over a socket pair that closes when either process exits. Worker 0 sends
+``configure``, ``drain`` and ``reopen``; ``configure`` includes a file with the configuration, followed by the sockets
+of ``listeners``. The secondary worker sends ``up``, or ``failed`` with an error text.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from relay.errors import ConfigError
 
 NOTE_BYTES_MAX: Final = 65_536
 FILES_MAX: Final = 250
-"""The kernel passes 253 at once."""
+"""The kernel passes at most 253 descriptors in one message."""
 
 
 class ControlMessage(msgspec.Struct, frozen=True, omit_defaults=True):
-    """``what`` is a word of the module's list; ``path``: of the configuration's file."""
+    """A message on the control channel. ``what`` is its type, and ``path`` is the configuration file's path."""
 
     what: str
     number: int = 0
@@ -42,30 +42,30 @@ class ControlMessage(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=str).encode
-"""Secrets are a kind of text."""
+"""The hook encodes secrets, which are a subclass of ``str``."""
 _decode: Final = msgspec.msgpack.Decoder(ControlMessage).decode
 
 
 def pair() -> tuple[socket.socket, socket.socket]:
-    """Both ends."""
+    """Create both ends of a control channel."""
     return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
 
 def send(line: socket.socket, note: ControlMessage, files: Sequence[int] = ()) -> None:
-    """Raises ``OSError`` when nobody is there, or does not listen."""
+    """Send a message with file descriptors. Raise ``OSError`` if the peer has exited or is not reading."""
     if len(files) > FILES_MAX:
         raise ConfigError(f"workers: at most {FILES_MAX - 1} listeners")
     socket.send_fds(line, [_encode(note)], files)
 
 
 def receive(line: socket.socket) -> tuple[ControlMessage, list[int]] | None:
-    """The next one; None: the other side has ended. Raises ``BlockingIOError``."""
+    """Return the next message and its descriptors, or None if the peer has exited. May raise ``BlockingIOError``."""
     data, files, _, _ = socket.recv_fds(line, NOTE_BYTES_MAX, FILES_MAX)
     return (_decode(data), files) if data else None
 
 
 def written(config: Config) -> int:
-    """An open file with ``config``, without a name: however long it is, the note with it is short."""
+    """Write ``config`` to an unnamed file and return its descriptor. This keeps the control message small."""
     with tempfile.TemporaryFile() as file:
         file.write(_encode(config))
         file.seek(0)
@@ -73,14 +73,19 @@ def written(config: Config) -> int:
 
 
 def read(file: int) -> Config:
-    """The opposite."""
+    """Read the configuration from a descriptor created by ``written``, and close it."""
     with os.fdopen(file, "rb") as opened:
         return follow_secrets(msgspec.msgpack.decode(opened.read(), type=Config), {})
 
 
 @implementer(IReadDescriptor)
 class ControlChannel:
-    """One end, in a reactor. ``heard(note, files)`` gets what comes; ``lost()`` is called once."""
+    """One end of a control channel, read by the reactor.
+
+    Args:
+        heard: Called with each message and its file descriptors.
+        lost: Called once, when the channel closes.
+    """
 
     def __init__(
         self,
@@ -97,14 +102,14 @@ class ControlChannel:
         reactor.addReader(self)
 
     def send(self, note: ControlMessage, files: Sequence[int] = ()) -> None:
-        """Who has ended hears nothing."""
+        """Send a message, closing the channel if the peer is gone."""
         try:
             send(self._end, note, files)
         except OSError:
             self.close()
 
     def close(self) -> None:
-        """Say and hear nothing more."""
+        """Close the channel and call ``lost``, unless it is already closed."""
         if self._end.fileno() >= 0:
             self._reactor.removeReader(self)
             self._end.close()
@@ -113,11 +118,11 @@ class ControlChannel:
     # --- IReadDescriptor --------------------------------------------------------------------------------------------
 
     def fileno(self) -> int:
-        """The descriptor, -1 once closed."""
+        """Return the descriptor, or -1 after closing."""
         return self._end.fileno()
 
     def doRead(self) -> None:  # noqa: N802 - Twisted's name
-        """Something has come."""
+        """Read one message."""
         try:
             found = receive(self._end)
         except BlockingIOError:
@@ -130,9 +135,8 @@ class ControlChannel:
             self._heard(*found)
 
     def connectionLost(self, reason: Any) -> None:
-        """The reactor stops."""
+        """Close the socket when the reactor stops."""
         self._end.close()
 
     def logPrefix(self) -> str:
-        """In the log."""
         return "workers"

@@ -1,7 +1,7 @@
-"""Datagrams that came to a worker which does not have their connection: its client has another address now.
+"""Forwards datagrams to the worker that owns their connection, after a client's address has changed.
 
-The kernel chooses a worker by the client's address. The connection's id says which one has it (UDP, QUIC); where the
-client chose the id (KCP), all are asked. Answers leave from the worker that has the connection: the port is the same.
+The kernel picks a worker by the client's address. For UDP and QUIC, the connection ID identifies the owner. For KCP,
+the client chooses the ID, so all workers are tried. The owner replies directly, because all workers share the port.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from relay.protocols.listener_context import ListenerContext
 
 
 class DatagramHandoff:
-    """Of one listener in one process; ``relay.protocols.datagram.port.WorkerHandoff``."""
+    """Implements ``relay.protocols.datagram.port.WorkerHandoff`` for one listener in one worker."""
 
     def __init__(self, listener: str, node: NodeServices) -> None:
         assert node.place is not None
@@ -27,7 +27,7 @@ class DatagramHandoff:
         self._work = node[WorkerLinkService].work
 
     def open(self, take: Callable[[Batch], object]) -> None:
-        """``take`` gets the datagrams that came to others."""
+        """Register ``take`` to receive the datagrams that other workers forward."""
 
         def taken(worker: int, content: tuple[bytes, list[Any]], answer: object) -> None:
             take([(content[0], tuple(content[1]))])
@@ -35,12 +35,12 @@ class DatagramHandoff:
         self._work.take(self._what, tuple[bytes, list[Any]], taken)
 
     def pass_on(self, worker: int, datagram: bytes, place: Address) -> None:
-        """Have that one take it."""
+        """Forward a datagram and its source address to ``worker``."""
         self._work.tell(worker, self._what, (datagram, place))
 
 
 def equip(entrance: ListenerContext, node: NodeServices) -> None:
-    """Have the workers serve one listener together."""
+    """Set up the handoff of datagrams or connections for a listener that the workers share."""
     place = node.place
     if place is None:
         return

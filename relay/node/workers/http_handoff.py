@@ -1,16 +1,11 @@
-"""Connections that worker 0 serves, whichever worker they came to.
+"""Hands connections from secondary workers to worker 0.
 
-===============================  =======================================================================================
-HTTP, but for WebSocket          so pages, API and metrics are the same wherever a client comes in
-MQTT sessions that outlive       their clients find them again, and they are on the disk; also over WebSocket
-their connection
-===============================  =======================================================================================
+This applies to plain HTTP, so that pages, the API and metrics are the same on every connection. It also applies to
+persistent MQTT sessions, including those over WebSocket, which are stored on disk and must be found on reconnect.
 
-::
+    client ─▶ any worker's listener ─▶ ``ClientEnd`` ─ Unix socket ─▶ ``HandoffReceiver``
 
-    client ─▶ listener of any worker ─▶ ``ClientEnd`` ─ Unix socket: head, then bytes ─▶ ``HandoffReceiver``
-
-The head says what the listener knows of the connection. What follows is what the client says, without TLS.
+The Unix socket carries a header that describes the connection, followed by the client's bytes without TLS.
 """
 
 from __future__ import annotations
@@ -47,13 +42,13 @@ ADDRESS: Final = "unix:{}/pages"
 LENGTH: Final = Struct("<I")
 HEAD_BYTES_MAX: Final = 65_536
 TAKE_S: Final = 60.0
-"""For the last bytes of a connection that worker 0 has closed: they may go over a slow line."""
+"""How long a client may take to read the last bytes after worker 0 has closed the connection."""
 LINE_S: Final = 10.0
-"""Between two lines in the log about connections that worker 0 did not take."""
+"""The minimum interval between warnings about failed handoffs."""
 
 
 class HandoffHeader(msgspec.Struct, array_like=True, frozen=True):
-    """What is known of a connection."""
+    """Describes a handed-off connection to worker 0."""
 
     listener: str
     host: str
@@ -71,7 +66,7 @@ _decode: Final = msgspec.msgpack.Decoder(HandoffHeader).decode
 
 
 class HttpHandoff:
-    """In the place of ``relay.protocols.http.server.HttpServer`` in other workers than 0."""
+    """Replaces ``relay.protocols.http.server.HttpServer`` in secondary workers, forwarding connections to worker 0."""
 
     def __init__(self, entrance: ListenerContext, reactor: Any, folder: str) -> None:
         self._entrance = entrance
@@ -80,19 +75,21 @@ class HttpHandoff:
         self._seldom = LogThrottle(reactor, LINE_S)
 
     def configure(self) -> None:
-        """Worker 0 has the listener's configuration, too."""
+        """Do nothing, because worker 0 applies the listener's configuration."""
 
     def stop(self) -> None:
-        """Worker 0 ends them."""
+        """Do nothing, because worker 0 closes the connections."""
 
     def take(self, arrival: PendingConnection, transport: Any, data: bytes) -> None:
-        """Serve a connection that speaks gRPC, as ``relay.protocols.grpc.GrpcServer`` does."""
+        """Hand off a gRPC connection. This has the same signature as ``relay.protocols.grpc.GrpcServer.take``."""
         arrival.arrived()
         pass_on(transport, self.serve(arrival), data)
 
     def wants(self, protocol: str, data: bytes) -> bool | None:
-        """Whether a connection that begins so is for worker 0; None: more has to come. Other pages are passed by
-        ``RequestHead``."""
+        """Return whether an MQTT connection that starts with ``data`` belongs on worker 0, or None if more is needed.
+
+        Plain HTTP requests are handed off later, by ``RequestHead``.
+        """
         if protocol == MQTT:
             return outlives(data)
         if protocol != HTTP:
@@ -103,7 +100,7 @@ class HttpHandoff:
         return OVER_WEBSOCKET.search(data, 0, end) is not None
 
     def serve(self, arrival: PendingConnection) -> Protocol:
-        """The protocol of one connection."""
+        """Connect to worker 0 and return the protocol for the client's side."""
         remote = arrival.remote
         port = remote.port if isinstance(remote, IPv4Address | IPv6Address) else 0
         head = HandoffHeader(
@@ -130,12 +127,12 @@ class HttpHandoff:
 
 
 class SpliceEnd(Protocol):
-    """One of two connections that carry the same bytes."""
+    """One of two connections that are spliced together."""
 
     other: SpliceEnd
 
     def connectionMade(self) -> None:
-        """When both are there, each is read as fast as the other takes it."""
+        """Once both ends are connected, apply each one's backpressure to the other."""
         assert self.transport is not None
         if self.other.transport is None:
             self.transport.pauseProducing()  # type: ignore[attr-defined]  # all stream transports have it
@@ -146,23 +143,23 @@ class SpliceEnd(Protocol):
         self.other.transport.resumeProducing()  # type: ignore[attr-defined]  # as above
 
     def dataReceived(self, data: bytes) -> None:
-        """For the other one."""
+        """Copy the data to the other end."""
         if self.other.transport is not None:
             self.other.transport.write(data)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """The other one ends when all is written."""
+        """Close the other end after flushing it."""
         self.end()
 
     def end(self) -> None:
-        """Both end."""
+        """Close both ends."""
         for each in (self, self.other):
             transport, each.transport = each.transport, None
             if transport is not None:
                 each.close(transport)
 
     def close(self, transport: Any) -> None:
-        """When all is written."""
+        """Close one transport after flushing it."""
         transport.unregisterProducer()
         transport.loseConnection()
 
@@ -176,7 +173,7 @@ class PrimaryEnd(SpliceEnd):
         self._head = head
 
     def connectionMade(self) -> None:
-        """Say whose it is, and what came meanwhile."""
+        """Send the header and any data that the client has already sent."""
         assert self.transport is not None
         if self.other.transport is None:
             self.transport.loseConnection()
@@ -195,18 +192,18 @@ class ClientEnd(SpliceEnd):
         self._deadline: TimerCall | None = None
 
     def close(self, transport: Any) -> None:
-        """A client that does not take what is left is cut off: nobody counts it any more."""
+        """Close with a deadline, because the connection no longer counts towards any limit."""
         self._deadline = self._entrance.wheel.after(TAKE_S, transport.abortConnection)
         super().close(transport)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """As ``SpliceEnd``."""
+        """Close the other end and cancel the deadline."""
         super().connectionLost(reason)
         if self._deadline is not None:
             self._deadline.cancel()
 
     def dataReceived(self, data: bytes) -> None:
-        """The first bytes come before the other connection stands."""
+        """Forward the data, or buffer it until worker 0 is connected."""
         if self.far.transport is None:
             self.early += data
         else:
@@ -214,14 +211,14 @@ class ClientEnd(SpliceEnd):
 
 
 class HandoffReceiver(Protocol):
-    """Worker 0's side: reads the head, then the connection is like one of its own."""
+    """Reads a handoff header in worker 0, then treats the connection as if it had been accepted there."""
 
     def __init__(self, entrances: dict[str, ListenerContext]) -> None:
         self._entrances = entrances
         self._data = b""
 
     def dataReceived(self, data: bytes) -> None:
-        """Look for the whole head."""
+        """Buffer data until the header is complete, then start protocol detection."""
         self._data += data
         if len(self._data) < LENGTH.size:
             return
@@ -244,17 +241,17 @@ class HandoffReceiver(Protocol):
             certificate=head.certificate, channel=head.channel, key=head.key,
         )  # fmt: skip
         arrival.local = head.local
-        # As where it came in: a proxy's connections are not counted until it says whose they are.
+        # As in the accepting worker, a trusted proxy's connection is not counted until it names the client.
         entrance.arrive("" if entrance.locality.trusts(head.host) else head.host)
         greeting = ProtocolDetector(arrival)
         pass_on(self.transport, greeting)
-        arrival.unix = head.unix  # until now it was about this connection, which has no options of TCP
+        arrival.unix = head.unix  # it was True so that no TCP options were set on the handoff socket
         greeting.dataReceived(self._data[end:])
 
 
 @implementer(IProtocolFactory)
 class HandoffFactory(Factory):
-    """For the socket at ``ADDRESS``."""
+    """Accepts handed-off connections on the Unix socket at ``ADDRESS``."""
 
     noisy = False
 
@@ -262,5 +259,4 @@ class HandoffFactory(Factory):
         self._entrances = entrances
 
     def buildProtocol(self, addr: object) -> HandoffReceiver:
-        """One connection."""
         return HandoffReceiver(self._entrances)

@@ -1,4 +1,4 @@
-"""Which of a node's processes this is."""
+"""Identifies a worker process within its node, and determines how many workers to run."""
 
 from __future__ import annotations
 
@@ -15,9 +15,17 @@ from relay.node.workers.sockets import SharedSockets
 
 @attrs.define(eq=False)
 class WorkerIdentity:
-    """``number``: 0 is the node itself. ``path``: the configuration's file; ``logfile``: where the log is written;
-    ``folder`` has the sockets of the links; ``start`` is another text at each start of the node. ``complete``: all have
-    been there. ``node``: the node's number in its cluster; 0: it has none."""
+    """A worker's number, and the settings that it shares with the other workers.
+
+    Attributes:
+        number: The worker's number. The primary worker is 0.
+        path: The path of the configuration file.
+        logfile: The path of the log file.
+        folder: The directory of the Unix sockets that link the workers.
+        start: A token that is different for each start of the node.
+        complete: Whether all workers have come up.
+        node: The node's number in its cluster, or 0 outside a cluster.
+    """
 
     number: int
     count: int
@@ -31,25 +39,25 @@ class WorkerIdentity:
 
 
 def first(config: Config, path: str | None, logfile: str) -> WorkerIdentity | None:
-    """Worker 0; None where the node has one process alone."""
+    """Return the identity of worker 0, or None if the node has a single process."""
     count = count_of(config)
     return WorkerIdentity(0, count, SharedSockets(count), path, logfile, complete=False) if count > 1 else None
 
 
 def count_of(config: Config) -> int:
-    """How many processes a node has."""
+    """Return the number of worker processes, resolving ``auto`` from the available cores."""
     if config.workers != "auto":
         return config.workers
     return min(len(os.sched_getaffinity(0)), 64) if can_share() else 1
 
 
 def can_share() -> bool:
-    """Whether the system spreads connections over all processes that listen on a port."""
+    """Return whether the OS balances connections across processes that share a port."""
     return sys.platform == "linux" and hasattr(socket, "SO_REUSEPORT")
 
 
 def problems(config: Config) -> Iterator[str]:
-    """Sentences for what does not go with several workers."""
+    """Yield a message for each setting that is incompatible with multiple workers."""
     if not can_share() and config.workers != "auto":
         yield "workers: this system does not spread the connections of a port over processes (Linux does); set it to 1"
     for name in ("mesh", "redis", "bus"):

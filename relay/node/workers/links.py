@@ -1,4 +1,4 @@
-"""Messages between the clients of all workers: the links of nodes, over Unix sockets in a folder of the node's user."""
+"""Routes clients' messages between workers, using the cluster's link protocol over private Unix sockets."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ NAME: Final = "workers"
 TOLD_S: Final = 0.2
 BOOT_BYTES: Final = 6
 PAGES_BYTES: Final = 16 << 20
-"""Beside a client's message, pages of histories have to fit into a frame."""
+"""Extra frame capacity, because links carry pages of history as well as clients' messages."""
 ADDRESS: Final = "unix:{}/{}"
 
 
 class WorkerLinkService(NodeService):
-    """Where a node has several workers. On the links, worker 0 is node 1."""
+    """Links this worker to all the others. On the links, worker ``n`` has node number ``n + 1``."""
 
     def __init__(self, node: NodeServices) -> None:
         assert node.place is not None
@@ -69,7 +69,8 @@ class WorkerLinkService(NodeService):
         sharing = SharedTableSync(node[CoreService].hub, node[CoreService].sessions, node[AuthService].revocations)
         self.tables = WorkerTables(node.place.number, node.place.count, sharing.tables, lambda: self.work)
         self._owns = section is None or not node.keeps_data
-        """Whether the exchange is not the cluster's member's."""
+        """Whether this service owns the exchange. In a cluster, worker 0 uses the cluster service's exchange instead.
+        """
         self._meet: Callable[[], object] = _nothing
         if section is None:
             self.connector = NodeConnector(node, self._node, self._boot, links, options, self.tables)
@@ -90,7 +91,7 @@ class WorkerLinkService(NodeService):
         return self.connector.extend(found)
 
     def _join_cluster(self, node: NodeServices) -> None:
-        """The workers of all nodes are neighbours."""
+        """Set up routing in a cluster, where the workers of all nodes are peers."""
         from relay.cluster.routing.worker_transport import SecondaryWorkerTransport
         from relay.node.cluster.service import ClusterNodeService, message_options
 
@@ -120,18 +121,18 @@ class WorkerLinkService(NodeService):
             self.tables.serve_cluster(self.work, node[ClusterNodeService].shared)
 
     def follow(self, lost: Callable[[int], object], back: Callable[[int], object]) -> None:
-        """``lost(worker)`` is called for each that ends or is silent, ``back(worker)`` for each that comes."""
+        """Register ``lost(worker)`` for workers that exit or go silent, and ``back(worker)`` for those that connect."""
         self._lost.append(lost)
         self._back.append(back)
 
     def startService(self) -> None:
-        """Link to the others, who may come later."""
+        """Listen for links and connect to the other workers, which may not have started yet."""
         super().startService()
         if not self._place.folder:
-            # A short path, as sockets need one, that only this user may enter.
+            # The path must be short enough for Unix sockets, and private to this user.
             self._place.folder = tempfile.mkdtemp(prefix="relay-")
         own, folder = self._place.number, self._place.folder
-        Path(folder, str(own)).unlink(missing_ok=True)  # of a worker that was killed
+        Path(folder, str(own)).unlink(missing_ok=True)  # left behind if the previous worker was killed
         self._listen(ADDRESS.format(folder, own), AcceptFactory(self._links))
         if not own:
             self._listen(PAGES.format(folder), HandoffFactory(self._entrances))
@@ -148,7 +149,7 @@ class WorkerLinkService(NodeService):
         endpoint.listen(factory).addCallback(self._ports.append)
 
     def stopService(self) -> Deferred[Any] | None:
-        """Leave the others."""
+        """Close the links. Worker 0 also removes the socket directory."""
         super().stopService()
         if self._owns:
             self.exchange.stop()
@@ -158,7 +159,7 @@ class WorkerLinkService(NodeService):
 
     @staticmethod
     def occurred(node: NodeServices, occurrence: LifecycleEvent) -> None:
-        """Something that worker 0 tells webhooks."""
+        """Forward a lifecycle event to worker 0, which sends the webhooks."""
         node[WorkerLinkService].work.tell(0, "occurred", in_trace(occurrence))
 
     def _remove(self, _: object) -> None:
@@ -172,7 +173,7 @@ class WorkerLinkService(NodeService):
 
 
 class _Transport(TcpTransport):
-    """Workers come and go with the node; the log has that already."""
+    """A transport that does not log link changes, because the supervisor already logs workers' starts and exits."""
 
     def __init__(self, *parts: Any) -> None:
         super().__init__(*parts)
@@ -183,10 +184,10 @@ class _Lines(LinkLog):
     __slots__ = ()
 
     def not_reached(self, node: int, address: str, why: str) -> None:
-        """It starts."""
+        """Log nothing, because the worker is still starting."""
 
     def changed(self, node: int, *, stands: bool) -> None:
-        """It came, or is gone."""
+        """Log nothing, because the supervisor reports this."""
 
 
 def _each(work: InternalRpc, functions: list[Callable[[int], object]], node: int) -> None:
@@ -196,4 +197,4 @@ def _each(work: InternalRpc, functions: list[Callable[[int], object]], node: int
 
 
 def _nothing(*told: object) -> None:
-    """Nobody wants to know."""
+    """Ignore a callback."""

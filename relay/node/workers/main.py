@@ -1,7 +1,7 @@
-"""A worker beside worker 0: ``python -m relay.node.workers.main DESCRIPTOR``, started by it.
+"""The entry point of a secondary worker. Worker 0 runs it as ``python -m relay.node.workers.main DESCRIPTOR``.
 
-It has the same capabilities, ends when worker 0 does, and is told by it what a node is told by signals. SIGTERM makes
-it say goodbye to its clients; a service manager sends that to all processes at once.
+The worker runs the same services as worker 0 and exits when worker 0 does. Reload and drain commands arrive on the
+control channel. SIGTERM also starts a drain, because service managers send it to all processes at once.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ SAID: Final = ("relay.protocols.listen", "relay.node.descriptors")
 
 
 class WorkerProcess:
-    """The node's capabilities in this process, with what worker 0 tells."""
+    """Runs the node's services in a secondary worker, and handles commands from worker 0."""
 
     def __init__(
         self,
@@ -56,12 +56,12 @@ class WorkerProcess:
         self._ready = False
         self._config = config
         self._line = ControlChannel(end, reactor, self._heard, self._alone)
-        # Who connects waits in the kernel until this worker knows what there is.
+        # Start without listeners. Connections wait in the kernel until this worker has the shared state.
         config = msgspec.structs.replace(config, listeners=())
         self.parts = NodeServices(config, reactor, capabilities(config, place), place=place, levels=levels)
 
     def start(self) -> None:
-        """Serve clients. Raises ``ConfigError``."""
+        """Start the services. May raise ``ConfigError``."""
         parts, reactor = self.parts, self._reactor
         parts.privilegedStartService()  # type: ignore[no-untyped-call]  # twisted's is untyped
         parts.startService()  # type: ignore[no-untyped-call]  # as above
@@ -106,7 +106,7 @@ class WorkerProcess:
         self.parts.drain().addBoth(lambda _: self._stop())
 
     def _alone(self) -> None:
-        """Worker 0 is gone, and what this one needs with it."""
+        """Stop, because worker 0 has exited and this worker depends on it."""
         self._stop()
 
     def _stop(self) -> None:
@@ -117,22 +117,22 @@ class WorkerProcess:
 
 
 def taken(note: ControlMessage, files: list[int], sockets: SharedSockets) -> Config:
-    """The configuration in a note, and the sockets that come with it."""
+    """Unpack a ``configure`` message: pass its sockets to ``sockets`` and return this worker's configuration."""
     sockets.give({key: socket.socket(fileno=file) for key, file in zip(note.listeners, files[1:], strict=True)})
     config = read(files[0])
     sockets.listeners = config.listeners
-    # What worker 0 has said already.
+    # Suppress the informational messages that worker 0 has already logged.
     levels = dict.fromkeys(SAID, "warn") | config.log.levels
     return msgspec.structs.replace(
         config,
         log=msgspec.structs.replace(config.log, levels=levels, file=note.logfile),
-        # The others are worker 0's.
+        # Listeners without a socket here are served by worker 0 only.
         listeners=tuple(each for each in config.listeners if (each.label, each.address) in note.listeners),
     )
 
 
 def main() -> None:
-    """Be that worker until worker 0 ends it."""
+    """Run a secondary worker until worker 0 stops it."""
     end = socket.socket(fileno=int(sys.argv[1]))
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     signal.signal(signal.SIGUSR1, signal.SIG_IGN)

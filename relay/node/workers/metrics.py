@@ -1,4 +1,4 @@
-"""The metrics of all workers as those of one node: sums, but for what the table says."""
+"""Combines the metrics of all workers. Values are summed, except for those in ``HIGHEST`` and ``FIRST``."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from relay.node.service import NodeServices
 from relay.node.workers.links import WorkerLinkService
 
 Row = tuple[str, str, str, list[tuple[str, dict[str, str], float]]]
-"""Name, text, kind, and samples of a family."""
+"""A metric family's name, help text, type and samples."""
 
 WAIT_S: Final = 2.0
-"""A worker that has not answered by then is left out."""
+"""The timeout after which a worker's metrics are skipped."""
 HIGHEST: Final = ("relay_event_loop_lag_seconds", "relay_event_loop_lag_max_seconds", "relay_cluster_messages_up")
 FIRST: Final = ("process_start_time_seconds", "relay_last_values", "relay_last_value_bytes")
-"""Every worker has the same, or worker 0 speaks for all."""
+"""Metrics taken from worker 0 only, because they are the same in every worker or describe the whole node."""
 
 
 class MetricsAggregator:
-    """Of one worker. ``families`` gives its own."""
+    """Gathers the metrics of all workers, and answers requests for this worker's own ``families``."""
 
     def __init__(self, node: NodeServices, families: Callable[[], Iterable[Metric]]) -> None:
         assert node.place is not None
@@ -46,7 +46,7 @@ class MetricsAggregator:
         answer(rows, None)
 
     async def all(self) -> Iterable[Metric]:
-        """Those of all workers together."""
+        """Return the combined metrics of all workers."""
         asked = [self._ask(worker) for worker in range(1, self._count)]
         found = [rows for _, rows in await DeferredList(asked) if rows is not None]
         families = {each.name: each for each in self._families()}
@@ -68,7 +68,7 @@ class MetricsAggregator:
         self._links.work.ask(worker, "metrics", None, list[Row], done)
         return asked.addTimeout(WAIT_S, self._reactor).addErrback(_late)
 
-    # What several workers have is counted once.
+    # Users and channels that exist in several workers are counted once.
 
     def _users(self) -> Iterator[tuple[str, int]]:
         places, workers = self._links.exchange.directory.places, self._workers()
@@ -87,7 +87,7 @@ class MetricsAggregator:
             yield name, len(own) + more
 
     def _workers(self) -> int:
-        """Those of this node, as bits."""
+        """Return a bitmask of the peers that are workers of this node."""
         work = self._links.work
         return sum(each.known.bit for each in self._links.exchange.neighbours.all if work.who_is(each.node) >= 0)
 
@@ -110,5 +110,5 @@ def _add(family: Metric, samples: list[tuple[str, dict[str, str], float]]) -> No
 
 
 def _late(failure: Failure) -> None:
-    """A worker that does not answer is left out; any other error is ours."""
+    """Skip a worker that timed out. Any other error is a bug and propagates."""
     failure.trap(TimeoutError)

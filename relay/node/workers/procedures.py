@@ -1,4 +1,7 @@
-"""The procedures ``$raft.…`` and ``$config.…`` at another worker: worker 0 answers, the door is at the client."""
+"""Forwards ``$raft.…`` and ``$config.…`` calls from secondary workers to worker 0.
+
+Access is checked in the worker to which the client is connected.
+"""
 
 from __future__ import annotations
 
@@ -26,13 +29,13 @@ from relay.wire import kinds
 from relay.wire.message import Message
 
 Asked = tuple[int, str, bytes, int, str, str, Permit]
-"""A number; name, body and codec of the pull; realm, user and permissions of who asks."""
+"""A forwarded call: its ID, name, body and codec, and the caller's realm, user and permissions."""
 Said = tuple[bytes, int]
 
 
 @implementer(ILocalProvider)
 class ProcedureProxy:
-    """``local``: whether clients of this machine may call them."""
+    """Provides the procedures in a secondary worker. ``local`` is whether clients on this host may call them."""
 
     def __init__(self, hub: Hub, work: InternalRpc, local: bool) -> None:
         self._work = work
@@ -45,7 +48,7 @@ class ProcedureProxy:
         work.take("raft goes on", tuple[int, Said], self._more)
 
     def pull(self, session: Session, message: Message, answer: IResponder) -> None:
-        """As ``ILocalProvider``."""
+        """Forward a call to worker 0 and pass its replies to ``answer``."""
         self._count = number = self._count + 1
         self._open[number] = answer
         answer.on_cancel = partial(self._work.tell, 0, "raft no more", number)
@@ -57,7 +60,7 @@ class ProcedureProxy:
         self._work.ask(0, "raft", (number, message.name, message.body, message.codec, *who), Said, done)
 
     def push(self, session: Session, message: Message) -> None:
-        """As ``ILocalProvider``."""
+        """Raise ``NoProvider``, because these procedures accept calls only."""
         raise errors.NoProvider(f"{message.name} accepts no pushes", temporary=False)
 
     def _more(self, worker: int, told: tuple[int, Said], answer: Answer) -> None:
@@ -77,7 +80,7 @@ class ProcedureProxy:
 
 @implementer(IResponder)
 class _Back:
-    """The way back to another worker."""
+    """Sends the replies to a forwarded call back to the secondary worker."""
 
     def __init__(self, more: Callable[[Said], object], end: Answer) -> None:
         self.done = False
@@ -104,7 +107,7 @@ class _Back:
 
 
 class ProcedureServer:
-    """Worker 0's side."""
+    """Runs forwarded calls in worker 0."""
 
     def __init__(self, hub: Hub, work: InternalRpc) -> None:
         self._hub = hub
@@ -114,7 +117,7 @@ class ProcedureServer:
         work.take("raft no more", int, lambda worker, number, answer: self._cancel((worker, number)))
 
     def lost(self, worker: int) -> None:
-        """Nobody waits there any more."""
+        """Cancel the calls of a worker that has gone away."""
         for key in [key for key in self._open if key[0] == worker]:
             self._cancel(key)
 

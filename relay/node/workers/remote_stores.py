@@ -1,5 +1,7 @@
-"""Worker 0's stores, as the other workers have them: the same interfaces, over ``work``. Histories are in
-``relay.cluster.routing.remote_history``."""
+"""Store proxies through which secondary workers use worker 0's stores over RPC.
+
+The proxy for histories is in ``relay.cluster.routing.remote_history``.
+"""
 
 from __future__ import annotations
 
@@ -15,31 +17,31 @@ from relay.interfaces.records import LastValue
 
 @implementer(IPresence)
 class RemotePresenceStore:
-    """When users were last here, for the other workers."""
+    """Reads and writes users' last-seen times through worker 0."""
 
     def __init__(self, work: Callable[[], InternalRpc]) -> None:
         self._work = work
 
     def seen(self, batch: Sequence[tuple[str, str, int]]) -> None:
-        """Users whose last session has ended."""
+        """Record the times at which users' last sessions ended."""
         self._work().tell(0, "seen", batch)
 
     def last_seen(self, realm: str, user: str, done: Callable[[int | RelayError], None]) -> None:
-        """Unix time in ms."""
+        """Call ``done`` with the user's last-seen time in Unix milliseconds, or with an error."""
         self._work().ask(0, "last seen", (realm, user), int, lambda found, error: done(error or found))
 
 
 @implementer(ILastValues)
 class RemoteLastValues:
-    """The copy of last values on the disk, for the other workers."""
+    """Persists last values (retained messages) through worker 0."""
 
     def __init__(self, work: Callable[[], InternalRpc]) -> None:
         self._work = work
 
     def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
-        """Have these."""
+        """Store ``batch``, then call ``done`` with an error or None."""
         self._work().ask(0, "keep values", batch, None, lambda _, error: done(error))
 
     def take(self) -> Sequence[LastValue]:
-        """They come when the link stands."""
+        """Return nothing. Worker 0 sends the stored values once the link is up."""
         return ()

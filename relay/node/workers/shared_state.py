@@ -1,11 +1,9 @@
-"""What the workers of a node have together: worker 0's stores and queues, and who hears what happens.
+"""Shares worker 0's histories, queues and last values with the other workers.
 
-================  ====================================================================================================
-histories         worker 0 stores and tells each worker that has members (``stores``)
-queues            worker 0 leads all of them, as a node of a cluster leads some
-last values       in every worker's memory; worker 0 writes them, and tells them to who comes later
-occurrences       go to worker 0, which has the webhooks
-================  ====================================================================================================
+- Worker 0 stores histories, and sends each publication to the workers that have subscribers.
+- Worker 0 leads all queues, in the same way as a cluster node leads some.
+- Every worker has the last values in memory. Worker 0 persists them and sends them to workers that start later.
+- Lifecycle events go to worker 0, which sends the webhooks.
 """
 
 from __future__ import annotations
@@ -47,7 +45,7 @@ NUMBER_BITS: Final = 62
 
 @implementer(IQueueRouting)
 class PrimaryQueueRouting(QueueTransport):
-    """Worker 0, which is ``first`` on the links, leads all queues, as soon as ``is_open``."""
+    """Routes all queue requests to worker 0, whose number on the links is ``first``. It leads once ``is_open()``."""
 
     def __init__(self, first: int, exchange: MessageExchange, is_open: Callable[[], bool]) -> None:
         super().__init__(exchange.delivery.node, exchange)
@@ -55,17 +53,21 @@ class PrimaryQueueRouting(QueueTransport):
         self._is_open = is_open
 
     def leader(self, realm: str, queue: str) -> int:
-        """As ``IQueueRouting``."""
+        """Return the number of worker 0."""
         return self._first
 
     def leads(self, realm: str, queue: str) -> bool:
-        """As ``IQueueRouting``."""
+        """Return whether this is worker 0 and its queues are open."""
         return self._node == self._first and self._is_open()
 
 
 class SharedStateService(NodeService):
-    """``history`` gives those of the core. ``ready`` fires when another worker than 0 is linked and knows what there
-    is: whoever subscribed before would miss it."""
+    """Serves the shared state in worker 0, and accesses it remotely in the other workers.
+
+    Attributes:
+        ready: Fires in a secondary worker once it is linked and has the current state. A client that subscribed
+            earlier would miss that state.
+    """
 
     def __init__(self, node: NodeServices) -> None:
         self.ready: Deferred[None] = Deferred()
@@ -82,7 +84,7 @@ class SharedStateService(NodeService):
         self._telling = HistoryFanout(links.exchange, work, core.hub.wheel, core.router.histories.told)
         section = node.config.cluster
         self._shares = section is not None and not section.alone
-        """Whether histories and queues are a cluster's."""
+        """Whether histories and queues are replicated across a cluster."""
         self._look: Callable[[], object] = _nothing
         self._begun: Callable[[], object] = _nothing
         self._settled: Callable[[], Deferred[None]] | None = None
@@ -98,15 +100,18 @@ class SharedStateService(NodeService):
             links.connector.migrations.share(lambda then: self._settle(partial(self._catch_up, then)))
 
     def tick(self, now_s: float) -> None:
-        """Tell the workers what has changed in the cluster."""
+        """Send any change in the cluster's state to the other workers."""
         self._look()
 
     def history(self, kind: str) -> IHistory:
-        """One for all workers."""
+        """Return the ``memory`` or ``durable`` history store that all workers share."""
         return self._histories[kind]
 
     def _catch_up(self, then: Callable[[bool], object]) -> None:
-        """``then(True)`` when the clients here were told of all that was stored before: the answer comes behind it."""
+        """Call ``then(True)`` once local clients have been sent everything stored so far.
+
+        A round trip to worker 0 is enough, because its reply follows those publications on the link.
+        """
         if self._number:
             self._work.ask(0, "told", None, None, lambda found, error: then(error is None))
         else:
@@ -136,7 +141,7 @@ class SharedStateService(NodeService):
         self._links.follow(ProcedureServer(hub, work).lost, workers.greet)
         stores = member.stores
         if stores is not None:
-            # Every node's worker 0 tells its own, when it has applied it.
+            # Each node's worker 0 notifies its own workers when it applies the entry.
             own = HistoryServer(stores.history, lambda _, done: self._telling.tell((), done), self._telling.when_known)
             own.serve("durable", work)
 
@@ -169,7 +174,7 @@ class SharedStateService(NodeService):
         self._begun, self._settled = replicated.start, replicated.settled
 
     def drain(self) -> Deferred[None] | None:
-        """What its sessions have left is known to the cluster before the worker ends."""
+        """Wait until this worker's session changes have reached the cluster."""
         return None if self._settled is None else self._settled().addTimeout(SETTLE_S, self._node.reactor)
 
     # --- worker 0 -----------------------------------------------------------------------------------------------------
@@ -210,7 +215,7 @@ class SharedStateService(NodeService):
         work.take("values", None, self._begins)
 
     def _begins(self, worker: int, _: None, answer: Answer) -> None:
-        """It serves clients no sooner than worker 0, which may wait for its cluster, and for revoked tokens."""
+        """Let a worker start only after worker 0, which may be waiting for its cluster and for revoked tokens."""
         meeting = self._exchange.delivery.meeting
         if meeting.over:
             self._tell_values(worker, None, answer)
@@ -218,7 +223,7 @@ class SharedStateService(NodeService):
             meeting.after(partial(self._tell_values, worker, None, answer))
 
     def _tell_values(self, worker: int, left: list[LastValue] | None, answer: Answer) -> None:
-        """All last values, in steps."""
+        """Send all last values to ``worker``, one batch per reactor iteration."""
         if left is None:
             left = list(self._core.router.last_values.records())
         self._work.tell(worker, "values", left[:STEP])
@@ -242,7 +247,7 @@ class SharedStateService(NodeService):
             self._learnt.found(found, _nothing)
 
         def missed(worker: int, content: None, answer: Answer) -> None:
-            """Worker 0 had given this one up: who follows a history comes back and recovers."""
+            """Disconnect history subscribers so that they recover the publications that this worker missed."""
             histories, hub = self._core.router.histories, self._core.hub
             for realm in list(hub.realms.values()):
                 kept = [each for each in realm.channels.values() if not each.pattern and histories.plan(each.name)]
@@ -254,7 +259,7 @@ class SharedStateService(NodeService):
         work.take("values", list[LastValue], values)
 
     def startService(self) -> None:
-        """Ask what there is already."""
+        """Request the current state from worker 0."""
         super().startService()
         self._begun()
         if self._number:
@@ -265,7 +270,7 @@ class SharedStateService(NodeService):
             if error is None:
                 self.ready.callback(None)
             else:
-                self._core.hub.wheel.after(AGAIN_S, self._begin)  # the link was lost: not all of it has come
+                self._core.hub.wheel.after(AGAIN_S, self._begin)  # the link was lost before all values arrived
 
         self._work.ask(0, "values", None, None, told)
 
@@ -275,4 +280,4 @@ def _at_once(then: Callable[[], object]) -> None:
 
 
 def _nothing(*told: Any) -> None:
-    """Nobody waits for it."""
+    """Ignore a callback."""

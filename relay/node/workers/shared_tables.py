@@ -1,6 +1,7 @@
-"""What all workers have: users' memberships and revoked tokens. Worker 0 has the order, and tells who comes later.
+"""Replicates users' channel memberships and revoked tokens to all workers.
 
-    put ─▶ worker 0 ─▶ ``changed(value, before)`` on every worker ─▶ done
+Worker 0 orders the changes and broadcasts them, and each worker then calls the table's ``changed(value, before)``
+handler. A worker that starts later receives all rows.
 """
 
 from __future__ import annotations
@@ -24,14 +25,14 @@ log = Logger(namespace="relay.workers")
 
 Changed = Callable[[bytes | None, bytes | None], object]
 Row = tuple[str, str, bytes | None]
-"""Table, name and value; None: there is none any more."""
+"""A table, a row name and a value, which is None if the row was deleted."""
 ROWS_MAX: Final = 1000
-"""In one message."""
+"""The most rows in one message."""
 
 
 @implementer(ISharedTables)
 class WorkerTables:
-    """One per worker, whose number is ``number``. ``tables``: who hears of the changes of each."""
+    """Worker ``number``'s copy of the shared tables. ``tables`` maps each table to its change handler."""
 
     def __init__(self, number: int, count: int, tables: Mapping[str, Changed], work: Callable[[], InternalRpc]) -> None:
         self._number = number
@@ -41,7 +42,7 @@ class WorkerTables:
         self._known: dict[tuple[str, str], bytes] = {}
 
     def serve(self, work: InternalRpc) -> None:
-        """Take what the others have."""
+        """Register the RPC handlers for changes from other workers."""
         if self._number:
             work.take("changed", list[Row], lambda worker, rows, answer: self._changed(rows))
         else:
@@ -49,7 +50,7 @@ class WorkerTables:
             work.take("want", Row, self._put)
 
     def serve_cluster(self, work: InternalRpc, shared: ReplicatedTables) -> None:
-        """Worker 0 of a cluster's node: the cluster has the order, and rows go by their keys there."""
+        """Register worker 0's handlers in a cluster, where Raft orders the changes and rows use the cluster's keys."""
 
         def put(worker: int, row: tuple[str, str, bytes], answer: Answer) -> None:
             def failed(failure: Failure) -> None:
@@ -73,7 +74,7 @@ class WorkerTables:
         shared.on_changed.append(changed)
 
     def greet(self, worker: int) -> None:
-        """It has just come: worker 0 tells it all."""
+        """In worker 0, send all rows to a worker that has just connected."""
         if not self._number:
             rows = [(table, name, value) for (table, name), value in self._known.items()]
             for at in range(0, len(rows), ROWS_MAX):
@@ -82,13 +83,13 @@ class WorkerTables:
     # --- IShared --------------------------------------------------------------------------------------------------
 
     async def put(self, table: str, name: str, value: bytes) -> None:
-        """Have it on all workers. Raises ``RelayError``."""
+        """Set a row on all workers. May raise ``RelayError``."""
         done: Deferred[None] = Deferred()
         self._ask("put", (table, name, value), lambda _, error: done.errback(error) if error else done.callback(None))
         await done
 
     def want(self, table: str, name: str, value: bytes | None) -> None:
-        """The same, without waiting; None: remove it."""
+        """Set a row without waiting, or delete it if ``value`` is None."""
         self._ask("want", (table, name, value), _done)
 
     def _ask(self, what: str, row: Row, done: Answer) -> None:
@@ -110,7 +111,7 @@ class WorkerTables:
                 self._tables[table](value, before)
 
     def _note(self, table: str, name: str, value: bytes | None) -> bytes | None:
-        """What there was before."""
+        """Update the local copy of a row and return its previous value."""
         before = self._known.pop((table, name), None)
         if value is not None:
             self._known[table, name] = value

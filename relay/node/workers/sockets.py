@@ -1,9 +1,10 @@
-"""The listening sockets of all workers. Worker 0 makes them, while low ports may be had, and keeps a copy of each.
+"""The listening sockets of all workers. Worker 0 creates them while it is privileged, and keeps a copy of each.
 
-The kernel spreads connections over the sockets of a port (SO_REUSEPORT). It does so by address, and by the number of
-sockets: as the copies stay open, a worker that dies loses no connection that it had not accepted, and datagrams of one
-client always come to the same worker. Of a Unix socket, and of one that systemd passes, all workers have the same one:
-whoever is free accepts. Endpoints of other kinds, and STUN, are worker 0's alone.
+With SO_REUSEPORT, the kernel picks a socket from the client's address and the number of sockets. Because the copies
+stay open, unaccepted connections survive a worker's death, and a client's datagrams always reach the same worker.
+
+Unix sockets and sockets from systemd are shared by all workers, and any free worker accepts. Other endpoint types and
+STUN are served by worker 0 only.
 """
 
 from __future__ import annotations
@@ -22,31 +23,33 @@ from relay.protocols.datagram.sockets import bound_socket
 from relay.protocols.listener import endpoint_words, shared_socket, unix_socket
 
 FREE_PORT: Final = 1024
-"""Ports below are for who is privileged."""
+"""The lowest port that does not require privileges."""
 SHARED: Final = ("tcp", "tcp6", "udp", "unix", "systemd")
 
 Key = tuple[str, str]
-"""Label and address of a listener."""
+"""A listener's label and address."""
 
 
 class SharedSockets:
-    """Of one process: worker 0 makes those of all ``count``; another one has what it was ``given``."""
+    """One process's listening sockets. Worker 0 creates them for all ``count`` workers; the others are ``given``
+    theirs.
+    """
 
     def __init__(self, count: int = 0, given: dict[Key, socket.socket] | None = None) -> None:
         self.listeners: tuple[Listener, ...] = ()
-        """In a further worker: all of the node, also those that are worker 0's alone."""
+        """In a secondary worker, all of the node's listeners, including those that only worker 0 serves."""
         self._count = count
         self._given = given or {}
         self._made: dict[Key, list[socket.socket]] = {}
 
     def own(self, listener: Listener) -> socket.socket | None:
-        """This process's socket for ``listener``; None: it has to make one itself. Raises ``OSError``."""
+        """Return this process's socket for ``listener``, or None if it is not shared. May raise ``OSError``."""
         if not self._count:
             return self._given.get(_key(listener))
         return self._all(listener)[0] if can_share(listener) else None
 
     def of(self, number: int, listeners: Iterable[Listener]) -> dict[Key, socket.socket]:
-        """Those of the worker ``number``. Raises ``OSError``."""
+        """Return the sockets for worker ``number``, recreating any that were closed. May raise ``OSError``."""
         found = {}
         for each in listeners:
             if can_share(each):
@@ -57,8 +60,11 @@ class SharedSockets:
         return found
 
     def give_up(self, number: int) -> None:
-        """That worker is away for longer: have the others get its connections. Those of low ports may not be had again,
-        and datagrams are to find their worker: these sockets stay."""
+        """Close the TCP sockets of a worker that will be down for a while, so that the others get its connections.
+
+        Privileged ports stay open because they could not be bound again, and UDP sockets so that datagrams keep their
+        worker.
+        """
         for made in self._made.values():
             each = made[number]
             if each.fileno() < 0:
@@ -68,13 +74,13 @@ class SharedSockets:
                     each.close()
 
     def give(self, given: dict[Key, socket.socket]) -> None:
-        """There are other listeners."""
+        """Replace this worker's sockets, closing the previous ones."""
         before, self._given = self._given, given
         for each in before.values():
             each.close()
 
     def keep(self, listeners: Iterable[Listener]) -> None:
-        """Close those of all other listeners."""
+        """Close the sockets of every listener that is not in ``listeners``."""
         wanted = {_key(each) for each in listeners}
         for key in self._made.keys() - wanted:
             made = self._made.pop(key)
@@ -92,7 +98,7 @@ class SharedSockets:
 
 
 def _sockets(listener: Listener, count: int) -> Iterator[socket.socket]:
-    """So many for one listener. Raises ``OSError``, ``ConfigError``."""
+    """Yield ``count`` sockets for one listener. May raise ``OSError`` or ``ConfigError``."""
     kind = endpoint_words(listener.address)[0]
     if kind in ("unix", "systemd"):
         first = unix_socket(listener) if kind == "unix" else _passed(listener)
@@ -111,14 +117,14 @@ def _bound(listener: Listener) -> socket.socket:
 
 
 def _passed(listener: Listener) -> socket.socket:
-    """That of systemd."""
+    """Return the socket that systemd passed for the listener."""
     found = serverFromString(cast(Any, None), listener.address)  # no reactor is needed to read it
     assert isinstance(found, AdoptedStreamServerEndpoint)
     return socket.fromfd(found.fileno, found.addressFamily, socket.SOCK_STREAM)
 
 
 def can_share(listener: Listener) -> bool:
-    """Whether all workers serve it."""
+    """Return whether all workers can serve the listener."""
     return endpoint_words(listener.address)[0] in SHARED and listener.transport != "stun"
 
 
@@ -127,7 +133,7 @@ def _key(listener: Listener) -> Key:
 
 
 def _at_port(listener: Listener, port: int) -> Listener:
-    """The others get the port that the system chose for the first."""
+    """Return ``listener`` with ``port`` filled in, so that all workers bind the port that the first was given."""
     words = endpoint_words(listener.address)
     if words[0] == "udp":
         return msgspec.structs.replace(listener, address=":".join([*words[:-1], str(port)]))

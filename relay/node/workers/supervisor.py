@@ -1,10 +1,7 @@
-"""The other workers, as worker 0 has them: started, told what changes, started again when they die, stopped.
+"""Starts, reconfigures, restarts and stops the secondary workers from worker 0.
 
-::
-
-    start ─▶ starting ─up─▶ up ──ended──▶ waiting ─▶ starting …       drain ─▶ ended, and nobody is started again
-                │ failed, ended                │ at once when it was up for ``LIVED_S``, else after 1, 2, 4 … 10 s
-                └──────────────────────────────┘
+A worker that exits is restarted immediately if it ran for at least ``LIVED_S``, and otherwise after 1, 2, 4 and up to
+10 seconds. No worker is restarted once the node is draining.
 """
 
 from __future__ import annotations
@@ -31,14 +28,14 @@ LIVED_S: Final = 5.0
 AGAIN_S: Final = 1.0
 AGAIN_S_MAX: Final = 10.0
 STOP_S: Final = 15.0
-"""A worker that has not ended so long after worker 0 is done is killed: more than its goodbyes take …"""
+"""How long to wait for a worker to exit before killing it. This is longer than disconnecting clients takes."""
 HANDED_OVER_S: Final = 5.0
-"""… unless it may still hand sessions over to other nodes, or did so no longer ago than this."""
+"""A worker is also never killed until this long after its deadline for migrating sessions to other nodes."""
 LOOK_S: Final = 0.02
 
 
 class Worker:
-    """One of them."""
+    """Supervises one secondary worker process."""
 
     def __init__(self, number: int, crew: WorkerSupervisor) -> None:
         self.number = number
@@ -51,7 +48,7 @@ class Worker:
         self._call: IDelayedCall | None = None
 
     def start(self) -> None:
-        """Have it run; when there is no room for one more process, a while later."""
+        """Spawn the process, retrying with backoff if that fails."""
         self._call = None
         try:
             self._run()
@@ -82,7 +79,7 @@ class Worker:
         self.configure(crew.config)
 
     def configure(self, config: Config) -> None:
-        """Tell it the configuration, and give it its sockets."""
+        """Send the worker its configuration and sockets."""
         if self._line is None:
             return
         crew = self._crew
@@ -104,12 +101,12 @@ class Worker:
             os.close(file)
 
     def tell(self, what: str) -> None:
-        """A note without more."""
+        """Send a control message that has no arguments."""
         if self._line is not None:
             self._line.send(ControlMessage(what))
 
     def give_up(self) -> None:
-        """It is not started again."""
+        """Cancel a scheduled restart."""
         if self._call is not None:
             self._call.cancel()
             self._call = None
@@ -122,7 +119,7 @@ class Worker:
             log.error("worker {number} cannot start: {error}", number=self.number, error=note.text)
 
     def _lost(self) -> None:
-        """It has ended, or is about to."""
+        """Kill and restart the worker after its control channel has closed."""
         self._line = None
         self.up = False
         process, crew = self.process, self._crew
@@ -146,7 +143,7 @@ class Worker:
 
 
 class WorkerSupervisor(NodeService):
-    """Of worker 0, where the configuration wants more than one."""
+    """Supervises all secondary workers. It runs in worker 0 only."""
 
     def __init__(self, node: NodeServices) -> None:
         assert node.place is not None
@@ -158,41 +155,41 @@ class WorkerSupervisor(NodeService):
         self.workers = [Worker(number, self) for number in range(1, self.place.count)]
 
     def startService(self) -> None:
-        """Start them."""
+        """Start the workers."""
         super().startService()
         for each in self.workers:
             each.start()
 
     def came(self) -> None:
-        """One more is up."""
+        """Mark the node as complete if all workers are now up."""
         if not self.place.complete and all(each.up for each in self.workers):
             self.place.complete = True
             log.info("{count} workers serve the clients", count=self.place.count)
 
     def reconfigure(self, config: Config) -> None:
-        """Tell them, when this process has taken it."""
+        """Send the workers the new configuration, which this process has already applied."""
         self.config = config
         self.place.sockets.keep(config.listeners)
         for each in self.workers:
             each.configure(config)
 
     def reopen(self) -> None:
-        """The log's file was moved away."""
+        """Have the workers reopen the log file."""
         for each in self.workers:
             each.tell("reopen")
 
     def drain(self) -> None:
-        """They say goodbye to their clients while this process does."""
+        """Have the workers drain their clients while this process drains its own."""
         self.stopping = True
         self._handing_over_until_s = self.reactor.seconds() + self.config.timing.handover_max_s
-        # As long as a copy of a socket is open, connections come that nobody accepts any more.
+        # Close the socket copies too, or the kernel would queue connections that no worker accepts.
         self.reactor.callLater(self.config.timing.unready_s, self.place.sockets.keep, ())
         for each in self.workers:
             each.give_up()
             each.tell("drain")
 
     def stopService(self) -> Deferred[None]:
-        """Wait for their end: until then they need what this process has."""
+        """Wait for the workers to exit, because they depend on this process's services until then."""
         super().stopService()
         if not self.stopping:
             self.drain()

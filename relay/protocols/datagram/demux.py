@@ -1,14 +1,15 @@
-"""Listeners of different transports on one UDP address: whose each datagram is. The first row that fits decides:
+"""Demultiplexes datagrams when several transports share one UDP address. The first matching row wins:
 
 ======  ===============================================================================================================
-stun    STUN's cookie at bytes 4 to 8; or 0x40 to 0x7F first, from a client with an allocation (RFC 9443)
-udp     a hello, or a packet with the id of one of its connections; STUN where there is no listener for it
-quic    a long header of version 1 or 2, or a packet with the id of one of its connections
-kcp     all else: encrypted, its datagrams begin with anything
+stun    STUN's cookie at bytes 4 to 8, or a first byte of 0x40 to 0x7F from a client with an allocation (RFC 9443)
+udp     a hello, a packet with a known connection ID, or STUN if there is no STUN listener
+quic    a long header of version 1 or 2, or a packet with a known connection ID
+kcp     everything else, because its encrypted datagrams can start with any bytes
 ======  ===============================================================================================================
 
-Without KCP the rest goes by its first byte, so that clients of connections that are gone are told so. Each port has a
-descriptor of its own for the one socket, and closes it when it is done; whichever reads, sorts for all.
+Without KCP, unmatched datagrams are routed by their first byte, so that clients of closed connections can be notified.
+Each port has its own descriptor for the shared socket and closes it independently. Whichever port reads a batch
+dispatches it for all of them.
 """
 
 from __future__ import annotations
@@ -23,23 +24,23 @@ QUIC_BITS: Final = 0xC0
 
 
 class DemuxedPort(Protocol):
-    """A port, as its door sees it."""
+    """The interface that the demultiplexer needs from a port."""
 
     def receive(self, batch: Batch) -> None:
-        """Datagrams have come."""
+        """Handle a batch of datagrams."""
 
     def claims(self, datagram: bytes, place: Address) -> bool:
-        """Whether a datagram, which is not empty, is its own beyond reasonable doubt."""
+        """Return whether a non-empty datagram almost certainly belongs to this port."""
 
 
 class DatagramDemux:
-    """One address. ``members``: by transport, in ``ORDER``, each with its socket."""
+    """Dispatches the datagrams of one address. ``members`` maps each transport to its port and socket, in ``ORDER``."""
 
     def __init__(self) -> None:
         self.members: dict[str, tuple[DemuxedPort, socket.socket]] = {}
 
     def receive(self, batch: Batch) -> None:
-        """Sort, and hand on."""
+        """Split a batch between the ports that claim its datagrams."""
         members = [port for port, _ in self.members.values()]
         if len(members) == 1:
             members[0].receive(batch)
@@ -59,7 +60,7 @@ class DatagramDemux:
 
 
 class DatagramDemuxRegistry:
-    """Those of a node."""
+    """Tracks the demultiplexer of each UDP address on which the node listens."""
 
     def __init__(self) -> None:
         self._doors: dict[Address, DatagramDemux] = {}
@@ -67,8 +68,11 @@ class DatagramDemuxRegistry:
     def join(
         self, port: DemuxedPort, transport: str, address: str, reuse_port: bool, given: socket.socket | None
     ) -> tuple[socket.socket, DatagramDemux]:
-        """A socket for ``port``: ``given``, that of another transport at ``address``, or a new one. Raises
-        ``ConfigError`` or ``OSError``."""
+        """Add ``port`` to the demultiplexer for ``address``, and return its socket and that demultiplexer.
+
+        The socket is ``given``, or a duplicate of another transport's socket, or a newly bound one. Binding may raise
+        ``ConfigError`` or ``OSError``.
+        """
         door = self._doors.get(datagram_address(address))
         if given is None and door is not None and transport not in door.members:
             made = next(iter(door.members.values()))[1].dup()
@@ -81,15 +85,15 @@ class DatagramDemuxRegistry:
         return made, door
 
     def leave(self, port: DemuxedPort, door: DatagramDemux) -> None:
-        """It is about to close its socket."""
+        """Remove a port that is about to close its socket."""
         for name in [name for name, (each, _) in door.members.items() if each is port]:
             del door.members[name]
         self._doors = {place: each for place, each in self._doors.items() if each.members}
 
     def ports(self, transport: str) -> list[DemuxedPort]:
-        """All of that transport."""
+        """Return all ports of one transport."""
         return [door.members[transport][0] for door in self._doors.values() if transport in door.members]
 
     def numbers(self) -> set[int]:
-        """The numbers of all ports."""
+        """Return the UDP port numbers in use."""
         return {place[1] for place in self._doors}

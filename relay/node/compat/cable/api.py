@@ -1,7 +1,6 @@
-"""The API of Cable on the operations of ours: its back ends work as they are, but that they need a key.
+"""Cable's server API, implemented with relay's admin operations. Cable backends only need to add an API key.
 
-``CableApi`` is what both of its faces do; the one over HTTP is here, the one over gRPC in
-``relay.node.compat.cable.grpc``.
+``CableApi`` holds the logic. The HTTP front end is in this module and the gRPC one in ``relay.node.compat.cable.grpc``.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from relay.wire import kinds, names
 
 Answer = TypeVar("Answer", bound=Reply)
 Reached = tuple[int, int]
-"""How many sessions a message was for, and how many got it."""
+"""The numbers of sessions that a message was addressed to and delivered to."""
 
 USERS_MAX: Final = 100_000
 PARAMETERS_MAX: Final = 16
@@ -38,14 +37,14 @@ TEXT: Final = (b"Content-Type", b"text/plain; charset=utf-8")
 
 
 class CableApi:
-    """For one caller; all of them raise ``RelayError``."""
+    """Runs Cable's API methods on behalf of one caller. Every method may raise ``RelayError``."""
 
     def __init__(self, desk: AdminDispatcher, caller: Caller) -> None:
         self._desk = desk
         self._caller = caller
 
     async def is_online(self, user: str) -> bool:
-        """At any node."""
+        """Return whether the user has a session on any node."""
         return (await self._ask(users.SHOW_USER, user=user)).sessions > 0
 
     async def kick_user(self, user: str) -> None:
@@ -55,16 +54,16 @@ class CableApi:
         await self._ask(sessions.END_SESSIONS, user=user)
 
     async def kick_node(self, number: int) -> None:
-        """Remove it from the cluster."""
+        """Remove a node from the cluster."""
         await self._ask(cluster.REMOVE_MEMBER, node=number)
 
     async def send_to_all(self, kind: int, payload: bytes) -> Reached:
-        """To all sessions of the realm."""
+        """Send a message to every session in the realm."""
         done = await self._ask(messages.PUSH, name=_name(kind), everybody=True, metadata=TO_ALL, **_content(payload))
         return done.addressed, done.reached
 
     async def send_to_user(self, user: str, kind: int, payload: bytes) -> Reached:
-        """That nobody is there is no error."""
+        """Send a message to a user's sessions. It is not an error if the user is offline."""
         if not user:
             raise errors.BadBody("uid is needed")
         try:
@@ -74,7 +73,7 @@ class CableApi:
         return done.addressed, done.reached
 
     async def send_to_channel(self, channel: str, kind: int, payload: bytes) -> Reached:
-        """To its members."""
+        """Publish a message to a channel's subscribers."""
         metadata = {KIND: str(kind)} if _name(kind) != NAMES[0] else {}
         done = await self._ask(messages.PUBLISH, channel=names.to_name(channel), metadata=metadata, **_content(payload))
         return done.reached, done.reached
@@ -85,17 +84,17 @@ class CableApi:
             await self._ask(channels.SUBSCRIBE, channel=channel, user=user, role=role)
 
     async def leave(self, user: str, roles: Mapping[str, str]) -> None:
-        """End that."""
+        """Remove the user from these channels."""
         for channel, _ in _some(roles):
             await self._ask(channels.UNSUBSCRIBE, channel=channel, user=user)
 
     async def channels_of(self, user: str) -> dict[str, str]:
-        """With the user's role in each."""
+        """Return the user's channels, with the user's role in each."""
         found = await self._ask(users.SHOW_USER, user=user)
         return {names.to_text(each.channel): each.role for each in found.memberships}
 
     async def users_of(self, number: str) -> list[str]:
-        """Of that node; '': of all."""
+        """List the users on node ``number``, or on all nodes if it is empty."""
         found: list[str] = []
         after = ""
         while len(found) < USERS_MAX:
@@ -107,7 +106,7 @@ class CableApi:
         raise errors.LimitExceeded(f"more than {USERS_MAX} users; user.list of relay's own API has pages")
 
     async def inspect(self) -> Reply:
-        """In relay's own words."""
+        """Return the node's status, in relay's format rather than Cable's."""
         return await self._ask(node.SHOW_NODE)
 
     async def _ask(self, operation: Operation[Any, Answer], **fields: object) -> Answer:
@@ -152,7 +151,7 @@ class _Node(msgspec.Struct):
 
 
 async def _answer(methods: CableApi, request: Request, data: bytes) -> object:
-    """What a path answers; None for ``ok``."""
+    """Run the method for the request's path. Return the JSON result, or None for a plain ``ok``."""
     query = dict(parse_qsl(request.query, max_num_fields=PARAMETERS_MAX))
     user = query.get("uid", "")
     match request.path:
@@ -193,7 +192,7 @@ def _sent(methods: CableApi, request: Request, data: bytes) -> Awaitable[Reached
 async def _serve(desk: AdminDispatcher, keys: ApiKeyAuthenticator, request: Request) -> Response:
     data = await request.read()
     if from_other_page(request):
-        # /kickUser changes something by GET, which any page can have a browser send.
+        # /kickUser changes state with a GET request, which any web page can make a browser send.
         raise HttpError(HTTPStatus.FORBIDDEN, "pages of other origins may not use this API")
     found = keys.of_back_end(request)
     caller = traced(found if isinstance(found, Caller) else await found, request)
@@ -214,7 +213,7 @@ async def _serve(desk: AdminDispatcher, keys: ApiKeyAuthenticator, request: Requ
 def routes(
     desk: AdminDispatcher, keys: ApiKeyAuthenticator, request_bytes_max: int, ready: Callable[[], bool]
 ) -> list[Route]:
-    """For a ``Site``. ``ready``: whether the node takes work."""
+    """Return the HTTP routes of Cable's API. ``ready`` reports the node's readiness for ``/health``."""
 
     async def health(request: Request) -> Response:
         if not ready():

@@ -1,4 +1,4 @@
-"""Cable's service ``pb.CableService``; what its methods do is in ``relay.node.compat.cable.api``."""
+"""The gRPC front end of Cable's API, ``pb.CableService``. The logic is in ``relay.node.compat.cable.api``."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PATHS: Final = tuple(
 
 
 async def answer(desk: AdminDispatcher, keys: ApiKeyAuthenticator, request: Request, message: bytes) -> bytes:
-    """Of the method at one of ``PATHS``."""
+    """Authenticate and run a request for one of ``PATHS``, and return the encoded response."""
     found = keys.of_back_end(request)
     methods = CableApi(desk, traced(found if isinstance(found, Caller) else await found, request))
     try:

@@ -1,9 +1,10 @@
-"""The HTTP API of Centrifugo, on the same operations as ours: a back end with one of its libraries works as it is.
+"""Centrifugo's HTTP API, implemented with relay's admin operations so that its client libraries work unchanged.
 
     POST /api/METHOD  {…}                            ─▶  {"result": {…}}  or  {"error": {"code": 103, "message": …}}
-    POST /api         {"method": …, "params": {…}}   the same, as older libraries write it, a line each
+    POST /api         {"method": …, "params": {…}}   the legacy format, with one command per line
 
-Channels are those of its clients (``relay.dialects.centrifuge.channels``): ``news:today`` is ``news.today``.
+Channel names are translated as for Centrifuge clients (``relay.dialects.centrifuge.channels``): ``news:today`` becomes
+``news.today``.
 """
 
 from __future__ import annotations
@@ -34,23 +35,22 @@ if TYPE_CHECKING:
 
 PATH: Final = "/api"
 CHANNELS_MAX: Final = 10_000
-"""In the answer to ``channels``."""
+"""The most channels that the ``channels`` method returns."""
 STATUSES: Final = {102: 404, 104: 404, codes.UNRECOVERABLE: 416, codes.INTERNAL: 500}
-"""For libraries that want errors as HTTP has them; all others are 400."""
+"""HTTP statuses for libraries that request transport-level errors. All other error codes map to 400."""
 
 REASON_MAX: Final = 100
-"""Letters of why a client is sent away."""
+"""The maximum length of a disconnect reason, in characters."""
 
 MISTAKES: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
-"""In a body."""
+"""The exceptions raised for a malformed request body."""
 
 Json = dict[str, Any]
-"""Any: as JSON has it."""
+"""A JSON object."""
 
 
 class ApiParams(msgspec.Struct, frozen=True, kw_only=True):
-    """The parameters of all methods: each takes those that it knows. What relay has no words for is passed over, as the
-    libraries send more than their users ask for."""
+    """The parameters of all API methods. Unsupported ones are ignored, because the libraries send them by default."""
 
     channel: str = ""
     channels: tuple[str, ...] = ()
@@ -74,14 +74,14 @@ class ApiParams(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Disconnect(msgspec.Struct, frozen=True):
-    """How a connection ends."""
+    """The close code and reason to send to a client."""
 
     code: int = 0
     reason: str = ""
 
 
 class StreamPosition(msgspec.Struct, frozen=True):
-    """In a history."""
+    """A position in a channel's history."""
 
     offset: int = 0
     epoch: str = ""
@@ -92,7 +92,7 @@ Method = Callable[["CentrifugoMethods", ApiParams, Caller], Awaitable[Json]]
 
 
 class ApiError(Exception):
-    """An error of the API."""
+    """An error with a Centrifugo error code."""
 
     def __init__(self, code: int, text: str = "") -> None:
         super().__init__(text)
@@ -100,14 +100,14 @@ class ApiError(Exception):
 
 
 class CentrifugoMethods:
-    """What each method comes to."""
+    """Translates each Centrifugo API method into admin operations."""
 
     def __init__(self, desk: AdminDispatcher, wall: Callable[[], float]) -> None:
         self._desk = desk
         self._wall = wall
 
     async def carry_out(self, method: str, data: bytes, caller: Caller) -> Json:
-        """The result or the error of a method."""
+        """Run a method and return a JSON object with its ``result`` or ``error``."""
         if method not in METHODS:
             return {"error": codes.error(104, f"there is no method {method!r}")}
         try:
@@ -126,7 +126,7 @@ class CentrifugoMethods:
         return _place(reply)
 
     async def _broadcast(self, wanted: ApiParams, caller: Caller) -> Json:
-        """To each of them, and what became of it."""
+        """Publish to several channels and return the outcome for each."""
         steps = tuple(messages.Step(publish=_publication(wanted, each)) for each in wanted.channels)
         found = await self._desk.carry_out(messages.BATCH, messages.Batch(steps=steps), caller)
         return {"responses": [_stepped(each) for each in found.replies]}
@@ -169,7 +169,7 @@ class CentrifugoMethods:
         return {}
 
     async def _channels(self, wanted: ApiParams, caller: Caller) -> Json:
-        """Those that clients are in, by their pattern as shells have it."""
+        """List the channels that have subscribers, optionally filtered by a shell-style pattern."""
         found: dict[str, Json] = {}
         after = ""
         while True:
@@ -193,7 +193,7 @@ class CentrifugoMethods:
         return {}
 
     async def _unsubscribe(self, wanted: ApiParams, caller: Caller) -> Json:
-        """Whoever has subscribed: the server, or the client itself."""
+        """Unsubscribe a user, whether the server or the client created the subscription."""
         name, user = _channel(wanted.channel), _user(wanted)
         if not wanted.client:
             await self._desk.carry_out(channels.UNSUBSCRIBE, channels.Member(channel=name, user=user), caller)
@@ -202,7 +202,7 @@ class CentrifugoMethods:
         return {}
 
     async def _disconnect(self, wanted: ApiParams, caller: Caller) -> Json:
-        """All of a user's, or one, or all but some."""
+        """Disconnect one or all of a user's sessions, except those in the whitelist."""
         if not wanted.whitelist:
             await self._end(wanted, wanted.client, caller)
             return {}
@@ -218,13 +218,13 @@ class CentrifugoMethods:
                 return {}
 
     async def _end(self, wanted: ApiParams, session: str, caller: Caller) -> None:
-        """One session of the user; '': all."""
+        """Close one of the user's sessions, or all of them if ``session`` is empty."""
         said = wanted.disconnect or Disconnect()
         end = sessions.EndSessions(user=_user(wanted), session=session, text=said.reason[:REASON_MAX], code=said.code)
         await self._desk.carry_out(sessions.END_SESSIONS, end, caller)
 
     async def _refresh(self, wanted: ApiParams, caller: Caller) -> Json:
-        """A new token is needed by ``expire_at``, or now."""
+        """Require a new token by ``expire_at``, or immediately if ``expired`` is set."""
         within_s = 0.0 if wanted.expired else max(0.0, wanted.expire_at - self._wall())
         if wanted.expired or wanted.expire_at:
             asked = sessions.RefreshSessions(user=_user(wanted), session=wanted.client, within_s=within_s)
@@ -242,7 +242,7 @@ class CentrifugoMethods:
         }]}  # fmt: skip
 
     async def _batch(self, wanted: ApiParams, caller: Caller) -> Json:
-        """One after the other, in their order."""
+        """Run the commands sequentially."""
         if len(wanted.commands) > messages.MANY_MAX:
             raise ApiError(106, f"at most {messages.MANY_MAX} commands in a batch")
         replies: list[Json] = []
@@ -270,7 +270,7 @@ METHODS: Final[Mapping[str, Method]] = {
 
 
 class CentrifugoApi:
-    """The paths. ``wall``: Unix time in seconds."""
+    """Serves the API over HTTP. ``wall`` returns the Unix time in seconds."""
 
     def __init__(
         self, desk: AdminDispatcher, keys: ApiKeyAuthenticator, request_bytes_max: int, wall: Callable[[], float]
@@ -280,7 +280,7 @@ class CentrifugoApi:
         self._limits = RouteLimits(request_bytes_max, 60.0, None)
 
     def routes(self) -> list[Route]:
-        """For a ``Site``."""
+        """Return the API's HTTP routes."""
         return [
             Route("POST", PATH, self._old, self._limits), Route("POST", f"{PATH}/*", self._answer, self._limits),
         ]  # fmt: skip
@@ -305,7 +305,7 @@ class CentrifugoApi:
         return Response(msgspec.json.encode(said), status, [JSON, NO_STORE])
 
     async def _old(self, request: Request) -> Response:
-        """Method and parameters are in the body; there may be several, a line each, and so are the answers."""
+        """Handle the legacy format, which has one command per line of the body and one reply per line."""
         data = await request.read()
         caller = await self._caller(request)
         lines = [data] if is_json(data) else data.split(b"\n", messages.MANY_MAX)
@@ -366,7 +366,7 @@ def _stepped(step: messages.Stepped) -> Json:
 
 
 def _value(said: MessageShown | messages.Called) -> Any:
-    """A body as Centrifuge's clients get it in JSON."""
+    """Return a message body as Centrifuge's JSON clients receive it."""
     return next((each for each in (said.body, said.text, said.data) if each is not UNSET), None)
 
 

@@ -1,9 +1,9 @@
-"""The paths of Centrifuge's clients that have no WebSocket (``relay.dialects.centrifuge.http_streaming``).
+"""HTTP routes for Centrifuge clients that cannot use WebSocket (``relay.dialects.centrifuge.http_streaming``).
 
-    POST /connection/http_stream      the first commands ─▶ replies and pushes, for as long as the client listens
-    GET  /connection/sse?cf_connect=  the same as server-sent events
-    POST /emulation                   further commands, at any node
-    …/uni_http_stream, …/uni_sse      one way
+    POST /connection/http_stream      sends the first commands, then streams replies and pushes
+    GET  /connection/sse?cf_connect=  the same with server-sent events
+    POST /emulation                   sends further commands, through any node
+    …/uni_http_stream, …/uni_sse      unidirectional variants
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ if TYPE_CHECKING:
 
 PROTOBUF: Final = b"application/octet-stream"
 BEGINNING: Final = b"\r\n"
-"""Some clients wait for a first byte before they take the connection for open."""
+"""Sent first, because some clients do not consider the connection open until a byte arrives."""
 
 _emulation: Final = msgspec.json.Decoder(commands.Emulation).decode
 
 
 def routes(hub: Hub) -> list[Route]:
-    """For a ``Site``."""
+    """Return the routes of all of Centrifuge's HTTP transports."""
     found = [Route("POST", "/emulation", EmulationEndpoint(hub).take)]
     for name, made in {
         "http_stream": _lines, "sse": _events, "uni_http_stream": _one_way_lines, "uni_sse": _one_way_events,
@@ -49,7 +49,9 @@ def routes(hub: Hub) -> list[Route]:
 
 
 Make = Callable[[Any, bytes, Callable[[bytes], bytes]], "HttpStreamProtocol"]
-"""Makes a machine of its setting, what the client sends (its content type), and what makes a head of another one."""
+"""Creates a protocol from the listener context, the request's content type, and a function that builds the response
+headers for a content type.
+"""
 
 
 def _stream(make: Make) -> Callable[[Request], Any]:
@@ -84,7 +86,7 @@ def _one_way_events(setting: Any, sent: bytes, start: Callable[[bytes], bytes]) 
 
 
 def _in_query(request: Request) -> bytes:
-    """What the client says in the address."""
+    """Return the connect command from the ``cf_connect`` query parameter."""
     try:
         found = parse_qs(request.query, errors="strict", max_num_fields=100)
     except ValueError as error:
@@ -93,13 +95,13 @@ def _in_query(request: Request) -> bytes:
 
 
 class EmulationEndpoint:
-    """Takes further commands to their sessions, on this node or another one."""
+    """Handles ``/emulation`` by forwarding commands to their session on this node or another."""
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
 
     async def take(self, request: Request) -> Response:
-        """204: they are on their way; 404: nobody knows the session, and its client connects anew."""
+        """Respond with 204 if the commands were forwarded, or 404 if the session is unknown and must reconnect."""
         headers: Headers = shared(request)
         data = await request.read()
         try:
@@ -116,7 +118,7 @@ class EmulationEndpoint:
         return Response(status=HTTPStatus.NO_CONTENT, headers=headers)
 
     async def _elsewhere(self, realm: str, target: Target, data: bytes) -> bool:
-        """Whether another node has the session."""
+        """Forward the commands to other nodes, and return whether one of them has the session."""
         elsewhere = self._hub.elsewhere
         told: Deferred[DeliveryTally] = Deferred()
         if elsewhere is None or not elsewhere.tell(realm, target, Message(kinds.PUSH, "", data), None, told.callback):

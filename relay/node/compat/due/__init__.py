@@ -1,1 +1,1 @@
-"""relay as a gate or a node among those of due: docs/due.md."""
+"""Runs relay as a gate (gateway) or a node in a cluster of the due game framework. See docs/due.md."""

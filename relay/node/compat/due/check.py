@@ -1,4 +1,4 @@
-"""Checks of the section ``due_cluster`` across settings."""
+"""Checks the ``due_cluster`` section."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from relay.config.due import Due, DueCluster
 
 
 def problems(config: Config, section: DueCluster) -> Iterator[str]:
-    """Sentences that go on after the section's name."""
+    """Yield a message for each problem. The caller prefixes it with the section's name."""
     yield from _addresses(section)
     if config.workers != 1:
         yield ": a gate or node of due is one process; use workers: 1"

@@ -1,10 +1,10 @@
-"""relay as the gate before nodes of due.
+"""Runs relay as a due gate: the gateway between game clients and due's nodes.
 
-    a client's frame ─▶ its machine ─▶ the core: rates, hooks, permissions ─▶ ``DueGate.pull`` ─▶ deliver, to a node
-    a node's request ─▶ ``GateRequestHandler`` ─▶ the sessions
+    client frame ─▶ ``DueProtocol`` ─▶ core (rate limits, hooks, permissions) ─▶ ``DueGate.pull`` ─▶ due node
+    node request ─▶ ``GateRequestHandler`` ─▶ sessions
 
-The routes of the nodes are procedures in this node, unless a handler has that name. A node does not answer a frame: it
-pushes one, so the call ends as soon as it is passed on.
+Each route of a due node is registered as a local procedure, unless a handler already has that name. Nodes respond by
+pushing a frame rather than replying, so a call completes as soon as it has been forwarded.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ NOBODY: Final = "no such client"
 
 @attrs.define(eq=False)
 class GateClient:
-    """``uid``: as the nodes know it."""
+    """A client of the gate. ``cid`` and ``uid`` are the connection and user IDs by which due's nodes know it."""
 
     cid: int
     session: Session
@@ -48,7 +48,11 @@ class GateClient:
 
 @implementer(ILocalProvider)
 class DueGate:
-    """The clients as nodes see them, and the way of their frames; a plugin. ``forms``: of the listeners."""
+    """A plugin that tracks the gate's clients and forwards their frames to due's nodes.
+
+    Args:
+        forms: The frame layout of each due listener.
+    """
 
     name = "due_cluster"
 
@@ -68,7 +72,7 @@ class DueGate:
         self._cid = 0
 
     def peers_changed(self) -> None:
-        """Provide the routes that they have."""
+        """Register a procedure for each route that the known nodes serve."""
         self._nodes, local = RouteTable(self._peers.known.values()), self._hub.local
         for name in self._provided:
             del local[name]
@@ -77,8 +81,14 @@ class DueGate:
         self._hub.provide(dict.fromkeys(self._provided, self))
 
     def bind(self, client: GateClient, uid: int) -> Deferred[bool]:
-        """Have it speak for that user, 0 for nobody. Fires with False, and it is unbound, when the locator fails.
-        Raises ``RelayError``."""
+        """Bind a client to user ``uid``, or unbind it if that is 0.
+
+        Returns:
+            A Deferred that fires with False if the locator fails, in which case the client is unbound.
+
+        Raises:
+            RelayError: If the core rejects the binding.
+        """
         self._access.bind(client.session, str(uid) if uid else "")
 
         def undo_unless(known: bool) -> bool:
@@ -89,7 +99,7 @@ class DueGate:
         return self._follow(client).addCallback(undo_unless)
 
     def _follow(self, client: GateClient) -> Deferred[bool]:
-        """Tell the nodes whose its session is. due knows one connection of a user, so an older one is closed."""
+        """Report the session's user to the nodes. due allows one connection per user, so close any older one."""
         uid = uid_of(client.session.user)
         if uid != client.uid:
             self._unbind(client)
@@ -135,23 +145,23 @@ class DueGate:
     # --- ILocalProvider ---------------------------------------------------------------------------------------------
 
     def pull(self, session: Session, message: Message, answer: IResponder) -> None:
-        """Pass it on."""
+        """Forward a call to the due node that serves its route."""
         try:
             client = self._deliver(session, message, message.seq)
         except errors.RelayError as error:
             answer.fail(error)
             return
-        client.machine.asked.pop(message.seq, None)  # so that the client hears nothing of this reply
+        client.machine.asked.pop(message.seq, None)  # keeps the empty reply from being sent to the client
         answer.reply(b"", kinds.RAW)
 
     def push(self, session: Session, message: Message) -> None:
-        """Pass it on, with seq 0."""
+        """Forward a one-way message to a due node, with sequence number 0."""
         self._deliver(session, message, 0)
 
     # --- hooks ------------------------------------------------------------------------------------------------------
 
     def session_started(self, session: Session) -> None:
-        """One of due gets a cid."""
+        """Assign a connection ID to a new due client and notify the nodes."""
         if session.peer is not None and isinstance(session.peer.machine, DueProtocol):
             self._cid += 1
             client = GateClient(self._cid, session, session.peer.machine)
@@ -159,7 +169,7 @@ class DueGate:
             self._trigger(link.CONNECTED, client)
 
     def session_ended(self, session: Session, text: str) -> None:
-        """Tell the nodes."""
+        """Notify the nodes that a due client has disconnected."""
         client = self._of_session.pop(session, None)
         if client is not None:
             del self.clients[client.cid]
@@ -168,8 +178,10 @@ class DueGate:
 
 
 class GateRequestHandler:
-    """What nodes ask of a gate. A method gives the result of its request, and raises ``NoReceiver`` for a client that
-    is not here."""
+    """Handles the requests that due's nodes send to a gate.
+
+    Each request method returns its result, or raises ``NoReceiver`` if the client is not connected to this gate.
+    """
 
     events: tuple[int, ...] = ()
 
@@ -190,15 +202,15 @@ class GateRequestHandler:
         hub.hooks.add(self._gate)
 
     def routes(self) -> list[Route]:
-        """A gate has none."""
+        """Return no routes, because a gate serves none."""
         return []
 
     def peers_changed(self) -> None:
-        """There are other nodes."""
+        """Update the gate's routes after the set of nodes has changed."""
         self._gate.peers_changed()
 
     def serve(self, source: IncomingLink, request: Request) -> None:
-        """As ``Served``."""
+        """Run a node's request and reply with the result or an error code."""
         try:
             if request.route not in self._table:
                 raise errors.Unsupported("a gate has no such route")
@@ -215,7 +227,7 @@ class GateRequestHandler:
                 result.addCallback(lambda done: source.answer(request, link.OK if done else link.FAILED))
 
     def unlinked(self, source: IncomingLink) -> None:
-        """Clients do not depend on a node."""
+        """Do nothing. Clients stay connected when a node goes away."""
 
     def _bind(self, request: Request) -> Deferred[bool]:
         if request.uid <= 0:
@@ -250,7 +262,7 @@ class GateRequestHandler:
         return self._send(request, kinds.PUSH, "", list(self._sessions(request)))
 
     def _publish(self, request: Request) -> bytes:
-        """To the members at this node alone: the node of due asks each gate."""
+        """Publish to local subscribers only, because the due node sends the request to every gate."""
         name = names.to_name(request.text)
         found = [realm.channels[name] for realm in self._hub.realms.values() if name in realm.channels]
         members = [each for channel in found for each in channel.members if _speaks_due(each)]

@@ -1,9 +1,10 @@
-"""The connections between gates and nodes of due (``relay.dialects.due.link``). Each side opens its own.
+"""TCP links between due's gates and nodes. The frame format is in ``relay.dialects.due.link``.
 
-    Incoming   handshake ─▶ requests ─▶ ``LinkHandler`` ─▶ replies   closed for silence, and for frames that are none
-    Outgoing   connects with the first request; asks for no replies but that to its handshake
+Each side opens its own connection. An incoming link expects a handshake, passes requests to a ``LinkHandler``, and is
+closed if it goes silent or sends an invalid frame. An outgoing link connects on its first request and expects a reply
+only to its handshake.
 
-Nothing is sent again: what waits for a link that fails is lost, and the log says so.
+Nothing is retransmitted. Data queued for a link that fails is dropped, with a warning in the log.
 """
 
 from __future__ import annotations
@@ -33,22 +34,22 @@ HANDSHAKE_SEQ: Final = 1
 REPLY_BYTES_MAX: Final = 64
 ID_CHARACTERS_MAX: Final = 255
 RETRY_S: Final = 1.0
-"""A peer that could not be reached is left alone for so long: else each frame of each client would connect."""
+"""The delay before reconnecting to an unreachable peer. Without it, every client frame would start a connection."""
 WARN_S: Final = 10.0
 
 
 class LinkHandler(Protocol):
-    """Who is behind the incoming links."""
+    """Handles the requests that arrive on incoming links."""
 
     def serve(self, source: IncomingLink, request: Request) -> None:
-        """Carry it out, and ``answer`` it."""
+        """Run a request and reply with ``source.answer``."""
 
     def unlinked(self, source: IncomingLink) -> None:
-        """The last link of that instance has ended."""
+        """Handle the loss of the last link from a due instance."""
 
 
 class DueLinkFactory(protocol.Factory):
-    """What all links of this node share; makes the incoming ones. ``own``: its handshake."""
+    """Creates incoming links and holds the state that all links share. ``own`` is this node's handshake."""
 
     noisy = False
 
@@ -70,7 +71,7 @@ class DueLinkFactory(protocol.Factory):
         self._seldom = LogThrottle(clock, WARN_S)
 
     def warn(self, cause: str, sentence: str) -> None:
-        """Say something in the log, now and then for each ``cause``."""
+        """Log a warning, rate-limited per ``cause``."""
         others = self._seldom.due(cause)
         if others is not None:
             log.warn("due_cluster: {sentence}{others}", sentence=sentence, others=and_others(others))
@@ -78,7 +79,7 @@ class DueLinkFactory(protocol.Factory):
     # --- IProtocolFactory -------------------------------------------------------------------------------------------
 
     def buildProtocol(self, addr: IAddress | None) -> IncomingLink | None:
-        """None for who may not connect."""
+        """Create a link, or return None if the address is not allowed or the link limit is reached."""
         host = host_of(addr)
         if not self._networks.admits(host):
             self.warn("allow", f"{host} may not connect (due_cluster.allow)")
@@ -90,7 +91,7 @@ class DueLinkFactory(protocol.Factory):
 
 
 class _Link(protocol.Protocol):
-    """Frames in; out, a count of what the transport has been given since it was full."""
+    """The base class of links. Decodes incoming frames and bounds the data written while the transport is full."""
 
     transport: Any
 
@@ -102,24 +103,24 @@ class _Link(protocol.Protocol):
         self._closed = False
 
     def write(self, frame: bytes) -> None:
-        """Raises ``Full``."""
+        """Write a frame. Raise ``Full`` if too much data is already buffered."""
         if self._waiting_bytes is not None:
             _check_room(self._links, self._name, self._waiting_bytes + len(frame))
             self._waiting_bytes += len(frame)
         self.transport.write(frame)
 
     def abort(self, why: str) -> None:
-        """Close now."""
+        """Log the reason and close the link immediately."""
         self._closed = True
         self._links.warn(f"closed {self._name}", f"the link with {self._name} is closed: {why}")
         self.transport.abortConnection()
 
     def take(self, frame: bytes) -> None:
-        """Raises ``RemoteProtocolError``."""
+        """Handle one frame. Raise ``RemoteProtocolError`` if it is invalid."""
         raise NotImplementedError
 
     def too_large(self, error: FrameTooLarge) -> None:
-        """Raises it, unless the frame is to be passed over."""
+        """Raise ``error``. Subclasses may return instead, to skip the oversized frame."""
         raise error
 
     # --- IProtocol, IPushProducer -----------------------------------------------------------------------------------
@@ -142,11 +143,11 @@ class _Link(protocol.Protocol):
         self._waiting_bytes = None
 
     def stopProducing(self) -> None:
-        """``connectionLost`` follows."""
+        """Do nothing, because ``connectionLost`` follows."""
 
 
 class IncomingLink(_Link):
-    """``kind`` and ``id``: of the instance, as its handshake says."""
+    """A link opened by another due instance. ``kind`` and ``id`` identify the instance after its handshake."""
 
     def __init__(self, links: DueLinkFactory, host: str) -> None:
         super().__init__(links, host, links.frame_bytes_max)
@@ -156,7 +157,7 @@ class IncomingLink(_Link):
         self._deadline: IDelayedCall | None = None
 
     def answer(self, request: Request, code: int, result: bytes = b"") -> None:
-        """If that is wanted."""
+        """Reply to a request, if it expects a reply."""
         if request.seq and not self._closed:
             try:
                 self.write(link.reply(request, code, result))
@@ -164,7 +165,7 @@ class IncomingLink(_Link):
                 self.abort(str(error))
 
     def take(self, frame: bytes) -> None:
-        """As ``_Link``."""
+        """Handle the handshake, or pass a later request to the handler."""
         request = link.read(frame)
         if self.id and request.route != link.HANDSHAKE:
             self._links.served().serve(self, request)
@@ -175,7 +176,7 @@ class IncomingLink(_Link):
             raise RemoteProtocolError(f"a link begins with one handshake; an id has 1-{ID_CHARACTERS_MAX} characters")
 
     def too_large(self, error: FrameTooLarge) -> None:
-        """due's gates pass on a client's frame of any size: it must not cost the link of all."""
+        """Drop the frame. due's gates forward client frames of any size, and one must not break the shared link."""
         if not self.id:
             raise error
         self._links.warn("large", f"a frame from {self.id!r} is dropped: {error}")
@@ -199,12 +200,12 @@ class IncomingLink(_Link):
         self._deadline = self._links.clock.callLater(self._links.section.connect_s, self._look)
 
     def dataReceived(self, data: bytes) -> None:
-        """Anything is a sign of life."""
+        """Treat any data as a heartbeat."""
         self._heard_s = self._links.clock.seconds()
         super().dataReceived(data)
 
     def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
-        """Forget it."""
+        """Unregister the link, and notify the handler if it was the instance's last."""
         links = self._links
         self._closed = True
         links.incoming.discard(self)
@@ -215,7 +216,7 @@ class IncomingLink(_Link):
 
 
 class OutgoingLink(protocol.Factory):
-    """To one instance: one connection, so that all requests keep their order."""
+    """Sends requests to one due instance, over a single connection so that they stay in order."""
 
     noisy = False
 
@@ -229,7 +230,7 @@ class OutgoingLink(protocol.Factory):
         self._retry_s = 0.0
 
     def send(self, request: Request) -> None:
-        """Raises ``Full``, ``Unavailable``."""
+        """Send a request, connecting if needed. Raise ``Full`` or ``Unavailable`` if it cannot be queued."""
         frame, links = link.write(request), self._links
         if self._open is not None:
             self._open.write(frame)
@@ -245,7 +246,7 @@ class OutgoingLink(protocol.Factory):
             connecting.addTimeout(links.section.connect_s, links.clock).addCallbacks(self._greeted, self._failed)
 
     def close(self) -> None:
-        """Behind what was written, if the instance takes that within ``connect_s``."""
+        """Close the link after flushing it, waiting at most ``connect_s``."""
         if self._connecting is not None:
             self._connecting.cancel()
         if self._open is not None:
@@ -269,12 +270,11 @@ class OutgoingLink(protocol.Factory):
     # --- IProtocolFactory -------------------------------------------------------------------------------------------
 
     def buildProtocol(self, addr: IAddress | None) -> _Asking:
-        """The connection."""
         return _Asking(self._links, self._name, self._lost)
 
 
 class _Asking(_Link):
-    """``greeted`` fires with it when the handshake is answered."""
+    """The connection of an ``OutgoingLink``. ``greeted`` fires with it once the handshake is acknowledged."""
 
     def __init__(self, links: DueLinkFactory, name: str, lost: Callable[[_Asking], None]) -> None:
         super().__init__(links, name, REPLY_BYTES_MAX)

@@ -1,7 +1,7 @@
-"""Where due's nodes look for a user's gate, and say on which of them the user is: keys and events in a Redis.
+"""due's user locator: Redis keys and events that record which gate and nodes each user is bound to.
 
-    PREFIX:user:UID:gate    the gate's id              PREFIX:cluster:gate:event    relay publishes its changes
-    PREFIX:user:UID:node    a hash, alias → node id    PREFIX:cluster:node:event    relay follows those of the nodes
+    PREFIX:user:UID:gate    the gate's ID              PREFIX:cluster:gate:event    relay publishes its changes
+    PREFIX:user:UID:node    a hash, alias → node ID    PREFIX:cluster:node:event    relay subscribes to nodes' changes
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ UNBIND: Final = (
     "if redis.call('GET', KEYS[1]) == ARGV[1] then "
     "redis.call('DEL', KEYS[1]) redis.call('PUBLISH', ARGV[2], ARGV[3]) end"
 )
-"""Only if the user has not come to another gate since."""
+"""Deletes the binding only if the user has not moved to another gate."""
 
 
 class Event(msgspec.Struct):
-    """``id``, ``kind`` and ``alias`` are the instance's."""
+    """A change of binding. ``id``, ``kind`` and ``alias`` describe the gate or node concerned."""
 
     uid: int
     type: int
@@ -36,7 +36,11 @@ class Event(msgspec.Struct):
 
 
 class Locator:
-    """For the gate ``id_``. ``nodes``: of each of its users, the id of the node by alias."""
+    """Publishes the user bindings of gate ``id_`` and caches those users' node bindings.
+
+    Attributes:
+        nodes: Maps each bound user to the node ID for each node alias.
+    """
 
     def __init__(
         self, section: DueLocator, id_: str, endpoint: IStreamClientEndpoint, clock: IReactorTime,
@@ -55,22 +59,22 @@ class Locator:
         self._events = RedisConnection(endpoint, login, outages, clock, self._subscribe, _nothing, self._heard)
 
     def start(self) -> None:
-        """Connect, and go on while Redis is away."""
+        """Start connecting. The gate starts even if Redis is down."""
         self._commands.start()
         self._events.start()
 
     def stop(self) -> Deferred[Any]:
-        """Close behind what was written."""
+        """Close the connections after flushing them."""
         return gatherResults([self._commands.stop(), self._events.stop()])
 
     def bind(self, uid: int) -> Deferred[bool]:
-        """The user is at this gate; fires with whether the nodes can know, when ``nodes`` has the user's."""
+        """Bind the user to this gate and load the user's entry in ``nodes``. Fire with True if both succeed."""
         self.nodes.setdefault(uid, {})
         changed = self._change(BIND, uid, BIND_GATE)
         return gatherResults([changed, self._read(uid)]).addCallback(all)
 
     def unbind(self, uid: int) -> None:
-        """The user is not at this gate any more."""
+        """Remove the user's binding to this gate."""
         self.nodes.pop(uid, None)
         self._change(UNBIND, uid, UNBIND_GATE)
 
@@ -98,7 +102,7 @@ class Locator:
         return asked.addCallbacks(lambda _: True, failed)
 
     def _read_all(self, _: object) -> None:
-        """Events may have been missed."""
+        """Reload all node bindings after a reconnect, because events may have been missed."""
         for uid in self.nodes if self._commands.protocol is not None else ():
             self._read(uid)
 
@@ -119,4 +123,4 @@ class Locator:
 
 
 def _nothing() -> None:
-    """``OutageLog`` has said it in the log."""
+    """Ignore a disconnect, which ``OutageLog`` has already logged."""

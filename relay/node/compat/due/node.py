@@ -1,10 +1,9 @@
-"""relay as a node behind gates of due: each client of a gate is a connection of the core, without a socket.
+"""Runs relay as a due node. Each client of a due gate appears in the core as a connection without a socket.
 
-    trigger, deliver ─▶ ``RemoteClient`` ─▶ a machine of due ─▶ the core
-    what the machine writes ─▶ push; a handler's bind ─▶ bind; the core's goodbye ─▶ disconnect, to the gate
+Trigger and deliver requests go through a ``RemoteClient`` to a ``DueProtocol``. In the other direction, written frames
+become push requests, a handler's bind becomes a bind request, and closing the session becomes a disconnect request.
 
-Heartbeats are the gate's business. A client that is unknown here begins with its next frame, so either side may start
-again while the other goes on.
+The gate handles heartbeats. A frame from an unknown client starts a new session, so either side can restart on its own.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ TRANSPORT: Final = "due-gate"
 
 
 class RemoteClients:
-    """The clients of all gates. ``entrance``: has their listener, which has no socket."""
+    """Tracks the clients of all due gates. ``entrance`` is the context of their socketless listener."""
 
     events: tuple[int, ...] = (link.CONNECTED, link.BOUND, link.DISCONNECTED)
 
@@ -53,7 +52,7 @@ class RemoteClients:
         self._guests: dict[tuple[str, int], RemoteClient] = {}
 
     def routes(self) -> list[Route]:
-        """Those of the table, and those that have a handler."""
+        """Return the routes to register: those configured and those that have a handler."""
         form = self._form
         numbers = {each.route for each in self._entrance.listener.due.routes}
         handled = (form.route_of(name) for name in self._hub.local if name.startswith(PREFIX))
@@ -61,10 +60,10 @@ class RemoteClients:
         return [Route(each, authorized=each in form.stateful) for each in sorted(numbers)]
 
     def peers_changed(self) -> None:
-        """A gate is looked for when something is sent to it."""
+        """Do nothing. Gates are looked up when there is something to send."""
 
     def serve(self, source: IncomingLink, request: Request) -> None:
-        """As ``Served``."""
+        """Run a gate's request and reply with success or failure."""
         try:
             self._serve(source, request)
         except errors.RelayError as error:
@@ -74,7 +73,7 @@ class RemoteClients:
             source.answer(request, link.OK)
 
     def unlinked(self, source: IncomingLink) -> None:
-        """Nobody would say when its clients leave."""
+        """Drop the gate's clients, because their disconnects could no longer be reported."""
         for key in [each for each in self._guests if each[0] == source.id and source.kind == link.GATE]:
             self._guests.pop(key).gone()
 
@@ -83,7 +82,7 @@ class RemoteClients:
             raise errors.Unsupported("as a node, relay takes the events and frames of gates only")
         key = (source.id, request.target)
         if request.route == link.TRIGGER and request.kind in (link.CONNECTED, link.DISCONNECTED):
-            # A gate that has started again counts its cids anew, maybe before its old links are found dead.
+            # A restarted gate reuses connection IDs, possibly before its old links are detected as dead.
             if key in self._guests:
                 self._guests.pop(key).gone()
             if request.kind == link.DISCONNECTED:
@@ -109,8 +108,11 @@ class RemoteClients:
 
 
 class RemoteClient:
-    """One client of a gate, and the transport of its connection. ``may_return``: the core has closed that, but the
-    client stays at its gate, where other nodes serve it."""
+    """One client of a due gate, acting as the transport of its connection to the core.
+
+    Attributes:
+        may_return: True if the core closed the connection but the client remains at its gate for other nodes.
+    """
 
     def __init__(self, entrance: ListenerContext, access: NodeApi, peers: Peers, gate: str, cid: int) -> None:
         self.may_return = False
@@ -120,9 +122,11 @@ class RemoteClient:
         self._gate = gate
         self._cid = cid
         self._uid = 0
-        """At the gate, once it has all that was sent to it."""
+        """The user ID that the gate will have once it has processed everything sent to it."""
         self._reported = 0
-        """As the gate last said; frames that were under way when a handler bound the user still say the old one."""
+        """The user ID last reported by the gate. Frames in flight when a handler binds the user still carry the old
+        one.
+        """
         self._applied = 0
         arrival = PendingConnection(entrance, None, "")
         arrival.local = False
@@ -130,12 +134,12 @@ class RemoteClient:
         self._stream = DialectStreamProtocol(entrance, _Peer(arrival, self, machine), machine)
 
     def begin(self) -> None:
-        """Its session begins."""
+        """Start the client's session."""
         self._entrance.arrive("")
         self._stream.makeConnection(self)
 
     def take(self, request: Request) -> None:
-        """An event or a frame. Raises ``RelayError``."""
+        """Handle an event or frame from the gate. Raise ``RelayError`` if its user cannot be bound."""
         if request.uid != self._reported:
             self._reported = self._uid = request.uid
         session = getattr(self._stream.connection, "session", None)
@@ -147,16 +151,16 @@ class RemoteClient:
             self._stream.dataReceived(request.frame)
 
     def gone(self) -> None:
-        """The connection ends."""
+        """End the connection to the core."""
         if self._stream.transport is not None:
             self._stream.connectionLost(Failure(ConnectionDone()))
 
     def push(self, frame: bytes) -> bool:
-        """To the client; False: it is lost."""
+        """Send a frame to the client through its gate. Return False if it could not be sent."""
         return self._peers.tell(self._gate, Request(link.PUSH, 0, link.CONNECTION, self._cid, 0, frame))
 
     def speaks_for(self, user: str) -> None:
-        """Tell the gate, if it does not know."""
+        """Send the gate a bind or unbind request if the session's user has changed."""
         before, uid = self._uid, uid_of(user)
         if uid != before and (uid or self._applied == self._reported):
             self._uid = uid
@@ -164,7 +168,7 @@ class RemoteClient:
             self._peers.tell(self._gate, request)
 
     def closed(self, reason: int) -> None:
-        """By the core."""
+        """Have the gate disconnect the client, unless the core closed it because this node is unavailable."""
         self.may_return = reason in (kinds.DRAIN, kinds.UNAVAILABLE)
         if not self.may_return:
             request = Request(link.DISCONNECT, 0, link.CONNECTION, self._cid)
@@ -173,31 +177,31 @@ class RemoteClient:
     # --- StreamTransport --------------------------------------------------------------------------------------------
 
     def write(self, data: bytes) -> None:
-        """Frames go by ``push``, each alone: for a client on WebSocket the gate makes one message of each."""
+        """Do nothing. Frames are sent singly with ``push``, because the gate makes a WebSocket message of each."""
 
     def loseConnection(self) -> None:
-        """Soon."""
+        """End the connection in the next reactor iteration."""
         self._entrance.clock.callLater(0, self.gone)
 
     def abortConnection(self) -> None:
-        """Now."""
+        """End the connection immediately."""
         self.gone()
 
     def registerProducer(self, producer: object, streaming: bool) -> None:
-        """The link has the limit."""
+        """Do nothing, because the link enforces the buffer limit."""
 
     def unregisterProducer(self) -> None:
-        """Likewise."""
+        """Do nothing, because producers are never registered."""
 
     def pauseProducing(self) -> None:
-        """The link is that of all clients, and is read on; the core bounds what it holds."""
+        """Do nothing. The shared link cannot pause for one client, and the core bounds what it buffers."""
 
     def resumeProducing(self) -> None:
-        """Likewise."""
+        """Do nothing, because reading is never paused."""
 
 
 class _Machine(DueProtocol):
-    """Without heartbeats; tells ``guest`` whose the session is."""
+    """A due protocol without heartbeats that reports changes of user to its ``RemoteClient``."""
 
     def __init__(self, entrance: ListenerContext, guest: RemoteClient) -> None:
         self.guest = guest
@@ -238,7 +242,7 @@ class _Peer(Peer):
         return _Line(machine, self.outbox)
 
     def freshen(self) -> None:
-        """Nothing waits here."""
+        """Do nothing, because no frames are buffered here."""
 
     def last_frame(self, reason: int, text: str) -> bytes:
         if self._io is not None:

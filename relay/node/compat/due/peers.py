@@ -1,4 +1,4 @@
-"""The instances of due that this node works with, and its link to each."""
+"""The known due gates and nodes, and the outgoing link to each."""
 
 from __future__ import annotations
 
@@ -13,7 +13,14 @@ from relay.node.compat.due.links import DueLinkFactory, OutgoingLink
 
 
 class Peers:
-    """``known``: by id. ``endpoint`` leads to a host and port."""
+    """Sends requests to due instances by ID.
+
+    Attributes:
+        known: The instances, by ID.
+
+    Args:
+        endpoint: Returns the client endpoint for a host and port.
+    """
 
     def __init__(self, links: DueLinkFactory, endpoint: Callable[[str, int], IStreamClientEndpoint]) -> None:
         self.links = links
@@ -22,7 +29,7 @@ class Peers:
         self._outgoing: dict[str, OutgoingLink] = {}
 
     def use(self, instances: Iterable[Instance]) -> bool:
-        """These are all there are; False: they were before."""
+        """Replace the known instances, closing obsolete links. Return whether anything changed."""
         before, self.known = self.known, {each.id: each for each in instances}
         for id_ in list(self._outgoing):
             if id_ not in self.known or self.known[id_].endpoint != before[id_].endpoint:
@@ -30,7 +37,7 @@ class Peers:
         return before != self.known
 
     def send(self, id_: str, request: Request) -> None:
-        """Raises ``RelayError``."""
+        """Send a request to an instance. Raise ``RelayError`` if it is unknown, unreachable or congested."""
         outgoing = self._outgoing.get(id_)
         if outgoing is None:
             if id_ not in self.known:
@@ -39,7 +46,7 @@ class Peers:
         outgoing.send(request)
 
     def tell(self, id_: str, request: Request) -> bool:
-        """As ``send``, where nobody but the log can be told that it fails."""
+        """Send a request, but log a failure and return False instead of raising."""
         try:
             self.send(id_, request)
         except RelayError as error:

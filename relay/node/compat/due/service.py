@@ -1,4 +1,4 @@
-"""A node that is a gate or a node of due, too: its port, its entry in due's registry, and its state."""
+"""The service that joins relay to a due cluster: it accepts links, registers in etcd and tracks the work state."""
 
 from __future__ import annotations
 
@@ -39,7 +39,11 @@ BACKLOG: Final = 1024
 
 
 class DueService(NodeService):
-    """Where the configuration has the section ``due_cluster``. ``port``: where it listens, while it runs."""
+    """Runs relay as a due gate or node when the ``due_cluster`` section is configured.
+
+    Attributes:
+        port: The listening port, once the service has started.
+    """
 
     def __init__(self, node: NodeServices) -> None:
         config, core, section = node.config, node[CoreService], node.config.due_cluster
@@ -78,7 +82,7 @@ class DueService(NodeService):
             self._looking = Poller("looking for instances of due", self._look, config.registry.look_s, reactor)
 
     def startService(self) -> None:
-        """Listen, and look for the others."""
+        """Listen for links and start discovering due instances."""
         super().startService()
         host, port = host_and_port(self._section.address)
         try:
@@ -91,13 +95,13 @@ class DueService(NodeService):
                 each.start()
 
     def reconfigure(self, config: Config) -> None:
-        """Other limits."""
+        """Apply the new limits and timing."""
         self._links.frame_bytes_max = config.limits.frame_bytes_max
         if self._entrance is not None:
             self._entrance.limits, self._entrance.timing = config.limits, config.timing
 
     def drain(self) -> None:
-        """Gates choose other nodes."""
+        """Enter due's ``hang`` state, so that gates choose other nodes."""
         self._state = "hang"
 
     def stopService(self) -> Deferred[None]:
@@ -106,7 +110,7 @@ class DueService(NodeService):
         return Deferred.fromCoroutine(self._leave())
 
     def serve(self, source: IncomingLink, request: Request) -> None:
-        """As ``Served``."""
+        """Handle requests to get or set the state, and pass all others to the gate or node role."""
         if request.route == link.GET_STATE:
             source.answer(request, link.OK, bytes((link.STATES.index(self._state),)))
         elif request.route != link.SET_STATE:
@@ -118,7 +122,7 @@ class DueService(NodeService):
             source.answer(request, link.FAILED)
 
     def unlinked(self, source: IncomingLink) -> None:
-        """As ``Served``."""
+        """Pass the loss of an instance's last link to the gate or node role."""
         self._role.unlinked(source)
 
     def _endpoint(self, host: str, port: int) -> IStreamClientEndpoint:
@@ -129,7 +133,7 @@ class DueService(NodeService):
             self._role.peers_changed()
 
     async def _look(self) -> None:
-        """While the registry fails, the others stay as they were."""
+        """Refresh the peers and this node's registration. If the registry fails, the peers stay unchanged."""
         assert self._registry is not None
         role, at = self._section.role, self.port.getHost()
         values = await self._registry.values("node" if role == "gate" else "gate")

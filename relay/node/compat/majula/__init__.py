@@ -1,9 +1,11 @@
-"""What relay needs around ``relay.dialects.majula`` to be a node of Majula.
+"""Connects ``relay.dialects.majula`` to the node, so that relay can act as a Majula node.
 
-capability    the service
-home          what the network asks of the core
-openings      other nodes' calls for streams, to ``tunnels`` and ``files``
-connections   connections that no listener has accepted: dialled links, and those of members
-starts        tunnels and file transfers that begin at relay
-check         mistakes in the section
+Modules:
+    service: The node service.
+    core_adapter: The core's interface to Majula's network.
+    connections: Dialled links and virtual connections for remote nodes.
+    inbound_streams, outbound_streams: Streams opened by other nodes and by relay.
+    tunnels, files: TCP forwarding and file transfer over those streams.
+    http: The HTTP API and the signaling server.
+    check: Configuration checks.
 """

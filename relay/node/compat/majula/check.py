@@ -1,4 +1,4 @@
-"""Mistakes in the section ``majula`` that no single setting shows."""
+"""Checks the ``majula`` section."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ TUNNEL: Final = "tunnel:"
 
 
 def host_and_port(address: str) -> tuple[str, int] | None:
-    """The parts of ``HOST:PORT``; None for anything else."""
+    """Split ``HOST:PORT``, or return None if the address is invalid."""
     try:
         return addresses.host_and_port(address)
     except ValueError:
@@ -21,7 +21,7 @@ def host_and_port(address: str) -> tuple[str, int] | None:
 
 
 def check_majula(config: Config) -> Iterator[str]:
-    """One sentence for each."""
+    """Yield a message for each problem."""
     options = config.majula
     for index, peer in enumerate(options.peers):
         scheme, _, address = peer.partition("://")

@@ -1,4 +1,4 @@
-"""Connections of the core that no listener has accepted: a member's, which has no bytes, and a dialled link."""
+"""Connections to the core that bypass the listeners: virtual ones for remote Majula nodes, and dialled links."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from relay.protocols.stream import DialectStreamProtocol
 from relay.util.backoff import Backoff
 
 REDIAL_S_MIN: Final = 0.1
-"""Doubled after each failure, up to ``majula.idle_timeout_s``."""
+"""The first reconnect delay. It doubles after each failure, up to ``majula.idle_timeout_s``."""
 KCP: Final = (("cipher", "null"), ("error_correction", "10/3"))
-"""As Majula's nodes have it."""
+"""The KCP options that Majula's nodes use."""
 
 
 class NullTransport:
-    """The transport of ``machine``, on which nothing is written. ``stream`` leads to the core."""
+    """A transport that connects ``machine`` to the core, through ``stream``, and discards everything written."""
 
     def __init__(
         self, entrance: ListenerContext, machine: DialectProtocol, host: str = "", label: str = "majula"
@@ -39,47 +39,44 @@ class NullTransport:
         )
 
     def start(self) -> None:
-        """Connect it to the core."""
+        """Open the connection to the core."""
         self._entrance.arrive(self._host)
         self.stream.makeConnection(self)
 
     def end(self, reason: str) -> None:
-        """It is gone."""
+        """Report the connection as lost, once."""
         if not self._over:
             self._over = True
             self.stream.connectionLost(Failure(ConnectionDone(reason)))
 
     def writable(self, yes: bool) -> None:
-        """What is below takes more, or not."""
+        """Resume or pause the producer as the underlying transport drains or fills."""
         if self._producer is not None:
             (self._producer.resumeProducing if yes else self._producer.pauseProducing)()
 
     # --- StreamTransport --------------------------------------------------------------------------------------------
 
     def write(self, data: bytes) -> None:
-        """Nobody reads."""
+        """Discard the data."""
 
     def loseConnection(self) -> None:
-        """End in the next turn."""
+        """End the connection in the next reactor iteration."""
         self._entrance.clock.callLater(0, self.end, "closed")
 
     def abortConnection(self) -> None:
-        """As ``loseConnection``."""
         self.loseConnection()
 
     def registerProducer(self, producer: Any, streaming: bool) -> None:
-        """Tell it when to pause."""
         self._producer = producer
 
     def unregisterProducer(self) -> None:
-        """Tell nobody."""
         self._producer = None
 
     def pauseProducing(self) -> None:
-        """What comes meanwhile waits in the core, within its limits."""
+        """Do nothing. The core buffers incoming messages, within its limits."""
 
     def resumeProducing(self) -> None:
-        """Nothing was paused."""
+        """Do nothing, because reading is never paused."""
 
 
 class _Outside(NullTransport):
@@ -100,7 +97,10 @@ class _Outside(NullTransport):
 
 
 class PeerDialer:
-    """Keeps a link to ``peer``. To the client's ``Runtime``, which knows TCP and KCP, it is a ``Line``."""
+    """Keeps a link to one Majula peer open, reconnecting with backoff.
+
+    It uses the relay client's ``Runtime`` for TCP and KCP, and implements the connection callbacks that this expects.
+    """
 
     def __init__(self, entrance: ListenerContext, runtime: Runtime, peer: str, timeout_s: float) -> None:
         self._entrance = entrance
@@ -114,12 +114,13 @@ class PeerDialer:
         self._stopped = False
 
     def dial(self) -> None:
-        """Begin an attempt, which may take ``timeout_s``."""
+        """Start a connection attempt that times out after ``timeout_s``."""
         self._after(self._timeout_s, self._late)
-        self._attempt = self._runtime.open(self._address, self)  # type: ignore[arg-type]  # see the class
+        # implements the same callbacks
+        self._attempt = self._runtime.open(self._address, self)  # type: ignore[arg-type]
 
     def stop(self) -> None:
-        """Dial no more; the core closes a link that is open."""
+        """Stop dialling. An open link is left for the core to close."""
         self._stopped = True
         self._cancel()
         if self._open is None and self._attempt is not None:
@@ -128,30 +129,30 @@ class PeerDialer:
     # --- Line -------------------------------------------------------------------------------------------------------
 
     def opened(self, transport: Transport, reached: bool = True) -> None:
-        """From now on the core watches the time."""
+        """Hand the new connection to the core, which enforces timeouts from here on."""
         self._cancel()
         link = MajulaLinkProtocol(self._entrance, dialled=True)
         self._open = link, _Outside(self._entrance, link, self._address, transport)
         self._open[1].start()
 
     def received(self, data: bytes) -> None:
-        """Bytes came."""
+        """Pass received bytes to the link."""
         if self._open is not None:
             self._open[1].stream.dataReceived(data)
 
     def writable(self, yes: bool) -> None:
-        """The transport takes more, or not."""
+        """Apply the transport's backpressure to the link."""
         if self._open is not None:
             self._open[1].writable(yes)
 
     def reached(self) -> None:
-        """The register says more."""
+        """Do nothing. Majula's register message is what confirms the link."""
 
     def told(self, places: Sequence[str] = ()) -> None:
-        """Further addresses and the network's hints are not used."""
+        """Ignore alternative addresses and network hints."""
 
     def lost(self, reason: str) -> None:
-        """The attempt or the link has ended."""
+        """Schedule a reconnect after a failed attempt or a lost link."""
         was, self._open = self._open, None
         if was is not None:
             link, transport = was

@@ -1,4 +1,4 @@
-"""What Majula's ``Network`` asks of the core."""
+"""Adapts relay's core to the interface that Majula's ``Network`` expects."""
 
 from __future__ import annotations
 
@@ -29,12 +29,17 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 LOOKED_AT_MAX: Final = 16
-"""Times ``majula.topics_max``: so many channels, and procedures, are looked at each second."""
+"""Each second, at most this many times ``majula.topics_max`` channels are scanned, and as many procedures."""
 
 
 class CoreAdapter:
-    """``entrance``: of the connections that no listener has accepted. ``tunnel``: as for ``TargetConnector``;
-    ``in_thread``: as for ``SharedFolder``."""
+    """Gives Majula's ``Network`` access to relay's sessions, channels, procedures and streams.
+
+    Args:
+        entrance: The listener context for connections that bypass the listeners.
+        tunnel: Looks up one of relay's tunnels by name.
+        in_thread: Runs a blocking function in a thread.
+    """
 
     def __init__(
         self,
@@ -57,11 +62,11 @@ class CoreAdapter:
         entrance.common[MAJULA] = self.network
 
     def now(self) -> float:
-        """Seconds of a steady clock."""
+        """Return the monotonic time in seconds."""
         return float(self._entrance.clock.seconds())
 
     def serve(self, member: RemoteNodeProtocol) -> None:
-        """Give ``member`` a connection to the core."""
+        """Create a session in the core for a remote Majula node."""
         user = names.user_of(member.node)
         identity = Identity(user, self._options.realm, permissions_for(self._options.permissions, user), MAJULA)
         inside = NullTransport(self._entrance, member)
@@ -69,16 +74,19 @@ class CoreAdapter:
         inside.start()
 
     def open(self, node: str, function: str, params: bytes, answer: Callable[[bytes], None]) -> None:
-        """``node`` calls a function that opens or closes a stream; ``answer`` gets the result."""
+        """Handle ``node``'s call to open or close a stream, and pass the result to ``answer``."""
         self.openings.ask(node, function, params, answer)
 
     def topics(self) -> Collection[str]:
-        """The configured ones, those of the channels that relay's clients are in, and those of other nodes that a
-        client's pattern matches."""
+        """Return the topics to announce.
+
+        These are the configured topics, the channels with relay subscribers, and other nodes' topics that match a relay
+        client's pattern.
+        """
         return self._first(chain(self._options.topics, self._wanted()), "topics")
 
     def services(self) -> Collection[tuple[str, str]]:
-        """The handlers, and the procedures of relay's clients."""
+        """Return the functions to announce: the node's handlers and the procedures of relay's clients."""
         realm = self._hub.realms.get(self._options.realm)
         provided = (
             each.name for each in self._some(realm.procedures.values() if realm else ())
@@ -114,5 +122,5 @@ class CoreAdapter:
 
 
 def _any_own(sessions: Iterable[Session]) -> bool:
-    """Whether one of them is no node of Majula."""
+    """Return whether any session belongs to a relay client rather than a Majula node."""
     return any(names.node_of(each.user) is None for each in sessions)

@@ -1,7 +1,7 @@
-"""Files over Majula's streams, in the one folder of ``majula.files``.
+"""File transfer over Majula's streams, confined to the directory in ``majula.files``.
 
-Majula says neither size nor hash, so a file counts as whole when its sender closes the stream. Until then it has a
-hidden name. Nothing is replaced, and no link is followed.
+Majula sends neither a size nor a hash, so a file is considered complete when the sender closes the stream. Until then
+it has a hidden name. Existing files are never replaced, and symbolic links are not followed.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from relay.wire.files import check_file_name
 
 READ_BYTES: Final = 131_072
 BLOCK_BYTES: Final = 4096
-"""What a file counts at least."""
+"""The size that each file is charged against the quota in addition to its content."""
 PARTS: Final = ".relay-*.part"
 
 InThread = Callable[..., Awaitable[Any]]
 
 
 class _File:
-    """An ``StreamEndpoint`` for a coroutine. ``arrived``: bytes, and at last why the stream is over."""
+    """A ``StreamEndpoint`` for use from a coroutine. ``arrived`` yields the data, and finally the close reason."""
 
     def __init__(self, writing: bool) -> None:
         self.arrived: DeferredQueue[bytes | str] = DeferredQueue()
@@ -38,26 +38,26 @@ class _File:
         self._writing = writing
 
     def data(self, data: bytes) -> None:
-        """One piece at a time goes to the disk."""
+        """Queue the data and pause the stream until it has been written to disk."""
         if self._writing:
             self.stub.pause()
             self.arrived.put(data)
 
     def writable(self, yes: bool) -> None:
-        """``room`` fires when there is some."""
+        """Set ``room`` to a Deferred while the stream is full, and fire it when the stream drains."""
         room, self.room = self.room, None if yes else Deferred()
         if room is not None:
             room.callback(None)
 
     def closed(self, why: str) -> None:
-        """Whoever waits goes on."""
+        """Wake the coroutine, whether it is waiting to read or to write."""
         self.over = True
         self.arrived.put(why)
         self.writable(True)
 
 
 class SharedFolder:
-    """``in_thread(function, *arguments)`` keeps the disk away from the reactor."""
+    """Sends and receives the files of the shared directory. ``in_thread`` runs disk I/O off the reactor thread."""
 
     def __init__(self, options: MajulaFiles, streams: Streams, in_thread: InThread) -> None:
         self._options = options
@@ -68,15 +68,22 @@ class SharedFolder:
         self._writing = 0
 
     def tidy(self) -> None:
-        """At the start: make the folder, and delete what a crash has left. Raises ``OSError``."""
+        """Create the directory and delete partial files left by a crash. May raise ``OSError``."""
         if self._options.write:
             self._path.mkdir(parents=True, exist_ok=True)
             for each in self._path.glob(PARTS):
                 each.unlink()
 
     async def carry(self, node: str, peer: str, filename: str, mode: str, made: Callable[[Stub], None]) -> None:
-        """Send a file to the stub ``peer`` of ``node`` (mode ``r``), or take one (``w``); ``made`` is called before any
-        byte passes. Raises ``RelayError``."""
+        """Serve a transfer that ``node`` requested through its stub ``peer``.
+
+        Args:
+            mode: ``r`` to send the file, or ``w`` to receive it.
+            made: Called with the local stub before any data is transferred.
+
+        Raises:
+            RelayError: If the transfer is rejected or fails.
+        """
         name = filename.removeprefix(f"{self._path}/")
         check_file_name(name)
         if mode not in ("r", "w"):
@@ -96,7 +103,7 @@ class SharedFolder:
     async def start(
         self, filename: str, writing: bool, connect: Callable[[StreamEndpoint], Stub], made: Callable[[Stub], None]
     ) -> None:
-        """As ``carry``, over a stream that ``connect`` asks another node for, once the name here is found to fit."""
+        """Check the local file name, then transfer the file over a stream opened by ``connect``. See ``carry``."""
         name = filename.removeprefix(f"{self._path}/")
         check_file_name(name)
         if writing and not self._options.write:
@@ -128,7 +135,7 @@ class SharedFolder:
     async def _take(self, path: Path, end: _File, made: Callable[[Stub], None]) -> None:
         part = self._path / PARTS.replace("*", end.stub.id.removeprefix("relay-"))
         found = await self._in_thread(self._look, path)
-        # While others write, the disk has not all that is counted yet.
+        # While other transfers are running, the disk does not yet hold everything that has been counted.
         self._used = max(self._used, found) if self._writing else found
         self._count(BLOCK_BYTES)
         self._writing += 1
@@ -153,15 +160,15 @@ class SharedFolder:
         self._used += size
 
     def _look(self, path: Path) -> int:
-        """The size of the folder's files. Raises ``Conflict`` when ``path`` is there."""
+        """Return the total size of the directory's files. Raise ``Conflict`` if ``path`` exists."""
         if os.path.lexists(path):
             raise errors.Conflict(f"{path.name} exists, and no file is replaced")
-        # Parts come and go meanwhile; they are counted as they are written.
+        # Partial files may disappear during the scan. They are counted as they are written instead.
         return sum(BLOCK_BYTES + each.lstat().st_size for each in self._path.iterdir() if not each.match(PARTS))
 
 
 def _plain(path: Path) -> BinaryIO:
-    """Open for reading. Raises ``Denied`` for a folder, a pipe or a device."""
+    """Open a regular file for reading. Raise ``Denied`` for a directory, pipe or device."""
     descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         os.close(descriptor)
@@ -170,12 +177,12 @@ def _plain(path: Path) -> BinaryIO:
 
 
 def _readable(path: Path) -> None:
-    """Raises as ``_plain``."""
+    """Check that ``path`` is a readable regular file."""
     _plain(path).close()
 
 
 def _keep(file: BinaryIO, part: Path, path: Path) -> None:
-    """Unlike renaming, linking fails where the name is taken."""
+    """Sync the file and give it its final name. Unlike a rename, a hard link fails if that name exists."""
     file.flush()
     os.fsync(file.fileno())
     os.link(part, path)

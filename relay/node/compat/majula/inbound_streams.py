@@ -1,4 +1,4 @@
-"""The functions by which another node opens a stream here: those of ``init`` that begin with ``_``."""
+"""Handles the calls with which other Majula nodes open streams: the ``init`` functions that start with ``_``."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ OPEN_FILE: Final = "_open_file_dynamic"
 CLOSE_FILE: Final = "_close_file"
 
 _Text = Annotated[str, msgspec.Meta(max_length=4096)]
-"""As long as a path; the log repeats it."""
+"""A string limited to the length of a path, because it may be logged."""
 
 
 class _Wanted(msgspec.Struct):
-    """The parameters of all of them."""
+    """The parameters of all stream functions."""
 
     stub_id: StubId
     code: _Text = ""
@@ -37,7 +37,7 @@ class _Wanted(msgspec.Struct):
 
 
 class InboundStreams:
-    """``folder``: None without ``majula.files``."""
+    """Opens tunnel and file streams for other nodes. ``folder`` is None unless ``majula.files`` is set."""
 
     def __init__(self, network: Network, targets: TargetConnector, folder: SharedFolder | None) -> None:
         self._network = network
@@ -46,11 +46,11 @@ class InboundStreams:
         self.running: set[Deferred[None]] = set()
 
     def ask(self, node: str, function: str, params: bytes, answer: Callable[[bytes], None]) -> None:
-        """``answer`` gets the result once; as in Majula, that of a failure has the key ``error``."""
+        """Run a stream function and call ``answer`` once with its result. Failures have an ``error`` key."""
         self.keep(self._answer(node, function, params, answer), function)
 
     def keep(self, work: Coroutine[Any, Any, None], function: str) -> None:
-        """Let ``work`` go on among those that are ``running``."""
+        """Start ``work`` and track it in ``running`` until it finishes."""
         running = Deferred.fromCoroutine(work)
         self.running.add(running)
         running.addErrback(lambda failure: log.failure("majula: {function} failed", failure, function=function))
@@ -85,7 +85,7 @@ class InboundStreams:
             stub.peer_closed()
             made(stub)
         elif len(self.running) >= limit:
-            # A stream that is closed while it dials, or waits for the disk, is no stub any more.
+            # Count tasks, not stubs: a stream closed while it dials or waits for the disk has no stub.
             raise errors.Full(f"the limit of {limit} tunnel connections and files is reached (majula.streams_max)")
         elif function == CONNECT:
             await self._targets.open(node, wanted.stub_id, "", wanted.code, made)

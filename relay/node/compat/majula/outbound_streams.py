@@ -1,4 +1,4 @@
-"""Tunnels and file transfers that begin at relay: ``majula.forwards``, and what the API is asked for."""
+"""Tunnels and file transfers that relay starts, from ``majula.forwards`` or on request through the API."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from relay.util.timer_wheel import TimerWheel
 log = Logger(namespace="relay.majula")
 
 ALL: Final = "0.0.0.0"
-"""What Go means by an address without a host."""
+"""The host that Go assumes for an address without one."""
 
 
 class OutboundStreams:
-    """All methods raise ``RelayError``. A port stays open until the node stops."""
+    """Opens forwarded ports, which stay open until shutdown, and starts transfers. Methods raise ``RelayError``."""
 
     def __init__(self, home: CoreAdapter, reactor: Any, wheel: TimerWheel) -> None:
         self._home = home
@@ -36,11 +36,11 @@ class OutboundStreams:
         self._wheel = wheel
         self._ports: dict[MajulaForward, IListeningPort] = {}
         self._registered: dict[str, MajulaForward] = {}
-        """By their codes; by their addresses where they have none."""
+        """Registered forwards, keyed by code or, if they have none, by address."""
         self._stopped = False
 
     def listen(self, forward: MajulaForward) -> None:
-        """Open its port, unless that is done."""
+        """Open the forward's port unless it is already open."""
         if forward in self._ports:
             return
         self._check_room(len(self._ports) - len(self._home.network.options.forwards))
@@ -52,13 +52,13 @@ class OutboundStreams:
             raise errors.Unavailable(f"{forward.listen}: {error.socketError}") from None
 
     def stop(self) -> None:
-        """Close all ports, and begin nothing more."""
+        """Close all ports and reject further requests."""
         self._stopped = True
         while self._ports:
             self._ports.popitem()[1].stopListening()
 
     async def carry_out(self, path: str, args: Args) -> Args:
-        """``frp``, ``upload`` or ``download``; and what only packages ask for: ``frp/register``, ``frp/start``."""
+        """Run ``frp``, ``upload``, ``download``, or the WebSocket-only ``frp/register`` and ``frp/start``."""
         if self._stopped:
             raise errors.Unavailable("the node is stopping")
         if path in ("upload", "download"):
@@ -89,7 +89,7 @@ class OutboundStreams:
             raise errors.LimitExceeded(f"at most {limit} tunnels by the API (majula.started_max)")
 
     async def _transfer(self, node: str, local: str, remote: str, mode: str) -> None:
-        """Returns when the file here is open; how it ends is in the log."""
+        """Start a transfer and return once the local file is open. Later failures are logged."""
         folder, network = self._home.folder, self._home.network
         if folder is None:
             raise errors.Denied("this node has no files (majula.files)")
@@ -98,7 +98,7 @@ class OutboundStreams:
         begun: Deferred[None] = Deferred()
 
         def made(stub: Stub) -> None:
-            if not begun.called:  # else who has asked is gone
+            if not begun.called:  # the request may have been cancelled
                 begun.callback(None)
 
         async def run() -> None:

@@ -1,4 +1,4 @@
-"""relay as a node of Majula: docs/majula.md."""
+"""The service that runs relay as a Majula node. See docs/majula.md."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ THREADS_MAX: Final = 2
 
 
 class MajulaService(NodeService):
-    """Listeners find its ``network`` in ``AdmissionService.common``."""
+    """Owns the Majula network, its dialled links and its streams. Listeners find it in ``AdmissionService.common``."""
 
     def __init__(self, node: NodeServices) -> None:
         core, clients, config = node[CoreService], node[AdmissionService], node.config
@@ -52,7 +52,7 @@ class MajulaService(NodeService):
         ]
 
     def startService(self) -> None:
-        """Open the folder and the forwarded ports, and dial."""
+        """Prepare the shared directory, open the forwarded ports and dial the peers."""
         super().startService()
         self._threads.start()
         try:
@@ -69,25 +69,25 @@ class MajulaService(NodeService):
             each.dial()
 
     def reconfigure(self, config: Config) -> None:
-        """The node's limits, for connections to come."""
+        """Apply the node's new limits to future connections."""
         entrance = self._entrance
         entrance.limits, entrance.timing, entrance.slow = config.limits, config.timing, config.slow
 
     def tick(self, now_s: float) -> None:
-        """Heartbeats, routes and floods."""
+        """Run the network's periodic work: heartbeats, routing and flooding."""
         self.network.tick()
 
     def drain(self) -> None:
-        """Dial and accept no more, and end the streams; the links are closed with all other connections."""
+        """Stop dialling and accepting, and reset the streams. Links are closed with the other connections."""
         for each in self._diallers:
             each.stop()
         self.starts.stop()
         for stub in list(self.network.streams.stubs.values()):
-            # The other node would take a close for the end of its file.
+            # Do not send a close, which the other node would treat as the end of a complete file.
             stub.reset("the node is stopping", tell=False)
 
     def stopService(self) -> Deferred[Any]:
-        """As ``drain``; then wait for the disk."""
+        """Drain, then wait for pending disk I/O."""
         super().stopService()
         self.drain()
         return DeferredList(list(self._home.openings.running)).addCallback(lambda _: self._threads.stop())

@@ -1,4 +1,4 @@
-"""TCP connections over Majula's streams: to ``majula.targets``, and from ``majula.forwards``."""
+"""Forwards TCP connections over Majula's streams, to ``majula.targets`` and from ``majula.forwards``."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ if TYPE_CHECKING:
 CONNECT: Final = "_frp_connect"
 CONNECT_TO: Final = "_frp_dynamic_connect"
 UNKNOWN_HOST: Final = "0.0.0.0"
-"""Majula does not say where a connection comes from."""
+"""A placeholder, because Majula does not report a connection's origin."""
 
 
 @implementer(IPushProducer)
 class StreamSocket(protocol.Protocol):
-    """A connection as the ``End`` of ``stub``, which is paused until the connection is made."""
+    """Joins a TCP connection to the Majula stream ``stub``, which stays paused until the connection is made."""
 
     transport: Any
 
@@ -50,15 +50,15 @@ class StreamSocket(protocol.Protocol):
     # --- End --------------------------------------------------------------------------------------------------------
 
     def data(self, data: bytes) -> None:
-        """From the other node."""
+        """Write data from the other node to the connection."""
         self.transport.write(data)
 
     def writable(self, yes: bool) -> None:
-        """Read, or not."""
+        """Resume or pause reading as the stream drains or fills."""
         (self.transport.resumeProducing if yes else self.transport.pauseProducing)()
 
     def closed(self, why: str) -> None:
-        """A stream that has failed resets its connection."""
+        """Close the connection, or reset it if the stream failed."""
         if why and self._why is None:
             self._network.home.setting.warn("majula stream", f"majula: a tunnel connection has ended: {why}")
         self._why = why
@@ -98,11 +98,11 @@ class StreamSocket(protocol.Protocol):
         self.stub.resume()
 
     def stopProducing(self) -> None:
-        """``connectionLost`` follows."""
+        """Do nothing, because ``connectionLost`` follows."""
 
 
 class TargetConnector:
-    """Connects other nodes to what the configuration allows. ``tunnel``: finds one of relay's by its name."""
+    """Connects other nodes to the targets in ``majula.targets``. ``tunnel`` looks up a relay tunnel by name."""
 
     def __init__(
         self, network: Network, reactor: Any, wheel: TimerWheel, tunnel: Callable[[str], TunnelEndpoint | None]
@@ -113,8 +113,10 @@ class TargetConnector:
         self._tunnel = tunnel
 
     async def open(self, node: str, peer: str, address: str, code: str, made: Callable[[Stub], None]) -> None:
-        """Connect the stub ``peer`` of ``node`` to an address, or to that of a code; ``made`` is called before any
-        byte passes. Raises ``RelayError``."""
+        """Connect ``node``'s stub ``peer`` to the target with this address or code, or raise ``RelayError``.
+
+        ``made`` is called with the local stub before any data is transferred.
+        """
         network = self._network
         for target in network.options.targets:
             if target.address == address or (code and target.code == code):
@@ -157,7 +159,7 @@ class TargetConnector:
 
 
 class PortForwarder(protocol.ServerFactory):
-    """Connects each visitor of a port to a target of another node."""
+    """Forwards each connection to a local port to a target on another node."""
 
     noisy = False
 

@@ -1,4 +1,4 @@
-"""Operations on the reverse proxy's table. Each makes a whole new table, which is checked like the configuration's."""
+"""Admin operations on the reverse proxy's routing table. Each change creates and validates a new version."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Backends = dict[str, Backend]
 
 
 class ProxyOperations:
-    """Takes the operations whose names begin with ``proxy.``."""
+    """Implements the ``proxy.…`` admin operations."""
 
     def __init__(self, desk: AdminDispatcher, running: Callable[[], ProxyRuntime]) -> None:
         self._running = running

@@ -1,4 +1,4 @@
-"""The reverse proxy of a node that uses it, joined to the node's listeners, procedures and data directory."""
+"""Connects the reverse proxy to the node's listeners, procedures and data directory."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ from relay.wire.message import Message
 log = Logger(namespace="relay.proxy")
 
 LOOK_S: Final = 0.05
-"""A node that drains looks this often whether requests have ended."""
+"""How often a draining node checks whether the proxy's requests have finished."""
 PROBLEMS_MAX: Final = 10
-"""Of a table, in one error."""
+"""The most problems to report in one error about a routing table."""
 CALLER: Final = Caller(who="the proxy")
 
 
 class ProxyListener:
-    """What serves the connections of a listener with ``proxy`` (``relay.protocols.listener_context.HttpAcceptor``)."""
+    """Serves the connections of a ``proxy`` listener. Implements ``relay.protocols.listener_context.HttpAcceptor``."""
 
     def __init__(self, proxy: Proxy, entrance: ListenerContext, contexts: TlsContexts | None) -> None:
         self.entrance = entrance
@@ -57,16 +57,16 @@ class ProxyListener:
         self.configure()
 
     def configure(self) -> None:
-        """As ``Served``."""
+        """Apply the listener's current HTTP limits."""
         http = self.entrance.listener.http
         self._front.options = HttpOptions(http.request_bytes_max, http.idle_timeout_s)
 
     def stop(self) -> None:
-        """As ``Served``."""
+        """Start closing connections as their requests finish."""
         self._front.closing = True
 
     def serve(self, arrival: PendingConnection) -> HttpConnection:
-        """As ``Served``."""
+        """Create the protocol for a new connection."""
         entrance = self.entrance
         client = HttpPeer(arrival.remote, arrival.host, arrival.secure, entrance.name, arrival.certificate)
         return self._front.connection(client, lambda: entrance.leave(arrival.host))
@@ -79,7 +79,11 @@ class ProxyListener:
 
 
 class ProxyRuntime:
-    """Of several workers only the first forwards; the others pass connections to it. Raises ``ConfigError``."""
+    """Owns the proxy, its table versions, ACME certificate orders and the optional external driver.
+
+    With several workers, only the primary proxies requests; the others hand their connections to it. The constructor
+    may raise ``ConfigError``.
+    """
 
     def __init__(self, node: NodeServices, config: Config, folder: Path) -> None:
         self._node = node
@@ -96,16 +100,16 @@ class ProxyRuntime:
             self.driver = kind(node.reactor, self.proxy, folder, self._own_address)
 
     def door(self, entrance: ListenerContext, contexts: TlsContexts | None) -> ProxyListener:
-        """For a listener with ``proxy``."""
+        """Create and register the acceptor for a ``proxy`` listener."""
         door = self._doors[entrance.name] = ProxyListener(self.proxy, entrance, contexts)
         return door
 
     def start(self) -> None:
-        """Raises ``ConfigError``."""
+        """Activate the newest routing table and start the driver. May raise ``ConfigError``."""
         if self._node.keeps_data:
             self._take_file(self._config)
             try:
-                self.check(self.versions.newest.table)  # under other limits, or for another driver, than it was set
+                self.check(self.versions.newest.table)  # the limits or driver may have changed since it was saved
             except errors.Conflict as error:
                 raise errors.ConfigError(f"the proxy's table in the data directory (tables.json): {error}") from None
             self.proxy.use(self.versions.newest.table)
@@ -113,7 +117,7 @@ class ProxyRuntime:
             self.driver.start()
 
     def reconfigure(self, config: Config) -> None:
-        """Raises ``ConfigError``."""
+        """Apply the new options and any new routing table. May raise ``ConfigError``."""
         self._config = config
         if self._node.keeps_data:
             self._take_file(config)
@@ -122,7 +126,7 @@ class ProxyRuntime:
             self.proxy.use(self.versions.newest.table)
 
     def check(self, table: Table) -> None:
-        """Raises ``Conflict`` for a table that cannot be used."""
+        """Raise ``Conflict`` if the routing table is invalid."""
         found = list(tables.problems(table, self.proxy.options))
         if not found and self.driver is not None:
             found = list(self.driver.problems(table))
@@ -130,7 +134,7 @@ class ProxyRuntime:
             raise errors.Conflict("; ".join(found[:PROBLEMS_MAX]))
 
     async def change(self, table: Table, by: str, what: str) -> Version:
-        """Go by ``table``; returns when the driver does. Raises ``RelayError``."""
+        """Save and activate ``table``, and return its version once the driver uses it. May raise ``RelayError``."""
         self.check(table)
         self.versions.add(table, time.time(), by, what)
         version = self.versions.newest
@@ -142,7 +146,7 @@ class ProxyRuntime:
         return version
 
     def tick(self, now_s: float) -> None:
-        """A second has passed."""
+        """Run the periodic work of the proxy, ACME renewal and the driver."""
         self.proxy.tick(now_s)
         acme = self.proxy.options.acme
         if acme is not None and self._node.keeps_data and any(self._contexts()):
@@ -151,7 +155,7 @@ class ProxyRuntime:
             self.driver.tick()
 
     async def drain(self) -> None:
-        """Wait for the requests under way, but not longer than ``drain_s``."""
+        """Wait up to ``drain_s`` for in-flight requests to finish."""
         for door in self._doors.values():
             door.stop()
         reactor = self._node.reactor
@@ -160,7 +164,7 @@ class ProxyRuntime:
             await deferLater(reactor, LOOK_S)
 
     async def stop(self) -> None:
-        """End for good."""
+        """Stop the proxy, certificate orders and the driver."""
         self.proxy.stop()
         self._orders.stop()
         if self.driver is not None:
@@ -169,7 +173,7 @@ class ProxyRuntime:
     # --- inside -----------------------------------------------------------------------------------------------------
 
     def _take_file(self, config: Config) -> None:
-        """If the configuration has another table than before, that is the newest version."""
+        """Save the configuration's routing table as a new version if it has changed since it was last read."""
         table = Table(routes=config.proxy.routes, pools=config.proxy.pools)
         if table == self.versions.kept.configured:
             if self.versions.newest.table != table and not self.proxy.pools:
@@ -205,7 +209,7 @@ class ProxyRuntime:
         return "" if not ports or "443" in ports else f":{ports[0]}"
 
     def _own_address(self) -> str:
-        """Where another program on this machine reaches the built-in proxy, and is trusted; '' for nowhere."""
+        """Return an address at which the built-in proxy trusts a local external proxy, or "" if there is none."""
         for listener in self._listeners():
             found = endpoint(listener.address)
             if listener.tls is None and listener.proxies.trusted and not listener.proxy_protocol:

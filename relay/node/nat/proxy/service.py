@@ -1,4 +1,4 @@
-"""The reverse proxy (``relay.nat.proxy``). Nothing of it is loaded until a listener, a table or a tunnel needs it."""
+"""The reverse proxy service (``relay.nat.proxy``). The proxy is loaded when a listener, table or tunnel needs it."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
     from relay.node.nat.proxy.runtime import ProxyRuntime
 
 FOLDER: Final = "proxy"
-"""In the data directory."""
+"""The proxy's subdirectory of the data directory."""
 
 
 class ProxyService(NodeService):
-    """``made``: the proxy with all that belongs to it, once somebody has asked for it."""
+    """Creates the proxy on demand and manages its lifecycle. ``made`` is its runtime, or None until then."""
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
@@ -38,11 +38,11 @@ class ProxyService(NodeService):
 
     @property
     def proxy(self) -> Proxy:
-        """For parts of the node that offer routes."""
+        """The proxy, created if necessary, for services that add routes to it."""
         return self.make().proxy
 
     def make(self, config: Config | None = None) -> ProxyRuntime:
-        """``made``. Raises ``ConfigError``."""
+        """Return the runtime, creating it if necessary. May raise ``ConfigError``."""
         if self.made is None:
             from relay.node.nat.proxy.runtime import ProxyRuntime
 
@@ -52,41 +52,40 @@ class ProxyService(NodeService):
         return self.made
 
     def startService(self) -> None:
-        """Go by the table."""
+        """Activate the routing table."""
         super().startService()
         if self.made is not None:
             self.made.start()
 
     def stopService(self) -> Deferred[Any] | None:
-        """End checks and other programs."""
+        """Stop the health checks and any external proxy process."""
         super().stopService()
         return None if self.made is None else Deferred.fromCoroutine(self.made.stop())
 
     def reconfigure(self, config: Config) -> None:
-        """Other limits; another table, if the file has one."""
+        """Apply the new limits, and the file's routing table if it has changed."""
         if self.made is not None:
             self.made.reconfigure(config)
         elif config.proxy != Options():
             self.make(config)
 
     def tick(self, now_s: float) -> None:
-        """Rests end, unused connections close."""
+        """Retry failed backends whose cooldown has passed, and close idle connections."""
         if self.made is not None:
             self.made.tick(now_s)
 
     def drain(self) -> Deferred[None] | None:
-        """Let requests under way end."""
+        """Wait for in-flight requests to finish."""
         return None if self.made is None else Deferred.fromCoroutine(self.made.drain())
 
 
 class ProxyCollector(Collector):
-    """On ``/metrics``, once there is a proxy."""
+    """Collects the proxy's metrics, once the proxy exists."""
 
     def __init__(self, capability: ProxyService) -> None:
         self._capability = capability
 
     def collect(self) -> Iterator[Metric]:
-        """All families."""
         if self._capability.made is None:
             return
         proxy = self._capability.made.proxy

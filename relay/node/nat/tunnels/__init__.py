@@ -1,2 +1,8 @@
-"""Tunnels in a node: ``capability`` is there always, ``running`` joins ``relay.nat.tunnels`` to ports and the proxy
-once the configuration has ``tunnels``. ``tcp`` and ``udp`` are the ports on which visitors come in."""
+"""Connects reverse tunnels (``relay.nat.tunnels``) to the node.
+
+Modules:
+    service: The node service, with the admin operations and metrics.
+    runtime: Connects tunnels to ports and the proxy. Loaded only if ``tunnels`` is configured.
+    tcp, udp: The public ports for external clients.
+    check: Configuration checks.
+"""

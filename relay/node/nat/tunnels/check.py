@@ -1,4 +1,4 @@
-"""What can be wrong with the section ``tunnels`` that no single setting shows."""
+"""Checks the ``tunnels`` section."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from relay.wire.names import check_pattern
 
 
 def problems(config: Config, tunnels: Tunnels) -> Iterator[str]:
-    """One sentence for each."""
+    """Yield a message for each problem."""
     if config.workers != 1:
         yield "tunnels: a tunnel lives in one process; use workers: 1, or a node of its own for tunnels"
     try:

@@ -1,4 +1,4 @@
-"""The tunnels of a node that has them: the registry, with real ports and the proxy as its doors."""
+"""Runs the tunnel registry and gives each tunnel its ingress: a TCP or UDP port, or a route in the proxy."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ from relay.wire.tunnels.messages import PREFIX, OpenTunnelCommand, TunnelRequest
 log = Logger(namespace="relay.tunnels")
 
 LOOK_S: Final = 0.05
-"""How often a stopping node looks whether streams are left."""
+"""How often a draining node checks whether any streams remain."""
 
 
 class TunnelRuntime:
-    """``registry`` has what is open."""
+    """Opens ingresses for tunnels and drains them at shutdown. ``registry`` holds the open tunnels."""
 
     def __init__(self, node: NodeServices, config: Tunnels) -> None:
         core = self._core = node[CoreService]
@@ -53,12 +53,12 @@ class TunnelRuntime:
         core.provide(TunnelProcedures(self.registry))
 
     def shown(self, realm: str) -> list[TunnelShown]:
-        """The tunnels of a realm, or with '' of all."""
+        """Describe the tunnels of ``realm``, or of all realms if it is empty."""
         names = [each for _, each in sorted(self.registry.names.items()) if realm in ("", each.owner[0])]
         return [_shown(tunnel) for name in names for tunnel in name.tunnels]
 
     async def ask(self, wanted: OpenTunnel, realm: str) -> str:
-        """Have the user's newest client open a tunnel; its URL. Raises ``RelayError``."""
+        """Ask the user's newest client to open a tunnel, and return its URL. May raise ``RelayError``."""
         sessions = [each.session for each in self.registry.carriers.values() if each.owner == (realm, wanted.user)]
         found = [each for each in sessions if each is not None and wanted.device in ("", each.device)]
         if not found:
@@ -72,7 +72,7 @@ class TunnelRuntime:
         return name.door.url
 
     async def drain(self) -> None:
-        """Give up all names, and wait for streams to end, at most ``drain_s``."""
+        """Release all tunnel names, and wait up to ``drain_s`` for open streams to finish."""
         reactor, carriers = self._node.reactor, self.registry.carriers
         for session in [each.session for each in carriers.values() if each.session is not None]:
             self.registry.session_ended(session, "")
@@ -86,7 +86,7 @@ class TunnelRuntime:
             await deferLater(reactor, LOOK_S)
 
     def end(self, why: str) -> None:
-        """Close all carriers."""
+        """Close all multiplexed tunnel connections."""
         for carrier in list(self.registry.carriers.values()):
             carrier.close(why)
 
@@ -122,7 +122,7 @@ class TunnelRuntime:
 
 
 def _base(config: Config) -> str:
-    """The URL of the proxy, with ``{}`` for the host; one with TLS if there is one. Raises ``Unsupported``."""
+    """Return the proxy's URL with ``{}`` for the host, preferring TLS. Raise ``Unsupported`` if there is none."""
     if config.proxy.driver != "builtin":
         places = [("http", config.proxy.outside.listen.rpartition(":")[2])]
     else:
@@ -136,7 +136,7 @@ def _base(config: Config) -> str:
 
 
 def _ends(visitor: IngressConnection) -> bool:
-    """Whether it is taking its last bytes."""
+    """Return whether the connection has a deadline running, as it does while flushing its last bytes."""
     return visitor.bucket is not None
 
 

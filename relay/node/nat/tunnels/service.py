@@ -1,4 +1,4 @@
-"""Tunnels as a part of the node, with their operations and metrics. The rest is loaded when they are configured."""
+"""The tunnel service, with its admin operations and metrics. The runtime is loaded only if tunnels are configured."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ OFF: Final = "this node has no tunnels; `tunnels: {}` in its configuration switc
 
 
 class TunnelService(NodeService):
-    """``made`` is there from the first configuration on that has ``tunnels``."""
+    """Manages the tunnel runtime. ``made`` is the runtime, or None until ``tunnels`` is first configured."""
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
@@ -42,11 +42,11 @@ class TunnelService(NodeService):
         self.reconfigure(node.config)
 
     def greeting(self, arrival: PendingConnection) -> SetupProtocol:
-        """For listeners: the first step of a carrier's connection."""
+        """Create the handshake protocol for a multiplexed tunnel connection that a listener has accepted."""
         return MuxHandshake(arrival, self._find)
 
     def reconfigure(self, config: Config) -> None:
-        """Other limits for tunnels to come, other quotas for all; without the section all of them end."""
+        """Apply new limits to future tunnels and new quotas to all. Close all tunnels if the section is gone."""
         self._on = config.tunnels is not None
         if config.tunnels is None:
             if self.made is not None:
@@ -59,22 +59,22 @@ class TunnelService(NodeService):
             self.made.registry.accounts.reconfigure(config.tunnels, self._node.reactor.seconds())
 
     def tick(self, now_s: float) -> None:
-        """Heartbeats, and the end of carriers that were away for too long."""
+        """Send heartbeats, and drop tunnel connections that have been disconnected for too long."""
         if self.made is not None:
             self.made.registry.sweep(self._node[CoreService].hub.wall())
 
     def drain(self) -> Deferred[None] | None:
-        """The clients have been sent away: let their open streams end."""
+        """Let open streams finish, now that the clients have been disconnected."""
         return None if self.made is None else Deferred.fromCoroutine(self.made.drain())
 
     def stopService(self) -> None:
-        """End what is left."""
+        """Close the remaining tunnels."""
         super().stopService()
         if self.made is not None:
             self.made.end("the node has stopped")
 
     def _door(self, session: Session, name: str) -> None:
-        """Everybody may ask: the permission is for the tunnel's name."""
+        """Allow any session to call the procedures if tunnels are enabled. Permissions are checked per name."""
         if not self._on:
             raise errors.Unsupported(OFF)
 
@@ -100,13 +100,12 @@ class TunnelService(NodeService):
 
 
 class TunnelCollector(Collector):
-    """On ``/metrics``, by name, while there is a tunnel."""
+    """Collects the metrics of open tunnels, by name."""
 
     def __init__(self, shown: Callable[[], list[table.TunnelShown]]) -> None:
         self._shown = shown
 
     def collect(self) -> Iterator[Metric]:
-        """All families."""
         by_name: dict[str, list[table.TunnelShown]] = {}
         for each in self._shown():
             by_name.setdefault(each.tunnel, []).append(each)

@@ -1,4 +1,4 @@
-"""The TCP port of a tunnel: each connection to it is joined to a stream, in both directions and with half-close."""
+"""The public TCP port of a tunnel. Each connection is joined to a tunnel stream, with support for half-close."""
 
 from __future__ import annotations
 
@@ -23,13 +23,17 @@ from relay.util.timer_wheel import TimerEntry, TimerWheel
 
 BACKLOG: Final = 4096
 HEADER_S: Final = 10.0
-"""For a PROXY header to come."""
+"""The timeout for receiving a PROXY header."""
 CLOSE_S: Final = 30.0
-"""For a visitor to take the last bytes."""
+"""The timeout for an external client to read the last bytes."""
 
 
 class TcpIngress(protocol.ServerFactory):
-    """The door of a TCP name. ``visitors``: the connections of all doors. Raises ``OSError`` for the port."""
+    """Listens on a tunnel's TCP port. The constructor raises ``OSError`` if the port is unavailable.
+
+    Args:
+        visitors: The open connections of all TCP ingresses.
+    """
 
     noisy = False
 
@@ -53,21 +57,21 @@ class TcpIngress(protocol.ServerFactory):
             self._listening = reactor.listenTCP(port, self, BACKLOG, config().interface)
         except CannotListenError as error:
             raise error.socketError from None
-        # Connections inherit it: a visitor that is gone without a word does not keep its stream for ever.
+        # Connections inherit keepalive, so a client that vanishes does not hold its stream forever.
         self._listening.socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
     def changed(self) -> None:
-        """It asks for a tunnel with each connection."""
+        """Do nothing, because a tunnel is chosen for each new connection."""
 
     def secret_for(self, tunnel: Tunnel) -> bytes:
-        """It has no datagrams."""
+        """Return no secret, because TCP tunnels have no datagram path."""
         return b""
 
     def answer(self, tunnel: Tunnel, flow: int, data: bytes) -> None:
-        """It has no datagrams."""
+        """Do nothing, because TCP tunnels carry no datagrams."""
 
     def close(self) -> None:
-        """As ``Door``."""
+        """Stop listening."""
         self._listening.stopListening()
 
     def buildProtocol(self, addr: IAddress | None) -> IngressConnection:
@@ -76,7 +80,7 @@ class TcpIngress(protocol.ServerFactory):
 
 @implementer(IHalfCloseableProtocol, IPushProducer)
 class IngressConnection(TimerEntry, protocol.Protocol):
-    """One connection, and the sink of its stream."""
+    """An external client's connection, which is also the sink of its tunnel stream."""
 
     transport: Any
 
@@ -86,29 +90,29 @@ class IngressConnection(TimerEntry, protocol.Protocol):
         self._from = host, port
         self._passage: MeteredStream | None = None
         self._header: bytes | None = None
-        """What has come of a PROXY header, while one is expected."""
+        """The partial PROXY header, or None if no header is expected."""
         self._counted = self._ending = self._eof = self._shut = False
 
     def expire(self) -> None:
-        """The header has not come, or the last bytes are not taken."""
+        """Abort the connection, because the PROXY header or the final flush has timed out."""
         self.transport.abortConnection()
 
     # --- Sink -------------------------------------------------------------------------------------------------------
 
     def data(self, data: bytes) -> None:
-        """From the service."""
+        """Write data from the tunnelled service to the client."""
         self.transport.write(data)
 
     def ended(self) -> None:
-        """The service writes no more."""
+        """Half-close the connection, because the tunnelled service has finished writing."""
         if not self._eof:
             self._ending = True
-            # Twisted waits with the half-close for a producer that it has paused.
+            # Twisted would postpone the half-close while it has a paused producer.
             self.transport.unregisterProducer()
             self.transport.loseWriteConnection()
 
     def closed(self, why: str) -> None:
-        """The stream is over."""
+        """Close the connection after flushing it, or abort it if the stream failed."""
         self._passage = None
         if why:
             self.transport.abortConnection()
@@ -119,7 +123,7 @@ class IngressConnection(TimerEntry, protocol.Protocol):
             self.transport.loseConnection()
 
     def writable(self, yes: bool) -> None:
-        """Read the visitor, or not."""
+        """Resume or pause reading as the stream drains or fills."""
         if not self._eof:
             (self.transport.resumeProducing if yes else self.transport.pauseProducing)()
 
@@ -131,7 +135,7 @@ class IngressConnection(TimerEntry, protocol.Protocol):
             return
         try:
             self._passage = door.name.choose(host).open(self, host, port, host_of(transport.getHost()), door.port)
-        except RelayError:  # counted where it was raised; TCP has no words for it
+        except RelayError:  # already counted, and TCP has no way to report the reason
             transport.abortConnection()
             return
         self._from, self._counted = (host, port), True
@@ -202,4 +206,4 @@ class IngressConnection(TimerEntry, protocol.Protocol):
             self._passage.resume()
 
     def stopProducing(self) -> None:
-        """``connectionLost`` follows."""
+        """Do nothing, because ``connectionLost`` follows."""

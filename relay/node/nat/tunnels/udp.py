@@ -1,5 +1,8 @@
-"""The UDP port of a tunnel. Each address that sends to it is a flow, which stays with one client; that client's
-shortcut (``relay.wire.tunnels.datagram_path``) ends at the same port."""
+"""The public UDP port of a tunnel.
+
+Each sending address is a flow that stays with one tunnel client. That client's direct UDP path
+(``relay.wire.tunnels.datagram_path``) uses the same port.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ SWEEP_S: Final = 1.0
 
 @attrs.define(eq=False)
 class Flow:
-    """One visitor."""
+    """The traffic of one external address."""
 
     id: int
     place: Address
@@ -33,7 +36,7 @@ class Flow:
 
 @attrs.define(eq=False)
 class DatagramPathState:
-    """The shortcut to one client: where that is, and until when it may be used."""
+    """The direct UDP path to one tunnel client, with the client's address and the path's expiry time."""
 
     tunnel: Tunnel
     shortcut: DatagramPath
@@ -42,7 +45,7 @@ class DatagramPathState:
 
 
 class UdpIngress(TimerEntry):
-    """The door of a UDP name. Raises ``OSError`` when ``port`` cannot be had."""
+    """Listens on a tunnel's UDP port. The constructor raises ``OSError`` if the port is unavailable."""
 
     def __init__(
         self, name: TunnelEndpoint, port: int, reactor: Any, wheel: TimerWheel, config: Callable[[], Tunnels]
@@ -63,32 +66,32 @@ class UdpIngress(TimerEntry):
         wheel.add(self, SWEEP_S)
 
     def changed(self) -> None:
-        """Flows of tunnels that are not usable any more begin anew."""
+        """Drop the flows and direct paths of tunnels that are no longer usable."""
         usable = self._name.usable()
         self._keep(lambda flow: flow.tunnel in usable)
         self._beside = {tunnel: each for tunnel, each in self._beside.items() if tunnel in self._name.tunnels}
         self._marks = {each.shortcut.mark: each for each in self._beside.values()}
 
     def secret_for(self, tunnel: Tunnel) -> bytes:
-        """As ``Door``."""
+        """Create a direct UDP path for ``tunnel`` and return its secret."""
         secret = os.urandom(SECRET_BYTES)
         self._beside[tunnel] = DatagramPathState(tunnel, DatagramPath(secret, at_node=True))
         self.changed()
         return secret
 
     def answer(self, tunnel: Tunnel, flow: int, data: bytes) -> None:
-        """Only to who has sent to this very client."""
+        """Send a reply to a flow's external address, but only if the flow belongs to ``tunnel``."""
         found = self._by_id.get(flow)
         if found is not None and found.tunnel is tunnel and tunnel.lets_pass(OUTWARDS, len(data)):
             self._socket.send([data], found.place)
 
     def close(self) -> None:
-        """As ``Door``."""
+        """Close the socket."""
         self.cancel()
         self._socket.close()
 
     def expire(self) -> None:
-        """Forget flows whose visitor is silent. Answers do not count: the address may be forged."""
+        """Drop idle flows. Replies do not count as activity, because the source address may be forged."""
         oldest = self._wheel.clock.seconds() - self._config().flow_idle_s
         self._keep(lambda flow: flow.used_at > oldest)
         self._wheel.add(self, SWEEP_S)
@@ -131,7 +134,7 @@ class UdpIngress(TimerEntry):
             return None
         try:
             tunnel = self._name.choose(host_of(address_of(place)))
-        except RelayError:  # counted where it was raised; UDP has no words for it
+        except RelayError:  # already counted, and UDP has no way to report the reason
             return None
         tunnel.opened += 1
         self._last_id = self._last_id % (2**32 - 1) + 1

@@ -1,10 +1,10 @@
-"""What Majula serves over HTTP: docs/majula.md, "HTTP API" and "Signaling".
+"""Majula's HTTP API and signaling server. See "HTTP API" and "Signaling" in docs/majula.md.
 
-==============  =======================================================================================================
-``admission``   who asks, and as whom a session may come in; the form of answers
-``routes``      what a listener gets of all this
-``paths``       requests under ``/majula``
-``operations``  what they, and packages of a WebSocket, do in the node; ``groups``: Raft and elections
-``signaling``   ``/ws``, ``/api/nodes``, ``/api/health``
-==============  =======================================================================================================
+Modules:
+    routes: Selects the routes for a listener.
+    auth: Authentication and response formats.
+    api: The ``/majula`` endpoints.
+    operations: The logic shared by those endpoints and by WebSocket packages.
+    groups: Raft groups and elections.
+    signaling: ``/ws``, ``/api/nodes`` and ``/api/health``.
 """

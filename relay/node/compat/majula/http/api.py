@@ -1,7 +1,7 @@
-"""The paths under ``/majula``. Parameters are the keys of a JSON body, of a form and of the query; the later win.
+"""The HTTP endpoints under ``/majula``.
 
-A request that is answered at once has no session: its client id is checked and repeated, and touches no client that is
-connected under it.
+Parameters come from a JSON body, a form and the query string, with later sources taking precedence. Non-streaming
+requests have no session: their client ID is validated and echoed, and does not affect a client connected with that ID.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ FORM: Final = b"application/x-www-form-urlencoded"
 WITH_ID: Final = ("ws", "h", "sub", "pub", "rpc", "send", "list_rpc")
 CALL: Final = ("fun", "target_node", "provider")
 ID_BITS: Final = 48
-"""Ids that are given out are random: a counter would give the same one on each worker."""
+"""Generated client IDs are random, because a counter would produce the same ID on each worker."""
 
 
 class MajulaApi:
-    """Of one listener."""
+    """Serves the ``/majula`` endpoints on one listener."""
 
     def __init__(self, operations: MajulaOperations, admission: ApiAccess) -> None:
         self._operations = operations
         self._admission = admission
 
     def routes(self, request_bytes_max: int) -> list[Route]:
-        """For a ``Site``."""
+        """Return the API's HTTP routes."""
         limits, serve = RouteLimits(request_bytes_max, 60.0, None), guarded(self._serve)
         handlers = {"GET": serve, "POST": serve, "OPTIONS": _options}
         return [Route(method, "/majula/*", handler, limits, refusal) for method, handler in handlers.items()]
@@ -120,7 +120,10 @@ class MajulaApi:
 
 
 def parameters(request: Request, body: bytes) -> Args:
-    """Without those that say who asks. ``curl -d`` sends JSON as a form. Raises ``BadBody``."""
+    """Return the request's parameters without its credentials, or raise ``BadBody``.
+
+    JSON is accepted whatever the content type, because ``curl -d`` labels it as a form.
+    """
     found = packages.object_in(body or b"{}")
     if found is None and request.media_type != FORM:
         raise errors.BadBody("the body must be a JSON object or a form")
@@ -134,7 +137,7 @@ def parameters(request: Request, body: bytes) -> Args:
 
 
 async def _as_majula(outcome: Awaitable[Args]) -> Args:
-    """Majula answers 500 for whatever a well-formed request meets."""
+    """Await an operation and map its errors to Majula's statuses, which is 500 for most well-formed requests."""
     try:
         return await outcome
     except errors.Unsupported as error:

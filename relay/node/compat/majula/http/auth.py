@@ -1,10 +1,13 @@
-"""Who may use Majula's APIs, which have no proof of their own.
+"""Authenticates requests to Majula's APIs, which have no authentication of their own.
 
-    a page that is not among ``websocket.origins`` ─▶ 403, also by an image or a link: Majula changes things by GET
-    a key, a client's token, a certificate ─▶ as for the other APIs (``relay.admin.auth``)
-    nothing, from this machine ─▶ ``api.this_machine``; where that leaves it open, what an anonymous client may
+- Pages from origins outside ``websocket.origins`` get a 403, even through an image or a link, because Majula
+  changes state with GET requests.
+- API keys, client tokens and certificates work as in the other APIs (``relay.admin.auth``).
+- Local requests without credentials follow ``api.this_machine``. With ``auto``, they get the permissions of an
+  anonymous client.
 
-A session under an id gets that user's messages and speaks for that user, so a key needs the role ``operate`` for it.
+A session with a client ID receives that user's messages and acts as that user, so an API key needs the ``operate`` role
+to open one.
 """
 
 from __future__ import annotations
@@ -31,22 +34,22 @@ from relay.http.message import JSON, NO_STORE, Handler, Headers, HttpError, Requ
 from relay.protocols.http.streaming import arrival_of, shared
 
 ANONYMOUS: Final = b"anonymous"
-"""The source of a caller that is let in as anonymous clients are."""
+"""The ``source`` of a caller that is admitted with anonymous permissions."""
 SECRETS: Final = ("api_key", TICKET)
-"""Fields of a query that say who asks."""
+"""The query parameters that carry credentials."""
 _SECRET: Final = re.compile(f"(?:^|&)(?:{'|'.join(SECRETS)})=[^&]")
 KEY_NEEDED: Final = "an API key is needed: Authorization: Bearer KEY, or ?api_key=KEY; `relay key api` makes one"
 
 
 class ApiAccess:
-    """``config()``: the node's, as it is now."""
+    """Authenticates API requests. ``config`` returns the node's current configuration."""
 
     def __init__(self, keys: ApiKeyAuthenticator, config: Callable[[], Config]) -> None:
         self._keys = keys
         self._config = config
 
     async def caller(self, request: Request) -> Caller:
-        """Who asks. Raises ``HttpError``."""
+        """Return the request's authenticated caller, or raise ``HttpError``."""
         found: Caller | Awaitable[Caller]
         authorization = request.get(b"authorization") or b""
         if authorization.lower().startswith(b"bearer "):
@@ -78,12 +81,15 @@ def _has_key(caller: Caller) -> bool:
 
 
 def reader(caller: Caller) -> Caller:
-    """``caller`` for a list that anonymous clients of Majula see: they may read nothing else."""
+    """Grant an anonymous caller read access, for use only with the lists that Majula shows to everyone."""
     return attrs.evolve(caller, permissions=PERMISSIONS["read"]) if caller.source == ANONYMOUS else caller
 
 
 def admit(caller: Caller, user: str) -> tuple[Identity | None, str]:
-    """As ``relay.dialects.majula.login.Admit``. Without ``user``: for a session that only listens."""
+    """Return the identity or token for a new session, as ``relay.dialects.majula.login.Admit`` requires.
+
+    An empty ``user`` requests a session that only receives.
+    """
     if caller.token or caller.source == ANONYMOUS:
         return None, caller.token
     needed = "operate" if user else "read"
@@ -99,23 +105,23 @@ def admit(caller: Caller, user: str) -> tuple[Identity | None, str]:
 
 
 def answer(value: object, status: int = HTTPStatus.OK, headers: Headers | None = None) -> Response:
-    """A response in JSON."""
+    """Build a JSON response."""
     return Response(msgspec.json.encode(value), status, [JSON, NO_STORE, *(headers or ())])
 
 
 def refusal(refused: HttpError) -> Response:
-    """An error as Majula writes it."""
+    """Build an error response in Majula's format."""
     return answer({"error": refused.sentence}, refused.status, refused.headers)
 
 
 def refused_for(error: errors.RelayError, headers: Headers) -> HttpError:
-    """The status is that of relay's own API, but that Majula has no 422."""
+    """Convert an error to an ``HttpError`` with relay's usual status, except that 422 becomes 400."""
     status = problems.problem_of(error).status
     return HttpError(HTTPStatus.BAD_REQUEST if status == 422 else status, str(error), headers)
 
 
 def guarded(serve: Callable[[Request, Headers], Awaitable[Response]]) -> Handler:
-    """``serve`` for programs, and for pages that may connect; it gets the headers that such a page needs."""
+    """Wrap a handler with the origin check and error conversion. ``serve`` receives the CORS headers to send."""
 
     async def handler(request: Request) -> Response:
         headers = shared(request)

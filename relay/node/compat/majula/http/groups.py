@@ -1,7 +1,7 @@
-"""Majula's Raft groups and elections on those of relay's cluster (docs/cluster-kv.md).
+"""Implements Majula's Raft groups and elections on relay's cluster (docs/cluster-kv.md).
 
-The key ``k`` of the group ``g`` is the key ``majula/g/k``, with JSON as its value; a write is answered when a majority
-has it. The election ``g`` is ``majula.g``, and its candidate is the node.
+Key ``k`` of group ``g`` is stored as JSON under ``majula/g/k``, and a write is acknowledged once a majority has it.
+Election ``g`` is named ``majula.g``, and the node itself is the candidate.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ if TYPE_CHECKING:
 
 RAFT: Final = Permissions(Permit(call=("$raft.put", "$raft.get", "$raft.delete")))
 STATES: Final = {"standby": 1, "on-duty": 2}
-"""All else is 0, busy."""
+"""Majula's numbers for candidate states. Any other state is 0, "busy"."""
 OVERTIME_MS: Final = 3000
 NO_GROUP: Final = "选举组不存在"
-"""Majula's words: there is no such election."""
+"""Majula's own error message for "the election group does not exist"."""
 
 Pull = Callable[[Caller, Message], Awaitable[Message]]
 
@@ -44,18 +44,22 @@ class _Joined:
 
 
 class RaftGroupApi:
-    """One per node. ``elections()`` raises ``RelayError`` where there are none; ``here()``: the node's id. All methods
-    raise ``RelayError``."""
+    """Runs Majula's key and election operations for a node. Every method may raise ``RelayError``.
+
+    Args:
+        elections: Returns the node's elections, or raises ``RelayError`` if they are unavailable.
+        here: Returns the node's Majula ID.
+    """
 
     def __init__(self, pull: Pull, elections: Callable[[], RaftElections], here: Callable[[], str]) -> None:
         self._pull = pull
         self._elections = elections
         self._here = here
         self._joined: dict[str, _Joined] = {}
-        """As many as ``elections`` allows."""
+        """The elections joined, bounded by the candidacy limit of ``elections``."""
 
     async def keys(self, action: str, caller: Caller, args: Args) -> Args:
-        """``put``, ``delete`` or ``get``."""
+        """Run the key action ``put``, ``delete`` or ``get``."""
         group, key = texts(args, "group", "key")
         asked = {"key": f"majula/{quote(group, safe='')}/{key}"}
         if action == "put":
@@ -69,7 +73,7 @@ class RaftGroupApi:
         return {"status": "ok", "result": {"success": True, **result}, "group": group, "key": key}
 
     async def elect(self, action: str, caller: Caller, args: Args) -> Args:
-        """``join``, ``giveup``, ``leave`` or ``status``."""
+        """Run the election action ``join``, ``giveup``, ``leave`` or ``status``."""
         elections = self._elections()
         if action == "status" and not args.get("group"):
             return {"status": "ok", "stats": {group: self._stats(group) for group in self._joined}}
@@ -85,7 +89,7 @@ class RaftGroupApi:
             raise errors.NotFound(NO_GROUP)
         if action == "status":
             return {"status": "ok", "stats": self._stats(group), "group": group}
-        # The node is out at once; the others learn it with the next commit, however long a majority takes.
+        # The node withdraws immediately. The others find out with the next commit, which needs a majority.
         self._joined[group].candidacy.give_up()
         joined = self._joined.pop(group)
         if action == "giveup":
@@ -109,7 +113,7 @@ class RaftGroupApi:
 
 
 def _value(pair: bytes) -> object:
-    """What others have put there may be no JSON."""
+    """Decode a stored value as JSON, or return it as text if another writer stored something else."""
     found = msgspec.json.decode(pair)
     text = found.get("value", found.get("data", ""))
     try:

@@ -1,4 +1,4 @@
-"""What Majula's API does beside sessions, for requests over HTTP and packages of a WebSocket alike."""
+"""The sessionless operations of Majula's API, shared by HTTP requests and WebSocket packages."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ MISSING: Final = {
     **dict.fromkeys(("join_raft_learner", "join_raft_learner_with_fast_sync", "leave_raft_learner"), LEARNERS),
     **dict.fromkeys(("map", "map/start", "map/stop", "map/list"), PROXY),
 }  # fmt: skip
-"""Paths for which relay has other means."""
+"""Unsupported paths, each with a pointer to relay's equivalent."""
 METHODS: Final = {
     "PUT_IN_GROUP": "raft/put", "DELETE_FROM_GROUP": "raft/delete", "GET_FROM_GROUP": "raft/get",
     "JOIN_ELECTION": "elect/join", "GIVEUP_ELECTION": "elect/giveup", "LEAVE_ELECTION": "elect/leave",
@@ -55,14 +55,18 @@ METHODS: Final = {
     "REGISTER_FRP": "frp/register", "REGISTER_FRP_WITH_ADDR": "frp/register",
     "START_FRP_LISTENER_WITH_REGISTRATION": "frp/start", "START_FRP_LISTENER_WITH_LOCAL_ADDR": "frp/start",
 }  # fmt: skip
-"""The path that does what a package asks for."""
+"""Maps each WebSocket package method to the equivalent HTTP path."""
 BY_PATH: Final = frozenset((*METHODS.values(), *MISSING)) - {"frp/register", "frp/start"}
 STREAMS: Final = ("frp", "upload", "download")
 
 
 class MajulaOperations:
-    """One per node. ``elections``: as for ``RaftGroupApi``; ``starts()``: with a token. All methods raise
-    ``RelayError``."""
+    """Runs Majula's API operations for a node. Every method may raise ``RelayError``.
+
+    Args:
+        elections: Returns the node's elections. See ``RaftGroupApi``.
+        starts: Returns the node's outbound streams, which exist only if ``majula.token`` is set.
+    """
 
     def __init__(
         self,
@@ -81,17 +85,17 @@ class MajulaOperations:
 
     @property
     def config(self) -> Majula:
-        """As it is now."""
+        """The current ``majula`` section."""
         return self.hub.config.majula
 
     async def publish(self, caller: Caller, topic: str, text: str) -> None:
-        """``text`` is JSON if it parses."""
+        """Publish ``text`` to a topic, as JSON if it parses as JSON."""
         data = text.encode()
         wanted = messages.Publish(channel=names.channel_of(topic), data=data, codec="json" if is_json(data) else "text")
         await self._desk.carry_out(messages.PUBLISH, wanted, caller)
 
     async def send(self, caller: Caller, node: str, client: str, text: str) -> None:
-        """A private message. That nobody is there is no error."""
+        """Send a private message. It is not an error if the client is offline."""
         push = packages.sent(self.config.node, node, client, text, SEQ)
         wanted = messages.Push(name=push.name, user=push.get(kinds.USER), body=text)
         try:
@@ -100,7 +104,7 @@ class MajulaOperations:
             return
 
     async def call(self, caller: Caller, node: str, provider: str, function: str, args: Args) -> object:
-        """The result, as soon as it is there."""
+        """Call a provider's function and return its result."""
         config = self.config
         own = (node, provider) == (config.node, names.INIT)
         if own and function == ALL_FUNCTIONS:
@@ -125,7 +129,7 @@ class MajulaOperations:
         return result
 
     async def built_in(self, caller: Caller, function: str, args: Args) -> object:
-        """One of ``relay.dialects.majula.builtin_functions``."""
+        """Call one of ``relay.dialects.majula.builtin_functions``."""
         params = msgspec.json.encode(args)
         if function == ALL_FUNCTIONS:
             provider = str(args.get("rpc_provider", names.INIT))
@@ -133,15 +137,15 @@ class MajulaOperations:
         return msgspec.json.decode(OWN[function](params, self.config.node, self))
 
     def wall(self) -> float:
-        """As ``relay.dialects.majula.builtin_functions.BuiltinContext``."""
+        """Return the Unix time, for the built-in functions."""
         return self.hub.wall()
 
     def random_bytes(self, size: int) -> bytes:
-        """Likewise."""
+        """Return random bytes, for the built-in functions."""
         return os.urandom(size)
 
     async def carry_out(self, path: str, caller: Caller, args: Args) -> Args:
-        """One of ``BY_PATH``: they concern the node as a whole."""
+        """Run one of the node-wide operations in ``BY_PATH``."""
         if path in MISSING:
             raise errors.Unsupported(f"/majula/{path} is not supported; {MISSING[path]}")
         if path == "connect_to_node":
@@ -161,7 +165,7 @@ class MajulaOperations:
         return await (self._groups.keys if part == "raft" else self._groups.elect)(action, caller, args)
 
     async def _services(self, caller: Caller, provider: str) -> list[tuple[str, str]]:
-        """Who may call a procedure may know of it."""
+        """List the provider's functions that the caller is allowed to call."""
         reader = attrs.evolve(caller, permissions=PERMISSIONS["read"])
         pattern = "*" if provider == names.INIT else names.procedure_of(provider, "") + "**"
         wanted = procedures.ListProcedures(pattern=pattern, limit=min(PAGE_MAX, self.config.topics_max))
@@ -176,7 +180,7 @@ class MajulaOperations:
 
 
 class WebSocketBackend:
-    """``relay.dialects.majula.client.ClientBackend`` for one WebSocket."""
+    """Implements ``relay.dialects.majula.client.ClientBackend`` for one WebSocket."""
 
     def __init__(self, operations: MajulaOperations, caller: Caller) -> None:
         self._operations = operations
@@ -185,11 +189,11 @@ class WebSocketBackend:
 
     @property
     def config(self) -> Majula:
-        """As ``Node``."""
+        """The current ``majula`` section."""
         return self._operations.config
 
     def perform(self, method: str, args: Args, done: Done) -> None:
-        """As ``Node``."""
+        """Run a package's method and pass the outcome to ``done``. Unknown methods are ignored."""
 
         async def result() -> object:
             said = await self._operations.carry_out(METHODS[method], self._caller, args)
@@ -199,7 +203,7 @@ class WebSocketBackend:
             self._begin(result, done)
 
     def built_in(self, function: str, args: Args, done: Done, provided: bool) -> bool:
-        """As ``Node``."""
+        """Start a built-in function and return True, or return False if the call is not for one."""
         taken = function == ALL_FUNCTIONS if provided else function in OWN
         if taken:
             self._begin(lambda: self._operations.built_in(self._caller, function, args), done)

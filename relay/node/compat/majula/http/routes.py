@@ -1,4 +1,4 @@
-"""The routes of listeners that name Majula beside ``http``."""
+"""Selects the HTTP routes for listeners that enable both ``http`` and a Majula protocol."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class MajulaWeb:
-    """One per node, from the first such listener on."""
+    """Holds the state that Majula's HTTP routes share. A node creates one for the first listener that needs it."""
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
@@ -31,7 +31,7 @@ class MajulaWeb:
         self._operations = MajulaOperations(core.hub, core.router, core.desk, self._elections, self._starts)
 
     def routes(self, listener: Listener, request_bytes_max: int) -> list[Route]:
-        """For a ``Site``."""
+        """Return the API and signaling routes that ``listener`` enables."""
         found = []
         if MAJULA in listener.protocols and listener.http.api:
             found += MajulaApi(self._operations, self._admission).routes(request_bytes_max)

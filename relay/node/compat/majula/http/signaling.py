@@ -1,4 +1,7 @@
-"""The paths of Majula's signaling server. Who is online the sessions of all nodes say; who was, this listener knows."""
+"""The HTTP endpoints of Majula's signaling server.
+
+Online nodes are found from the sessions on all relay nodes. Offline ones are remembered by each listener.
+"""
 
 from __future__ import annotations
 
@@ -17,22 +20,22 @@ from relay.node.compat.majula.http.auth import ApiAccess, admit, answer, guarded
 from relay.protocols.http.streaming import arrival_of, upgraded
 
 HEALTH_S: Final = 1.0
-"""Anybody may ask for the health: so long its counts are kept."""
+"""How long the health counts are cached, because that endpoint needs no authentication."""
 
 
 class SignalingApi:
-    """Of one listener."""
+    """Serves the signaling endpoints on one listener."""
 
     def __init__(self, desk: AdminDispatcher, admission: ApiAccess, wall: Callable[[], float]) -> None:
         self._desk = desk
         self._admission = admission
         self._wall = wall
         self._seen: dict[tuple[str, str], tuple[str, float]] = {}
-        """By realm and id: the name, and the time of the last sign of life; the oldest first."""
+        """Maps (realm, ID) to the node's name and last-seen time, oldest first."""
         self._counted = (0.0, 0, 0)
 
     def routes(self) -> list[Route]:
-        """For a ``Site``."""
+        """Return the signaling server's HTTP routes."""
         paths = {"/ws": self._connect, "/api/nodes": self._list, "/api/health": self._health}
         return [Route("GET", path, guarded(serve), refusal=refusal) for path, serve in paths.items()]
 
