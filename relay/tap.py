@@ -1,7 +1,7 @@
-"""``twistd relay``: its options, its reactor, and the node as a service.
+"""The ``twistd relay`` command: parses its options, chooses the reactor and creates the node's service.
 
-twistd imports the plugin and calls ``makeService`` before it imports the reactor, so the configuration can choose one
-here. What needs the reactor is made when the service starts (``relay.node.process.main``).
+twistd calls ``makeService`` before it imports a reactor, so the configuration can choose one here. Everything that
+needs the reactor is created when the service starts (``relay.node.process.main``).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from relay.node.service import TICK_S
 __all__ = ["GC_THRESHOLDS", "TICK_S", "TWISTD_LOG", "Node", "Options", "banner", "choose_reactor", "log", "makeService"]
 
 TWISTD_LOG: Final = "twistd.log"
-"""Where twistd writes its log when it is not told."""
+"""twistd's default log file."""
 
 
 class Options(usage.Options):
@@ -45,12 +45,12 @@ class Options(usage.Options):
         self.ports.append(port)
 
     def parseArgs(self, *words: str) -> None:  # noqa: N802 - twisted's name
-        """There are options only."""
+        """Reject positional arguments."""
         if words:
             raise usage.UsageError(f"{words[0]}: an option is expected; a configuration is --config={words[0]}")
 
     def parseOptions(self, options: Sequence[str] | None = None) -> None:  # noqa: N802 - twisted's name
-        """Read the command line. A mistake ends twistd with one sentence, where it would print its own help."""
+        """Parse the command line. On an error, exit with a one-line message instead of twistd's full help."""
         try:
             super().parseOptions(options)  # type: ignore[no-untyped-call]  # as above
         except usage.UsageError as error:
@@ -59,15 +59,15 @@ class Options(usage.Options):
             raise SystemExit(f"relay: {error}") from None
 
     def postOptions(self) -> None:
-        """Read the configuration: a mistake, or a port that another program has, stops the start with one sentence."""
+        """Load the configuration and run the preflight checks. Raise ``UsageError`` for the first problem."""
         if self["config"]:
-            # A reload finds it again, wherever twistd goes.
+            # Make the path absolute, so that a reload finds it after twistd changes directory.
             self["config"] = os.path.abspath(os.path.expanduser(self["config"]))
         try:
             centre = centre_of(self["config"] or None, os.environ)
             if centre is not None:
                 from relay.node.bridges.remote_config import (
-                    fetch_at_start,  # only such a node loads a client for HTTP now
+                    fetch_at_start,  # imported lazily: it loads the HTTP client
                 )
 
                 if why := fetch_at_start(*centre, self._load):
@@ -83,16 +83,16 @@ class Options(usage.Options):
         check(self.loaded)
 
     def _try_out(self, twistd: Any) -> None:
-        """Look at the machine while there is a terminal to tell. Raises ``ConfigError``."""
+        """Check ports and directories while errors can still reach the terminal. May raise ``ConfigError``."""
         if twistd.get("nodaemon") and not any(each.startswith("--pi") for each in sys.argv):
-            # Whoever waits for the process needs no file; in a container it would stop the next start.
+            # A foreground process needs no PID file, and in a container a stale one would block the next start.
             twistd["pidfile"] = ""
         for obstacle in (*(sentence for sentence, _ in folders(self.loaded)), *ports(self.loaded)):
             raise ConfigError(obstacle)
 
 
 def makeService(options: Options) -> Node:
-    """The node as a service; installs the reactor that the configuration names."""
+    """Install the configured reactor and return the node's service."""
     config: Config = options.loaded
     parent: Any = options.parent
     if "twisted.internet.reactor" not in sys.modules:

@@ -1,8 +1,7 @@
-"""The first bytes of a connection: enough of them are collected to know the protocol, then it takes over.
+"""Admits new connections and detects their protocol from the first bytes.
 
-``ProtocolDetectorFactory`` is what a listener's port asks for protocols. It counts, refuses (the gate's answer, the
-accept rate, the limit of connections) and builds the first object of a connection; ``relay.protocols.listener_context``
-shows all.
+``ProtocolDetectorFactory`` is the factory of a listener's port. It enforces admission control, the accept rate and the
+connection limits, and builds each connection's first protocol. ``relay.protocols.listener_context`` shows the sequence.
 """
 
 from __future__ import annotations
@@ -36,29 +35,29 @@ log = Logger(namespace="relay.protocols.greeting")
 FULL: Final = "the node has as many connections as it may (limits.connections_max)"
 CROWDED: Final = "this address has as many connections as one may have (limits.connections_per_address_max)"
 POLITELY: Final = (FULL, CROWDED)
-"""What a client is told; others are closed at once, which costs least."""
+"""The rejections that are explained to the client. For all others, closing at once is cheapest."""
 REFUSED: Final = {
     kinds.UNAUTHORIZED: "this address may not connect (allow and deny of the listener)",
     kinds.LIMIT: "the node, or this address, has as many connections as it may (limits.connections_max, "
     "limits.connections_per_address_max)",
 }
-"""What the gate's answers mean."""
+"""The message for each result of admission control."""
 
 
 @implementer(IHandshakeListener)
 class ProtocolDetector(SetupProtocol):
-    """Decides by the first bytes, outside of TLS and once more inside of it."""
+    """Detects a connection's protocol and hands the connection over. With TLS, it runs again on the plaintext."""
 
     __slots__ = ()
 
     def connectionMade(self) -> None:
-        """Where there is nothing to decide, no bytes are waited for; but for those of TLS."""
+        """Hand over immediately if the only protocol's clients may stay silent, unless a TLS handshake is pending."""
         super().connectionMade()
         if self.arrival.entrance.quiet and not self.arrival.secure:
             self.dataReceived(b"")
 
     def handshakeCompleted(self) -> None:
-        """That of TLS."""
+        """Hand over after the TLS handshake if the only protocol's clients may stay silent."""
         if self.arrival.entrance.quiet:
             self.dataReceived(b"")
 
@@ -108,7 +107,7 @@ class ProtocolDetector(SetupProtocol):
             self._unknown(data)
 
     def _unknown(self, data: bytes) -> None:
-        """Close, with directions for who asked for HTTP; who types words may try again after a line of help."""
+        """Close with an explanation for gRPC and HTTP clients. A person typing text gets help and a second try."""
         if data.startswith(GRPC_FIRST):
             pass_on(self.transport, GrpcDisabledProtocol(self.arrival), data)
             return
@@ -126,11 +125,11 @@ class ProtocolDetector(SetupProtocol):
         arrival.arrived()
         peer = Peer(arrival, self.transport, arrival.label, dialect)
         if dialect.encoding == BINARY_STREAM:
-            # What travels apart from the stream is in the binary form.
+            # Out-of-band messages use the binary encoding.
             peer.loose, peer.apart = getattr(self.transport, "carries_apart", (None, 0))
         kind = StreamProtocol if peer.machine is None else DialectStreamProtocol
         if peer.machine is not None and hasattr(self.transport, "setTcpKeepAlive"):
-            # Clients of other protocols may be silent for ever; a dead one is noticed all the same, if late.
+            # Clients of other protocols may stay silent forever. TCP keepalive eventually detects dead ones.
             self.transport.setTcpKeepAlive(True)
         pass_on(self.transport, kind(arrival.entrance, peer, dialect), data)
 
@@ -143,7 +142,7 @@ class ProtocolDetector(SetupProtocol):
 
 @implementer(IProtocolFactory)
 class ProtocolDetectorFactory:
-    """The protocols of one listener. ``accepting`` False: new connections are closed at once (the node drains)."""
+    """Admits one listener's connections. While ``accepting`` is False, as in a drain, it closes them at once."""
 
     noisy = False
 
@@ -153,20 +152,22 @@ class ProtocolDetectorFactory:
         self._pace: TokenBucket | None = None
 
     def repace(self) -> None:
-        """Take the accept rate of the configuration; one second of it may come at once."""
+        """Apply the configured accept rate, allowing a burst of one second's worth."""
         rate = self.entrance.limits.accepts_per_s_max / self.entrance.sharers
         self._pace = TokenBucket(rate, rate, self.entrance.clock.seconds())
 
     def admits(self, host: str) -> bool:
-        """Whether one more connection may come from ``host``; why not is in the log."""
+        """Return whether ``host`` may open another connection, logging the reason if not."""
         refusal = self.refusal(host)
         if refusal is not None and refusal[1]:
             self.entrance.report(refusal[1], host, refusal[1])
         return refusal is None
 
     def refusal(self, host: str) -> tuple[int, str] | None:
-        """Why no further connection may come from ``host``: a close reason and a sentence. None: it may, and counts as
-        one of this second."""
+        """Return the close reason and message if ``host`` may not connect, or None if it may.
+
+        An attempt that is within the connection limits is charged against the accept rate.
+        """
         entrance = self.entrance
         limits = entrance.limits
         if not self.accepting:
@@ -184,7 +185,7 @@ class ProtocolDetectorFactory:
         self._pace.take(1, now)
         try:
             reason = entrance.gate.admit(host, entrance.name)
-        except Exception:  # noqa: BLE001 - logged; our mistake, or a plugin's, must not reach the reactor
+        except Exception:  # noqa: BLE001 - a bug in relay or a plugin must not reach the reactor
             log.failure("the gate met an error")
             return kinds.INTERNAL, ""
         return (reason, REFUSED.get(reason, "")) if reason else None
@@ -192,7 +193,7 @@ class ProtocolDetectorFactory:
     # --- IProtocolFactory -------------------------------------------------------------------------------------------
 
     def buildProtocol(self, addr: IAddress | None) -> IProtocol | None:
-        """The first object of a connection from ``addr``; None closes it at once."""
+        """Return the first protocol for a connection from ``addr``, or None to close it at once."""
         entrance = self.entrance
         host = host_of(addr)
         refusal = self.refusal(host)
@@ -206,13 +207,13 @@ class ProtocolDetectorFactory:
             return RejectionProtocol(
                 PendingConnection(entrance, addr, host, unix=isinstance(addr, UNIXAddress)), reason, sentence
             )
-        # Behind a proxy the address is the proxy's until its header has come.
+        # A proxy's connection is not counted by address until its header names the client.
         entrance.arrive("" if entrance.has_proxy(host) else host)
         arrival = PendingConnection(entrance, addr, host, unix=isinstance(addr, UNIXAddress))
         return ProxyHeader(arrival, ProtocolDetector) if entrance.listener.proxy_protocol else ProtocolDetector(arrival)
 
     def doStart(self) -> None:
-        """A port listens."""
+        """Do nothing when a port starts listening."""
 
     def doStop(self) -> None:
-        """A port does not listen any more."""
+        """Do nothing when a port stops listening."""

@@ -1,7 +1,8 @@
-"""What the machines of other protocols write to (``relay.dialects.base.DialectOutput``): the outbox of their
-connection.
+"""Writes the output of protocol adapters (dialects) to their connection's outbox.
 
-the core ─▶ Line.send ─▶ Machine.send ─▶ Line.write ─▶ Outbox
+These classes implement ``relay.dialects.base.DialectOutput``:
+
+    core ─▶ StreamOutput.send ─▶ DialectProtocol.send ─▶ StreamOutput.write ─▶ Outbox
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.protocols.lines")
 
 COPIED_BYTES_MAX: Final = 4096
-"""A smaller body is copied behind its head: that costs less than a second frame in the outbox."""
+"""Bodies up to this size are joined to their header, which is cheaper than a second frame in the outbox."""
 
 
 class StreamOutput:
-    """On a stream: bytes as they are."""
+    """Writes a dialect's bytes to a stream without additional framing."""
 
     __slots__ = ("_asked", "_ready", "_straight", "gate", "machine", "outbox", "session", "told")
 
@@ -39,21 +40,21 @@ class StreamOutput:
         self.outbox = outbox
         self._straight = outbox.straight
         self.gate: WriteBarrier | None = None
-        """Holds back what the client must not hear before something is stored."""
+        """Delays output that the client must not receive until a write to the store has completed."""
         self.session: Session | None = None
-        """Whose the connection is, where that is stored."""
+        """The connection's session, if it is persistent."""
         self.told: Callable[[], object] | None = None
-        """Else who hears of what has changed."""
+        """Called when the dialect's state changes, if there is no persistent session."""
         self._asked: Deferred[Any] | None = None
 
     def ask(self, question: Any) -> Deferred[Any]:
-        """Challenge the client; fires with its answer."""
+        """Send an authentication challenge, and return a Deferred that fires with the client's response."""
         self.machine.challenge(question)
         self._asked = Deferred()
         return self._asked
 
     def answered(self, answer: object) -> bool:
-        """As ``Line``."""
+        """Deliver the client's response to a challenge. Return False if no challenge is pending."""
         asked, self._asked = self._asked, None
         if asked is None or asked.called:
             return False
@@ -61,10 +62,9 @@ class StreamOutput:
         return True
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
-        """``IPeer.send``: the machine writes what ``shared`` is for this client."""
-        # Fast path: an event that many clients get as it is. One look-up in the other is half of what a delivery costs
-        # here otherwise.
-        frame = shared.frames.get(self._ready.get(shared.name))  # type: ignore[arg-type]  # None: no frame has it
+        """Implement ``IPeer.send`` by encoding ``shared`` for this client and writing it."""
+        # Fast path: many clients receive the same encoded event. The nested lookup halves the cost of a delivery.
+        frame = shared.frames.get(self._ready.get(shared.name))  # type: ignore[arg-type]  # None is never a key
         if frame is not None:
             outbox = self.outbox
             if self._straight is None or outbox.paused:
@@ -78,25 +78,25 @@ class StreamOutput:
             self.outbox.send(frame, key, flags | LOOSE)
             return
         if self.gate is not None and shared.message.kind == GOODBYE:
-            self.gate = None  # what it has not heard by now it asks for again
+            self.gate = None  # the client will request the delayed output again
         try:
             self.machine.send(shared, key, flags)
-        except Exception:  # noqa: BLE001 - logged; a machine's mistake costs its connection, not the other receivers
+        except Exception:  # noqa: BLE001 - a bug in one dialect must not affect other subscribers
             log.failure("the dialect {dialect} cannot write {message}",
                         dialect=self.machine.name, message=shared.message.describe())  # fmt: skip
             self.overflow()
 
     def gone(self) -> None:
-        """The transport is lost: let go of it."""
+        """Release the transport after it has been lost, and notify the dialect."""
         self._straight = None
         self.machine.closed()
 
     def framed(self, frame: bytes) -> bytes:
-        """``frame`` as the transport carries it."""
+        """Return ``frame`` with the transport's framing."""
         return frame
 
     def write(self, head: bytes, body: bytes = b"", key: str | None = None, flags: int = 0) -> None:
-        """As ``Line``."""
+        """Write a frame that consists of a header and a body, unless the write barrier delays it."""
         if self.gate is not None and self.gate.holds(head, body, key, flags):
             return
         outbox = self.outbox
@@ -106,28 +106,31 @@ class StreamOutput:
             else:
                 self._straight(head + body)
         else:
-            # Together or not at all: what follows a head is never left out.
+            # Neither part may be dropped without the other.
             outbox.send(head)
             outbox.send(body, None, CONTROL)
 
     def changed(self) -> None:
-        """As ``Line``."""
+        """Report a change in the dialect's session state, so that it can be stored."""
         if self.session is not None and self.session.stored is not None:
             self.session.stored.changed()
         elif self.told is not None:
             self.told()
 
     def ping(self) -> None:
-        """A stream has no ping of its own."""
+        """Do nothing, because a plain stream has no ping frame."""
 
     def overflow(self) -> None:
-        """As ``Line``."""
+        """Treat the client as a slow consumer."""
         self.outbox.overflow()
 
 
 class WebSocketOutput(StreamOutput):
-    """On a WebSocket: each call is one message. ``whole``: its frames have to come in one piece, as Autobahn writes
-    them anew."""
+    """Writes each of a dialect's frames as one WebSocket message.
+
+    Attributes:
+        whole: Whether each frame must be written in one piece, because Autobahn encodes it again.
+    """
 
     __slots__ = ("opcode", "whole")
 
@@ -148,5 +151,5 @@ class WebSocketOutput(StreamOutput):
             super().write(server_head(self.opcode, len(head) + len(body)) + head, body, key, flags)
 
     def ping(self) -> None:
-        """A ping frame (RFC 6455 section 5.5.2)."""
+        """Send a ping frame (RFC 6455 section 5.5.2)."""
         self.outbox.send(server_frame(PING, b""), None, CONTROL)

@@ -1,10 +1,10 @@
-"""gRPC on a listener: HTTP/2 by its first bytes, operations by whoever has them, and sessions of clients.
+"""Serves gRPC on a listener, for both client sessions and admin operations.
 
-    Greeting ── PRI * HTTP/2.0 ─▶ relay.http2 ─┬─ the method Session ─▶ GrpcSession: a peer of the core, like any other
-                                               └─ all others ─────────▶ ``GrpcMethods`` (relay.admin.grpc)
+    PRI * HTTP/2.0 ─▶ ``Http2Connection`` ─┬─ the Session method ─▶ ``GrpcSession``, a peer of the core
+                                           └─ all other methods ──▶ ``GrpcMethods`` (``relay.admin.grpc``)
 
-A session's stream is a transport of its own: it counts as a connection, has the slow-consumer policy of the listener,
-and ends alone. The connection below it carries other calls and sessions meanwhile.
+Each session's stream acts as a separate transport. It counts as a connection, follows the listener's slow-consumer
+policy, and closes without affecting the other calls and sessions on the same HTTP/2 connection.
 """
 
 from __future__ import annotations
@@ -35,21 +35,24 @@ log = Logger()
 
 LABEL: Final = "grpc"
 API_KEY: Final = "relay_"
-"""Keys of the API begin so; they are nothing that a client logs in with."""
+"""The prefix of admin API keys, which are not client credentials."""
 
 
 class GrpcMethods(Protocol):
-    """What has the methods of gRPC. ``session``: the path of the one that carries a session."""
+    """The interface of the gRPC method table. ``session`` is the path of the method that carries a client session."""
 
     session: str
 
     def find(self, call: GrpcCall, operations: bool) -> Any:
-        """What answers ``call``; ``operations``: whether those are served here. Raises ``status.Ended``."""
+        """Return the handler for ``call``, or raise a gRPC error. ``operations`` enables the admin methods."""
 
 
 class GrpcSession(StreamProtocol):
-    """A session on a stream of its own. ``token``: what the call's metadata have as ``authorization: Bearer``, for a
-    hello that says nothing of who it is."""
+    """A client session on a gRPC stream.
+
+    Attributes:
+        token: The bearer token from the call's metadata. It is used if the hello has no credentials.
+    """
 
     __slots__ = ("token",)
 
@@ -63,25 +66,26 @@ class GrpcSession(StreamProtocol):
         super()._receive_first(message)
 
     def heard(self) -> None:
-        """The client's side of the connection lives: it need not answer pings of the session."""
+        """Count activity on the HTTP/2 connection as a heartbeat, so that the client need not answer pings."""
         if self.connection is not None:
             self.connection.heard = True
 
     def readConnectionLost(self) -> None:
-        """The client has nothing more to say, but may go on to listen."""
+        """Keep the session open after the client half-closes, because it may still be receiving."""
 
 
 class PendingGrpcConnection(SetupProtocol):
-    """Serves a connection until there is what answers its calls."""
+    """Holds a connection while the gRPC method table is being built."""
 
     __slots__ = ()
 
     def step(self) -> None:
-        """Keep what comes: little, as nothing more is read."""
+        """Leave the data buffered. There is little of it, because reading is paused."""
 
 
 class GrpcServer:
-    """gRPC of one listener. ``answers`` is asked for when a client comes; the first one may have to wait."""
+    """Serves gRPC on one listener. ``answers`` provides the method table, which the first client may have to wait for.
+    """
 
     def __init__(self, entrance: ListenerContext, answers: Callable[[], Deferred[GrpcMethods]]) -> None:
         self._entrance = entrance
@@ -89,7 +93,7 @@ class GrpcServer:
         self._open: set[Http2Connection] = set()
 
     def take(self, arrival: PendingConnection, transport: Any, data: bytes) -> None:
-        """Serve a connection, beginning with ``data``."""
+        """Serve a connection whose first bytes are ``data``."""
         waiting = PendingGrpcConnection(arrival)
         pass_on(transport, waiting, data)
         transport.pauseProducing()
@@ -107,12 +111,12 @@ class GrpcServer:
         self._answers().addCallback(ready).addErrback(failed)
 
     def stop(self) -> None:
-        """See ``Called``."""
+        """Reject new calls, and close each connection after its last call."""
         for connection in list(self._open):
             connection.leave()
 
     def _serve(self, arrival: PendingConnection, answers: GrpcMethods) -> Http2Connection:
-        """The protocol of one connection."""
+        """Create the HTTP/2 protocol for a connection."""
         entrance = self._entrance
         given = entrance.listener.grpc
         options = Http2Options(given.calls_max, given.headers_bytes_max, given.idle_frames_max, given.idle_timeout_s)
@@ -130,7 +134,7 @@ class GrpcServer:
         return made
 
     def _answer(self, answers: GrpcMethods, call: GrpcCall) -> Any:
-        """What ``call`` is for."""
+        """Check the client's address and return the handler for ``call``."""
         entrance, request = self._entrance, call.request
         address = request.caller.address
         if address != request.client.host and entrance.gate.admit(address, entrance.name):
@@ -141,7 +145,7 @@ class GrpcServer:
         return answers.find(call, entrance.listener.grpc.api)
 
     def _session(self, call: GrpcCall, request: Request) -> GrpcSession:
-        """A peer of the core. It leaves the entrance itself."""
+        """Create a session, which counts as a connection of the listener until it closes."""
         from relay.dialects.relay_grpc import GrpcFrames
 
         entrance, client = self._entrance, request.client
@@ -163,8 +167,7 @@ class GrpcServer:
 
 
 def with_token(hello: Message, token: str) -> Message:
-    """``hello`` with ``token`` in its body, unless it names a token or a password; what cannot be read stays as it
-    is."""
+    """Return ``hello`` with ``token`` added, or unchanged if it has credentials or cannot be parsed."""
     try:
         said = msgspec.json.decode(hello.body or b"{}", type=dict[str, msgspec.Raw])
     except msgspec.DecodeError:

@@ -1,6 +1,6 @@
-"""A client of gRPC on a port that cannot serve it: its first call is answered with how to change that.
+"""Answers a gRPC client on a port that does not serve gRPC with an error that explains how to enable it.
 
-Nothing of gRPC need be installed for this: the answer is one HEADERS frame (RFC 9113 section 6.2), with literals only.
+This needs no gRPC packages: the response is a single HEADERS frame (RFC 9113 section 6.2) of literal headers.
 """
 
 from __future__ import annotations
@@ -17,39 +17,39 @@ NOT_INSTALLED: Final = ", and install relay-messaging[grpc] on the node"
 
 PREFACE_BYTES: Final = 24
 READ_BYTES_MAX: Final = 65_536
-"""A call comes earlier."""
+"""Give up if no call has started within this many bytes."""
 HEADERS, SETTINGS = 1, 4
 ENDS: Final = 0x5
-"""Flags: the last frame of the answer, with all of its headers."""
+"""The flags END_STREAM and END_HEADERS."""
 FRAME: Final = Struct(">BHBBI")
-"""A frame's length in three bytes, its type, flags, and stream."""
+"""An HTTP/2 frame header: a three-byte length, the type, the flags and the stream ID."""
 FRAME_BYTES: Final = 9
 STATUS_200: Final = b"\x88"
 UNIMPLEMENTED: Final = b"12"
 
 
 def _literal(name: bytes, value: bytes) -> bytes:
-    """A header as it is written without any table (RFC 7541 section 6.2.2)."""
+    """Encode a literal header without indexing (RFC 7541 section 6.2.2)."""
     assert max(len(name), len(value)) < 127
     return b"\0%c%b%c%b" % (len(name), name, len(value), value)
 
 
 def frame(kind: int, flags: int, stream: int, content: bytes = b"") -> bytes:
-    """One frame."""
+    """Encode an HTTP/2 frame."""
     return FRAME.pack(0, len(content), kind, flags, stream) + content
 
 
 class GrpcDisabledProtocol(SetupProtocol):
-    """Serves such a connection until its first call."""
+    """Waits for a client's first gRPC call, rejects it and closes the connection."""
 
     __slots__ = ()
 
     def connectionMade(self) -> None:
-        """Clients wait for this before they call."""
+        """Send the SETTINGS frame that clients wait for before they make a call."""
         self.transport.write(frame(SETTINGS, 0, 0))
 
     def step(self) -> None:
-        """Look for the head of a call."""
+        """Respond once a HEADERS frame has arrived."""
         data, at = self.data, PREFACE_BYTES
         while at + FRAME_BYTES <= len(data):
             high, size, kind, _, stream = FRAME.unpack_from(data, at)
@@ -69,7 +69,7 @@ class GrpcDisabledProtocol(SetupProtocol):
 
 
 def why(arrival: PendingConnection) -> str:
-    """What is in the way on this connection."""
+    """Return the reason why gRPC is unavailable on this connection."""
     if arrival.entrance.tls is not None and not arrival.secure:
         return NEEDS_TLS
     return NO_GRPC if INSTALLED else NO_GRPC + NOT_INSTALLED

@@ -1,11 +1,10 @@
-"""One listener of the configuration as a service: it makes the socket, accepts, and takes changes while it runs.
+"""The service for one listener: it opens the socket, accepts connections and applies configuration changes.
 
-The address is a Twisted endpoint string (``tcp:``, ``tcp6:``, ``unix:``, ``systemd:``); ``backlog`` is added to it
-where it is not given, ``mode=660`` to Unix sockets. With ``reuse_port`` the socket is made here, because SO_REUSEPORT
-has to be set before it is bound, and the reactor adopts it. ``udp:HOST:PORT`` is for transports over datagrams, each
-of which comes as an endpoint, too.
+The address is a Twisted endpoint string (``tcp:``, ``tcp6:``, ``unix:`` or ``systemd:``), or ``udp:HOST:PORT`` for
+datagram transports. A ``backlog``, and ``mode=660`` for Unix sockets, are added unless they are given. With
+``reuse_port``, the socket is created here and adopted by the reactor, because SO_REUSEPORT must be set before binding.
 
-A Unix socket file that nobody listens on (its node was killed) is removed; one that somebody listens on is "in use".
+A stale Unix socket file from a killed node is removed. One that another process listens on is reported as in use.
 """
 
 from __future__ import annotations
@@ -57,11 +56,11 @@ log = Logger(namespace="relay.protocols.listen")
 
 SOCKET_MODE: Final = "660"
 FIXED: Final = ("address", "transport", "backlog", "reuse_port", "proxy_protocol", "kcp", "udp", "quic")
-"""What of a listener cannot change while its socket is open."""
+"""The settings that cannot change while the socket is open."""
 
 
 def endpoint_words(address: str) -> list[str]:
-    """The parts of an endpoint string, still quoted: ``\\`` keeps a ``:`` from parting."""
+    """Split an endpoint string at unescaped colons, leaving the backslash escapes in place."""
     words = [""]
     quoted = False
     for letter in address:
@@ -74,20 +73,20 @@ def endpoint_words(address: str) -> list[str]:
 
 
 def completed(listener: Listener) -> str:
-    """The endpoint string of a listener, with the options that Twisted would choose otherwise."""
+    """Return the listener's endpoint string with relay's defaults in place of Twisted's."""
     words = endpoint_words(listener.address)
     names = {word.partition("=")[0] for word in words[1:] if "=" in word}
     options = {}
     if words[0] in ("tcp", "tcp6", "unix"):
         options["backlog"] = str(listener.backlog)
     if words[0] == "unix":
-        # The lock file is replaced by looking whether somebody listens: it works for a killed node of any kind.
+        # ``remove_stale`` replaces the lock file, and works however the previous node died.
         options |= {"mode": SOCKET_MODE, "lockfile": "0"}
     return ":".join([*words, *(f"{name}={value}" for name, value in options.items() if name not in names)])
 
 
 def remove_stale(path: str) -> None:
-    """Remove a Unix socket that nobody listens on. Raises ``ConfigError`` when ``path`` is something else."""
+    """Remove a Unix socket file that no process listens on. Raise ``ConfigError`` if ``path`` is not a socket."""
     try:
         mode = os.lstat(path).st_mode
     except OSError:
@@ -102,12 +101,12 @@ def remove_stale(path: str) -> None:
             with suppress(OSError):
                 os.unlink(path)
         except OSError:
-            # Somebody listens (a full backlog says so, too), or it cannot be told: listening will.
+            # The socket is in use, possibly with a full backlog, or its state is unknown. Binding will report it.
             return
 
 
 def shared_socket(listener: Listener) -> socket.socket:
-    """A listening socket with SO_REUSEPORT. Raises ``ConfigError`` or ``OSError``."""
+    """Create a listening TCP socket with SO_REUSEPORT. May raise ``ConfigError`` or ``OSError``."""
     words = endpoint_words(listener.address)
     options = dict(word.partition("=")[::2] for word in words[1:] if "=" in word)
     plain = [word for word in words[1:] if "=" not in word]
@@ -135,7 +134,7 @@ def shared_socket(listener: Listener) -> socket.socket:
 
 
 def unix_socket(listener: Listener) -> socket.socket:
-    """A listening Unix socket. Raises ``ConfigError`` or ``OSError``."""
+    """Create a listening Unix socket. May raise ``ConfigError`` or ``OSError``."""
     words = endpoint_words(completed(listener))
     options = {name: value.replace("\\", "") for name, _, value in (word.partition("=") for word in words[1:]) if value}
     path = options.get("address") or words[1].replace("\\", "")
@@ -153,9 +152,14 @@ def unix_socket(listener: Listener) -> socket.socket:
 
 
 class ListenerService(Service):
-    """See the module. ``site``: what answers HTTP requests, needed where the listener has ``http``.
-    ``addresses``: the node's count, which all its listeners share. ``given``: a listening socket that is there already;
-    it stays open. ``answers``: gives what answers calls of gRPC."""
+    """Runs one listener.
+
+    Args:
+        site: Routes HTTP requests. It is required if the listener enables ``http``.
+        addresses: The node's connection counts, which all listeners share.
+        given: Returns an existing listening socket to use, if any. The service does not close it.
+        answers: Provides the gRPC method table.
+    """
 
     def __init__(
         self,
@@ -174,7 +178,7 @@ class ListenerService(Service):
         doors: DatagramDemuxRegistry | None = None,
         turn: Callable[[], TurnServer | None] = lambda: None,
     ) -> None:
-        """Reads the certificates; nothing listens yet. Raises ``ConfigError``."""
+        """Load the certificates without listening yet. May raise ``ConfigError``."""
         self.setName(listener.name or listener.address)  # type: ignore[no-untyped-call]  # Service has no types
         self._reactor = reactor
         self._given = given
@@ -208,7 +212,7 @@ class ListenerService(Service):
     # --- for tap and tests ------------------------------------------------------------------------------------------
 
     def listen(self) -> Deferred[None]:
-        """Make the socket and accept. Fails with ``ConfigError``: one line that says what is in the way."""
+        """Open the socket and start accepting. Fail with a one-line ``ConfigError`` if that is not possible."""
         listener = self.entrance.listener
 
         def listening(port: IListeningPort) -> None:
@@ -223,7 +227,7 @@ class ListenerService(Service):
         return maybeDeferred(self._endpoint).addCallback(_listen_with, self.factory).addCallbacks(listening, failed)
 
     def stop_accepting(self) -> Deferred[None]:
-        """Close the socket; connections stay. Fires when it is closed."""
+        """Close the socket but not its connections, and fire when it is closed."""
         self.factory.accepting = False
         if self.contexts is not None:
             self.contexts.stop()
@@ -233,14 +237,18 @@ class ListenerService(Service):
         return maybeDeferred(port.stopListening).addCallback(lambda _: None)
 
     def port(self) -> int:
-        """The port that is listened on, also for an address with port 0; 0: none, or a Unix socket."""
+        """Return the bound port number, or 0 for a Unix socket or if the listener is not open."""
         host = None if self._port is None else self._port.getHost()
         return int(host.port) if isinstance(host, IPv4Address | IPv6Address) else 0
 
     def reconfigure(self, listener: Listener, limits: Limits, timing: Timing, slow: Slow) -> bool:
-        """Use other values for connections to come; False: they need a new socket, and nothing has changed.
+        """Apply new settings to future connections.
 
-        Raises ``ConfigError`` for certificates that cannot be used; then, too, nothing has changed.
+        Returns:
+            False, with nothing changed, if the settings require a new socket.
+
+        Raises:
+            ConfigError: If the new certificates are unusable. Nothing is changed.
         """
         entrance = self.entrance
         old = entrance.listener
@@ -252,9 +260,9 @@ class ListenerService(Service):
             return False
         routes = ("page", "metrics", "api", "events", "files")
         if any(getattr(listener.http, name) != getattr(old.http, name) for name in routes):
-            return False  # other routes
+            return False  # the routes must be rebuilt
         if entrance.pages is not None and listener.websocket.path != old.websocket.path:
-            return False  # relay.js names it
+            return False  # the path is embedded in relay.js
         if self.contexts is not None and listener.tls is not None and listener.tls != old.tls:
             self.contexts.configure(listener.tls)
         entrance.use(listener)
@@ -272,17 +280,17 @@ class ListenerService(Service):
     # --- IService ---------------------------------------------------------------------------------------------------
 
     def privilegedStartService(self) -> None:
-        """Listen while ports below 1024 may still be had. Raises ``ConfigError``."""
+        """Start listening while privileged ports can still be bound. May raise ``ConfigError``."""
         super().privilegedStartService()  # type: ignore[no-untyped-call]  # Service has no types
         self._begin()
 
     def startService(self) -> None:
-        """Listen, unless that was done before privileges were dropped. Raises ``ConfigError``."""
+        """Start listening unless that happened before privileges were dropped. May raise ``ConfigError``."""
         super().startService()  # type: ignore[no-untyped-call]  # Service has no types
         self._begin()
 
     def stopService(self) -> Deferred[None]:
-        """Accept no more; connections stay, the core says goodbye to them."""
+        """Stop accepting connections. The core closes the existing ones."""
         super().stopService()  # type: ignore[no-untyped-call]  # Service has no types
         return self.stop_accepting()
 
@@ -294,7 +302,7 @@ class ListenerService(Service):
         self.factory.accepting = True
         failures: list[Failure] = []
         self.listen().addErrback(failures.append)
-        # Sockets are made at once, so a failure is here at once; twistd tells it and stops.
+        # Binding is synchronous, so any failure is known by now. twistd reports it and exits.
         if failures:
             failures[0].raiseException()
 
@@ -329,7 +337,7 @@ class ListenerService(Service):
         if listener.reuse_port:
             made = shared_socket(listener)
             try:
-                # The endpoint takes a copy of the descriptor.
+                # Give the endpoint its own copy of the descriptor.
                 endpoint: IStreamServerEndpoint = AdoptedStreamServerEndpoint(
                     self._reactor, os.dup(made.fileno()), made.family
                 )
@@ -344,7 +352,7 @@ class ListenerService(Service):
 
 
 def _plain(listener: Listener) -> bool:
-    """Whether connections that are not encrypted may come, too, where there is something to encrypt them."""
+    """Return whether a listener with TLS or the secure channel also accepts unencrypted connections."""
     section = listener.tls or listener.secure
     return section is not None and section.plain
 
@@ -354,7 +362,7 @@ def _listen_with(endpoint: IStreamServerEndpoint, factory: ProtocolDetectorFacto
 
 
 def why_not(error: OSError) -> str:
-    """Why a socket cannot listen, with the cure where there is one."""
+    """Describe a bind error, with a remedy if there is one."""
     cure = {
         errno.EADDRINUSE: "; stop the program that uses it, perhaps another node, or choose another address",
         errno.EACCES: "; ports below 1024 need root or CAP_NET_BIND_SERVICE",
@@ -364,7 +372,7 @@ def why_not(error: OSError) -> str:
 
 
 def _sentence(listener: Listener, error: BaseException | None) -> BaseException | None:
-    """What an operator has to know, in one line; our own mistakes stay what they are."""
+    """Convert a listen failure to a one-line ``ConfigError``. Unexpected exceptions are returned unchanged."""
     if isinstance(error, CannotListenError):
         error = error.socketError
     if isinstance(error, OSError):

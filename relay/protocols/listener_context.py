@@ -1,14 +1,13 @@
-"""What all connections of one listener share, and how a connection passes from one protocol object to the next.
+"""The state that a listener's connections share, and the handover of a connection from one protocol to the next.
 
-A connection is served by one small object at a time, each replaced by the next as soon as it knows what that is::
+A connection is served by one small protocol object at a time. Each replaces itself once it knows what comes next::
 
-    accepted ─▶ ProxyHeader ─▶ Greeting ─▶ (TLS ─▶ Greeting) ─┬─▶ Stream                    relay's stream forms
-               (if configured)  first bytes   or the channel  ├─▶ HTTP/2                    gRPC
-                                                              └─▶ RequestHead ─┬─▶ Connection HTTP
-                                                                               └─▶ Opening ─▶ WebSocket
+    ProxyHeader ─▶ ProtocolDetector ─▶ (TLS or secure channel ─┬─▶ StreamProtocol
+    (optional)                          ─▶ ProtocolDetector)   ├─▶ gRPC
+                                                               └─▶ RequestHead ─▶ HTTP or WebSocket
 
-so that an idle connection pays for none of the steps it has left behind. Until a peer exists, all steps together have
-the handshake time-out (``ListenerContext.expect``); afterwards the core watches the peer.
+An idle connection therefore uses no memory for the steps that it has finished. One handshake timeout
+(``PendingConnection.expect``) covers all steps until a peer exists, and the core monitors the peer from then on.
 """
 
 from __future__ import annotations
@@ -50,68 +49,68 @@ log = Logger(namespace="relay.protocols.entrance")
 
 
 class StreamTransport(Protocol):
-    """What is used of a transport: Twisted's own, relay's over uvloop, and TLS over either provide it."""
+    """The transport methods that relay uses. Twisted's transports, relay's uvloop ones and TLS all provide them."""
 
     def write(self, data: bytes) -> None:
         """Send ``data``."""
 
     def loseConnection(self) -> None:
-        """Close when everything is sent."""
+        """Close after sending the buffered data."""
 
     def abortConnection(self) -> None:
-        """Close now."""
+        """Close immediately."""
 
     def registerProducer(self, producer: Any, streaming: bool) -> None:
-        """Tell ``producer`` when to pause."""
+        """Register a producer, to be paused while the send buffer is full."""
 
     def unregisterProducer(self) -> None:
-        """Tell nobody any more."""
+        """Remove the producer."""
 
     def pauseProducing(self) -> None:
         """Stop reading."""
 
     def resumeProducing(self) -> None:
-        """Read again."""
+        """Resume reading."""
 
 
 class HttpAcceptor(Protocol):
-    """What takes connections that speak HTTP: ``relay.protocols.http.server``, or who passes them on."""
+    """Accepts HTTP connections, either to serve them (``relay.protocols.http.server``) or to forward them."""
 
     def configure(self) -> None:
-        """The listener has another configuration."""
+        """Apply the listener's current configuration."""
 
     def stop(self) -> None:
-        """End each connection with its next answer, or when it has been idle for long."""
+        """Close each connection after its next response, or at its idle timeout."""
 
     def serve(self, arrival: PendingConnection) -> IProtocol:
-        """The protocol of one connection. The entrance is left when it ends."""
+        """Return the protocol for a connection. It must call ``ListenerContext.leave`` when the connection ends."""
 
 
 class GrpcAcceptor(Protocol):
-    """What takes connections that speak gRPC: ``relay.protocols.grpc``, or who passes them on."""
+    """Accepts gRPC connections, either to serve them (``relay.protocols.grpc``) or to forward them."""
 
     def stop(self) -> None:
-        """Take no new calls on connections that exist; each ends with its last one."""
+        """Reject new calls, and close each connection after its last call."""
 
     def take(
         self, arrival: PendingConnection, transport: Any, data: bytes
     ) -> None:
-        """Serve a connection that begins with ``data``. The entrance is left when it ends."""
+        """Serve a connection that starts with ``data``, and call ``ListenerContext.leave`` when it ends."""
 
 
 class ConnectionHandoff(Protocol):
-    """The way to another process, which has to serve some connections."""
+    """Hands connections to another worker process that must serve them."""
 
     def wants(self, protocol: str, data: bytes) -> bool | None:
-        """Whether one that speaks ``protocol`` and begins with ``data`` goes there; None: more has to come."""
+        """Return whether to hand off a ``protocol`` connection that starts with ``data``, or None if more is needed."""
 
     def serve(self, arrival: PendingConnection) -> IProtocol:
-        """As ``HttpAcceptor``."""
+        """Return the protocol that forwards a connection."""
 
 
 @attrs.frozen
 class HttpLocation:
-    """Where the node serves HTTP; ``local``: for this machine only."""
+    """The scheme and port on which the node serves HTTP. ``local`` means that only this host can reach it."""
 
     scheme: str
     port: int
@@ -120,19 +119,29 @@ class HttpLocation:
 
 @attrs.define(eq=False)
 class ListenerContext:
-    """One listener's configuration and the parts of the node that its connections meet.
+    """One listener's configuration, its counters and the node's objects that its connections need.
 
-    ``tls``, ``pages`` and ``websockets`` are None where the listener has none; with ``plain`` a listener that has TLS
-    takes connections without it, too. ``locality`` tells where HTTP clients are. ``open``: connections there are now,
-    ``addresses``: those of the whole node by address; ``identity``: the node's private key where the listener has the
-    secure channel, else b''. ``web``: where HTTP is, for who asks here; ``told``: connections that are
-    being turned away. ``unknown``: connections closed because their first bytes are no protocol of this
-    listener. ``use`` replaces the listener, and ``limits``, ``timing`` and ``slow`` may be replaced, at any time:
-    connections that come later use the new ones. ``on_refused`` is told of pages that may not open a WebSocket: the
-    client's address, the page's origin, and why. ``workers``: the other processes that listen on a port for datagrams;
-    ``sharers``: processes among which the connections of a port are spread; ``passage``: to one that serves
-    some. ``calls``: what serves gRPC, or None. ``doors``: the node's UDP addresses. ``turn()``: its TURN server.
-    ``carriers``: makes the first step of a tunnel client's connection. ``common``: see ``Setting``.
+    ``use`` replaces the listener's configuration. It, ``limits``, ``timing`` and ``slow`` may change at any time, which
+    affects future connections.
+
+    Attributes:
+        addresses: The connection counts of the whole node, by address.
+        tls, pages, websockets, calls: The handlers for TLS, HTTP, WebSocket and gRPC, each None if not enabled.
+        plain: Whether an encrypted listener also accepts unencrypted connections.
+        identity: The node's private key if the listener has the secure channel, and otherwise empty.
+        carriers: Creates the handshake protocol for a tunnel client's connection.
+        common: State shared by the connections of each protocol. See ``ListenerSettings``.
+        web: Where to redirect HTTP clients that this listener cannot serve.
+        workers: Forwards datagrams to the other workers that share the port.
+        doors: The demultiplexers for the node's UDP addresses.
+        turn: Returns the node's TURN server, if it has one.
+        sharers: The number of processes that share the port.
+        passage: Hands connections to the worker that must serve them.
+        open: The number of open connections.
+        told: The number of connections that are being sent a rejection.
+        unknown: The number of connections closed because their protocol was not recognized.
+        on_refused: Called with the client's address, the origin and the reason when an origin is rejected.
+        locality: Resolves the addresses of HTTP clients.
     """
 
     listener: Listener
@@ -170,7 +179,7 @@ class ListenerContext:
     _warned: LogThrottle = attrs.field(init=False)
     spoken: tuple[str, ...] = attrs.field(init=False)
     quiet: bool = attrs.field(init=False)
-    """One protocol is spoken, whose clients may begin by saying nothing."""
+    """Whether the listener has a single protocol, whose clients may connect without sending anything."""
 
     def __attrs_post_init__(self) -> None:
         self._seldom = LogThrottle(self.clock)
@@ -178,7 +187,7 @@ class ListenerContext:
         self.use(self.listener)
 
     def use(self, listener: Listener) -> None:
-        """Take this configuration for connections to come."""
+        """Apply ``listener`` to future connections."""
         self.listener = listener
         rows = registry.on_streams(listener.protocols)
         names = tuple(row.name for row in rows if row.first != registry.ANY)
@@ -192,29 +201,29 @@ class ListenerContext:
         self.locality = ClientAddressResolver(listener.proxies, listener.websocket.origins)
 
     def has_proxy(self, host: str) -> bool:
-        """Whether ``host`` is that of a proxy, and so not counted: many clients come from there."""
+        """Return whether ``host`` is a proxy, which is exempt from the per-address limit."""
         return self.listener.proxy_protocol or self.locality.trusts(host)
 
     def arrive(self, host: str) -> None:
-        """One connection more, from ``host``."""
+        """Count a new connection from ``host``."""
         self.open += 1
         self.addresses.arrive(host)
 
     def leave(self, host: str) -> None:
-        """One connection less."""
+        """Stop counting a closed connection from ``host``."""
         self.open -= 1
         self.addresses.leave(host)
 
     def crowded(self, host: str) -> bool:
-        """Whether ``host`` has as many connections as one address may, with a peer or without."""
+        """Return whether ``host`` has reached the per-address limit, including connections still being set up."""
         return self.addresses.of(host) >= self.limits.connections_per_address_max
 
     def random_bytes(self, size: int) -> bytes:
-        """Unpredictable bytes, for the machines of dialects."""
+        """Return cryptographically random bytes for dialects to use."""
         return os.urandom(size)
 
     def report(self, cause: str, host: str, sentence: str) -> None:
-        """Say in the log that ``host`` was refused, and why: a line a second for each ``cause``."""
+        """Log why ``host`` was rejected, at most once a second for each ``cause``."""
         others = self._seldom.due(cause)
         if others is not None:
             log.warn(
@@ -223,7 +232,7 @@ class ListenerContext:
             )  # fmt: skip
 
     def warn(self, cause: str, sentence: str) -> None:
-        """Something that a client does may be a mistake: a line a minute for each ``cause``."""
+        """Log a warning about a client's behaviour, at most once a minute for each ``cause``."""
         others = self._warned.due(cause)
         if others is not None:
             log.warn("{listener}: {sentence}{others}", listener=self.name, sentence=sentence, others=and_others(others))
@@ -234,7 +243,7 @@ class ListenerContext:
         return self.listener.label
 
     def sniffed(self, secure: bool) -> tuple[str, ...]:
-        """What first bytes a connection may have; ``secure``: those inside of TLS or of the channel."""
+        """Return the protocols to detect. ``secure`` selects those inside TLS or the secure channel."""
         outer = sniff.TLS if self.tls is not None else sniff.RELAY_SECURE if self.identity else ""
         inner = self.spoken if self.carriers is None else (*self.spoken, sniff.RELAY_TUNNEL)
         if not outer or secure:
@@ -244,11 +253,15 @@ class ListenerContext:
 
 @attrs.define(eq=False)
 class PendingConnection:
-    """What is known of a connection that has no peer yet; handed from step to step, gone with the last of them.
+    """The state of a connection that has no peer yet. It is passed from one set-up step to the next.
 
-    ``host`` and ``remote`` are the client's, also behind a proxy that names it; ``local``: it is on this machine.
-    ``deadline`` cuts the connection off. ``channel``: inside of the secure channel; ``key``: what the client proved
-    there. ``helped``: it was told what is spoken here.
+    Attributes:
+        host, remote: The client's address, as reported by the proxy if there is one.
+        channel: Whether the connection uses the secure channel.
+        key: The public key with which the client authenticated on that channel.
+        helped: Whether the client has been sent the help line.
+        deadline: The handshake timeout.
+        local: Whether the client is on this host.
     """
 
     entrance: ListenerContext
@@ -267,7 +280,7 @@ class PendingConnection:
         self.local = on_this_machine(self.host, None)
 
     def speaks_for(self, host: str) -> bool:
-        """A proxy has said that the client is ``host``: count and admit it. False: it may not come in."""
+        """Count the connection under ``host``, the address that a proxy reported. Return whether it is admitted."""
         entrance = self.entrance
         admitted = not entrance.crowded(host) and not entrance.gate.admit(host, entrance.name)
         entrance.leave("")
@@ -276,7 +289,7 @@ class PendingConnection:
         return admitted
 
     def expect(self, transport: StreamTransport) -> None:
-        """The handshake time-out starts; when it is over, ``transport`` is closed."""
+        """Start the handshake timeout, which aborts ``transport`` when it expires."""
         entrance = self.entrance
 
         def too_late() -> None:
@@ -286,14 +299,14 @@ class PendingConnection:
         self.deadline = entrance.wheel.after(entrance.timing.handshake_timeout_s, too_late)
 
     def arrived(self) -> None:
-        """Somebody else watches the time from now on, or the connection is gone."""
+        """Cancel the handshake timeout, because the connection has been handed over or closed."""
         if self.deadline is not None:
             self.deadline.cancel()
             self.deadline = None
 
     @property
     def label(self) -> str:
-        """The label of the transport."""
+        """The transport's label, such as ``tcp`` or ``tls``."""
         if self.channel:
             return "secure"
         carrier = self.entrance.listener.transport
@@ -304,7 +317,7 @@ class PendingConnection:
 
 @implementer(IProtocol)
 class SetupProtocol:
-    """Base of the objects that serve a connection until it has a peer: bytes are collected in ``data``."""
+    """The base class of the protocols that serve a connection until it has a peer. Input accumulates in ``data``."""
 
     __slots__ = ("arrival", "closing", "data", "transport")
 
@@ -315,25 +328,25 @@ class SetupProtocol:
         self.transport: Any = None
 
     def drop(self) -> None:
-        """Close the connection: what came is nothing for this listener."""
+        """Close the connection and count it as an unrecognized protocol."""
         self.arrival.entrance.unknown += 1
         self._close()
 
     def refuse(self, response: bytes = b"") -> None:
-        """Close the connection after ``response``: it may not come in."""
+        """Send ``response``, close the connection and count it as rejected."""
         self.arrival.entrance.refused += 1
         if response:
             self.transport.write(response)
         self._close()
 
     def _close(self) -> None:
-        # The handshake time-out goes on: it cuts off who does not let the connection close.
+        # The handshake timeout keeps running, and aborts a client that prevents an orderly close.
         self.closing = True
         self.data = b""
         self.transport.loseConnection()
 
     def step(self) -> None:
-        """Look at ``data``, which has grown."""
+        """Process ``data`` after more bytes have been appended to it."""
         raise NotImplementedError
 
     # --- IProtocol --------------------------------------------------------------------------------------------------
@@ -343,36 +356,36 @@ class SetupProtocol:
         self.connectionMade()
 
     def connectionMade(self) -> None:
-        """Wait for bytes, within the handshake time-out that the first step starts."""
+        """Start the handshake timeout and set TCP_NODELAY, if this is the connection's first step."""
         transport = self.transport
         arrival = self.arrival
         if arrival.deadline is None:
             arrival.expect(transport)
             wanted = arrival.entrance.listener.nodelay
-            # Relay's reactor says what it is; asking the socket would cost as much as setting it.
+            # relay's transports expose the current value. Querying the socket would cost as much as setting it.
             if not arrival.unix and wanted != getattr(transport, "nodelay", False):
                 transport.setTcpNoDelay(wanted)
 
     def dataReceived(self, data: bytes) -> None:
-        """Look again. TLS delivers also after ``loseConnection``: that is nothing to look at."""
+        """Buffer the data and run ``step``. Ignore data that TLS delivers after ``loseConnection``."""
         if self.closing:
             return
         self.data += data
         try:
             self.step()
-        except Exception:  # noqa: BLE001 - logged; our mistake must not reach the reactor
+        except Exception:  # noqa: BLE001 - a bug must not reach the reactor
             log.failure("a new connection of listener {listener} met an error", listener=self.arrival.entrance.name)
             self.transport.abortConnection()
 
     def connectionLost(self, reason: Failure) -> None:
-        """It never had a peer."""
+        """Release a connection that closed during set-up."""
         self.arrival.entrance.leave(self.arrival.host)
         self.arrival.arrived()
         self.transport = None
 
 
 def host_of(address: IAddress | None) -> str:
-    """The host of a remote address, '' for a Unix socket. An IPv4 address mapped to IPv6 is written as IPv4."""
+    """Return an address's host, or "" for a Unix socket. IPv4-mapped IPv6 addresses are converted to IPv4."""
     if not isinstance(address, IPv4Address | IPv6Address):
         return ""
     host: str = address.host
@@ -382,10 +395,10 @@ def host_of(address: IAddress | None) -> str:
 
 
 def pass_on(transport: Any, protocol: IProtocol, data: bytes = b"") -> None:
-    """Let ``protocol`` serve the connection from now on, beginning with ``data``.
+    """Switch the connection to ``protocol``, and deliver ``data`` to it first.
 
-    The attribute that names a transport's protocol is in no interface; Twisted's transports and relay's have
-    ``protocol``, and TLS, being a wrapper, ``wrappedProtocol``.
+    No interface covers switching protocols. Twisted's and relay's transports store theirs in ``protocol``, and the TLS
+    wrapper in ``wrappedProtocol``.
     """
     if isinstance(transport, ProtocolWrapper):
         transport.wrappedProtocol = protocol

@@ -1,13 +1,11 @@
-"""The core's view of one stream connection: frames out through an outbox, pauses by reason, and an orderly close.
+"""The core's view of a stream connection: output through an outbox, pausing and an orderly close.
 
-    send ──▶ outbox ──▶ transport            close:  what waits is written ─▶ our half is closed ─▶ the peer closes
-    pause("rate"), pause("hook")                                               (TLS: close_notify)   or the time is up:
-    resume("rate")  ─▶ still paused                                                                  abort
+Reading can be paused for several reasons at once, and resumes when all of them are cleared.
 
-Closing lingers: until the peer has closed too, what it still sends is read and forgotten, ``LINGER_BYTES_MAX`` at most.
-Closing a socket with unread input would make the kernel answer with a reset, and a reset takes the goodbye frame away
-from a peer that has not read it yet. Considered and not taken: ``loseConnection`` at once, which loses the goodbye of
-every peer that was sending, that is, of all that are closed for what they send.
+Closing flushes the outbox, half-closes the socket (or sends TLS close_notify), and waits for the client to close, with
+a timeout. Meanwhile up to ``LINGER_BYTES_MAX`` of input is read and discarded. Closing a socket with unread input would
+send a TCP reset, which destroys a goodbye frame that the client has not read. A plain ``loseConnection`` would
+therefore lose the goodbye for every client that is disconnected while sending.
 """
 
 from __future__ import annotations
@@ -34,19 +32,24 @@ if TYPE_CHECKING:
     from relay.wire.message import Message
 
 LINGER_BYTES_MAX: Final = 1_048_576
-"""What is read and forgotten from a peer that was closed; one that goes on sending is cut off."""
+"""The most input to discard after closing. A client that sends more is aborted."""
 
 SECURE: Final = frozenset(("tls", "wss", "https"))
-"""Labels of transports inside of TLS: they have a close of their own and know no half-close."""
+"""The labels of TLS transports, which have their own close handshake and no half-close."""
 
 NOT_PAUSED: Final[frozenset[str]] = frozenset()
 
 
 @implementer(IPeer)
 class Peer(BufferedPeer):
-    """See the module. ``transport`` and ``dialect`` are labels; ``ended``: why it was closed, '' before.
+    """Implements ``IPeer`` for a stream transport.
 
-    ``write``: where the outbox writes to, when that is not ``io`` itself.
+    Args:
+        write: The function that the outbox writes to, if it is not ``io.write``.
+
+    Attributes:
+        transport, dialect: Labels for the transport and the client protocol.
+        ended: The reason why the connection was closed, or "" while it is open.
     """
 
     __slots__ = (
@@ -55,7 +58,7 @@ class Peer(BufferedPeer):
     )  # fmt: skip
 
     carrier = 0
-    """Added to the encodings of machines."""
+    """An offset added to a dialect's encoding number to distinguish the transport's framing."""
 
     def __init__(
         self,
@@ -70,7 +73,7 @@ class Peer(BufferedPeer):
         self.dialect = dialect.name
         self.encode: Callable[[Message], Frame] = dialect.encode
         self.machine = dialect if isinstance(dialect, DialectProtocol) else None
-        # What all get of a machine is framed by the transport, too, so it is shared with those of the same one.
+        # A dialect's cached frames include the transport's framing, so they are shared per kind of transport.
         self.encoding = dialect.encoding + (0 if self.machine is None else self.carrier)
         self.address = arrival.host
         self.listener = entrance.name
@@ -80,16 +83,16 @@ class Peer(BufferedPeer):
         self.loose: Callable[[bytes, str | None], bool | None] | None = None
         self.apart = 0
         self.fits = 0
-        """The largest frame that the transport carries; 0: any."""
+        """The largest frame that the transport can carry, or 0 for no limit."""
         self.ended = ""
         self.fresh = False
         self._orderly = False
         slow = entrance.listener.slow or entrance.slow
-        # Relay's reactor says that it joins writes; what is compressed or encrypted on its way is joined before.
+        # Skip the outbox's batching if the transport coalesces writes, unless they are compressed or encrypted.
         straight = write is None and transport not in SECURE and getattr(io, "joins_writes", False)
         box = WriteThroughOutbox if straight else Outbox
         self.outbox = box(entrance.flusher, write or io.write, slow, self._overflow)
-        # A method that only called the outbox's would cost a sixth of each delivery.
+        # A wrapper method here would add a sixth to the cost of each delivery.
         self.send: Callable[..., None] = self.outbox.send
         self._line: StreamOutput | None = None
         if self.machine is not None:
@@ -106,37 +109,38 @@ class Peer(BufferedPeer):
             self.freshen()
 
     def line(self, machine: DialectProtocol, whole: bool) -> StreamOutput:
-        """What a machine writes to here."""
+        """Create the output that a dialect writes to."""
         return StreamOutput(machine, self.outbox)
 
     def queued_bytes(self) -> int:
-        """What waits to be handed to the transport."""
+        """Return the number of bytes waiting in the outbox."""
         return self.outbox.queued_bytes
 
     def unsent(self) -> int:
-        """Session frames certainly never handed to the transport; 0 while it is there, they may still be written.
+        """Return the number of session frames that certainly never reached the transport.
 
-        0, too, where a machine may have written several frames for one of the session's, or none.
+        This is 0 while the transport is open, because they may still be written. It is also 0 for dialects, which may
+        write any number of frames for one session frame.
         """
         return self.outbox.unsent() if self.machine is None else 0
 
     def watch(self, overflowed: Callable[[], None], skip_frame: Callable[[int], Frame]) -> None:
-        """The core's part in the slow-consumer policy; nothing is called after the transport was lost."""
+        """Install the core's slow-consumer callbacks. They are never called after the transport is lost."""
         if self._io is not None:
             self.outbox.on_overflow = overflowed
-            # Other protocols have no words for a gap: it is counted, and no more.
+            # Other protocols cannot express a gap, so it is only counted.
             self.outbox.skip_frame = skip_frame if self.machine is None else _unsaid(skip_frame)
 
     def freshen(self) -> None:
-        """Let what the client does not take yet wait in the outbox, where the newest replaces what was before it."""
+        """Buffer unsent output in the outbox rather than the kernel, so that newer messages can replace older ones."""
         self.fresh = True
-        # Who is paused as soon as the path takes no more has not fallen behind yet: in a tunnel, say.
+        # The outbox now pauses at the first congestion, such as a brief signal loss. Do not treat that as lagging.
         self.outbox.patient_bytes = JOIN_BYTES_MAX
         if self._io is not None:
             hold_little(self._io, self._entrance.limits.unsent_bytes_max)
 
     def pause(self, why: str) -> None:
-        """Stop reading for one more reason. What was already read is still delivered."""
+        """Pause reading for the reason ``why``. Data that has already been read is still delivered."""
         if self._io is None or self.ended:
             return
         if not self._pauses:
@@ -144,14 +148,14 @@ class Peer(BufferedPeer):
         self._pauses |= {why}
 
     def resume(self, why: str) -> None:
-        """One reason less; reads again when it was the last."""
+        """Clear one reason for pausing, and resume reading if it was the last."""
         if why in self._pauses:
             self._pauses -= {why}
             if not self._pauses and self._io is not None:
                 self._io.resumeProducing()
 
     async def challenge(self, question: Any) -> Any:
-        """See ``IPeer``. It is read only until its answer has come."""
+        """Send an authentication challenge and return the response. Reading resumes only while waiting for it."""
         if self._line is None:
             raise Unsupported(f"{self.dialect} has no challenges")
         asked = self._line.ask(question)
@@ -162,7 +166,7 @@ class Peer(BufferedPeer):
             self.pause("auth")
 
     def close(self, reason: int, text: str = "") -> None:
-        """Write what waits, close, and cut the peer off after ``close_timeout_s`` or when it sends on and on."""
+        """Flush and close. Abort if the client has not closed within ``close_timeout_s`` or keeps sending."""
         if not self.ended:
             name, _ = kinds.CLOSE_REASONS.get(reason, (str(reason), False))
             self.end(f"closed: {name}", self.last_frame(reason, text or name))
@@ -170,11 +174,11 @@ class Peer(BufferedPeer):
     # --- for the protocol that owns this peer -----------------------------------------------------------------------
 
     def last_frame(self, reason: int, text: str) -> bytes:
-        """What the transport itself has to say at the end; b'' for nothing."""
+        """Return the transport's own closing frame, or ``b""`` if it has none."""
         return b""
 
     def end(self, why: str, last: bytes, orderly: bool = False) -> None:
-        """Begin to close, with ``last`` as the last bytes; ``why`` is for the log, ``orderly``: the peer asked."""
+        """Start closing after sending ``last``. ``why`` is logged, and ``orderly`` means that the client asked to."""
         io = self._io
         if io is None or self.ended:
             return
@@ -185,7 +189,7 @@ class Peer(BufferedPeer):
         self.outbox.close()
         io.unregisterProducer()
         if self._pauses:
-            # The peer's end is noticed only while reading.
+            # The client's close can only be detected while reading.
             self._pauses = NOT_PAUSED
             io.resumeProducing()
         entrance = self._entrance
@@ -197,13 +201,13 @@ class Peer(BufferedPeer):
             io.loseConnection()
 
     def forget(self, data: bytes) -> None:
-        """Something came after ``close``."""
+        """Discard data received after ``close``, aborting if there is too much."""
         self._forgotten_bytes += len(data)
         if self._forgotten_bytes > LINGER_BYTES_MAX and self._io is not None:
             self._io.abortConnection()
 
     def gone(self, reason: Failure) -> tuple[str, bool]:
-        """The transport is lost: let go of everything. Returns the arguments of ``IConnection.lost``."""
+        """Release all resources after the transport is lost, and return the arguments for ``IConnection.lost``."""
         self.outbox.abandon()
         if self._line is not None:
             self._line.gone()
@@ -217,12 +221,12 @@ class Peer(BufferedPeer):
         return reason.getErrorMessage(), reason.check(ConnectionDone) is not None
 
     def _overflow(self) -> None:
-        # Before there is a session: nobody else is told.
+        # The default until a session exists and installs its own handler.
         self.close(kinds.SLOW_CONSUMER)
 
 
 def _unsaid(skip_frame: Callable[[int], Frame]) -> Callable[[int], bytes]:
-    """``skip_frame`` for who counts only."""
+    """Wrap ``skip_frame`` so that it counts the gap but sends nothing."""
 
     def skipped(count: int) -> bytes:
         skip_frame(count)

@@ -1,17 +1,19 @@
-"""The PROXY protocol, versions 1 and 2: a proxy says first for whom it speaks.
+"""The PROXY protocol, versions 1 and 2, with which a proxy reports the client's address at the start of a connection.
 
-Source: "The PROXY protocol", haproxy's doc/proxy-protocol.txt, sections 2.1 and 2.2.
-
-Version 1 is a line of at most 107 bytes::
+See sections 2.1 and 2.2 of HAProxy's doc/proxy-protocol.txt. Version 1 is a line of at most 107 bytes::
 
     PROXY TCP4|TCP6 source destination source-port destination-port CR LF
     PROXY UNKNOWN … CR LF
 
-Version 2 is ``0D 0A 0D 0A 00 0D 0A 51 55 49 54 0A`` · version and command u8 (20 LOCAL, 21 PROXY) · family and
-transport u8 (11 TCP4, 21 TCP6, 31 Unix stream; others: no address) · length u16 · addresses · further fields, skipped.
+Version 2 is binary::
 
-Twisted has a wrapper for it (``twisted.protocols.haproxy``); it was not taken: it keeps two objects with dictionaries
-for the life of each connection, and the host that it finds is known after the protocol was built and admitted.
+    0D 0A 0D 0A 00 0D 0A 51 55 49 54 0A
+    u8 version and command (20 LOCAL, 21 PROXY)
+    u8 family and transport (11 TCP4, 21 TCP6; 31 Unix stream and all others give no address)
+    u16 length, then the addresses, then further fields, which are skipped
+
+``twisted.protocols.haproxy`` is not used because it keeps two objects with dictionaries for the life of each
+connection, and reports the address only after the protocol has been built and admitted.
 """
 
 from __future__ import annotations
@@ -31,20 +33,23 @@ V1_BYTES_MAX: Final = 107
 V2_SIGNATURE: Final = b"\r\n\r\n\x00\r\nQUIT\n"
 V2_HEAD_BYTES: Final = 16
 V2_BYTES_MAX: Final = 4096
-"""A whole header; the format allows 64 KiB of further fields, proxies send a few hundred bytes."""
+"""The largest header accepted. The format allows 64 KiB of further fields, but proxies send a few hundred bytes."""
 
 LOCAL: Final = 0x20
 PROXY: Final = 0x21
 
 FAMILIES: Final = {0x11: 4, 0x21: 16}
-"""TCP over IPv4 and IPv6: bytes of one address."""
+"""The size of an address in bytes, for TCP over IPv4 and over IPv6."""
 
 
 @attrs.frozen
 class ProxyInfo:
-    """A header of ``size`` bytes. ``host`` is '' when it names no address: that of the connection holds then.
+    """A parsed PROXY header.
 
-    ``own``: the proxy speaks for itself (a check of its own), not for a client.
+    Attributes:
+        size: The header's length in bytes.
+        host: The client's address, or "" if the connection's own address applies.
+        own: Whether this is the proxy's own connection, such as a health check.
     """
 
     size: int
@@ -54,7 +59,11 @@ class ProxyInfo:
 
 
 def parse(data: bytes) -> ProxyInfo | None:
-    """The header at the beginning of ``data``; None: more is needed. Raises ``RemoteProtocolError``."""
+    """Parse the header at the start of ``data``, or return None if it is incomplete.
+
+    Raises:
+        RemoteProtocolError: If the header is invalid.
+    """
     if data[:12] == V2_SIGNATURE[: len(data)]:
         return _version_2(data)
     if data[:6] == V1_PREFIX[: len(data)]:
@@ -112,7 +121,7 @@ def _version_2(data: bytes) -> ProxyInfo | None:
 
 
 class ProxyHeader(SetupProtocol):
-    """Takes the header off the connection; the gate is asked again, with the address of the real client."""
+    """Consumes the PROXY header and repeats admission control with the real client's address."""
 
     __slots__ = ("_following",)
 
@@ -121,7 +130,7 @@ class ProxyHeader(SetupProtocol):
         self._following = following
 
     def step(self) -> None:
-        """Look for the whole header; anything else closes."""
+        """Hand over once the header is complete, or close the connection if it is invalid."""
         try:
             info = parse(self.data)
         except RemoteProtocolError:

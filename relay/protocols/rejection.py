@@ -1,8 +1,7 @@
-"""Who may not stay on a listener and can be told why: in relay's own protocol, or by an HTTP response.
+"""Explains to a rejected client what went wrong, in relay's own protocol or as an HTTP response.
 
-    too many connections ─────▶ its first bytes, then the reason     TurnedAway, TOLD_MAX at a time
-    HTTP where there is none ─▶ where it is                          directions
-    words typed by hand ──────▶ what to type                         help_for
+``RejectionProtocol`` reports an exceeded connection limit, ``directions`` redirects HTTP requests that reached the
+wrong port, and ``help_for`` answers text typed by hand.
 """
 
 from __future__ import annotations
@@ -19,9 +18,9 @@ from relay.wire import kinds
 from relay.wire.handshake import Goodbye, write
 
 TOLD_MAX: Final = 64
-"""Connections above the limit that a listener has open for this; further ones are closed at once."""
+"""The most over-limit connections that a listener keeps open to explain the rejection. Others are closed at once."""
 TOLD_S: Final = 2.0
-"""So long their first bytes may take."""
+"""How long to wait for a rejected connection's first bytes."""
 
 HELP: Final = (
     b'this is relay: type {"kind":"hello"}, then {"kind":"subscribe","seq":1,"name":"lobby"} or '
@@ -35,7 +34,7 @@ _REQUEST: Final = re.compile(
 
 
 class RejectionProtocol(SetupProtocol):
-    """A connection that is not counted, and gets nothing but ``reason`` with ``text``."""
+    """Sends ``reason`` and ``text`` to a rejected connection and closes it. It does not count towards the limits."""
 
     __slots__ = ("reason", "text")
 
@@ -45,7 +44,7 @@ class RejectionProtocol(SetupProtocol):
         self.text = text
 
     def connectionMade(self) -> None:
-        """Wait for the first bytes, not for long."""
+        """Start a short timeout for the first bytes."""
         entrance = self.arrival.entrance
         entrance.told += 1
         self.arrival.deadline = entrance.wheel.after(TOLD_S, self.transport.abortConnection)
@@ -69,14 +68,14 @@ class RejectionProtocol(SetupProtocol):
         self._close()
 
     def connectionLost(self, reason: object) -> None:
-        """It never was one."""
+        """Release the connection's slot in ``TOLD_MAX``."""
         self.arrival.entrance.told -= 1
         self.arrival.arrived()
         self.transport = None
 
 
 def directions(arrival: PendingConnection, data: bytes) -> bytes:
-    """The response to a request on a listener that takes none, or takes it inside of TLS only; b'' for other bytes."""
+    """Return a redirect or error for an HTTP request that this port cannot serve, or ``b""`` for other data."""
     entrance, web = arrival.entrance, arrival.entrance.web
     if not data.startswith(sniff.PREFIXES[sniff.HTTP]):
         return b""
@@ -90,7 +89,7 @@ def directions(arrival: PendingConnection, data: bytes) -> bytes:
 
 
 def help_for(arrival: PendingConnection, data: bytes) -> bytes:
-    """A line for who typed words on a port for the JSON form; b'' for other bytes."""
+    """Return a help line for text typed by hand on a port that accepts JSON lines, or ``b""`` for other data."""
     entrance = arrival.entrance
     if RELAY not in entrance.listener.protocols or arrival.entrance.sniffed(arrival.secure) != entrance.spoken:
         return b""
@@ -98,5 +97,5 @@ def help_for(arrival: PendingConnection, data: bytes) -> bytes:
 
 
 def is_typed(data: bytes) -> bool:
-    """Whether ``data`` is a line of words, or an empty one, as somebody types it."""
+    """Return whether ``data`` looks like a line typed by a person: plain words or nothing."""
     return _TYPED.fullmatch(data) is not None

@@ -1,11 +1,9 @@
-"""The secure channel on a stream: the handshake, then a transport inside of the transport.
+"""The secure channel over a stream: the handshake, and the encrypting transport that follows it.
 
-    TCP ──▶ SecureGreeting ──▶ SecureTransport ──▶ Greeting, Stream …
-            preface, hello,    records ⇄ bytes     as on any other transport
-            answer, finish
+    TCP ─▶ SecureHandshakeProtocol ─▶ SecureTransport ─▶ protocol detection, as on any other transport
 
-Source: ``docs/secure.md``; the machines are in ``relay.wire.secure``. What arrives too late, in the wrong order or
-changed closes the connection: there is nobody yet, or nobody any more, to whom a reason could be told.
+``docs/secure.md`` specifies the channel, and ``relay.wire.secure`` implements it. Late, reordered or modified data
+closes the connection without a reason, because there is no authenticated peer to send one to.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ _LENGTH_BYTES: Final = 2
 
 
 class SecureHandshakeProtocol(SetupProtocol):
-    """The server's side of the handshake. ``then``: makes the step that goes on inside of the channel."""
+    """The server side of the handshake. ``then`` creates the protocol that runs inside the channel."""
 
     __slots__ = ("_answered", "_handshake", "_then")
 
@@ -48,7 +46,7 @@ class SecureHandshakeProtocol(SetupProtocol):
         self._answered = False
 
     def step(self) -> None:
-        """Hello, then finish; what follows is records."""
+        """Process the hello and finish messages, then switch to encrypted records."""
         try:
             while not self.closing and (message := self._message()) is not None:
                 assert self._handshake is not None
@@ -63,7 +61,7 @@ class SecureHandshakeProtocol(SetupProtocol):
             self.drop()
 
     def _message(self) -> bytes | None:
-        """The next handshake message, once it is there."""
+        """Consume and return the next handshake message, or return None if it is incomplete."""
         start = 0 if self._answered else len(PREFACE)
         head = start + _LENGTH_BYTES
         length = int.from_bytes(self.data[start:head])
@@ -85,7 +83,7 @@ class SecureHandshakeProtocol(SetupProtocol):
 
 @implementer(IProtocol)
 class SecureTransport:
-    """A protocol to the transport below, a transport to ``protocol``, which may be exchanged (``pass_on``)."""
+    """Encrypts a connection. It is the transport of ``protocol``, which ``pass_on`` may replace."""
 
     __slots__ = ("_below", "_opener", "_rekeying", "_sealer", "_wheel", "protocol")
 
@@ -99,45 +97,43 @@ class SecureTransport:
 
     @property
     def below(self) -> Any:
-        """The transport that carries it."""
+        """The underlying transport."""
         return self._below
 
     # --- for the protocol above: StreamTransport ----------------------------------------------------------------------
 
     def write(self, data: bytes) -> None:
-        """Seal and send; nothing after the end was said."""
+        """Encrypt and send ``data``, unless the end record has been sent."""
         if self._sealer is not None and data:
             self._below.write(self._sealer.seal(data))
 
     def loseConnection(self) -> None:
-        """Say that nothing follows, and close when everything is sent."""
+        """Send the end record and close after flushing."""
         self._end()
         self._below.loseConnection()
 
     def loseWriteConnection(self) -> None:
-        """Say that nothing follows; what comes is still read."""
+        """Send the end record but keep reading."""
         self._end()
         lose_half = getattr(self._below, "loseWriteConnection", self._below.loseConnection)
         lose_half()
 
     def abortConnection(self) -> None:
-        """Close now."""
+        """Close immediately."""
         self._below.abortConnection()
 
     def registerProducer(self, producer: Any, streaming: bool) -> None:
-        """The producer is told by the transport below."""
+        """Register the producer with the underlying transport."""
         self._below.registerProducer(producer, streaming)
 
     def unregisterProducer(self) -> None:
-        """As below."""
         self._below.unregisterProducer()
 
     def pauseProducing(self) -> None:
-        """Stop reading below. What has come in one read is delivered in whole."""
+        """Pause the underlying transport. Data from the current read is still delivered in full."""
         self._below.pauseProducing()
 
     def resumeProducing(self) -> None:
-        """Read again below."""
         self._below.resumeProducing()
 
     def _end(self) -> None:
@@ -158,17 +154,17 @@ class SecureTransport:
         self.connectionMade()
 
     def connectionMade(self) -> None:
-        """The channel is open."""
+        """Start the rekeying timer and connect the inner protocol."""
         self._rekeying = self._wheel.after(REKEY_S, self._rekey)
         self.protocol.makeConnection(self)  # type: ignore[arg-type]  # it is a StreamTransport
 
     def dataReceived(self, data: bytes) -> None:
-        """Open the records, and pass on what is in them in one piece."""
+        """Decrypt the complete records and deliver their contents in one call."""
         opened: list[bytes] = []
         try:
             opened.extend(self._opener.receive(data))
         except RemoteProtocolError as error:
-            # Either side may have a mistake, or somebody is in between: worth a line, which the sender can make many.
+            # This may be a bug or tampering. Log at debug level only, because a sender can trigger it at will.
             log.debug("{error}", error=str(error))
             self._below.abortConnection()
             return
@@ -176,7 +172,7 @@ class SecureTransport:
             self.protocol.dataReceived(opened[0] if len(opened) == 1 else b"".join(opened))
 
     def connectionLost(self, reason: Failure) -> None:
-        """The transport below is gone; without a word before, that was no orderly end."""
+        """Notify the inner protocol. A close without an end record is reported as unclean."""
         if self._rekeying is not None:
             self._rekeying.cancel()
             self._rekeying = None

@@ -1,12 +1,9 @@
-"""How little waits below the outbox, where nothing can be left out any more.
+"""Shrinks the send buffers below the outbox, where messages can no longer be replaced or dropped.
 
-    outbox ─▶ transport ─▶ kernel: not sent yet ─▶ under way ─▶ the client's kernel
-    newest of a key      └──── by itself up to some MB ────┘
-
-A connection that gets messages which a newer one replaces, or which are soon worth nothing, keeps them in its outbox
-as long as the path takes no more. So the kernel may hold ``limits.unsent_bytes_max`` that it has not sent
-(TCP_NOTSENT_LOWAT), and the transport pauses the outbox as soon as the kernel takes no more. All others leave both as
-they are: a burst that the kernel takes at once costs them nothing.
+By default, the transport and the kernel can buffer several megabytes. A connection whose messages are replaceable or
+expire quickly should keep them in its outbox while the network is congested. For those connections, TCP_NOTSENT_LOWAT
+limits the kernel to ``limits.unsent_bytes_max`` of unsent data, and the transport pauses the outbox as soon as the
+kernel is full. Other connections keep the defaults, under which bursts cost nothing.
 """
 
 from __future__ import annotations
@@ -18,19 +15,19 @@ from typing import Any, Final
 from twisted.protocols.policies import ProtocolWrapper
 
 _OPTION: Final = getattr(socket, "TCP_NOTSENT_LOWAT", None)
-"""Linux and macOS have it."""
+"""Available on Linux and macOS."""
 
 
 def hold_little(io: Any, unsent_bytes_max: int) -> None:
-    """Let little wait below ``io``, a transport or TLS over one."""
+    """Minimize the unsent data buffered in and below ``io``, which may be wrapped in TLS."""
     io = getattr(io, "below", io)
     while isinstance(io, ProtocolWrapper):
         io = io.transport
     if hasattr(io, "bufferSize"):
-        # Twisted's transports pause their producer while more than this waits, relay's while the path takes no more.
+        # Twisted's transports pause the producer above this size. relay's pause it when the kernel is full.
         io.bufferSize = 0
     handle = getattr(io, "getHandle", None)
     if _OPTION is not None and handle is not None:
-        # No TCP: a Unix socket holds what is not read, not what is not sent. Or closed already.
+        # This fails for a closed socket, and for a Unix socket, which buffers unread rather than unsent data.
         with suppress(OSError, AttributeError):
             handle().setsockopt(socket.IPPROTO_TCP, _OPTION, unsent_bytes_max)

@@ -1,24 +1,19 @@
-"""Which protocol a connection speaks, told by its first bytes.
+"""Identifies a connection's protocol from its first bytes.
 
-====================  =====================================  ===================================================
-name                  first bytes                            source
-====================  =====================================  ===================================================
-``tls``               16 03                                  a TLS handshake record (RFC 8446 section 5.1)
-``relay.binary``      D2 52 4C 59 (``D2 'RLY'``)             docs/protocol.md section 1
-``relay.secure``      D2 52 4C 53 (``D2 'RLS'``)             docs/secure.md
-``relay.tunnel``      D2 52 4C 54 (``D2 'RLT'``)             docs/tunnels.md
-``relay.json``        7B (``{``)                             docs/protocol.md section 1
-``wamp.raw…``         7F and a byte of limit and form        RawSocket (https://wamp-proto.org)
-``mqtt``              10                                     CONNECT (MQTT 5 section 3.1)
-``http``              an HTTP method and a space             RFC 9110 section 9.1
-``proxy``             a capital letter                       any method of HTTP
-``stun``              00                                     a request (RFC 8489 section 5)
-``grpc``              ``PRI * HTTP/2.0``                     RFC 9113 section 3.4
-====================  =====================================  ===================================================
+    tls            16 03                       a TLS handshake record (RFC 8446 section 5.1)
+    relay.binary   D2 52 4C 59 (D2 'RLY')      docs/protocol.md section 1
+    relay.secure   D2 52 4C 53 (D2 'RLS')      docs/secure.md
+    relay.tunnel   D2 52 4C 54 (D2 'RLT')      docs/tunnels.md
+    relay.json     7B ({)                      docs/protocol.md section 1
+    wamp.raw…      7F, a limit and serializer  RawSocket (https://wamp-proto.org)
+    mqtt           10                          CONNECT (MQTT 5 section 3.1)
+    http           a method and a space        RFC 9110 section 9.1
+    proxy          a capital letter            any HTTP method
+    stun           00                          a request (RFC 8489 section 5)
+    grpc           PRI * HTTP/2.0              RFC 9113 section 3.4
 
-Those of relay's and of all other dialects are in ``relay.dialects.registry``; here are those that carry them. No prefix
-of one protocol is a prefix of another on the same listener, so the first that fits is the only one; but a protocol
-with any first bytes is asked last, and is what the others are not.
+Dialects' prefixes are defined in ``relay.dialects.registry``, and those of the layers below them here. On one listener,
+no prefix starts with another, so the first match is the only one. A protocol that accepts any bytes is tried last.
 """
 
 from __future__ import annotations
@@ -38,7 +33,7 @@ STUN: Final = "stun"
 UNKNOWN: Final = ""
 
 SNIFF_BYTES_MAX: Final = 16
-"""More than this is never needed; no prefix is longer."""
+"""The most bytes needed for a decision. No prefix is longer."""
 
 PREFIXES: Final[dict[str, tuple[bytes, ...]]] = {
     TLS: (b"\x16\x03",),
@@ -48,13 +43,14 @@ PREFIXES: Final[dict[str, tuple[bytes, ...]]] = {
     GRPC: (GRPC_FIRST,),
 }
 _ALL: Final = {**PREFIXES, PROXY: PROXY_FIRST, STUN: (b"\x00",)}
-"""The proxy's are beginnings of HTTP's and gRPC's: no listener has both. STUN is alone on its listeners."""
+"""The proxy's prefixes overlap those of HTTP and gRPC, so no listener has both. STUN never shares a listener."""
 
 
 def sniff(data: bytes, allowed: Collection[str]) -> str | None:
-    """The name of the protocol among ``allowed`` whose prefix ``data`` begins with.
+    """Return the protocol in ``allowed`` that ``data`` starts with, looking at no more than 16 bytes.
 
-    None: too few bytes to tell. ``UNKNOWN``: none of them, whatever follows. Looks at 16 bytes at most.
+    Returns:
+        The protocol's name, None if more bytes are needed, or ``UNKNOWN`` if nothing can match.
     """
     undecided = False
     for name in allowed:

@@ -1,10 +1,10 @@
-"""One connection that speaks a dialect: bytes to the dialect, its messages to the core, nothing else.
+"""The protocol of an established connection: it decodes bytes with a dialect and passes the messages to the core.
 
-    transport ──dataReceived──▶ Stream ──▶ dialect.receive ──▶ connection.receive, for each message
-                                   └─▶ the lane (``relay.core.fastpath``), for whole frames of the binary form
+    transport ─▶ StreamProtocol ─┬─▶ dialect.receive ─▶ connection.receive, for each message
+                                 └─▶ the C fast path (``relay.core.fastpath``), for complete binary frames
 
-It is not derived from Twisted's ``Protocol``, whose instances have a dictionary each; ``IProtocol`` is three methods.
-An exception that is no ``RelayError`` is our own mistake: it is logged and costs this connection, no other.
+It implements ``IProtocol`` directly, because instances of Twisted's ``Protocol`` each have a dictionary. Any exception
+other than ``RelayError`` is a bug, which is logged and closes only this connection.
 """
 
 from __future__ import annotations
@@ -38,13 +38,17 @@ log = Logger()
 
 @implementer(IProtocol)
 class StreamProtocol:
-    """``receive`` is where messages go: after the first of them, the core's ``IConnection.receive`` itself.
-    From then on whole frames go to ``lane``, where there is one for them."""
+    """Connects a transport to the core.
+
+    Attributes:
+        receive: Handles a decoded message. After the first one, this is ``IConnection.receive`` itself.
+        lane: The fast path. It is set after the first message, if the dialect supports it.
+    """
 
     __slots__ = ("connection", "dialect", "entrance", "lane", "peer", "receive", "transport")
 
     laned: type = BinaryStream
-    """The dialect whose frames the lane reads as ``dataReceived`` gets them."""
+    """The dialect whose frames the fast path can read directly from ``dataReceived``."""
 
     def __init__(self, entrance: ListenerContext, peer: Peer, dialect: BoundedDialect) -> None:
         self.entrance = entrance
@@ -56,7 +60,7 @@ class StreamProtocol:
         self.lane: FastPath | None = None
 
     def fail(self, error: RelayError) -> None:
-        """The peer broke the rules: the core says goodbye; whatever it does, the peer is closed."""
+        """Handle a protocol violation: let the core send a goodbye, then make sure that the connection closes."""
         if self.peer.ended:
             return
         if self.connection is not None:
@@ -64,7 +68,7 @@ class StreamProtocol:
         self.peer.close(kinds.TOO_LARGE if isinstance(error, FrameTooLarge) else kinds.PROTOCOL, str(error))
 
     def broken(self) -> None:
-        """We made a mistake: log the exception that is being handled, and close this connection."""
+        """Log the unexpected exception that is being handled, and close this connection."""
         log.failure(
             "a connection of listener {listener} from {address!r} met an error",
             listener=self.peer.listener,
@@ -73,22 +77,22 @@ class StreamProtocol:
         self.peer.close(kinds.INTERNAL)
 
     def apart(self, message: Message) -> None:
-        """A message that the transport carried beside the stream; before the first of the stream it means nothing."""
+        """Handle an out-of-band message. It is ignored until the stream's first message has arrived."""
         if self.peer.ended or self.receive == self._receive_first:
             return
         try:
             self.receive(message)
-        except Exception:  # noqa: BLE001 - logged; our mistake must not reach the reactor
+        except Exception:  # noqa: BLE001 - a bug must not reach the reactor
             self.broken()
 
-    # --- Turns ------------------------------------------------------------------------------------------------------
+    # --- DialectScheduler -------------------------------------------------------------------------------------------
 
     def tell(self, message: Message) -> None:
-        """See ``Turns``."""
+        """Pass a message from the dialect to the core in the next reactor iteration."""
         self.entrance.clock.callLater(0, self.apart, message)
 
     def after(self, delay_s: float, function: Callable[[], object]) -> None:
-        """See ``Turns``."""
+        """Call ``function`` after ``delay_s`` seconds, unless the connection has closed."""
         self.entrance.wheel.after(delay_s, lambda: self.transport is None or self.peer.ended or function())
 
     # --- IProtocol --------------------------------------------------------------------------------------------------
@@ -98,18 +102,18 @@ class StreamProtocol:
         self.connectionMade()
 
     def connectionMade(self) -> None:
-        """Introduce the peer to the core."""
+        """Register the peer with the core."""
         self.transport.registerProducer(self.peer.outbox, True)
         try:
             self.connection = self.entrance.gate.connected(self.peer)
             if self.peer.machine is not None:
                 for message in self.peer.machine.opened(self):
                     self.receive(message)
-        except Exception:  # noqa: BLE001 - logged; our mistake, or a plugin's, must not reach the reactor
+        except Exception:  # noqa: BLE001 - a bug in relay or a plugin must not reach the reactor
             self.broken()
 
     def dataReceived(self, data: bytes) -> None:
-        """Everything that ``data`` completes, to the core."""
+        """Decode ``data`` and pass each complete message to the core."""
         peer = self.peer
         if peer.ended:
             peer.forget(data)
@@ -129,11 +133,11 @@ class StreamProtocol:
                     return
             if self.dialect.failed is not None and not self._helped(data):
                 self.fail(self.dialect.failed)
-        except Exception:  # noqa: BLE001 - logged; our mistake must not reach the reactor
+        except Exception:  # noqa: BLE001 - a bug must not reach the reactor
             self.broken()
 
     def connectionLost(self, reason: Failure) -> None:
-        """Tell the core, and let go of everything."""
+        """Notify the core and release all references."""
         self.entrance.leave(self.peer.address)
         text, clean = self.peer.gone(reason)
         connection, self.connection = self.connection, None
@@ -142,11 +146,11 @@ class StreamProtocol:
         if connection is not None:
             try:
                 connection.lost(text, clean)
-            except Exception:  # noqa: BLE001 - logged; our mistake must not reach the reactor
+            except Exception:  # noqa: BLE001 - a bug must not reach the reactor
                 log.failure("the end of a connection met an error")
 
     def _helped(self, data: bytes) -> bool:
-        """Whether somebody typed words between lines of JSON: a line of help, and the session goes on."""
+        """Send a help line and return True if ``data`` is text typed on a JSON connection, which then stays open."""
         if self.peer.encoding != JSON_LINE or not is_typed(data):
             return False
         self.dialect = JsonLines(self.dialect.frame_bytes_max)
@@ -154,7 +158,7 @@ class StreamProtocol:
         return True
 
     def _receive_first(self, message: Message) -> None:
-        # Until something came that looks like a hello, frames are bounded by what every client may assume.
+        # The configured frame limit applies only from here. Before the hello, the protocol's smaller one does.
         assert self.connection is not None
         self.dialect.frame_bytes_max = self.entrance.limits.frame_bytes_max
         self.receive = self.connection.receive
@@ -165,8 +169,10 @@ class StreamProtocol:
 
 
 class DialectStreamProtocol(StreamProtocol):
-    """As ``StreamProtocol`` for the machine of another protocol. It may keep to itself what comes, an acknowledgement
-    say: that is a sign of life, too."""
+    """A ``StreamProtocol`` for third-party protocols.
+
+    Any input counts as a heartbeat, because the dialect may consume a frame, such as an acknowledgement, by itself.
+    """
 
     __slots__ = ()
 
@@ -177,4 +183,4 @@ class DialectStreamProtocol(StreamProtocol):
 
 
 def _nowhere(message: Message) -> None:
-    """Takes the place of a connection that is gone."""
+    """Discard a message that arrives after the connection was lost."""

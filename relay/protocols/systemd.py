@@ -1,8 +1,8 @@
-"""Sockets that systemd passes (``systemd:…``): descriptor, name and mode are systemd's, and stay as they are.
+"""Listens on sockets passed by systemd (``systemd:…``) without changing their descriptor, file or mode.
 
-Twisted's endpoint closes the descriptor after its first use, though a listener may be made again after a reload. Its
-port makes the file of a Unix socket writable for everybody, which only the owner may do, and removes it when it is
-closed: systemd would go on listening on a socket that nobody finds.
+Twisted's endpoint closes the descriptor after its first use, but a reload may recreate the listener. Twisted's port
+also makes a Unix socket's file world-writable, which only its owner may do, and removes the file on closing, which
+would leave systemd listening on an unreachable socket.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from zope.interface import implementer
 
 @implementer(IStreamServerEndpoint)
 class SystemdEndpoint:
-    """``found`` is what Twisted makes of the address; it is not used itself. May listen again and again."""
+    """A reusable endpoint for an inherited socket. Only the descriptor and family of ``found`` are used."""
 
     def __init__(self, reactor: Any, found: AdoptedStreamServerEndpoint) -> None:
         self._reactor = reactor
@@ -29,16 +29,16 @@ class SystemdEndpoint:
         self._family: int = found.addressFamily
 
     def listen(self, factory: IProtocolFactory) -> Deferred[IListeningPort]:
-        """As ``IStreamServerEndpoint``."""
+        """Adopt the socket and start accepting connections."""
         os.set_blocking(self._descriptor, False)
         twisteds = type(self._reactor).adoptStreamPort is PosixReactorBase.adoptStreamPort
         if self._family == socket.AF_UNIX and twisteds:
             return execute(self._adopt_unix, factory)
-        # Both reactors take a duplicate; relay's leaves the file of a Unix socket alone.
+        # Both reactors duplicate the descriptor, and relay's leaves a Unix socket's file alone.
         return execute(self._reactor.adoptStreamPort, self._descriptor, self._family, factory)
 
     def _adopt_unix(self, factory: IProtocolFactory) -> IListeningPort:
-        """As Twisted's reactors do it, for a port that has no file, and whose socket others have, too."""
+        """Adopt a Unix socket in a Twisted reactor, without touching its file or shutting down the shared socket."""
         port: Any = unix.Port._fromListeningDescriptor(self._reactor, self._descriptor, factory)
         port._bindPath = b"\0" + port._bindPath
         port._shouldShutdown = False

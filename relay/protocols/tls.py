@@ -1,15 +1,12 @@
-"""TLS of a listener: certificates from files that are watched, client certificates, and nothing older than TLS 1.2.
+"""TLS for listeners, with client certificates and automatic reloading of certificate files.
 
-    files ──(changed: looked at every reload_check_s)──▶ a new context ──▶ connections to come
-                                     └─ cannot be used ─▶ logged; the old context stays
+The files are checked every ``reload_check_s``. A change in time, size or inode, which covers both overwriting and
+renaming, creates a new context for future connections. If the new files are unusable, the error is logged and the old
+context stays. That also covers the moment when only one of the key and the certificate has been replaced.
 
-Connections that exist keep the context they began with. A changed file is told by its time, size and inode, so that
-both ways of replacing it (written over, renamed over) are seen; key and certificate are two files, and between the
-writing of the one and the other they do not fit: that is one of the cases in which the old context stays.
-
-Settings: TLS 1.2 and 1.3 (RFC 9325), for 1.2 only ciphers with forward secrecy and authenticated encryption, no
-renegotiation, no compression, ALPN ``http/1.1`` or ``relay/1``, with gRPC ``h2`` (RFC 7301); record buffers are
-released while a connection is idle (34 KB each).
+Only TLS 1.2 and 1.3 are allowed (RFC 9325), with forward secrecy and authenticated encryption, and without
+renegotiation or compression. ALPN (RFC 7301) offers ``http/1.1`` and ``relay/1``, and ``h2`` if gRPC is enabled. Idle
+connections release their record buffers (34 KB each).
 """
 
 from __future__ import annotations
@@ -38,7 +35,7 @@ log = Logger()
 CIPHERS: Final = b"ECDHE+AESGCM:ECDHE+CHACHA20:!aNULL:!eNULL"
 ALPN: Final = (b"http/1.1", b"relay/1")
 HTTP2: Final = b"h2"
-"""The last choice, where gRPC is spoken: browsers offer it, too, and pages are served by HTTP/1.1."""
+"""The last ALPN choice on gRPC listeners, because browsers offer it too and pages are served over HTTP/1.1."""
 SESSION_CONTEXT: Final = b"relay"
 """OpenSSL refuses to resume a session with client certificates when this is not set."""
 
@@ -46,7 +43,7 @@ Stamp = tuple[tuple[int, int, int], ...]
 
 
 def context_of(options: config.Tls, grpc: bool = False) -> SSL.Context:
-    """An OpenSSL context for new connections. Raises ``ConfigError`` with one line that names the file."""
+    """Create an OpenSSL context for new connections, or raise a ``ConfigError`` that names the faulty file."""
     for path in (options.certificate, options.key, options.client_ca):
         if path:
             _readable(path)
@@ -83,7 +80,7 @@ def context_of(options: config.Tls, grpc: bool = False) -> SSL.Context:
 
 
 def _private_key(options: config.Tls) -> Any:
-    """The listener's key; OpenSSL itself would ask for its password at the terminal. Raises ``ConfigError``."""
+    """Load the private key here, because OpenSSL would prompt for its password. May raise ``ConfigError``."""
     password = str(options.key_password or "").encode() or None
     with open(options.key, "rb") as file:
         data = file.read()
@@ -92,7 +89,7 @@ def _private_key(options: config.Tls) -> Any:
     except TypeError:
         if password is None:
             raise ConfigError(f"{options.key}: the key is encrypted; give its password as tls.key_password") from None
-        return load_pem_private_key(data, None)  # it needs none
+        return load_pem_private_key(data, None)  # the key is not encrypted
     except (ValueError, UnsupportedAlgorithm) as error:
         wrong = "no private key in PEM form" if password is None else "no private key, or tls.key_password is wrong"
         raise ConfigError(f"{options.key}: {wrong} ({str(error).partition(chr(10))[0][:80]})") from None
@@ -112,7 +109,7 @@ def _why(error: SSL.Error) -> str:
 
 
 def _select(spoken: tuple[bytes, ...], connection: SSL.Connection, offered: list[bytes]) -> bytes:
-    """What is spoken. Raises ``SSL.Error`` where nothing is in common: the client gets the alert for that."""
+    """Choose the ALPN protocol. If none matches, raise ``SSL.Error``, which sends the client an alert."""
     for name in spoken:
         if name in offered:
             return name
@@ -124,7 +121,7 @@ def _verified(connection: SSL.Connection, certificate: Any, error: int, depth: i
 
 
 def common_name(transport: Any) -> str:
-    """The common name of the client certificate, which the handshake has verified; '' for none."""
+    """Return the common name of the verified client certificate, or "" if there is none."""
     certificate = transport.getPeerCertificate()
     if certificate is None:
         return ""
@@ -134,7 +131,11 @@ def common_name(transport: Any) -> str:
 
 @implementer(IOpenSSLServerConnectionCreator)
 class TlsContexts:
-    """The context of new connections, made again when a file has changed. ``reloads``, ``failures``: how often."""
+    """Provides the TLS context for new connections, and rebuilds it when the certificate files change.
+
+    Attributes:
+        reloads, failures: The numbers of successful and failed reloads.
+    """
 
     def __init__(
         self,
@@ -142,7 +143,7 @@ class TlsContexts:
         clock: IReactorTime,
         load: Callable[[config.Tls], Any] = context_of,
     ) -> None:
-        """Reads the files. Raises ``ConfigError``."""
+        """Load the files. May raise ``ConfigError``."""
         self._load = load
         self.options = options
         self.reloads = 0
@@ -150,22 +151,22 @@ class TlsContexts:
         self._stamp = _stamp(options)
         self.named = SniCertificates(load, _stamp)
         self.current = self._made(options)
-        """What ``load`` made of the files: the context of new connections."""
+        """The context for new connections, as returned by ``load``."""
         self._watch = LoopingCall(self.check)
         self._watch.clock = clock
 
     def start(self) -> None:
-        """Begin to watch the files."""
+        """Start watching the files."""
         if not self._watch.running:
             self._watch.start(self.options.reload_check_s, now=False)
 
     def stop(self) -> None:
-        """Watch them no longer."""
+        """Stop watching the files."""
         if self._watch.running:
             self._watch.stop()
 
     def configure(self, options: config.Tls) -> None:
-        """Use other files from now on. Raises ``ConfigError``; then nothing has changed."""
+        """Switch to new TLS settings, or raise ``ConfigError`` without changing anything."""
         stamp = _stamp(options)
         self.current = self._made(options)
         self._stamp = stamp
@@ -176,7 +177,7 @@ class TlsContexts:
             self.start()
 
     def check(self) -> None:
-        """Load the files when one of them has changed."""
+        """Reload the files if any of them has changed."""
         stamp = _stamp(self.options)
         self.named.look(self.options)
         if stamp == self._stamp:
@@ -201,12 +202,12 @@ class TlsContexts:
     # --- IOpenSSLServerConnectionCreator ----------------------------------------------------------------------------
 
     def serverConnectionForTLS(self, tlsProtocol: TLSMemoryBIOProtocol) -> SSL.Connection:  # noqa: N803
-        """One connection's side of TLS."""
+        """Create the OpenSSL connection for a new client."""
         return SSL.Connection(self.current, None)
 
 
 def _stamp(options: config.Tls) -> Stamp:
-    """What tells a changed file; (0, 0, 0) for one that is not there now."""
+    """Return the modification time, size and inode of each file, or zeros for a missing one."""
     stamps = []
     for path in (options.certificate, options.key, options.client_ca):
         try:

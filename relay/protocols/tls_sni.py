@@ -1,8 +1,8 @@
-"""Certificates for many names on one listener, chosen by the name that a client asks for (SNI, RFC 6066 section 3).
+"""Selects one of a listener's certificates by the server name that the client requests (SNI, RFC 6066 section 3).
 
-``tls.directory`` has ``NAME.crt`` with ``NAME.key``, or ``NAME/fullchain.pem`` with ``NAME/privkey.pem`` as certbot
-leaves them. What a certificate is for is read from the certificate; of two for one name, that which ends later counts.
-A pair that cannot be used is logged and costs the others nothing; if it could be used before, it stays as it was.
+``tls.directory`` holds ``NAME.crt`` and ``NAME.key`` pairs, or certbot's ``NAME/fullchain.pem`` and
+``NAME/privkey.pem``. The names are read from the certificates, and the later expiry wins if two cover the same name. An
+unusable pair is logged without affecting the others, and its last usable version stays active.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from relay.errors import ConfigError
 log = Logger(namespace="relay.protocols.tls_names")
 
 LEFT_MIN: Final = 1 / 3
-"""Of a certificate's lifetime; with less it is time for another one."""
+"""A certificate is due for renewal when less than this fraction of its lifetime remains."""
 
 
 class SniCertificate(NamedTuple):
-    """One certificate. ``ends``, ``due``: Unix times of its end, and from which it should be renewed."""
+    """A loaded certificate. ``ends`` and ``due`` are the Unix times of its expiry and of its renewal."""
 
     ends: float
     due: float
@@ -34,7 +34,7 @@ class SniCertificate(NamedTuple):
 
 
 class SniCertificates:
-    """``load`` makes a context of files; ``stamp`` tells whether they have changed."""
+    """The certificates in ``tls.directory``. ``load`` builds a context from files, and ``stamp`` detects changes."""
 
     def __init__(self, load: Callable[[config.Tls], Any], stamp: Callable[[config.Tls], object]) -> None:
         self._load = load
@@ -43,7 +43,7 @@ class SniCertificates:
         self._names: dict[str, SniCertificate] = {}
 
     def look(self, options: config.Tls) -> None:
-        """Read what has changed."""
+        """Scan the directory and load the certificates that have changed."""
         files: dict[str, tuple[object, SniCertificate | None]] = {}
         for pair in _pairs(options):
             stamp = pair, self._stamp(pair)
@@ -59,17 +59,17 @@ class SniCertificates:
         self._names = {name: each for each in usable for name in each.names}
 
     def find(self, name: str) -> SniCertificate | None:
-        """That for ``name``; a wildcard stands for one word."""
+        """Return the certificate for ``name``, if any. A wildcard matches one label."""
         name = name.lower().rstrip(".")
         return self._names.get(name) or self._names.get("*." + name.partition(".")[2])
 
     def covers(self, name: str, now: float) -> bool:
-        """Whether ``name`` has a certificate that need not be renewed at the Unix time ``now``."""
+        """Return whether ``name`` has a certificate that is not due for renewal at Unix time ``now``."""
         found = self.find(name)
         return found is not None and now < found.due
 
     def choose(self, connection: Any) -> None:
-        """For OpenSSL, when the client has said a name."""
+        """Switch the connection to the requested name's certificate. This is OpenSSL's server name callback."""
         found = self.find((connection.get_servername() or b"").decode("latin-1"))
         if found is not None:
             connection.set_context(found.context)

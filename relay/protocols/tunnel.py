@@ -1,4 +1,4 @@
-"""The connection of a tunnel client's carrier on a listener: its greeting, then bytes to the carrier and back."""
+"""Accepts a tunnel client's multiplexed connection on a listener and attaches it to its mux session."""
 
 from __future__ import annotations
 
@@ -23,26 +23,26 @@ log = Logger(namespace="relay.protocols.carriers")
 
 
 class MuxTarget(Protocol):
-    """What a connection serves: ``relay.nat.tunnels.mux_session``."""
+    """The interface of a mux session (``relay.nat.tunnels.mux_session``), which can outlive its connections."""
 
     def attach(self, line: MuxProtocol, received: int) -> None:
-        """``line`` has shown the ticket."""
+        """Attach a connection that presented this session's ticket and has received ``received`` bytes so far."""
 
     def receive(self, data: bytes) -> None:
-        """Bytes came."""
+        """Handle bytes from the connection."""
 
     def writable(self, yes: bool) -> None:
-        """The connection takes more, or not."""
+        """Resume or pause output as the connection's send buffer drains or fills."""
 
     def cut(self) -> None:
-        """The connection is gone."""
+        """Handle the loss of the connection."""
 
     def close(self, why: str) -> None:
-        """End it for good."""
+        """Close the session permanently."""
 
 
 class MuxHandshake(SetupProtocol):
-    """``find(ticket)`` gives the carrier that it is for, if there is one."""
+    """Reads a tunnel connection's handshake. ``find(ticket)`` returns the ticket's mux session, or None."""
 
     __slots__ = ("_find",)
 
@@ -51,7 +51,7 @@ class MuxHandshake(SetupProtocol):
         self._find = find
 
     def step(self) -> None:
-        """Look for the whole greeting; nothing may follow it before the answer."""
+        """Attach the connection once its hello is complete. The client must send nothing more before the reply."""
         if len(self.data) < HELLO.size:
             return
         _, ticket, received = HELLO.unpack_from(self.data)
@@ -67,7 +67,7 @@ class MuxHandshake(SetupProtocol):
 
 @implementer(IPushProducer)
 class MuxProtocol(protocol.Protocol):
-    """One connection of ``carrier``."""
+    """Passes bytes between one connection and its mux session."""
 
     transport: Any
 
@@ -82,7 +82,7 @@ class MuxProtocol(protocol.Protocol):
         self.transport.write(data)
 
     def cut(self, gently: bool) -> None:
-        """Close, ``gently``: after what was written, if that goes within the handshake's time."""
+        """Close the connection. With ``gently``, flush it first, for up to the handshake timeout."""
         if self._carrier is None:
             return
         self._carrier = None
@@ -103,23 +103,23 @@ class MuxProtocol(protocol.Protocol):
         if carrier is not None:
             try:
                 carrier.receive(data)
-            except Exception:  # noqa: BLE001 - logged; the carrier has lost its place in the bytes and cannot go on
+            except Exception:  # noqa: BLE001 - the session has lost its position in the stream
                 log.failure("the carrier of a tunnel met an error")
                 carrier.close("the node met an error")
 
     # --- IProtocol --------------------------------------------------------------------------------------------------
 
     def connectionMade(self) -> None:
-        """Keep little in the kernel."""
+        """Register for backpressure and limit the unsent data in the kernel."""
         self.transport.registerProducer(self, True)
         below = self.transport
         while isinstance(below, ProtocolWrapper):
             below = below.transport
-        with suppress(AttributeError, OSError):  # it is no TCP, or the system has no such option
+        with suppress(AttributeError, OSError):  # not TCP, or the OS lacks the option
             below.getHandle().setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
 
     def dataReceived(self, data: bytes) -> None:
-        """For the carrier. Records come one by one, and are handed on together at the end of the turn."""
+        """Pass data to the session. Encrypted records arrive singly, so they are batched per reactor iteration."""
         if not self._arrival.secure:
             self._hand_on(data)
             return
@@ -128,7 +128,7 @@ class MuxProtocol(protocol.Protocol):
         self._gathered.append(data)
 
     def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
-        """The carrier waits for another."""
+        """Detach from the session, which then waits for the client to reconnect."""
         self._hand_on_gathered()
         self._arrival.arrived()
         self._arrival.entrance.leave(self._arrival.host)
@@ -147,4 +147,4 @@ class MuxProtocol(protocol.Protocol):
             self._carrier.writable(True)
 
     def stopProducing(self) -> None:
-        """``connectionLost`` follows."""
+        """Do nothing, because ``connectionLost`` follows."""

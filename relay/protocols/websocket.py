@@ -1,17 +1,18 @@
-"""WebSocket (RFC 6455): opened by a handshake of ours or by Autobahn's, then a small object of ours carries it.
+"""WebSocket (RFC 6455) on a listener.
 
-    RequestHead ─┬─ the common request (relay.wire.upgrade) ──────────────────────▶ WebSocket over relay.wire.websocket
-                 └─▶ Opening (Autobahn: handshake) ─┬─ no extension ──────────────▶ the same
-                                                    └─ permessage-deflate: stays, and hands events to a WebSocket
+    RequestHead ─┬─ a typical request (``relay.wire.upgrade``) ──▶ WebSocket (``relay.wire.websocket``)
+                 └─▶ AutobahnProtocol ─┬─ no extension ──────────▶ WebSocket
+                                       └─ permessage-deflate ────▶ stays, and passes events to a WebSocket
 
-Autobahn's protocol object takes some 8 KB, 130 us to open a connection and 15-30 us a message; it is for what is
-seldom: extensions, requests in another form, and all that are refused. ``WebSocket`` is what a connection keeps: the
-switch drops every reference to the Opening, and bytes that came together with the handshake go to the new object.
-The subprotocol chooses the dialect, or the path where a dialect has one of its own
-(``relay.dialects.registry.SubprotocolSelector``); a client that offers none of ours is refused, because the forms
-cannot be told apart later. A refused handshake is an HTTP response with a status, a length and a sentence.
+Autobahn's protocol takes about 8 KB, 130 us per handshake and 15-30 us per message, so it handles only rare cases:
+extensions, unusual requests and rejections. Switching to ``WebSocket`` drops all references to it, and passes on any
+bytes that arrived with the handshake.
 
-Close codes: 1000 for ``normal``, else 4000 + close reason; a client's own close is answered with its own code.
+The subprotocol or the path selects the dialect (``relay.dialects.registry.SubprotocolSelector``). A client that offers
+no known subprotocol is rejected, because the encodings cannot be distinguished later. Rejections are complete HTTP
+responses with an explanation.
+
+The close code is 1000 for ``normal``, and otherwise 4000 plus the close reason. A client's close code is echoed.
 """
 
 from __future__ import annotations
@@ -53,26 +54,26 @@ log = Logger()
 CODE_NORMAL: Final = 1000
 GOING_AWAY: Final = 1001
 PAGE_GONE: Final = write(kinds.GOODBYE, Goodbye(kinds.IDLE, text="its page was closed"))
-"""What browsers say by ``GOING_AWAY``: nobody is left who could take up the session."""
+"""The goodbye implied by a browser's ``GOING_AWAY``: the page is closed, so the session will not be resumed."""
 
 WINDOW_BITS: Final = 12
 MEMORY_LEVEL: Final = 5
-"""zlib's memory for a connection that compresses: 32 KB and 11 KB; by default it would be 256 KB and 40 KB."""
+"""These settings limit zlib to 32 KB and 11 KB per connection, instead of the default 256 KB and 40 KB."""
 
 
 class WebSocketPeer(Peer):
-    """A peer whose last word is a close frame."""
+    """A peer that ends its connection with a WebSocket close frame."""
 
     __slots__ = ()
 
     carrier = 0x10000
 
     def line(self, machine: DialectProtocol, whole: bool) -> StreamOutput:
-        """Each thing that a machine writes is a message."""
+        """Create an output that sends each of the dialect's writes as one message."""
         return WebSocketOutput(machine, self.outbox, websocket.TEXT if machine.text else websocket.BINARY, whole)
 
     def last_frame(self, reason: int, text: str) -> bytes:
-        """The close frame with the code of ``reason``."""
+        """Return the close frame for ``reason``."""
         if self.machine is not None:
             code = self.machine.close_code(reason)
         else:
@@ -80,14 +81,14 @@ class WebSocketPeer(Peer):
         return server_frame(websocket.CLOSE, websocket.close_payload(code, text))
 
     def answer(self, payload: bytes) -> None:
-        """The client closes: answer with its own code (RFC 6455 section 5.5.1)."""
+        """Answer the client's close frame by echoing its code (RFC 6455 section 5.5.1)."""
         code, text = websocket.close_of(payload)
         frame = server_frame(websocket.CLOSE, payload[:2])
         self.end(f"the client closed: {code} {text}".rstrip(), frame, orderly=True)
 
 
 class WebSocket(StreamProtocol):
-    """A connection after its handshake. ``opcode``: what its messages are, TEXT or BINARY."""
+    """An established WebSocket connection. ``opcode`` is the expected message type, TEXT or BINARY."""
 
     __slots__ = ("machine", "opcode")
 
@@ -107,7 +108,7 @@ class WebSocket(StreamProtocol):
         self.machine = machine
 
     def dataReceived(self, data: bytes) -> None:
-        """Frames to events, events to messages."""
+        """Decode WebSocket frames and pass their messages to the core."""
         peer = self.peer
         if peer.ended:
             peer.forget(data)
@@ -130,11 +131,11 @@ class WebSocket(StreamProtocol):
                 self.take(machine.receive(data))
             if machine.failed is not None:
                 self.fail(machine.failed)
-        except Exception:  # noqa: BLE001 - logged; our mistake must not reach the reactor
+        except Exception:  # noqa: BLE001 - a bug must not reach the reactor
             self.broken()
 
     def take(self, events: Iterable[Event]) -> None:
-        """Messages to the core; pings and closes are answered here."""
+        """Pass messages to the core, and answer ping and close frames."""
         peer = self.peer
         dialect = self.dialect
         for opcode, payload in events:
@@ -163,7 +164,7 @@ class WebSocket(StreamProtocol):
 
 
 class DialectWebSocket(WebSocket):
-    """As ``WebSocket`` for the machine of another protocol; see ``MachineStream``."""
+    """A ``WebSocket`` for third-party protocols. As in ``DialectStreamProtocol``, any input counts as a heartbeat."""
 
     __slots__ = ()
 
@@ -174,7 +175,7 @@ class DialectWebSocket(WebSocket):
 
 
 def denied(arrival: PendingConnection, path: str, page: str, host: str) -> tuple[int, str] | None:
-    """HTTP status and sentence for a request that may not open a WebSocket, by its path, Origin and Host; else None."""
+    """Check a request's path, Origin and Host. Return an HTTP status and message to reject it, or None."""
     options = arrival.entrance.listener.websocket
     websockets = arrival.entrance.websockets
     if websockets is None or path not in websockets.offers.paths:
@@ -185,10 +186,10 @@ def denied(arrival: PendingConnection, path: str, page: str, host: str) -> tuple
 
 
 def located(arrival: PendingConnection, headers: Headers) -> tuple[int, str] | None:
-    """Find out where the client is; HTTP status and sentence when the one behind a proxy may not come in, else None.
+    """Resolve the client's address. Return an HTTP status and message if a proxied client is rejected, or None.
 
-    A page of some site that has reached this machine by a name of its own (DNS rebinding) may say hello: it gets no
-    session without a token, and hears why, which a browser does not tell of a status.
+    A page that reaches this host through DNS rebinding is allowed to connect, but gets no session without a token. That
+    way it receives the reason, whereas browsers hide the status of a failed upgrade.
     """
     client = arrival.entrance.locality.client(arrival.host, headers, arrival.local)
     arrival.local = client.local
@@ -200,7 +201,7 @@ def located(arrival: PendingConnection, headers: Headers) -> tuple[int, str] | N
 def connection_of(
     arrival: PendingConnection, transport: Any, row: DialectSpec, write: Callable[[bytes], object] | None = None
 ) -> WebSocket:
-    """What serves a connection from now on; ``write``: where its frames go, when that is not the transport."""
+    """Create the protocol for an established WebSocket. ``write``, if given, replaces ``transport.write``."""
     entrance = arrival.entrance
     assert row.messages is not None
     dialect = row.messages(entrance)
@@ -211,7 +212,7 @@ def connection_of(
 
 
 class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autobahn has no types
-    """Autobahn's side of one connection: the handshake, and everything where an extension was negotiated."""
+    """Uses Autobahn for the handshake, and for the whole connection if an extension is negotiated."""
 
     data: bytes
     transport: Any
@@ -225,7 +226,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         self.row: DialectSpec | None = None
 
     def onConnect(self, request: Any) -> str | None:
-        """Look at path, origin and subprotocols. Raises ``ConnectionDeny`` with an HTTP status."""
+        """Check the path, origin and subprotocols. Raise ``ConnectionDeny`` with an HTTP status to reject them."""
         denial = denied(self.arrival, request.path, request.origin, request.headers.get("host", ""))
         if denial is not None:
             if self.entrance.on_refused is not None and denial[0] == HTTPStatus.FORBIDDEN:
@@ -244,7 +245,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         return subprotocol or None
 
     def onOpen(self) -> None:
-        """The handshake is done: a small object takes over."""
+        """Hand the connection to a ``WebSocket`` after the handshake."""
         self.arrival.arrived()
         assert self.row is not None
         transport = self.transport
@@ -261,15 +262,17 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         pass_on(transport, connection, data)
 
     def _parseExtensionsHeader(self, header: str, removeQuotes: bool = True) -> list[Any]:  # noqa: N802, N803
-        """Autobahn's, less the offers of permessage-deflate that it cannot take, for which it would refuse the client:
-        they are to be declined (RFC 7692 section 5)."""
+        """Drop the permessage-deflate offers that Autobahn cannot parse.
+
+        Autobahn would reject the client, but RFC 7692 section 5 requires such offers to be declined.
+        """
         offers = super()._parseExtensionsHeader(header, removeQuotes)
         return [each for each in offers if each[0] != PerMessageDeflateOffer.EXTENSION_NAME or _can_take(each[1])]
 
     # --- with an extension: Autobahn's events to the WebSocket, its frames to Autobahn ------------------------------
 
     def write_frames(self, data: bytes) -> None:
-        """Send whole frames, as the outbox joins them, by Autobahn's means."""
+        """Send the outbox's joined frames through Autobahn, which compresses them."""
         for opcode, payload in frames_of(data):
             if opcode == websocket.CLOSE:
                 self.sendCloseFrame(int.from_bytes(payload[:2]) if payload else None, payload[2:] or None)
@@ -279,28 +282,28 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
                 self.sendMessage(payload, opcode == websocket.BINARY)
 
     def event(self, opcode: int, payload: bytes) -> None:
-        """One event of the client."""
+        """Pass one event from the client to the ``WebSocket``."""
         carried = self.carried
         if carried is not None and not carried.peer.ended:
             try:
                 carried.take(((opcode, payload),))
-            except Exception:  # noqa: BLE001 - logged; our mistake must not reach the reactor
+            except Exception:  # noqa: BLE001 - a bug must not reach the reactor
                 carried.broken()
 
     def onMessage(self, payload: bytes, isBinary: bool) -> None:  # noqa: N803 - autobahn's name
-        """A message, inflated and checked."""
+        """Handle a message that Autobahn has decompressed and validated."""
         self.event(websocket.BINARY if isBinary else websocket.TEXT, payload)
 
     def onPing(self, payload: bytes) -> None:
-        """Answered through the outbox, which is bounded."""
+        """Answer a ping through the outbox, which is bounded."""
         self.event(websocket.PING, payload)
 
     def onPong(self, payload: bytes) -> None:
-        """A sign of life."""
+        """Count a pong as a heartbeat."""
         self.event(websocket.PONG, payload)
 
     def onCloseFrame(self, code: int | None, reasonRaw: bytes | None) -> bool:  # noqa: N803 - autobahn's name
-        """The client closes."""
+        """Validate and handle the client's close frame."""
         payload = b"" if code is None else code.to_bytes(2) + (reasonRaw or b"")
         try:
             number, _ = websocket.close_of(payload)
@@ -314,7 +317,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         return True
 
     def _fail_connection(self, code: int = 1001, reason: str = "") -> None:
-        # Autobahn's one place for a client that breaks the rules; its own way would be to drop without a word.
+        # Autobahn calls this for every protocol violation. By default it would drop the client without a reason.
         carried = self.carried
         if carried is not None:
             too_big = code == websocket.MESSAGE_TOO_BIG
@@ -328,7 +331,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         reason: str,
         responseHeaders: Iterable[tuple[str, str]] | None = None,  # noqa: N803 - autobahn's name
     ) -> None:
-        """A whole response, not only a status line."""
+        """Send a complete error response instead of only a status line."""
         self.entrance.refused += 1
         if code == HTTPStatus.FORBIDDEN:
             self.entrance.report("websocket", self.arrival.host, reason)
@@ -340,23 +343,23 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
     # --- IProtocol --------------------------------------------------------------------------------------------------
 
     def dataReceived(self, data: bytes) -> None:
-        """The request head, and with an extension everything after it."""
+        """Pass the handshake to Autobahn, and all later data too if an extension is in use."""
         carried = self.carried
         if carried is not None and carried.peer.ended:
             carried.peer.forget(data)
             return
         try:
             super().dataReceived(data)
-        except Exception:  # noqa: BLE001 - what Autobahn cannot read is the client's fault
+        except Exception:  # noqa: BLE001 - input that Autobahn cannot parse is the client's fault
             if carried is not None:
                 carried.broken()
             elif self.transport is not None:
                 self.failHandshake("the request cannot be read")
 
     def connectionLost(self, reason: Failure) -> None:
-        """Pass it on; without a WebSocket it never was one."""
+        """Notify the ``WebSocket``, or release the connection if its handshake never completed."""
         super().connectionLost(reason)
-        # Autobahn's Deferred has fired with this object: a cycle that only the collector would find.
+        # Autobahn's fired Deferreds refer to this object. Break the cycle so that it is freed without the GC.
         self.is_closed = self.is_open = self.transport = None
         carried, self.carried = self.carried, None
         if carried is not None:
@@ -367,7 +370,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
 
 
 class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn has no types
-    """The WebSocket of one listener: Autobahn's settings, taken from the configuration."""
+    """Opens one listener's WebSocket connections, and configures Autobahn from its settings."""
 
     noisy = False
 
@@ -378,7 +381,7 @@ class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn
         self.configure()
 
     def configure(self) -> None:
-        """Take the listener's configuration, for connections to come."""
+        """Apply the listener's current settings to future connections."""
         listener = self.entrance.listener
         options = listener.websocket
         self.offers = SubprotocolSelector(listener.protocols, options.path)
@@ -391,15 +394,15 @@ class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn
             maxFramePayloadSize=options.message_bytes_max,
             maxMessagePayloadSize=options.message_bytes_max,
             failByDrop=True,
-            # Time is watched by the arrival and the peer, origins by onConnect.
+            # relay enforces the timeouts itself, and checks origins in onConnect.
             openHandshakeTimeout=0,
             closeHandshakeTimeout=0,
             allowNullOrigin=True,
             tcpNoDelay=self.entrance.listener.nodelay,
             perMessageCompressionAccept=_deflate if options.compression else _no_extension,
         )
-        # Autobahn would copy these settings to each connection and format them for a log line that nobody reads,
-        # 0.3 of the 0.5 ms of a handshake; as attributes of a class of their own they are there already.
+        # Autobahn would copy these settings to each connection and format them for an unused log line, which takes 0.3
+        # ms of a 0.5 ms handshake. Class attributes avoid that.
         settings = {name: getattr(self, name) for name in WebSocketServerProtocol.CONFIG_ATTRS}
         plain = {name: staticmethod(value) if callable(value) else value for name, value in settings.items()}
         self._protocol = type("Opening", (AutobahnProtocol,), {**plain, "CONFIG_ATTRS": ()})
@@ -407,14 +410,15 @@ class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn
     def serve(
         self, arrival: PendingConnection, transport: Any, data: bytes, end: int
     ) -> bytes:
-        """Open the WebSocket of the request head ``data[:end]``, or refuse it; what follows in ``data`` is for it.
+        """Handle the upgrade request in ``data[:end]``. The rest of ``data`` is passed to the WebSocket.
 
-        Returns a response when the caller has to refuse it, else b''.
+        Returns:
+            An error response for the caller to send, or ``b""`` if the connection has been taken over.
         """
         if self._star_origin:
             head = upgrade.without_star_origin(data[:end])
             data, end = head + data[end:], len(head)
-        # Fast path: the common request, when it may come in. All else is Autobahn's.
+        # Fast path: a typical, permitted request. Autobahn handles everything else.
         request = upgrade.read(data[:end])
         if request is not None and not (request.deflate and self._compression):
             found = self.offers.choose(request.path, request.protocols, request.query)
@@ -432,7 +436,7 @@ class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn
         return b""
 
     def opening(self, arrival: PendingConnection) -> AutobahnProtocol:
-        """The protocol that begins with the request head of ``arrival``."""
+        """Create the Autobahn protocol for a connection's handshake."""
         protocol: AutobahnProtocol = self._protocol(arrival)
         protocol.factory = self
         return protocol
@@ -453,7 +457,7 @@ def _deflate(offers: Iterable[Any]) -> Any:
 def _can_take(parameters: dict[str, list[Any]]) -> bool:
     try:
         PerMessageDeflateOffer.parse(parameters)
-    except Exception:  # noqa: BLE001 - Autobahn raises nothing more exact
+    except Exception:  # noqa: BLE001 - Autobahn raises plain Exception
         return False
     return True
 
@@ -463,7 +467,7 @@ def _no_extension(offers: Iterable[Any]) -> None:
 
 
 def frames_of(data: bytes) -> Iterator[Event]:
-    """The frames that ``server_frame`` made, apart again. ``data`` has whole frames only."""
+    """Split the output of ``server_frame`` into opcodes and payloads. ``data`` must contain only complete frames."""
     at = 0
     while at < len(data):
         opcode = data[at] & 0x0F

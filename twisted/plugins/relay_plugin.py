@@ -1,6 +1,6 @@
-"""What relay offers to ``twistd``: the service ``relay`` and the reactor ``uv``.
+"""Registers the ``relay`` service and the ``uv`` reactor with ``twistd``.
 
-``twistd`` reads this file to list its commands and reactors, so it imports neither uvloop nor relay.
+``twistd`` imports this module just to list its commands and reactors, so it must not import uvloop or relay.
 """
 
 from twisted.application.reactors import Reactor

@@ -1,10 +1,10 @@
 """A UDP socket that reads many datagrams per wake-up and sends many per system call.
 
-Where Linux can (UDP_GRO, UDP_SEGMENT; since 5.0) datagrams of one size to or from one address pass the kernel as one
-piece of up to 64 KiB: 1.5 M a second instead of 250 k. Elsewhere, and for peers that send one at a time, each is one
-call. What the kernel does not take is dropped, as a network would: protocols over it send again what matters.
+On Linux 5.0 and later, UDP_GRO and UDP_SEGMENT move equal-sized datagrams for one address through the kernel in blocks
+of up to 64 KiB, which handles 1.5 million a second instead of 250,000. Otherwise each datagram takes one call.
+Datagrams that the kernel rejects are dropped, as on a network, and the protocols above retransmit what matters.
 
-Reactor: ``addReader`` (IReactorFDSet), which relay's and Twisted's have.
+The reactor must provide ``IReactorFDSet``.
 """
 # ruff: noqa: N802 - the names of methods are Twisted's
 
@@ -28,12 +28,13 @@ from relay.errors import ConfigError
 log = Logger(namespace="relay.protocols.datagrams")
 
 READS_MAX: Final = 1024
-"""System calls of one wake-up, others get their turn after that. All clients of the port share them, while each TCP
-connection is read in every turn: with few they would wait in the kernel as soon as the node is busy."""
+"""The most reads per wake-up. It is high because all of the port's clients share it, whereas every TCP connection is
+read in each reactor iteration. With a low limit, datagrams would queue in the kernel whenever the node is busy.
+"""
 READ_BYTES_MAX: Final = 262_144
-"""The same in bytes, as much as is read from a TCP connection: one client may send them all."""
+"""The most bytes read per wake-up. It matches the limit for a TCP connection, because one client may send them all."""
 BUFFER_BYTES: Final = 4_194_304
-"""Wished for the kernel's buffers; what is granted depends on ``net.core.rmem_max`` and on privileges."""
+"""The requested size of the kernel's buffers. The actual size depends on ``net.core.rmem_max`` and on privileges."""
 DATAGRAM_BYTES_MAX: Final = 65_535
 SEGMENTS_MAX: Final = 64
 SEGMENTED_BYTES_MAX: Final = 65_000
@@ -46,12 +47,12 @@ _SIZE: Final = Struct("=H")
 _ANCILLARY_BYTES: Final = 64
 
 Address = tuple[Any, ...]
-"""As the socket gives it: host and port, and for IPv6 two numbers more."""
+"""A socket address: host and port, plus flow info and scope ID for IPv6."""
 Batch = list[tuple[bytes, Address]]
 
 
 def datagram_address(address: str) -> tuple[str, int]:
-    """Host and port of ``udp:HOST:PORT`` (an IPv6 host may stand in brackets). Raises ``ConfigError``."""
+    """Parse ``udp:HOST:PORT``, in which an IPv6 host may be bracketed. Raise ``ConfigError`` if it is invalid."""
     kind, _, rest = address.replace("\\", "").partition(":")
     host, colon, port = rest.rpartition(":")
     if kind != "udp" or not colon or not host:
@@ -62,7 +63,7 @@ def datagram_address(address: str) -> tuple[str, int]:
 
 
 def bound_socket(address: str, reuse_port: bool = False) -> socket.socket:
-    """A bound, non-blocking UDP socket. Raises ``ConfigError`` for the address, ``OSError`` when it is taken."""
+    """Return a bound, non-blocking UDP socket. Raise ``ConfigError`` for a bad address, or ``OSError`` from bind."""
     host, port = datagram_address(address)
     try:
         family, _, _, _, place = socket.getaddrinfo(
@@ -85,14 +86,14 @@ def bound_socket(address: str, reuse_port: bool = False) -> socket.socket:
 
 
 def address_of(place: Address) -> IPv4Address | IPv6Address:
-    """A socket's address as Twisted has it."""
+    """Convert a socket address to a Twisted address."""
     if len(place) == 2:
         return IPv4Address("UDP", place[0], place[1])
     return IPv6Address("UDP", *place)
 
 
 class DatagramSender:
-    """The half of a socket that sends. ``dropped``: datagrams that the kernel did not take."""
+    """The sending half of a UDP socket. ``dropped`` counts the datagrams that the kernel rejected."""
 
     __slots__ = ("_segmented", "_socket", "dropped")
 
@@ -102,7 +103,7 @@ class DatagramSender:
         self._segmented = _can(made, _UDP_SEGMENT, 0)
 
     def send(self, datagrams: Sequence[bytes], place: Address) -> None:
-        """Send all to one address, runs of one size in one call each."""
+        """Send datagrams to one address, using one system call for each run of equal size."""
         count = len(datagrams)
         if count == 1:
             self._send_one(datagrams[0], place)
@@ -115,7 +116,7 @@ class DatagramSender:
                 most = min(count, at + SEGMENTS_MAX, at + SEGMENTED_BYTES_MAX // size)
                 while end < most and len(datagrams[end]) == size:
                     end += 1
-                # The last of a run may be shorter.
+                # The last datagram of a run may be shorter.
                 if end < most and 0 < len(datagrams[end]) < size:
                     end += 1
             if end - at == 1:
@@ -128,7 +129,7 @@ class DatagramSender:
         try:
             self._socket.sendto(datagram, place)
         except OSError:
-            # A full buffer, or an error of an earlier datagram that the kernel tells now.
+            # The buffer is full, or the kernel is reporting an error for an earlier datagram.
             self.dropped += 1
 
     def _send_run(self, run: Sequence[bytes], size: int, place: Address) -> None:
@@ -137,14 +138,14 @@ class DatagramSender:
         except BlockingIOError:
             self.dropped += len(run)
         except OSError:
-            # An interface that cannot: a path MTU below the size, or no checksums in hardware.
+            # Segmentation is unavailable: the path MTU is too small, or the interface lacks checksum offload.
             for datagram in run:
                 self._send_one(datagram, place)
 
 
 @implementer(IReadDescriptor)
 class DatagramSocket(DatagramSender):
-    """``receive(batch)`` is called once per wake-up."""
+    """A UDP socket in the reactor. It calls ``receive(batch)`` once per wake-up."""
 
     def __init__(self, made: socket.socket, reactor: IReactorFDSet, receive: Callable[[Batch], None]) -> None:
         super().__init__(made)
@@ -162,27 +163,27 @@ class DatagramSocket(DatagramSender):
 
     @property
     def place(self) -> Address:
-        """The address that it is bound to."""
+        """The local address."""
         found: Address = self._socket.getsockname()
         return found
 
     def start(self) -> None:
-        """Read."""
+        """Start reading."""
         self._reactor.addReader(self)
 
     def close(self) -> None:
-        """Read and send no more."""
+        """Stop reading and close the socket."""
         self._reactor.removeReader(self)
         self._socket.close()
 
     # --- IReadDescriptor --------------------------------------------------------------------------------------------
 
     def fileno(self) -> int:
-        """The descriptor, -1 once closed."""
+        """Return the descriptor, or -1 after closing."""
         return self._socket.fileno()
 
     def doRead(self) -> None:
-        """Read what is there."""
+        """Read the waiting datagrams, up to the per-wake-up limits."""
         batch: Batch = []
         receive, buffer, view = self._socket.recvmsg_into, [self._buffer], self._view
         reads, left = READS_MAX, READ_BYTES_MAX
@@ -193,7 +194,7 @@ class DatagramSocket(DatagramSender):
             except BlockingIOError:
                 break
             except OSError:
-                continue  # an answer of the network to something that was sent
+                continue  # an ICMP error for a datagram sent earlier
             left -= size
             if not ancillary:
                 batch.append((bytes(view[:size]), place))
@@ -203,15 +204,14 @@ class DatagramSocket(DatagramSender):
         if batch:
             try:
                 self._receive(batch)
-            except Exception:  # noqa: BLE001 - logged; the reactor would close the socket of all for one mistake
+            except Exception:  # noqa: BLE001 - otherwise the reactor would close the socket that all clients share
                 log.failure("datagrams met an error")
 
     def connectionLost(self, reason: Any) -> None:
-        """The reactor stops."""
+        """Close the socket when the reactor stops."""
         self._socket.close()
 
     def logPrefix(self) -> str:
-        """In the log."""
         return "udp"
 
 

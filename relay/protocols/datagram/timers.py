@@ -1,9 +1,9 @@
-"""Deadlines of many connections on one timer of the event loop, set for the earliest and for nothing else.
+"""Runs the deadlines of many connections on a single reactor timer, set for the earliest deadline.
 
-``relay.util.timer_wheel`` ticks for ever at 50 ms; transports that send again after 30 ms need finer deadlines, and
-some that cost nothing while all connections are idle. Entries that are due together stand together, so a port with
-thousands of them rounds its times (``grain``) and wakes up less. An entry that is added earlier than before leaves its
-older place behind, which is passed over then.
+``relay.util.timer_wheel`` ticks continuously every 50 ms. Transports that retransmit after 30 ms need finer deadlines
+that cost nothing while all connections are idle. Entries with the same deadline share a bucket, so a port with
+thousands of connections rounds deadlines to a ``grain`` and wakes up less often. Moving a deadline earlier leaves a
+stale entry in the old bucket, which is skipped.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ log = Logger(namespace="relay.protocols.deadlines")
 log_of_rounded = Logger(namespace="relay.protocols.fine_wheel")
 
 GRAIN_S: Final = 0.005
-"""For ports whose connections send again after some 30 ms."""
+"""The rounding for ports whose connections retransmit after about 30 ms."""
 
 
 class HasDeadline(Protocol):
-    """What can have a deadline. ``due`` belongs to ``DeadlineHeap``: when, 0 for none."""
+    """An entry of a ``DeadlineHeap``. The heap manages ``due``, which is the deadline or 0 if there is none."""
 
     due: float
 
@@ -32,7 +32,7 @@ D = TypeVar("D", bound=HasDeadline)
 
 
 class DeadlineHeap(Generic[D]):
-    """``expire(entry)`` is called once a deadline has passed, at most ``grain`` later. ``now()`` is in seconds."""
+    """Calls ``expire(entry)`` at most ``grain`` seconds after each deadline. ``now`` returns the time in seconds."""
 
     __slots__ = ("_call", "_call_at", "_clock", "_expire", "_grain", "_now", "_standing", "_times")
 
@@ -52,7 +52,7 @@ class DeadlineHeap(Generic[D]):
         return sum(map(len, self._standing.values()))
 
     def add(self, entry: D, at: float) -> None:
-        """``entry`` is due at ``at``, unless it is due before that anyway."""
+        """Set the entry's deadline to ``at``, unless it already has an earlier one."""
         grain = self._grain
         if grain:
             at = (at // grain + 1) * grain
@@ -69,7 +69,7 @@ class DeadlineHeap(Generic[D]):
             self._set()
 
     def stop(self) -> None:
-        """No more calls."""
+        """Cancel all deadlines."""
         self._times.clear()
         self._standing.clear()
         if self._call is not None and self._call.active():
@@ -84,8 +84,8 @@ class DeadlineHeap(Generic[D]):
 
     def _due(self) -> None:
         self._call = None
-        now, times = max(self._now(), self._call_at), self._times  # the loop's clock may be a hair behind
-        # Taken first: who is added by what is called is due in a later turn.
+        now, times = max(self._now(), self._call_at), self._times  # the reactor's clock may lag slightly
+        # Collect the entries first, so that those added by a callback expire in a later reactor iteration.
         passed = []
         while times and times[0] <= now:
             at = heapq.heappop(times)
@@ -96,7 +96,7 @@ class DeadlineHeap(Generic[D]):
         for entry in passed:
             try:
                 self._expire(entry)
-            except Exception:  # noqa: BLE001 - logged; one connection's mistake must not stop the others
+            except Exception:  # noqa: BLE001 - a bug in one connection must not affect the others
                 (log_of_rounded if self._grain else log).failure("a deadline of a connection failed")
         if times and self._call is None:
             self._set()

@@ -1,7 +1,7 @@
-"""What a client of ``GET /events`` is written (``relay.protocols.http.events``): one machine, as events or as lines.
+"""Encodes the response to ``GET /events`` (``relay.protocols.http.events``) as server-sent events or JSON lines.
 
-An event's id is the client's place in each channel that keeps history, in the order of the request: ``17-9f3a,,4-77c0``
-is offset 17 of the first and 4 of the third.
+An event's ID holds the client's position in each channel that has a history, in the order of the request. For example,
+``17-9f3a,,4-77c0`` means offset 17 in the first channel and offset 4 in the third.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ POLL: Final = "poll"
 NDJSON: Final = b"application/x-ndjson"
 
 Refusal = Callable[[errors.RelayError], Response]
-"""Makes a response of an error."""
+"""Converts an error to an HTTP response."""
 
 
 class EventStreamRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """What a request asks for. ``since``: a place in each of ``channels``, None where it has none."""
+    """The parsed query of a request. ``since`` has a starting position, or None, for each of ``channels``."""
 
     channels: tuple[str, ...]
     since: tuple[Position | None, ...] = ()
@@ -48,7 +48,7 @@ class EventStreamRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EventPayload(msgspec.Struct, omit_defaults=True):
-    """A message as clients get it, in the words of the HTTP API; ``push``: it is for the user, not in a channel."""
+    """An event's JSON, with the HTTP API's field names. A direct message sets ``push`` instead of ``channel``."""
 
     channel: str = ""
     push: str = ""
@@ -67,7 +67,7 @@ class EventPayload(msgspec.Struct, omit_defaults=True):
 
 
 def said(message: Message) -> bytes:
-    """A publication or a push as JSON, in one line."""
+    """Encode a publication or a push as one line of JSON."""
     get, sender = message.get, message.sender
     found = EventPayload(
         offset=get(kinds.OFFSET, 0), at_ms=get(kinds.ACCEPTED_AT, 0), retained=bool(message.flags & kinds.RETAINED),
@@ -83,19 +83,19 @@ def said(message: Message) -> bytes:
     body, codec = message.body, message.codec
     try:
         if codec in (kinds.JSON, kinds.WAMP) and body:
-            # Lines part events; in JSON they can only stand between its tokens.
+            # Newlines separate events. Valid JSON has them only between tokens, so they can be replaced.
             found.body = Raw(checked(body).replace(b"\n", b" ").replace(b"\r", b" "))
         elif codec == kinds.TEXT:
             found.text = body.decode()
         elif body:
             found.data, found.codec = body, kinds.CODECS.get(codec, str(codec))
-    except (errors.BadBody, UnicodeDecodeError):  # not what it says it is: the client gets the bytes
+    except (errors.BadBody, UnicodeDecodeError):  # the body does not match its codec, so send it as bytes
         found.data, found.codec = body, "raw"
     return msgspec.json.encode(found)
 
 
 class EncodedEvent(SharedEncoding):
-    """A message on its way to all who listen. ``place``: in the history of its channel."""
+    """A message encoded once for all ``/events`` clients. ``place`` is its position in the channel's history."""
 
     def __init__(self, message: Message) -> None:
         super().__init__(message)
@@ -114,50 +114,50 @@ class EncodedEvent(SharedEncoding):
 
 
 class SseFormat:
-    """Server-sent events."""
+    """Formats a stream as server-sent events."""
 
     number = 0
     content_type = b"text/event-stream"
     beat = BEAT
 
     def event(self, data: bytes) -> bytes:
-        """An event."""
+        """Encode an event."""
         return encode(ServerSentEvent(data.decode()))
 
     def placed(self, place: str, event: bytes) -> bytes:
-        """``event``, as ``event`` has made it, with an id."""
+        """Add the ID ``place`` to an encoded event."""
         return b"id: %b\n%b" % (place.encode(), event)
 
     def notice(self, name: str, about: dict[str, object], back_ms: int = 0) -> bytes:
-        """Something about the stream. ``back_ms``: a client that has to come back should wait so long."""
+        """Encode a named event about the stream itself. ``back_ms`` is the client's reconnect delay."""
         return encode(ServerSentEvent(msgspec.json.encode(about).decode(), name=name, retry_ms=back_ms or None))
 
     def begin(self, place: str) -> bytes:
-        """The first bytes: browsers fire "open" with them. An id without data is no event, but is remembered."""
+        """Return the first bytes, which make browsers fire "open". They record an ID without firing an event."""
         return b"id: %b\n\n" % place.encode() if place else BEAT
 
 
 class JsonLinesFormat:
-    """Lines of JSON."""
+    """Formats a stream as newline-delimited JSON."""
 
     number = 1
     content_type = NDJSON
     beat = b"\n"
 
     def event(self, data: bytes) -> bytes:
-        """As ``SseFormat``."""
+        """Encode an event as a line."""
         return data + b"\n"
 
     def placed(self, place: str, event: bytes) -> bytes:
-        """As ``SseFormat``."""
+        """Add the ID ``place`` to an encoded event."""
         return b'{"id":"%b",%b' % (place.encode(), event[1:])
 
     def notice(self, name: str, about: dict[str, object], back_ms: int = 0) -> bytes:
-        """As ``SseFormat``."""
+        """Encode a line about the stream itself."""
         return msgspec.json.encode({"event": name, **about}) + b"\n"
 
     def begin(self, place: str) -> bytes:
-        """As ``SseFormat``."""
+        """Return the first line, which has the starting position if there is one."""
         return self.notice("position", {"id": place}) if place else self.beat
 
 
@@ -165,10 +165,14 @@ FORMS: Final = (SseFormat(), JsonLinesFormat())
 
 
 class EventStreamProtocol(HttpStreamProtocol):
-    """One client of ``/events``. ``refusal`` makes the response for an error before there was anything to hear.
+    """The session of one ``/events`` client.
 
-    The response begins when the core has answered all that was asked for at once, so that a channel that the client
-    may not have is an HTTP error; ``pong`` says when that is.
+    The response starts only after the core has answered every subscription, so that a denied channel becomes an HTTP
+    error. A ping sent after the subscriptions marks that point.
+
+    Args:
+        start: The response headers, or empty for a long poll.
+        refusal: Builds the response for an error that occurs before the stream starts.
     """
 
     name = "http.events"
@@ -197,10 +201,10 @@ class EventStreamProtocol(HttpStreamProtocol):
         }
         self._held: list[bytes] | None = []
         self.error: errors.RelayError | None = None
-        """Why there is nothing to hear."""
+        """The error that prevented the stream from starting."""
 
     def receive(self, data: bytes) -> Iterator[Message]:
-        """What the request asks for, once."""
+        """Yield the hello, subscriptions and ping that the request stands for. This is called once."""
         wish = self._wish
         yield write(kinds.HELLO, Login(token=self._token, client="http"))
         for seq, (name, since) in enumerate(zip(wish.channels, wish.since, strict=True), 1):
@@ -211,14 +215,14 @@ class EventStreamProtocol(HttpStreamProtocol):
 
     @property
     def place(self) -> str:
-        """Where the client is in each channel; '' where nothing has a place."""
+        """The client's position in each channel as an event ID, or "" if no channel has a history."""
         return ",".join(self._places.values()).rstrip(",")
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         assert isinstance(shared, EncodedEvent)
         message = shared.message
         kind = message.kind
-        # Fast path: a publication. One that has a place in a history is never left out for a slow client.
+        # Fast path: a publication. Those with a history position are never dropped for a slow client.
         if kind == kinds.EVENT and shared.place and message.name in self._places:
             self._places[message.name] = shared.place
             self._write(self._form.placed(self.place, self._framed(shared)))
@@ -238,7 +242,7 @@ class EventStreamProtocol(HttpStreamProtocol):
             self._end(read(message, Goodbye))
 
     def last(self, reason: int, text: str) -> bytes:
-        """An HTTP error, where there was nothing to hear."""
+        """Return an HTTP error response if the stream never started."""
         if self._held is None or not self._start:
             return b""
         error = self.refused or self.error or errors.Unavailable(text)
@@ -265,7 +269,7 @@ class EventStreamProtocol(HttpStreamProtocol):
         self._write(self._form.notice(name, about, back_ms))
 
     def _joined(self, message: Message) -> None:
-        """The answer to a subscribe."""
+        """Record the position from a subscribe reply, and report a gap if recovery failed."""
         at = message.seq - 1
         name = self._wish.channels[at]
         reply = read(message, Subscribed)
@@ -274,7 +278,7 @@ class EventStreamProtocol(HttpStreamProtocol):
             self._notice("gap", channel=name)
 
     def _begin(self) -> None:
-        """All was asked for: the response begins, unless nothing came of it."""
+        """Start the response now that all subscriptions are answered, or close if one of them failed."""
         if self._held is None:
             return
         if self.error is not None:
@@ -287,10 +291,10 @@ class EventStreamProtocol(HttpStreamProtocol):
             self.line.write(b"".join(held))
         for name in self._wish.channels:
             if not names.is_pattern(name):
-                self.ready[name] = self._form.number  # those with a place in a history come to ``send`` all the same
+                self.ready[name] = self._form.number  # events with a history position still go through ``send``
 
     def _refused(self, name: str, error: errors.RelayError) -> None:
-        """No more of a channel."""
+        """Handle a subscription that was rejected or has been ended by the server."""
         self.ready.pop(name, None)
         if self._held is not None:
             self.error = self.error or error

@@ -1,17 +1,14 @@
-"""``GET /events``: channels for clients without a library.
+"""The ``GET /events`` endpoint, which lets plain HTTP clients subscribe to channels.
 
     curl -N 'localhost:8080/events?channel=room.*&channel=news'
 
-=============  =======================================================================================================
-``format``     what comes
-=============  =======================================================================================================
-``events``     server-sent events: unnamed ones are publications, named ones are about the stream
-``lines``      the same, each as a line of JSON; also for ``Accept: application/x-ndjson``
-``poll``       one JSON object with what there is, or what comes first within ``wait_s``
-=============  =======================================================================================================
+The ``format`` parameter selects the response:
+    events: Server-sent events. Unnamed events are publications, and named ones describe the stream.
+    lines: The same events as lines of JSON. ``Accept: application/x-ndjson`` also selects this.
+    poll: One JSON object with the available events, waiting up to ``wait_s`` for the first.
 
-Browsers send the id of the last event back after a break, others may: as ``Last-Event-ID``, or as ``since``. What was
-published meanwhile comes first; the event ``gap`` says that not all of it is kept.
+To resume, a client sends the last event's ID as ``Last-Event-ID``, as browsers do, or as ``since``. Missed publications
+are sent first, and a ``gap`` event reports that some are no longer stored.
 """
 
 from __future__ import annotations
@@ -49,11 +46,11 @@ TRUE: Final = ("", "1", "true", "yes")
 FALSE: Final = ("0", "false", "no")
 
 Identify = Callable[[Request], Identity | str | Awaitable[Identity | str]]
-"""Who listens: an identity, or the token of a client ('' for none), of which the core makes one."""
+"""Authenticates a request. Returns an identity, or a client token ("" for none) for the core to verify."""
 
 
 class EventsEndpoint:
-    """The path of one listener. ``refusal`` makes the response for an error, ``refused`` that for a request."""
+    """Serves ``/events`` on one listener. ``refusal`` and ``refused`` build responses for relay and HTTP errors."""
 
     def __init__(self, identify: Identify, refusal: Refusal, refused: Callable[[HttpError], Response]) -> None:
         self._identify = identify
@@ -61,7 +58,7 @@ class EventsEndpoint:
         self._refused = refused
 
     def routes(self) -> list[Route]:
-        """For a ``Site``."""
+        """Return the endpoint's HTTP routes."""
         limits = RouteLimits(answer_s=None)
         return [
             Route("GET", PATH, self._answer, limits, self._refused),
@@ -73,7 +70,7 @@ class EventsEndpoint:
         try:
             return await self._served(request, headers)
         except HttpError as refused:
-            # Without them a page of another site would not learn why.
+            # Without the CORS headers, a cross-origin page could not read the error.
             raise HttpError(refused.status, refused.sentence, [*refused.headers, *headers]) from None
 
     async def _served(self, request: Request, headers: Headers) -> Response:
@@ -98,7 +95,7 @@ class EventsEndpoint:
     async def _poll(
         self, request: Request, machine: EventStreamProtocol, wish: EventStreamRequest, headers: Headers
     ) -> Response:
-        """What there is, with the place to go on from."""
+        """Answer a long poll with the available events and the position from which to continue."""
         lines = await gathered(request, machine, wish.wait_s)
         error = machine.refused or machine.error
         if error is not None and not lines:
@@ -108,7 +105,7 @@ class EventsEndpoint:
 
 
 def wish_of(request: Request, channels_max: int, wait_s_max: float) -> EventStreamRequest:
-    """What a request asks for. Raises ``HttpError``, with the place of the mistake."""
+    """Parse the request's query. Raise an ``HttpError`` that names any invalid parameter."""
     try:
         pairs = parse_qsl(request.query, keep_blank_values=True, errors="strict", max_num_fields=FIELDS_MAX)
     except ValueError as error:
@@ -141,7 +138,7 @@ def wish_of(request: Request, channels_max: int, wait_s_max: float) -> EventStre
 
 
 def places(last_id: str, count: int) -> tuple[Position | None, ...]:
-    """The place in each channel that an event's id tells. Raises ``HttpError``."""
+    """Parse an event ID into a position for each of ``count`` channels. Raise ``HttpError`` if it is invalid."""
     found: list[Position | None] = []
     for word in last_id.split(",")[: count + 1] if last_id else ():
         offset, dash, epoch = word.strip().partition("-")

@@ -1,15 +1,11 @@
-"""HTTP/1.1 on a listener, and the request head that decides between it and WebSocket.
+"""Serves HTTP/1.1 on a listener, and routes WebSocket upgrades to ``relay.protocols.websocket``.
 
-    RequestHead ── upgrade to websocket, and the listener has it ─▶ relay.protocols.websocket
-                └─ anything else, and the listener has http ──────▶ relay.http
+``RequestHead`` inspects the first request's headers before any HTTP or Autobahn object is created, so WebSocket
+connections never pay for one. A keep-alive connection, typically from a proxy, can also upgrade later: the route for
+the WebSocket path then hands it over.
 
-The head is collected here and looked at once, before any of HTTP's or Autobahn's objects exist: a WebSocket connection
-never pays for an HTTP one. An upgrade on a connection that served requests before (proxies that keep connections do
-that) comes as a request for the WebSocket's path, whose answer hands the connection over.
-
-Limits: the first head must be complete within the handshake time-out, each further one within ``http.idle_timeout_s``
-after the response before it; a head is bounded by ``http.request_bytes_max``, bodies and answers by the ``Limits`` of
-their route.
+The first request's headers must arrive within the handshake timeout, and later ones within ``http.idle_timeout_s`` of
+the previous response. ``http.request_bytes_max`` bounds the headers, and each route's ``RouteLimits`` bound the rest.
 """
 
 from __future__ import annotations
@@ -31,7 +27,7 @@ UPGRADE: Final = re.compile(rb"\r\nupgrade[ \t]*:[^\r\n]*\bwebsocket\b", re.IGNO
 
 
 def error_response(code: int, sentence: str, headers: Iterable[tuple[str, str]] = ()) -> bytes:
-    """A whole response that ends the connection: status, ``headers``, and ``sentence`` as plain text."""
+    """Encode a complete response that closes the connection, with ``sentence`` as its plain-text body."""
     body = sentence.encode() + b"\n"
     fields = list(headers)
     upgrade = any(name.lower() == "upgrade" for name, _ in fields)
@@ -46,12 +42,12 @@ def error_response(code: int, sentence: str, headers: Iterable[tuple[str, str]] 
 
 
 class RequestHead(SetupProtocol):
-    """Collects the first request's head, then hands the connection over."""
+    """Buffers the first request's headers, then hands the connection to HTTP or WebSocket."""
 
     __slots__ = ()
 
     def step(self) -> None:
-        """Look for the end of the head."""
+        """Hand over once the headers are complete, or reject them if they are too large."""
         entrance = self.arrival.entrance
         end = self.data.find(HEAD_END)
         if end < 0 or end > entrance.listener.http.request_bytes_max:
@@ -74,7 +70,7 @@ class RequestHead(SetupProtocol):
 
 
 def _is_routed(entrance: ListenerContext, head: bytes) -> bool:
-    """Whether a path of HTTP may open the WebSocket that ``head`` asks for."""
+    """Return whether an HTTP route, rather than the listener's WebSocket handler, should handle this upgrade."""
     if entrance.websockets is None or OWN_UPGRADES.isdisjoint(entrance.listener.protocols):
         return False
     path = head.partition(b" ")[2].partition(b" ")[0].partition(b"?")[0]
@@ -82,18 +78,18 @@ def _is_routed(entrance: ListenerContext, head: bytes) -> bool:
 
 
 class ListenerHttpPeer(HttpPeer, frozen=True, kw_only=True):
-    """A client of a listener, with what the listener knows of its connection."""
+    """An HTTP client, together with the listener's information about its connection."""
 
     arrival: PendingConnection
 
     def caller(self, headers: Headers) -> client_address.ClientAddress:
-        """As the listener's proxies and origins have it."""
+        """Resolve the client's address using the listener's trusted proxies and allowed origins."""
         arrival = self.arrival
         return arrival.entrance.locality.client(arrival.host, headers, arrival.local)
 
 
 class HttpServer:
-    """HTTP of one listener: ``site`` answers, but for the WebSocket's path."""
+    """Serves HTTP on one listener. ``site`` routes every request except those for the WebSocket path."""
 
     def __init__(self, entrance: ListenerContext, site: RouteFinder) -> None:
         self._entrance = entrance
@@ -103,16 +99,16 @@ class HttpServer:
         self.configure()
 
     def configure(self) -> None:
-        """Take the listener's configuration, for all connections."""
+        """Apply the listener's current HTTP settings to all connections."""
         http = self._entrance.listener.http
         self._factory.options = HttpOptions(http.request_bytes_max, http.idle_timeout_s)
 
     def stop(self) -> None:
-        """End each connection with its next answer, or when it has been idle for long."""
+        """Close each connection after its next response, or at its idle timeout."""
         self._factory.closing = True
 
     def serve(self, arrival: PendingConnection) -> HttpConnection:
-        """The protocol of one connection."""
+        """Create the protocol for a new connection."""
         entrance = self._entrance
         visitor = ListenerHttpPeer(
             arrival.remote, arrival.host, arrival.secure, entrance.name, arrival.certificate, arrival=arrival
@@ -120,7 +116,7 @@ class HttpServer:
         return self._factory.connection(visitor, lambda: entrance.leave(arrival.host))
 
     def find(self, request: Request) -> Route:
-        """The route of ``request``; a client that a trusted proxy names must be one that may come in."""
+        """Return the request's route, after applying admission control to a client behind a trusted proxy."""
         known = request.known
         if known.route is not None:
             request.rest = known.rest
@@ -130,7 +126,7 @@ class HttpServer:
             address = request.caller.address
             if address != request.client.host and entrance.gate.admit(address, entrance.name):
                 return NOT_ADMITTED
-            return self._find(request)  # asked for each request: who is admitted may change
+            return self._find(request)  # not cached, because admission must be checked for each request
         known.route = self._find(request)
         known.rest = request.rest
         return known.route
@@ -145,7 +141,7 @@ class HttpServer:
         self._entrance.refused += 1
 
     async def _open_websocket(self, request: Request) -> Response:
-        """Hand the connection over when an upgrade is asked for, else say that it is needed."""
+        """Hand an upgrade request over to WebSocket, or respond with 426 Upgrade Required."""
         if b"websocket" not in request.all(b"upgrade").lower():
             sentence = "this path accepts WebSocket connections only"
             raise HttpError(HTTPStatus.UPGRADE_REQUIRED, sentence, [(b"Upgrade", b"websocket")])
@@ -154,7 +150,7 @@ class HttpServer:
         head = b"\r\n".join(lines) + HEAD_END
 
         def take(transport: Any, data: bytes, lost: Callable[[], None]) -> None:
-            # The WebSocket leaves the entrance itself: ``lost`` is not called.
+            # The WebSocket releases the connection count itself, so ``lost`` is not called.
             assert isinstance(request.client, ListenerHttpPeer) and self._entrance.websockets is not None
             arrival = request.client.arrival
             arrival.expect(transport)

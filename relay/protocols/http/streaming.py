@@ -1,14 +1,11 @@
-"""HTTP responses that go on, as connections of the core: each has a session with all that belongs to one.
+"""Streaming HTTP responses that act as connections to the core, each with a full session.
 
-    request ─▶ relay.http ─▶ carried_on ─▶ Answer ─▶ machine ─▶ the core      what the client says in the request
-                                            ▲  └──── outbox ◀─────┘           what it hears, for as long as it listens
-    further requests, where it has them ────┘  say
+The request, and any follow-up requests, are the connection's input, and the response body is its output. Such a client
+is therefore limited, throttled, monitored and shown to operators like any other. The response has no length and ends
+when the connection closes, which also works with HTTP/1.0 clients and proxies.
 
-So who listens to a response is bounded, slowed down, watched, ended and seen by operators like any other client. The
-response has no length: it ends with the connection, which also suits clients and proxies of HTTP/1.0.
-
-``gathered`` answers with what comes within a time (long polling): there the transport is a list, and the connection
-stays with HTTP. ``upgraded`` makes a WebSocket of a request that a route has looked at.
+``carried_on`` starts a streaming response. ``gathered`` implements long polling, which buffers the output and leaves
+the connection with HTTP. ``upgraded`` turns a request that a route has checked into a WebSocket.
 """
 
 from __future__ import annotations
@@ -42,11 +39,11 @@ if TYPE_CHECKING:
     from relay.dialects.http_streaming import HttpStreamProtocol
 
 PREFLIGHT_S: Final = b"7200"
-"""Browsers remember the answer to OPTIONS so long, at most."""
+"""How long browsers may cache a CORS preflight response."""
 
 
 class HttpStreamWriter(StreamOutput):
-    """Each call is an event, or a line, of the response."""
+    """Writes each of a dialect's frames as an event or a line of the response."""
 
     __slots__ = ("answer", "later")
 
@@ -67,25 +64,25 @@ class HttpStreamWriter(StreamOutput):
         self.outbox.send(self.framed(head + body), key, flags)
 
     def ping(self) -> None:
-        """The client has no way to answer: that the transport takes what is written has to do."""
+        """Send a keepalive. The client cannot reply, so it counts as alive while the transport accepts writes."""
         if self.machine.beat:
             self.outbox.send(self.machine.beat, None, CONTROL)
         if self.answer is not None and self.answer.connection is not None:
             self.answer.connection.heard = True
 
     def hear(self, data: bytes) -> None:
-        """As ``AnsweringLine``."""
+        """Feed data from a follow-up request to the connection in the next reactor iteration."""
         if self.answer is not None:
             self.later(partial(self.answer.say, data))
 
     def leave(self) -> None:
-        """As ``AnsweringLine``."""
+        """End the session normally in the next reactor iteration."""
         if self.answer is not None:
             self.later(partial(self.answer.receive, write(kinds.GOODBYE, Goodbye(kinds.NORMAL))))
 
 
 class HttpStreamPeer(Peer):
-    """A peer that is written a response."""
+    """A peer whose output is a streaming HTTP response."""
 
     __slots__ = ("clock",)
 
@@ -101,12 +98,12 @@ class HttpStreamPeer(Peer):
         return HttpStreamWriter(machine, self.outbox, partial(self.clock.callLater, 0))
 
     def last_frame(self, reason: int, text: str) -> bytes:
-        """What the machine has to say at the end."""
+        """Return the dialect's final bytes."""
         return self.machine.last(reason, text)
 
 
 class HttpStreamConnection(DialectStreamProtocol):
-    """A client that listens to a response."""
+    """The connection of a client that reads a streaming response."""
 
     __slots__ = ()
 
@@ -127,37 +124,37 @@ class HttpStreamConnection(DialectStreamProtocol):
         line.answer = self
 
     def say(self, data: bytes) -> None:
-        """The client has said ``data`` in a request."""
+        """Handle data that the client sent in a request."""
         if self.connection is not None and not self.peer.ended:
             super().dataReceived(data)
 
     def dataReceived(self, data: bytes) -> None:
-        """Nothing is expected behind the request."""
+        """Discard data that follows the request."""
         self.peer.forget(data)
 
 
 def head(content_type: bytes, headers: Headers) -> bytes:
-    """The head of a response that goes on. No proxy is to keep it, or to wait for more of it."""
+    """Encode the headers of a streaming response, telling proxies not to cache or buffer it."""
     fields = [(b"Content-Type", content_type), (b"Cache-Control", b"no-store"), (b"X-Accel-Buffering", b"no")]
     return head_of(200, [*fields, *headers], b"", b"close")
 
 
 def arrival_of(request: Request) -> PendingConnection:
-    """What the listener knows of who asks."""
+    """Return the listener's information about the request's connection."""
     client = request.client
     assert isinstance(client, ListenerHttpPeer)
     return client.arrival
 
 
 def carried_on(request: Request, machine: HttpStreamProtocol, data: bytes = b"") -> Response:
-    """Answer with what ``machine`` writes; ``data`` is what its client has said. Raises ``HttpError``."""
+    """Stream ``machine``'s output as the response, with ``data`` as its first input. May raise ``HttpError``."""
     arrival = arrival_of(request)
     denial = located(arrival, request.headers)
     if denial is not None:
         raise HttpError(*denial)
 
     def take(transport: Any, read: bytes, lost: Callable[[], None]) -> None:
-        # The answer leaves the entrance itself: ``lost`` is not called.
+        # The stream releases the connection count itself, so ``lost`` is not called.
         answer = HttpStreamConnection(arrival, transport, machine)
         pass_on(transport, answer)
         answer.say(data)
@@ -166,8 +163,11 @@ def carried_on(request: Request, machine: HttpStreamProtocol, data: bytes = b"")
 
 
 def upgraded(request: Request, machine: DialectProtocol) -> Response:
-    """Answer by opening a WebSocket for ``machine``, without subprotocol or extension (RFC 6455 section 4.2). Raises
-    ``HttpError``."""
+    """Upgrade the request to a WebSocket for ``machine``, with no subprotocol or extension (RFC 6455 section 4.2).
+
+    Raises:
+        HttpError: If the request is not a valid upgrade or the client is not admitted.
+    """
     key = request.all(b"sec-websocket-key").decode("latin-1")
     if (
         request.method != "GET" or b"websocket" not in request.all(b"upgrade").lower() or not upgrade.is_key(key)
@@ -181,7 +181,7 @@ def upgraded(request: Request, machine: DialectProtocol) -> Response:
         raise HttpError(*denial)
 
     def take(transport: Any, read: bytes, lost: Callable[[], None]) -> None:
-        # The WebSocket leaves the entrance itself: ``lost`` is not called.
+        # The WebSocket releases the connection count itself, so ``lost`` is not called.
         transport.write(upgrade.response(upgrade.Request(request.path, "", "", [], key, False), ""))
         row = DialectSpec(name=machine.name, protocol=machine.name, text=machine.text, messages=lambda _: machine)
         pass_on(transport, connection_of(arrival, transport, row), read)
@@ -190,44 +190,50 @@ def upgraded(request: Request, machine: DialectProtocol) -> Response:
 
 
 class BufferingTransport:
-    """A transport that keeps what is written. ``done`` is called in the turn of the first bytes, or at the end."""
+    """A transport that buffers its output for a long poll. It calls ``done`` on each write and on closing."""
 
     def __init__(self, done: Callable[[], None]) -> None:
         self._done = done
         self.written: list[bytes] = []
 
     def write(self, data: bytes) -> None:
-        """Keep it."""
+        """Buffer ``data``."""
         self.written.append(data)
         self._done()
 
     def loseConnection(self) -> None:
-        """The core has ended it."""
+        """End the poll, because the core has closed the connection."""
         self._done()
 
     abortConnection = loseConnection
 
     def registerProducer(self, producer: object, streaming: bool) -> None:
-        """Nothing is held up here."""
+        """Do nothing, because writes never block."""
 
     def unregisterProducer(self) -> None:
-        """As above."""
+        """Do nothing, because producers are never registered."""
 
     def pauseProducing(self) -> None:
-        """Nothing is read here."""
+        """Do nothing, because there is no input."""
 
     def resumeProducing(self) -> None:
-        """As above."""
+        """Do nothing, because there is no input."""
 
 
 async def gathered(request: Request, machine: HttpStreamProtocol, wait_s: float) -> bytes:
-    """What ``machine`` writes in the first turn in which it writes anything; b'' when ``wait_s`` is over before. Raises
-    ``HttpError`` for one client too many behind a proxy."""
+    """Long-poll: return the output of the first reactor iteration in which ``machine`` writes.
+
+    Returns:
+        The bytes written, or ``b""`` if nothing was written within ``wait_s``.
+
+    Raises:
+        HttpError: If a client behind a proxy has too many connections.
+    """
     client, caller, entrance = request.client, request.caller, arrival_of(request).entrance
     if caller.address != arrival_of(request).host and entrance.crowded(caller.address):
         sentence = f"{caller.address} has as many connections as it may (limits.connections_per_address_max)"
         raise HttpError(HTTPStatus.TOO_MANY_REQUESTS, sentence)
-    # A client of its own: the next request on the connection may be somebody else's, behind a proxy.
+    # Track this request separately, because a proxy may reuse the connection for another client.
     arrival = PendingConnection(
         entrance, client.address, caller.address, secure=client.secure, certificate=client.certificate
     )
@@ -240,7 +246,7 @@ async def gathered(request: Request, machine: HttpStreamProtocol, wait_s: float)
             ready.callback(None)
 
     def done() -> None:
-        # Not now: the core may be in the middle of a delivery.
+        # Defer this, because the core may be in the middle of a delivery.
         entrance.clock.callLater(0, fire)
 
     transport = BufferingTransport(done)
@@ -250,7 +256,7 @@ async def gathered(request: Request, machine: HttpStreamProtocol, wait_s: float)
         answer.makeConnection(transport)
         answer.say(b"")
         await ready
-        answer.peer.outbox.flush()  # what the machine takes for written
+        answer.peer.outbox.flush()  # the dialect already considers these bytes sent
     finally:
         late.cancel()
         answer.connectionLost(Failure(ConnectionDone()))
@@ -261,8 +267,7 @@ async def gathered(request: Request, machine: HttpStreamProtocol, wait_s: float)
 
 
 def shared(request: Request) -> Headers:
-    """The headers by which a page of another site may read the response. Raises ``HttpError`` for a page that may not
-    connect: those that may open a WebSocket here may do this, too."""
+    """Return the CORS headers for a request. Raise ``HttpError`` if its origin is not in ``websocket.origins``."""
     page = request.all(b"origin").decode("latin-1")
     if not page:
         return []
@@ -280,7 +285,7 @@ def shared(request: Request) -> Headers:
 
 
 async def preflight(request: Request) -> Response:
-    """What a browser asks before a page of another site sends its request."""
+    """Respond to a CORS preflight request."""
     wanted = request.all(b"access-control-request-headers")
     headers = [
         *shared(request), (b"Access-Control-Allow-Methods", b"GET, POST"), (b"Access-Control-Max-Age", PREFLIGHT_S),

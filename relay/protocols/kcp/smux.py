@@ -1,9 +1,9 @@
-"""smux in a KCP session: each of its streams is a transport of its own, and so a connection of relay's.
+"""Multiplexes a KCP session with smux. Each smux stream is a separate transport, and so a separate connection.
 
-    KcpTransport ─▶ Carrier ─▶ Smux (``relay.wire.kcp.smux``) ─▶ SmuxTransport ─▶ Greeting ─▶ Stream
+    KcpTransport ─▶ SmuxSession (``relay.wire.kcp.smux``) ─▶ SmuxTransport ─▶ protocol detection ─▶ StreamProtocol
 
-A stream ends by FIN. Its peer's FIN ends our direction, too, once what came before it was delivered: relay's protocols
-know no half-open connections.
+A stream ends with FIN. relay's protocols do not support half-open connections, so the peer's FIN also closes our
+direction once the data before it has been delivered.
 """
 
 from __future__ import annotations
@@ -24,14 +24,15 @@ from relay.wire.kcp import smux
 log = Logger(namespace="relay.protocols.kcp_smux")
 
 SMUX_HELD_BYTES_MAX: Final = 4_194_304
-"""Of all streams of a session, delivered to nobody yet: reading the session stops (version 1's only flow control)."""
+"""Stop reading the session when its streams buffer this much in total. Version 1 has no other flow control."""
 STREAM_WAITING_BYTES_MAX: Final = 262_144
-"""Of one stream, waiting for its window or for KCP: its producer pauses."""
+"""Pause a stream's producer when this much output is waiting for the stream's window or for KCP."""
 
 
 @implementer(IProtocol)
 class SmuxSession:
-    """smux in a session: a transport for each stream. ``build(address)`` gives its protocol, None refuses it."""
+    """Demultiplexes a KCP session into streams. ``build(address)`` returns a stream's protocol, or None to reject it.
+    """
 
     __slots__ = ("_address", "_build", "_marked", "_over", "machine", "silent", "streams", "transport")
 
@@ -46,12 +47,16 @@ class SmuxSession:
         self._marked = False
 
     def over(self, function: Callable[[], object]) -> None:
-        """``function`` is called when the session ends."""
+        """Register a function to call when the session ends."""
         self._over = function
 
     def beat(self, alive_every: int, silent_max: int) -> None:
-        """Called by the port at its sweeps: a sign of life every ``alive_every`` of them, the end after
-        ``silent_max`` without one from the peer."""
+        """Run the keepalive logic at each of the port's sweeps.
+
+        Args:
+            alive_every: The number of sweeps between keepalives.
+            silent_max: The number of sweeps without input after which to abort the session.
+        """
         self.silent = 0 if self.machine.heard else self.silent + 1
         self.machine.heard = False
         if self.silent >= silent_max:
@@ -61,14 +66,14 @@ class SmuxSession:
             self.flush()
 
     def flush(self) -> None:
-        """Hand what the machine wants to send to the session."""
+        """Write smux's pending output to the KCP session."""
         machine = self.machine
         if machine.output and self.transport is not None:
             output, machine.output = machine.output, []
             self.transport.write(b"".join(output))
 
     def held(self) -> None:
-        """Stop or go on reading the session by what its streams hold."""
+        """Pause or resume reading the session according to how much its streams have buffered."""
         if self.transport is not None:
             if self.machine.held_bytes > SMUX_HELD_BYTES_MAX:
                 self.transport.pauseProducing()
@@ -78,16 +83,15 @@ class SmuxSession:
     # --- IProtocol ------------------------------------------------------------------------------------------------
 
     def makeConnection(self, transport: Any) -> None:
-        """The session is there."""
         self.transport = transport
         self.connectionMade()
 
     def connectionMade(self) -> None:
-        """Streams are told when the session is full."""
+        """Register for the KCP session's backpressure."""
         self.transport.registerProducer(self, True)
 
     def dataReceived(self, data: bytes) -> None:
-        """Frames to the streams; what is no smux ends the session."""
+        """Dispatch frames to their streams. Invalid input aborts the session."""
         machine = self.machine
         try:
             events = machine.input(data)
@@ -111,7 +115,7 @@ class SmuxSession:
         self.flush()
 
     def connectionLost(self, reason: Failure) -> None:
-        """All streams end with it."""
+        """Close all streams."""
         self.transport = None
         for stream in list(self.streams.values()):
             stream.lost(reason)
@@ -124,26 +128,26 @@ class SmuxSession:
             self.machine.reset(sid)
             return
         stream = self.streams[sid] = SmuxTransport(self, sid, protocol)
-        protocol.makeConnection(stream)  # type: ignore[arg-type]  # what is used of ITransport is there
+        protocol.makeConnection(stream)  # type: ignore[arg-type]  # implements enough of ITransport
 
     # --- IPushProducer: the session calls these -------------------------------------------------------------------
 
     def pauseProducing(self) -> None:
-        """The session is full."""
+        """Pause all streams, because the KCP session's buffer is full."""
         for stream in list(self.streams.values()):
             stream.pause(True)
 
     def resumeProducing(self) -> None:
-        """It takes more."""
+        """Resume all streams."""
         for stream in list(self.streams.values()):
             stream.pause(False)
 
     def stopProducing(self) -> None:
-        """The session ends; ``connectionLost`` follows."""
+        """Do nothing, because ``connectionLost`` follows."""
 
 
 class SmuxTransport:
-    """One stream."""
+    """The transport for one smux stream."""
 
     __slots__ = (
         "_carrier", "_closing", "_ended", "_held", "_paused", "_producer", "_reasons", "_sid", "nodelay", "protocol",
@@ -156,15 +160,15 @@ class SmuxTransport:
         self._sid = sid
         self._producer: Any = None
         self._reasons: frozenset[str] = frozenset()  # why the producer is paused
-        self._paused = False  # our reading
+        self._paused = False  # whether reading is paused
         self._held: deque[bytes] = deque()
-        self._ended = False  # the peer has ended its direction behind what is held
+        self._ended = False  # the peer's FIN follows the buffered data
         self._closing = False
 
     # --- the carrier ----------------------------------------------------------------------------------------------
 
     def received(self, data: bytes) -> None:
-        """Data of the peer; kept while reading is paused, and behind what is kept still."""
+        """Deliver data from the peer, or buffer it while reading is paused or earlier data is waiting."""
         if self._paused or self._held:
             self._held.append(data)
         else:
@@ -176,25 +180,25 @@ class SmuxTransport:
             self.protocol.dataReceived(data)
 
     def ended(self) -> None:
-        """The peer ends its direction: relay's protocols have no half-open connections, so ours ends too."""
+        """Handle the peer's FIN by closing both directions."""
         if self._held:
-            self._ended = True  # what was said before is heard first
+            self._ended = True  # deliver the buffered data first
             return
         self._carrier.machine.finish(self._sid)
         self.lost(DONE)
 
     def writable(self) -> None:
-        """The window took what waited."""
+        """Resume writing now that the stream's window has opened."""
         self._pause("window", False)
         if self._closing:
             self._carrier.machine.finish(self._sid)
 
     def pause(self, yes: bool) -> None:
-        """The session is full, or not."""
+        """Apply or release the KCP session's backpressure."""
         self._pause("session", yes)
 
     def lost(self, reason: Failure) -> None:
-        """The stream is over; does nothing the second time."""
+        """Remove the stream and notify its protocol. Later calls do nothing."""
         protocol, self.protocol = self.protocol, None
         if protocol is None:
             return
@@ -207,9 +211,9 @@ class SmuxTransport:
             if producer is not None:
                 producer.stopProducing()
             protocol.connectionLost(reason)
-        except Exception:  # noqa: BLE001 - logged; our mistake must not reach the other streams
+        except Exception:  # noqa: BLE001 - a bug in one stream must not affect the others
             log.failure("the end of a smux stream met an error")
-        carrier.held()  # it may have been what held the session up
+        carrier.held()  # this stream's buffer may have paused the session
 
     def _pause(self, why: str, yes: bool) -> None:
         before = bool(self._reasons)
@@ -223,7 +227,7 @@ class SmuxTransport:
     # --- ITransport, IConsumer, IPushProducer ---------------------------------------------------------------------
 
     def write(self, data: bytes) -> None:
-        """Send, as much as the window lets."""
+        """Send as much as the window allows, and queue the rest."""
         if self.protocol is None or self._closing:
             return
         waiting = self._carrier.machine.send(self._sid, data)
@@ -232,17 +236,17 @@ class SmuxTransport:
             self._pause("window", True)
 
     def loseWriteConnection(self) -> None:
-        """FIN after what waits."""
+        """Send FIN after the queued data."""
         self._closing = True
         self._carrier.machine.finish(self._sid)
         self._carrier.flush()
 
     def loseConnection(self) -> None:
-        """FIN, and nothing more is delivered; the end comes when the peer ends, or the owner aborts."""
+        """Send FIN. The stream ends when the peer closes it too, or on ``abortConnection``."""
         self.loseWriteConnection()
 
     def abortConnection(self) -> None:
-        """Forget the stream now."""
+        """Reset the stream after the current call returns."""
         self._closing = True
         session = self._carrier.transport
         if session is not None:
@@ -254,19 +258,18 @@ class SmuxTransport:
         self._carrier.flush()
 
     def registerProducer(self, producer: Any, streaming: bool) -> None:
-        """``producer`` is told when its stream or the session is full."""
+        """Register a producer, to be paused while the stream or the session is full."""
         self._producer = producer
 
     def unregisterProducer(self) -> None:
-        """Tell nobody."""
         self._producer = None
 
     def pauseProducing(self) -> None:
-        """Keep what comes, within the stream's window."""
+        """Buffer incoming data, up to the stream's window."""
         self._paused = True
 
     def resumeProducing(self) -> None:
-        """Deliver again, what was kept first."""
+        """Resume delivery, starting with the buffered data."""
         if self._paused:
             self._paused = False
             session = self._carrier.transport
@@ -282,6 +285,6 @@ class SmuxTransport:
         self._carrier.flush()
 
     def getPeer(self) -> IAddress:
-        """Where the session began."""
+        """Return the address from which the KCP session was opened."""
         peer: IAddress = self._carrier.transport.getPeer()
         return peer

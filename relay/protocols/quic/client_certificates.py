@@ -1,5 +1,7 @@
-"""Client certificates over QUIC: aioquic asks for one and sees that the client has its key; who vouches for it is
-seen here, before anything is handed over that the client said. Who is refused is told by TLS's alerts, as over TCP.
+"""Verifies client certificates for QUIC.
+
+aioquic requests the certificate and checks that the client has its key. This module verifies the chain, before any of
+the client's data is delivered. Rejected clients get the same TLS alerts as over TCP.
 """
 
 from __future__ import annotations
@@ -16,13 +18,13 @@ if TYPE_CHECKING:
 
 BAD_CERTIFICATE: Final = 0x100 + 42
 CERTIFICATE_REQUIRED: Final = 0x100 + 116
-"""Errors of QUIC: 0x100 and the alert (RFC 9001, 4.8; RFC 8446, 6.2)."""
+"""QUIC error codes are 0x100 plus the TLS alert (RFC 9001 section 4.8, RFC 8446 section 6.2)."""
 CRYPTO_FRAME: Final = 6
 CLIENTS: Final = (ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE)
 
 
 class CertificateRejected(Exception):
-    """A client may not come in: the error of QUIC, and why."""
+    """The client's certificate is missing or invalid. ``code`` is the QUIC error code."""
 
     def __init__(self, code: int, reason: str) -> None:
         super().__init__(reason)
@@ -30,8 +32,11 @@ class CertificateRejected(Exception):
 
 
 def client_certificate(connection: BoundedConnection) -> crypto.X509 | None:
-    """That of the client, verified; None where none is asked for, or none has to be shown. Raises
-    ``CertificateRejected``."""
+    """Return the client's verified certificate, or None if it sent none and none is required.
+
+    Raises:
+        CertificateRejected: If the certificate is invalid, or is required and missing.
+    """
     configuration = connection.configuration
     if not configuration.verify_mode:
         return None

@@ -1,11 +1,11 @@
-"""How connections over QUIC begin: first datagrams, versions, addresses that have to be proved.
+"""Accepts QUIC connections, with version negotiation and address validation.
 
-    datagram ─┬─ another version ──────────────▶ which ones there are       nothing is kept
-              ├─ too many begin, or always ─────▶ Retry                      nothing is kept
-              ├─ nothing in it can be opened ───▶ counted as one that begins  nothing is kept
-              └─▶ a connection, unproven, within the handshake time-out
+    datagram ─┬─ unsupported version ────────────▶ Version Negotiation     no state is stored
+              ├─ too many handshakes, or always ─▶ Retry                   no state is stored
+              ├─ cannot be decrypted ────────────▶ counted as load         no state is stored
+              └─▶ an unvalidated connection, subject to the handshake timeout
 
-A token of Retry is good for the address that it was made for, for half a minute (RFC 9000, 8.1).
+A Retry token is valid for 30 seconds, and only from the address that it was issued to (RFC 9000 section 8.1).
 """
 
 from __future__ import annotations
@@ -35,15 +35,15 @@ if TYPE_CHECKING:
     from relay.protocols.quic.port import QuicPort
 
 CONNECTION_ID_BYTES_MIN: Final = 8
-"""Of the id that a client makes up for its first datagram (RFC 9000, 7.2)."""
+"""The minimum length of the connection ID that a client chooses for its first datagram (RFC 9000 section 7.2)."""
 VERSIONS: Final = [int(QuicProtocolVersion.VERSION_1), int(QuicProtocolVersion.VERSION_2)]
 LONG_HEADER: Final = 0x80
 WASTED_S: Final = 1.0
-"""Datagrams that look like a beginning and are none count as load for so long."""
+"""How long invalid Initial packets count towards the handshake load."""
 
 
 class QuicAcceptor:
-    """Those of one port. ``configuration()`` gives aioquic's for a new connection."""
+    """Handles the first datagrams of a port's connections. ``configuration`` returns aioquic's settings for each."""
 
     def __init__(
         self,
@@ -61,7 +61,7 @@ class QuicAcceptor:
         self._wasted_since = 0.0
 
     def begin(self, datagram: bytes, place: Address, now: float) -> QuicTransport | None:
-        """The connection that a datagram begins; None: it is nobody's, or the client has to prove its address."""
+        """Return a new connection for a datagram, or None if it was ignored or answered statelessly."""
         if len(datagram) < SMALLEST_MAX_DATAGRAM_SIZE or not datagram[0] & LONG_HEADER:
             return None
         try:
@@ -77,10 +77,10 @@ class QuicAcceptor:
             return None
         if self._port.opening >= self._settings.opening_max:
             return None
-        # Also when the load is over: who was sent away is known by what it began with.
+        # Check the token even without load, because a client that was sent a Retry needs its original ID.
         original = self._proved(header, place, now)
         if original is None and self._must_prove(now):
-            # Also with a token of another server, or one that is too old: it is as good as none (RFC 9000, 8.1.3).
+            # An expired token, or one from another server, is treated as absent (RFC 9000 section 8.1.3).
             self._send_away(header, place, now)
             return None
         return self._accept(header, original, datagram, place, now)
@@ -89,13 +89,13 @@ class QuicAcceptor:
         settings = self._settings
         if settings.retry != "load":
             return settings.retry == "always"
-        # To find out that nothing in a datagram can be opened costs twenty times what a Retry does.
+        # Failing to decrypt a datagram costs twenty times as much as sending a Retry.
         if now - self._wasted_since > WASTED_S:
             self._wasted, self._wasted_since = 0, now
         return self._port.opening + self._wasted >= settings.retry_from
 
     def _proved(self, header: QuicHeader, place: Address, now: float) -> bytes | None:
-        """The id that a client began with before its Retry; None for a token that is not good, or none."""
+        """Return the original connection ID from a Retry token, or None if the token is missing or invalid."""
         if not header.token:
             return None
         try:
@@ -126,7 +126,7 @@ class QuicAcceptor:
     ) -> QuicTransport | None:
         settings, port = self._settings, self._port
         configuration = self._configuration()
-        # Who comes back with a ticket shows no certificate.
+        # Disable resumption with client certificates, because a resuming client does not present one.
         again = settings.tickets_max > 0 and not configuration.verify_mode
         connection = BoundedConnection(
             configuration,
@@ -153,5 +153,5 @@ class QuicAcceptor:
         port.name(transport, header.destination_cid, True)
         port.name(transport, connection.host_cid, True)
         transport.protocol = protocol
-        protocol.makeConnection(transport)  # type: ignore[arg-type]  # what is used of ITransport is there
+        protocol.makeConnection(transport)  # type: ignore[arg-type]  # implements enough of ITransport
         return transport

@@ -1,8 +1,8 @@
-"""Session tickets of QUIC, each good for one return (RFC 8446, 8.1: single-use tickets).
+"""Single-use session tickets for QUIC (RFC 8446 section 8.1).
 
-Taking a ticket removes it, so that a recorded first flight, its early data with it, is worth nothing the second time.
-They are in this process's memory: another process, or this one after a restart, does not know them, which costs the
-client a full handshake and opens no way to say something twice.
+Using a ticket removes it, so a recorded first flight and its early data cannot be replayed. Tickets live in this
+process's memory. After a restart, or on another worker, the client needs a full handshake, but replay is still
+impossible.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class Tickets:
-    """At most ``tickets_max``; beyond it the oldest is forgotten. ``refused``: unknown ones, used ones among them."""
+    """Stores up to ``tickets_max`` tickets, evicting the oldest. ``refused`` counts unknown and reused ones."""
 
     def __init__(self, tickets_max: int) -> None:
         self.refused = 0
@@ -25,13 +25,13 @@ class Tickets:
         return len(self._tickets)
 
     def add(self, ticket: SessionTicket) -> None:
-        """One that a client was given."""
+        """Store a ticket that was issued to a client."""
         if len(self._tickets) >= self._tickets_max:
             del self._tickets[next(iter(self._tickets))]
         self._tickets[ticket.ticket] = ticket
 
     def take(self, label: bytes) -> SessionTicket | None:
-        """The ticket that a client shows, once."""
+        """Remove and return the ticket that a client presents, or return None if it is unknown."""
         found = self._tickets.pop(label, None)
         if found is None:
             self.refused += 1

@@ -1,7 +1,7 @@
-"""Listeners with ``transport: stun`` on UDP: they tell clients their outside address, and carry TURN if it is on.
+"""The UDP port for ``transport: stun``. It tells clients their public address, and carries TURN if that is enabled.
 
-Binding requests leave nothing behind. A listener with ``transport: udp`` answers them beside its connections. Four of
-these ports, two addresses by two ports, are one server after RFC 5780: each may answer for the others.
+Binding requests are stateless, and ``transport: udp`` listeners answer them too. Four STUN ports, on two addresses and
+two port numbers, form an RFC 5780 server in which each can respond for the others.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ ANYWHERE: Final = ("0.0.0.0", "::")
 
 
 class StunPort(DatagramPort):
-    """``relay.nat.ice.turn.allocation.ClientTransport``. ``ignored``: datagrams that were for nobody."""
+    """Implements ``relay.nat.ice.turn.allocation.ClientTransport``. ``ignored`` counts unhandled datagrams."""
 
     def __init__(self, factory: ProtocolDetectorFactory, reactor: Any) -> None:
         super().__init__(factory, reactor)
@@ -39,11 +39,11 @@ class StunPort(DatagramPort):
         self.padded = False
 
     def receive(self, batch: Batch) -> None:
-        """All datagrams of one wake-up."""
+        """Handle a batch of STUN messages and TURN channel data."""
         allocations, entrance = self.allocations, self.factory.entrance
         runs: dict[Allocation, list[bytes]] = {}
         for datagram, place in batch:
-            # Fast path: a channel's data.
+            # Fast path: TURN channel data.
             if len(datagram) >= 4 and 0x40 <= datagram[0] < 0x80 and (allocation := allocations.get(place)) is not None:
                 runs.setdefault(allocation, []).append(datagram)
             elif datagram.startswith(b"{") and SIGNALING in entrance.listener.protocols:
@@ -60,16 +60,16 @@ class StunPort(DatagramPort):
             allocation.channel_data(run)
 
     def claims(self, datagram: bytes, place: Address) -> bool:
-        """STUN has its cookie; a channel's data begins as QUIC's does, and comes from who has an allocation."""
+        """Claim STUN messages by their cookie, and channel data, which resembles QUIC, by the sender's allocation."""
         return is_stun(datagram) or (0x40 <= datagram[0] < 0x80 and place in self.allocations)
 
     def send(self, datagrams: Sequence[bytes], place: Address) -> None:
-        """Send, or drop."""
+        """Send datagrams, or drop them if the socket is closed."""
         if self._socket is not None:
             self._socket.send(datagrams, place)
 
     def released(self) -> None:
-        """An allocation has ended."""
+        """Close a stopping port once its last allocation has been released."""
         if self.closing and not self.allocations:
             self.soon(self._close)
 
@@ -86,8 +86,11 @@ class StunPort(DatagramPort):
             (self if told.origin is None else ports[told.origin]).send([told.datagram], (*told.to, *place[2:]))
 
     def _reflect(self, datagram: bytes, place: Address) -> None:
-        """Majula's question. Its whole answer is too large for a source that may be forged: one without a connection
-        gets what fits."""
+        """Answer Majula's address query.
+
+        The source address may be forged, so the response is truncated to the amplification limit unless that address
+        has a connection.
+        """
         host, port = plain(place)
         known = is_loopback(host) or self.factory.entrance.addresses.of(host)
         said = reflected(datagram, host, port, None if known else AMPLIFICATION_MAX * len(datagram))
@@ -100,11 +103,11 @@ class StunPort(DatagramPort):
         return bool(self.allocations)
 
     def _stop_timers(self) -> None:
-        """There are none."""
+        """Do nothing, because the port has no timers."""
 
 
 def _corners(own: Place, ports: dict[Place, StunPort]) -> AlternateAddresses | None:
-    """With the port that differs from ``own`` in address and number, if the two that differ in one are there, too."""
+    """Return the RFC 5780 alternate address for ``own``, or None unless all four address and port pairs are open."""
     for host, port in ports:
         if host != own[0] and port != own[1] and (":" in host) == (":" in own[0]):
             if (host, own[1]) in ports and (own[0], port) in ports and {host, own[0]}.isdisjoint(ANYWHERE):
@@ -114,7 +117,7 @@ def _corners(own: Place, ports: dict[Place, StunPort]) -> AlternateAddresses | N
 
 @implementer(IStreamServerEndpoint)
 class StunEndpoint:
-    """Listens as an endpoint for streams does. Listening raises ``ConfigError`` or ``OSError``."""
+    """A server endpoint that starts a ``StunPort``."""
 
     def __init__(self, reactor: Any, address: str, reuse_port: bool) -> None:
         self._reactor = reactor
@@ -122,6 +125,6 @@ class StunEndpoint:
         self._reuse_port = reuse_port
 
     def listen(self, factory: IProtocolFactory) -> Deferred[IListeningPort]:
-        """A port that is listened on."""
+        """Start listening. May raise ``ConfigError`` or ``OSError``."""
         assert isinstance(factory, ProtocolDetectorFactory)
         return StunPort(factory, self._reactor).listen_at(self._address, self._reuse_port, None)

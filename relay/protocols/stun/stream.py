@@ -1,7 +1,7 @@
-"""STUN and TURN on a connection, TCP or TLS: the same messages, one behind the other (RFC 8656 section 12.5).
+"""STUN and TURN over TCP or TLS, with the messages sent back to back (RFC 8656 section 12.5).
 
-The connection is the client's address: its allocation ends with it. Without one it has the handshake time-out. What a
-client does not read in time is dropped, as datagrams are.
+An allocation belongs to its connection and ends with it. A connection without an allocation is subject to the handshake
+timeout. Output that the client does not read in time is dropped, as datagrams would be.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 @implementer(IPushProducer)
 class StunStream(SetupProtocol):
-    """``relay.nat.ice.turn.allocation.ClientTransport``."""
+    """Serves one STUN connection. Implements ``relay.nat.ice.turn.allocation.ClientTransport``."""
 
     __slots__ = ("_client", "_full", "allocations", "padded")
 
@@ -35,7 +35,7 @@ class StunStream(SetupProtocol):
         self._full = False
 
     def step(self) -> None:
-        """Take all whole messages."""
+        """Handle all complete messages."""
         data, at = self.data, 0
         while len(data) - at >= 4 and not self.closing:
             channel, size = data[at] >= 0x40, int.from_bytes(data[at + 2 : at + 4])
@@ -47,12 +47,12 @@ class StunStream(SetupProtocol):
         self.data = b"" if self.closing else data[at:]
 
     def send(self, datagrams: Sequence[bytes], place: object) -> None:
-        """Send, or drop."""
+        """Send datagrams, or drop them if the send buffer is full."""
         if not self._full and self.transport is not None:
             self.transport.write(b"".join(datagrams))
 
     def released(self) -> None:
-        """The allocation has ended: the client has the handshake time-out for another."""
+        """Restart the handshake timeout, within which the client must create another allocation."""
         if self.transport is not None:
             self.arrival.arrived()
             self.arrival.expect(self.transport)
@@ -74,12 +74,12 @@ class StunStream(SetupProtocol):
     # --- IProtocol, IPushProducer -----------------------------------------------------------------------------------
 
     def connectionMade(self) -> None:
-        """Hear when the client does not read."""
+        """Register for the transport's backpressure."""
         super().connectionMade()
         self.transport.registerProducer(self, True)
 
     def connectionLost(self, reason: Failure) -> None:
-        """Its allocation ends."""
+        """Release the connection's allocation."""
         super().connectionLost(reason)
         turn = self.arrival.entrance.turn()
         for allocation in list(self.allocations.values()):
@@ -87,12 +87,12 @@ class StunStream(SetupProtocol):
             turn.release(allocation)
 
     def pauseProducing(self) -> None:
-        """The buffer is full."""
+        """Start dropping output, because the send buffer is full."""
         self._full = True
 
     def resumeProducing(self) -> None:
-        """The buffer is low."""
+        """Stop dropping output."""
         self._full = False
 
     def stopProducing(self) -> None:
-        """``connectionLost`` follows."""
+        """Do nothing, because ``connectionLost`` follows."""

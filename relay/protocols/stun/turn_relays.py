@@ -1,6 +1,6 @@
-"""The relayed ports of a TURN server: thousands of UDP sockets behind one descriptor of the reactor.
+"""The relayed ports of a TURN server: thousands of UDP sockets that the reactor watches through one descriptor.
 
-A reader of the reactor for each, with its buffer, would be most of what an allocation costs.
+A separate reader and buffer for each socket would be most of an allocation's cost.
 """
 # ruff: noqa: N802 - the names of methods are Twisted's
 
@@ -24,13 +24,13 @@ from relay.protocols.datagram.sockets import DATAGRAM_BYTES_MAX, Batch, Datagram
 log = Logger(namespace="relay.protocols.turn_relays")
 
 TRIES_MAX: Final = 256
-"""Ports that are tried for one allocation, from a random one on."""
+"""How many ports to try for one allocation, starting from a random one."""
 READS_MAX: Final = 64
-"""From one port in one wake-up."""
+"""The most datagrams to read from one port per wake-up."""
 
 
 class _Port(DatagramSender):
-    """``relay.nat.ice.turn.allocation.RelayedPort``."""
+    """Implements ``relay.nat.ice.turn.allocation.RelayedPort``."""
 
     __slots__ = ("socket",)
 
@@ -41,7 +41,7 @@ class _Port(DatagramSender):
 
 @implementer(IReadDescriptor)
 class RelayPortPool:
-    """``relay.nat.ice.turn.server.RelayAllocator``. ``own_ports()``: those of the node's listeners."""
+    """Implements ``relay.nat.ice.turn.server.RelayAllocator``. ``own_ports`` returns the listeners' port numbers."""
 
     def __init__(self, reactor: IReactorFDSet, own_ports: Callable[[], Collection[int]]) -> None:
         self._reactor = reactor
@@ -49,16 +49,16 @@ class RelayPortPool:
         self._selector = selectors.DefaultSelector()
 
     def start(self) -> None:
-        """Read."""
+        """Start reading."""
         self._reactor.addReader(self)
 
     def stop(self) -> None:
-        """No more; all ports are closed already."""
+        """Stop reading. All ports must already be closed."""
         self._reactor.removeReader(self)
         self._selector.close()
 
     def open(self, host: str, ports: range, count: int) -> list[tuple[RelayedPort, int]]:
-        """``count`` free ports in a row, the first of them in ``ports``; none if there are none."""
+        """Bind ``count`` consecutive ports, the first of them in ``ports``. Return an empty list on failure."""
         first = secrets.randbelow(len(ports) or 1)
         for index in range(min(len(ports), TRIES_MAX)):
             port = ports[(first + index) % len(ports)]
@@ -77,37 +77,39 @@ class RelayPortPool:
         return []
 
     def serve(self, relay: RelayedPort, allocation: Allocation) -> None:
-        """Give it what comes to that port."""
+        """Deliver the port's datagrams to ``allocation``."""
         self._selector.register(cast(_Port, relay).socket, selectors.EVENT_READ, allocation)
 
     def close(self, relay: RelayedPort) -> None:
-        """Give the port back."""
+        """Close a port."""
         made = cast(_Port, relay).socket
         if made in self._selector.get_map():
             self._selector.unregister(made)
         made.close()
 
     def is_own(self, host: str) -> bool:
-        """Whether the machine has that address."""
+        """Return whether ``host`` is an address of this machine."""
         return is_own(host)
 
     def own_ports(self) -> Collection[int]:
-        """Those on which the node listens."""
+        """Return the ports on which the node listens."""
         return self._own_ports()
 
     def random_bytes(self, size: int) -> bytes:
-        """From the operating system."""
+        """Return cryptographically random bytes."""
         return os.urandom(size)
 
     # --- IReadDescriptor --------------------------------------------------------------------------------------------
 
     def fileno(self) -> int:
-        """The selector's."""
+        """Return the selector's descriptor."""
         return int(self._selector.fileno())
 
     def doRead(self) -> None:
-        """Read the ports that have something. Most have one datagram: asking the selector once more costs less than
-        hearing from each of them that it has no second."""
+        """Read from the ports that are ready.
+
+        Most have a single datagram, so polling the selector again is cheaper than a failed second read on each.
+        """
         batches: dict[Allocation, Batch] = {}
         for reads in (range(1), range(READS_MAX)):
             for key, _ in self._selector.select(0):
@@ -116,24 +118,23 @@ class RelayPortPool:
                     for _ in reads:
                         batch.append(receive(DATAGRAM_BYTES_MAX))
                 except OSError:
-                    pass  # nothing more
+                    pass  # no more datagrams
         try:
             for allocation, batch in batches.items():
                 six = batch and len(batch[0][1]) > 2
                 allocation.from_peers([(data, place[:2]) for data, place in batch] if six else batch)
-        except Exception:  # noqa: BLE001 - logged; the reactor would close the ports of all for one mistake
+        except Exception:  # noqa: BLE001 - otherwise the reactor would stop reading all ports
             log.failure("relayed datagrams met an error")
 
     def connectionLost(self, reason: Any) -> None:
-        """The reactor stops."""
+        """Do nothing when the reactor stops."""
 
     def logPrefix(self) -> str:
-        """In the log."""
         return "turn"
 
 
 def is_own(host: str) -> bool:
-    """Whether the machine has that address: only then a socket can be bound to it. In doubt it has."""
+    """Return whether ``host`` is an address of this machine, by trying to bind it. If unsure, return True."""
     try:
         with _socket(host) as probe:
             probe.bind((host, 0))

@@ -1,9 +1,9 @@
-"""How connections over UDP begin: hello, cookie, accept, and in the secure channel finish.
+"""The server side of the handshake for relay's own protocol over UDP.
 
-hello ─ no good cookie ──▶ retry                      nothing is kept
-      ├ known ───────────▶ the same accept again
-      └ good cookie ─────▶ accept ─┬─▶ a peer
-                                   └─ secure ─ finish ─▶ a peer
+    hello ─ no valid cookie ─▶ retry                      no state is stored
+          ├ duplicate ───────▶ the same accept again
+          └ valid cookie ────▶ accept ─┬─▶ a peer
+                                       └─ secure channel: finish ─▶ a peer
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 class UdpAcceptor:
-    """Those of one port. ``in_handshake``: connections without a peer yet."""
+    """Handles one port's handshakes. ``in_handshake`` counts secure connections that have not finished theirs."""
 
     def __init__(self, port: UdpPort, settings: Udp, random_bytes: Callable[[int], bytes]) -> None:
         self.in_handshake = 0
@@ -44,13 +44,13 @@ class UdpAcceptor:
         return len(self._known)
 
     def receive(self, datagram: bytes, place: Address, now: float) -> bool:
-        """One that is no packet; False when it meant nothing."""
+        """Handle a handshake datagram. Return False if it was ignored."""
         if datagram[0] == packets.HELLO:
             return self._hello(datagram, place, now)
         return datagram[0] == packets.FINISH and self._finish(datagram, place, now)
 
     def forget(self, transport: UdpTransport) -> None:
-        """A connection is over."""
+        """Remove a closed connection."""
         del self._known[transport.opening]
         if transport.handshake is not None:
             self.in_handshake -= 1
@@ -81,7 +81,7 @@ class UdpAcceptor:
             return False
         address = address_of(place)
         host = host_of(address)
-        if not port.factory.admits(host):  # before the handshake: signatures are what costs
+        if not port.factory.admits(host):  # check first, because the handshake's signatures are expensive
             entrance.refused += 1
             return True
         handshake, answer = None, b""
@@ -132,7 +132,7 @@ class UdpAcceptor:
             arrival.secure = arrival.channel = True
             arrival.key = b64encode(keys.peer).decode()
             _opened(transport, arrival)
-        # Also when it comes again: our acknowledgement was lost.
+        # Acknowledge a repeated finish too, because it means that our acknowledgement was lost.
         transport.link.acknowledge_now(now)
         port.mark(transport)
         return True
