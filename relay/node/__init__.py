@@ -5,7 +5,7 @@ class and container, and ``docs/architecture.md`` describes their order.
 
 Modules:
     storage, core, auth, handlers, rooms, admission, admin, listeners: One service each.
-    endpoints, grpc, listener_control: Listener protocols and routes, and opening and closing listeners.
+    endpoints, grpc, listener_control: Listener addresses, the gRPC methods, and run-time listener changes.
     config_view, key_files, plugins: Settings for the admin API, key files, and plugin loading.
 
 Packages:

@@ -51,7 +51,7 @@ class TracingService(NodeService):
             self._use(config.tracing)
 
     def tick(self, now_s: float) -> None:
-        """Renew the recorder's allowance of traces per second."""
+        """Renew the per-second allowance of traces, and end spans that have been open for too long."""
         if self._spans is not None:
             self._spans.tick()
 

@@ -126,7 +126,7 @@ class UdpPort(ConnectionPort[UdpTransport]):
         transport.link.challenge(transport.token)
 
     def gone(self, datagram: bytes, place: Address) -> None:
-        """Tell the sender that its connection does not exist. The reply is shorter than ``datagram``."""
+        """Notify the sender that its connection does not exist. The reply is shorter than ``datagram``."""
         if len(datagram) > packets.HEAD_BYTES:
             self.send([bytes((packets.GONE,)) + datagram[1 : packets.HEAD_BYTES]], place)
 
@@ -158,7 +158,7 @@ class UdpPort(ConnectionPort[UdpTransport]):
             self._service(transport)
 
     def forget(self, transport: UdpTransport) -> bool:
-        """Remove a connection and tell the client. Return False if it was already removed."""
+        """Remove a connection and notify the client. Return False if it was already removed."""
         if self.connections.pop(transport.connection, None) is None:
             return False
         self._openings.forget(transport)

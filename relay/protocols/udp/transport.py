@@ -152,7 +152,7 @@ class UdpTransport(DatagramTransport):
             self.lost(DONE)
 
     def end(self) -> list[bytes]:
-        """Return the datagram that tells the client that the connection is closed."""
+        """Return the datagram that notifies the client that the connection is closed."""
         content = self.link.end()
         sealed = content if self._sealer is None else self._sealer.seal(content, self._head)
         return [self._head + sealed]
