@@ -1,14 +1,18 @@
-"""Who asks over HTTP: a key of the configuration, or a program on this machine.
+"""Authenticates requests to the HTTP and gRPC admin APIs.
 
-    Authorization: Bearer KEY ─▶ its SHA-256 in ``api.keys`` ─▶ Caller      keys are 32 random bytes: no slow hash is
-                                 └ unknown: 401, a second later                needed, and none that costs each request
-    … one that was issued here ─▶ Caller, until it runs out, or the key that it was made from is no more: what a browser
-                                  keeps instead of that key
-    a JSON Web Token ─▶ the authenticators of clients ─▶ the role that its claim names (``role_claim`` of auth.jwt)
-    nothing, but a client certificate ─▶ its common name in ``api.certificates``
-    nothing, from this machine ─▶ the role ``api.this_machine``, if there is one
+A request is identified by one of the following:
 
-Wrong keys are answered late, and only so many at once wait for their answer: guessing costs time, and the node nothing.
+- An API key (``Authorization: Bearer KEY``) whose SHA-256 hash is in ``api.keys``. Keys are 32 random bytes, so they
+  need no slow password hash, which would add to the cost of every request.
+- A temporary key issued by this node, which a browser stores instead of the real key. It is valid until it expires or
+  the key it was derived from is removed.
+- A JSON Web Token, verified by the same authenticators as for clients. The ``role_claim`` setting of ``auth.jwt`` names
+  the claim that holds the role.
+- A client certificate whose common name is in ``api.certificates``.
+- No credentials, if the request comes from this host and ``api.this_machine`` grants it a role.
+
+An invalid key is answered with 401 after a one-second delay, and the number of delayed responses is limited. This makes
+guessing slow at no cost to the node.
 """
 
 from __future__ import annotations
@@ -38,19 +42,19 @@ from relay.util.timer_wheel import TimerCall, TimerWheel
 from relay.wire.trace_context import fields_of_headers
 
 PREFIX: Final = "relay_"
-"""Keys begin so: programs that look for secrets in what is published can know them."""
+"""The prefix of every key, so that secret scanners can recognize leaked keys."""
 KEY_BYTES: Final = 32
 WRONG_KEY_S: Final = 1.0
 WRONG_KEYS_MAX: Final = 100
-"""Wrong keys whose answer waits; more are refused at once, as too many."""
+"""The maximum number of delayed 401 responses. Further invalid keys get an immediate 429."""
 THIS_MACHINE: Final = b"this machine"
-"""The source of who comes without a key."""
+"""The ``Caller.source`` of local requests without credentials."""
 TOKEN_DOTS: Final = 2
-"""Of a JSON Web Token; a key has none."""
-USED: Final = "the ticket was used, or has run out; POST /api/v1/ticket gives another"
+"""The number of dots in a JSON Web Token. API keys contain none."""
+USED: Final = "the ticket has expired or was already used; get a new one with POST /api/v1/ticket"
 UNKNOWN: Final = "unknown API key (api.keys)"
 TICKET: Final = "ticket"
-"""The field of a query that holds a key for one request."""
+"""The query parameter that carries a single-use key."""
 _TICKET: Final = re.compile(rf"(?:^|&){TICKET}=({PREFIX}[\w-]+)(?:&|$)")
 CHALLENGE: Final = [(b"WWW-Authenticate", b'Bearer realm="relay"')]
 
@@ -63,13 +67,18 @@ PERMISSIONS: Final[dict[Role, frozenset[Permission]]] = {
 
 
 def hash_of(key: str) -> str:
-    """What the configuration has of a key."""
+    """Return the hash of ``key`` in the format stored in the configuration."""
     return f"sha256${sha256(key.encode()).hexdigest()}"
 
 
 @attrs.frozen
 class TemporaryKey:
-    """A key that the configuration does not know. ``once``: it is gone after one request."""
+    """A key issued at run time and held only in memory.
+
+    Attributes:
+        end: The timer that expires the key.
+        once: Whether the key is a ticket, valid for a single request.
+    """
 
     caller: Caller
     end: TimerCall
@@ -77,14 +86,18 @@ class TemporaryKey:
 
 
 def no_tokens(token: str) -> Identity:
-    """For a node without issuers."""
+    """Reject every token. This is the token verifier of a node with no JWT issuers."""
     raise Unauthenticated(UNKNOWN)
 
 
 class ApiKeyAuthenticator:
-    """Finds out who sends a request. ``tried_out``: the node was started without a configuration file; ``refused``
-    hears of wrong keys: the address, and why; ``identify`` finds out whose a JSON Web Token is, or raises
-    ``RelayError``."""
+    """Identifies the caller of an HTTP or gRPC request.
+
+    Args:
+        tried_out: Whether the node was started without a configuration file.
+        refused: Called with the client's address and the reason whenever a key is rejected.
+        identify: Verifies a JSON Web Token and returns its identity, or raises ``RelayError``.
+    """
 
     def __init__(
         self,
@@ -103,7 +116,7 @@ class ApiKeyAuthenticator:
         self.configure(config)
 
     def configure(self, config: Api) -> None:
-        """Take these keys from now on. What was issued for one of them is worth what that is worth now."""
+        """Apply a new configuration. Temporary keys take on the new permissions of the key they came from."""
         self._config = config
         keys = [_caller(f"key {each.name}", each, each.hash.encode()) for each in config.keys]
         certificates = [
@@ -121,8 +134,12 @@ class ApiKeyAuthenticator:
             )
 
     def issue(self, caller: Caller, lasts_s: float | None = None, once: bool = False) -> str:
-        """A key for ``caller``, in the memory of this node alone. ``lasts_s`` None: ``api.login_s``; ``once``: for one
-        request, which may be a login."""
+        """Issue a temporary key for ``caller`` that is valid on this node only.
+
+        Args:
+            lasts_s: The key's lifetime. Defaults to ``api.login_s``.
+            once: Make the key valid for a single request, which may be a login.
+        """
         key = PREFIX + secrets.token_urlsafe(KEY_BYTES)
         name = hash_of(key).encode()
         self._make_room(caller, once)
@@ -131,8 +148,10 @@ class ApiKeyAuthenticator:
         return key
 
     def _make_room(self, caller: Caller, once: bool) -> None:
-        """The oldest ends, of the same kind, and the caller's own first: whoever has a token of a client gets tickets,
-        and is to end no login of an operator by that."""
+        """Evict the oldest temporary key of the same kind if the limit is reached, preferring the caller's own.
+
+        Anyone with a client token can obtain tickets, and must not be able to log an operator out that way.
+        """
         if len(self._issued) < self._config.logins_max:
             return
         same = [name for name, each in self._issued.items() if each.once == once]
@@ -142,8 +161,10 @@ class ApiKeyAuthenticator:
             self._issued.pop(oldest).end.cancel()
 
     def login(self, caller: Caller, request: Request) -> str:
-        """What ``caller`` is to keep: a key that runs out. Who sent one has it already, and no longer than that; so has
-        who sent a token."""
+        """Return an expiring key for ``caller`` to store.
+
+        A temporary key or a token is returned unchanged, so that logging in again cannot extend its lifetime.
+        """
         _, sent = _key_in(request.get(b"authorization") or b"")
         runs_out = _name_of(sent) in self._issued or sent.count(b".") == TOKEN_DOTS
         return sent.decode("latin-1") if runs_out else self.issue(caller)
@@ -159,8 +180,15 @@ class ApiKeyAuthenticator:
         return self._known.get(source) if source else issued.caller
 
     def listener(self, request: Request) -> Identity | str | Awaitable[Identity | str]:
-        """Who wants to hear channels: the token of a client, '' for one without; or who asks, if that may read. Raises
-        ``HttpError``."""
+        """Authenticate a request that subscribes to channels through ``/events``.
+
+        Returns:
+            A client token for the core to verify, "" for an anonymous client, or the identity of an API caller with the
+            ``read`` permission.
+
+        Raises:
+            HttpError: If the key is invalid or lacks the permission.
+        """
         scheme, key = _key_in(request.get(b"authorization") or b"")
         if scheme == b"bearer" and key.count(b".") == TOKEN_DOTS:
             return key.decode("ascii", "replace")
@@ -176,8 +204,14 @@ class ApiKeyAuthenticator:
         return _heard(await found)
 
     def caller(self, request: Request, client: bool = False) -> Caller | Awaitable[Caller]:
-        """Who asks. ``client``: it may bring a token that is worth nothing here. Raises ``HttpError``, for a wrong key
-        later."""
+        """Identify the caller of ``request``.
+
+        Args:
+            client: Also accept a client token that has no API role.
+
+        Raises:
+            HttpError: If authentication fails. For an invalid key, the error is delayed.
+        """
         before = request.known.who
         if before is not None and before[0] is self._known:
             assert isinstance(before[1], Caller)
@@ -199,8 +233,11 @@ class ApiKeyAuthenticator:
         return known if known.address == address else attrs.evolve(known, address=address)
 
     def of_back_end(self, request: Request) -> Caller | Awaitable[Caller]:
-        """Who asks in the way of Centrifugo: by ``X-API-Key``, ``Authorization: apikey``, or ``api_key`` in the query;
-        else as ``caller``."""
+        """Identify the caller of a Centrifugo-style request.
+
+        The key may be in ``X-API-Key``, ``Authorization: apikey`` or the ``api_key`` query parameter. If there is none,
+        this falls back to ``caller``.
+        """
         scheme, key = _key_in(request.get(b"authorization") or b"")
         if scheme != b"apikey":
             key = request.get(b"x-api-key") or b""
@@ -212,17 +249,17 @@ class ApiKeyAuthenticator:
         return self._refuse(address) if known is None else attrs.evolve(known, address=address)
 
     async def _with_token(self, token: str, address: str, client: bool) -> Caller:
-        """Who brings a token of a client, with a role in it."""
+        """Identify a caller by a client token that carries an API role."""
         try:
             found = self._identify(token)
             identity = found if isinstance(found, Identity) else await found
         except RelayError as error:
             return await self._refuse(address, str(error))
-        permissions = PERMISSIONS.get(identity.role)  # type: ignore[call-overload]  # what the issuer says
+        permissions = PERMISSIONS.get(identity.role)  # type: ignore[call-overload]  # any claim value
         if permissions is None and client:
             permissions = frozenset()
         if permissions is None:
-            sentence = "the token names no role for the API (role_claim of auth.jwt): read, publish, operate or admin"
+            sentence = "the token has no API role (role_claim of auth.jwt); it needs read, publish, operate or admin"
             raise HttpError(HTTPStatus.FORBIDDEN, sentence)
         who = f"{identity.user} (token {identity.token_id or 'without jti'})"
         return Caller(
@@ -231,7 +268,10 @@ class ApiKeyAuthenticator:
         )  # fmt: skip
 
     def _with_certificate(self, request: Request) -> Caller | None:
-        """Who has a client certificate. A browser sends that for pages of other sites, too: these are refused."""
+        """Identify a caller by its client certificate.
+
+        Browsers also send the certificate with requests made by other sites, so cross-origin requests are rejected.
+        """
         known = self._known.get(b"certificate " + request.client.certificate.encode())
         origin, host = (request.all(each).decode("latin-1") for each in (b"origin", b"host"))
         if known is None or (origin and not same_host(origin, host)):
@@ -248,25 +288,25 @@ class ApiKeyAuthenticator:
         if certified is not None:
             return certified
         if self._here is None or not caller.local:
-            sentence = "an API key is needed: Authorization: Bearer KEY; `relay key api` makes one"
+            sentence = "an API key is needed (Authorization: Bearer KEY); create one with `relay key api`"
             if caller.local:
-                sentence += ". With api.this_machine, programs on this machine need none"
+                sentence += ". To allow local programs without a key, set api.this_machine"
             raise HttpError(HTTPStatus.UNAUTHORIZED, sentence, CHALLENGE)
         return self._remember(request, self._known[THIS_MACHINE])
 
     def _remember(self, request: Request, known: Caller) -> Caller:
-        """The next requests with these headers on this connection are the same caller's, until there are other keys."""
+        """Cache the caller for later requests with the same headers on this connection, until the keys change."""
         found = attrs.evolve(known, address=request.caller.address)
         request.known.who = self._known, found
         return found
 
     async def _refuse(self, address: str, sentence: str = UNKNOWN) -> Caller:
-        """A wrong key, in a while."""
+        """Reject an invalid key after a delay."""
         self._refused(address, sentence)
         if self._waiting >= WRONG_KEYS_MAX:
             raise HttpError(
                 HTTPStatus.TOO_MANY_REQUESTS,
-                "too many wrong API keys at once; try again in a second",
+                "too many requests with invalid API keys; try again in a second",
                 [(b"Retry-After", b"1")],
             )
         self._waiting += 1
@@ -281,7 +321,7 @@ class ApiKeyAuthenticator:
 
 
 def traced(caller: Caller, request: Request) -> Caller:
-    """``caller`` with the trace that ``request`` is a part of, if it names one."""
+    """Return ``caller`` with the W3C trace context of ``request``, if it has one."""
     if request.get(b"traceparent") is None:
         return caller
     trace = fields_of_headers(request.all(b"traceparent"), request.all(b"tracestate"))
@@ -289,9 +329,9 @@ def traced(caller: Caller, request: Request) -> Caller:
 
 
 def _heard(caller: Caller) -> Identity | str:
-    """As ``ApiKeyAuthenticator.listener``."""
+    """Convert ``caller`` to the result of ``ApiKeyAuthenticator.listener``."""
     if caller.token:
-        return caller.token  # the core looks at it again: it may have been revoked since
+        return caller.token  # The core verifies it again, because it may have been revoked since.
     if "read" not in caller.permissions:
         sentence = f"{caller.who} may not read: /events needs a key with the role read, operate or admin"
         raise HttpError(HTTPStatus.FORBIDDEN, sentence)
@@ -304,18 +344,18 @@ def _caller(who: str, config: ApiKey | ApiCertificate, source: bytes) -> Caller:
 
 
 def _key_in(authorization: bytes) -> tuple[bytes, bytes]:
-    """Scheme, in lower case, and key of a header."""
+    """Split an ``Authorization`` header into its lower-cased scheme and its key."""
     scheme, _, key = authorization.partition(b" ")
     return scheme.lower(), key.strip()
 
 
 def _name_of(key: bytes) -> bytes:
-    """``hash_of`` for what a request has."""
+    """Hash a key from a request, like ``hash_of`` but in bytes."""
     return b"sha256$" + sha256(key).hexdigest().encode()
 
 
 def _permit(names: tuple[str, ...]) -> Permit:
-    """What messages of a key may do: everything, to these names."""
+    """Return permissions that allow an API key every action on ``names``."""
     if "**" in names:
         return EVERYTHING
     actions = ("publish", "push", "call", "broadcast", "subscribe", "presence", "manage")

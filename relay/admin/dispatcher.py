@@ -1,9 +1,10 @@
-"""Carries out the operations of ``relay.admin.schema.catalog``, whoever asks.
+"""Dispatches admin operations to their handlers.
 
-    HTTP, gRPC, $admin.NAME, code in the node ──▶ Desk.carry_out(operation, request, caller) ──▶ the part that does it
+    HTTP, gRPC, $admin.NAME, code in the node ──▶ AdminDispatcher ──▶ handler
 
-A face reads the request, finds out who the caller is, and writes the reply or the ``RelayError``. What holds for all is
-here: the caller's permission, and a line in the log for everything that changes something.
+A front end parses the request, authenticates the caller and encodes the reply or the ``RelayError``. The dispatcher
+does the work they have in common: it checks the caller's permission and logs every operation that changes state.
+``relay.admin.schema.catalog`` lists the operations.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ Asked = TypeVar("Asked", bound=Request)
 Answered = TypeVar("Answered", bound=Reply)
 
 REQUEST_LETTERS_MAX: Final = 500
-"""Of a request in the log."""
+"""Requests are truncated to this many characters in the log."""
 EVERY_NAME: Final = Permissions(EVERY_PATTERN)
 EVERYTHING: Final[frozenset[Permission]] = frozenset(("read", "publish", "operate", "admin"))
 
@@ -39,10 +40,20 @@ log = Logger(namespace="relay.admin.desk")
 
 @attrs.frozen(kw_only=True)
 class Caller:
-    """Who asks. ``who`` and ``address`` are for the log; ``realm``: the one it acts in, '' for all of them; ``may``:
-    which names its messages may go to; ``source``: by what in the configuration it was let in over HTTP; ``token``: a
-    client's, by which it came; ``trace``: what its request is a part of, as fields of a message. ``relayed``: through
-    another node, which asks all; it may want ``only`` some rows of a list, by name."""
+    """The authenticated caller of an admin operation.
+
+    Attributes:
+        who: The caller's name, for the log.
+        address: The caller's network address, for the log.
+        realm: The realm the caller acts in, or "" for all realms.
+        permissions: The classes of operations the caller may run.
+        may: The channels, procedures and queues the caller may use.
+        source: Identifies the configuration entry that authenticated an HTTP caller.
+        token: The client token the caller authenticated with, if any.
+        trace: The request's trace context, as message fields.
+        relayed: Whether another node forwarded the request as part of a fan-out.
+        only: For a forwarded list request, the names of the rows to return.
+    """
 
     who: str
     address: str = ""
@@ -57,29 +68,32 @@ class Caller:
 
     @property
     def of_node(self) -> bool:
-        """Whether it may see what tells of all realms: who runs the node is in none, or in ``default``."""
+        """True if the caller may see node-wide data. Node operators have no realm, or are in ``default``."""
         return self.realm in ("", "default")
 
     def check_of_node(self) -> None:
-        """Raises ``Denied`` for one that belongs to another realm."""
+        """Raise ``Denied`` unless the caller may see node-wide data."""
         if not self.of_node:
             raise errors.Denied(f"this operation covers all realms; the caller belongs to realm {self.realm}")
 
 
 class RemoteDispatcher(Protocol):
-    """The other nodes."""
+    """Runs operations that involve other nodes or workers."""
 
     def alone(self, operation: Operation[Any, Any], request: Request) -> bool:
-        """Whether this process carries it out without them."""
+        """Return True if this process can handle the request on its own."""
 
     def carry_out(
         self, operation: Operation[Asked, Answered], request: Asked, caller: Caller, part: Callable[[Any, Caller], Any]
     ) -> Awaitable[Answered]:
-        """The reply of all nodes that are meant. ``part`` does what concerns this one."""
+        """Run the operation on every target node and merge the replies. ``part`` is the local handler."""
 
 
 class AdminDispatcher:
-    """One per node. Parts of the node take operations with ``take``, each operation is taken once."""
+    """Routes each admin operation to its handler.
+
+    A node has one dispatcher. Services register exactly one handler per operation with ``take``.
+    """
 
     def __init__(self, clock: IReactorTime) -> None:
         self._seldom = LogThrottle(clock)
@@ -87,43 +101,51 @@ class AdminDispatcher:
         self._taken: dict[str, Callable[[Any, Caller], Any]] = {}
 
     def join(self, others: RemoteDispatcher) -> None:
-        """Have other nodes carry out what concerns all."""
+        """Use ``others`` for operations that involve other nodes."""
         self._others = others
 
     def take(
         self, operation: Operation[Asked, Answered], function: Callable[[Asked, Caller], Answered | Awaitable[Answered]]
     ) -> None:
-        """From now on ``function`` does ``operation``."""
+        """Register ``function`` as the handler of ``operation``."""
         assert operation.name not in self._taken, operation.name
         self._taken[operation.name] = function
 
     def take_stream(
         self, operation: Operation[Asked, Answered], function: Callable[[Asked, Caller], AsyncGenerator[Answered, None]]
     ) -> None:
-        """The same for one that follows something."""
+        """Register ``function`` as the handler of a streaming operation."""
         assert operation.follows
         self._taken[operation.name] = function
 
     def follow(
         self, operation: Operation[Asked, Answered], request: Asked, caller: Caller
     ) -> AsyncGenerator[Answered, None]:
-        """Replies from now on; to be closed. Raises ``RelayError`` as ``carry_out``."""
+        """Start a streaming operation and return its replies. The caller must close the generator.
+
+        Raises the same errors as ``carry_out``.
+        """
         _check(operation, request, caller)
         found: AsyncGenerator[Answered, None] = self._taken[operation.name](request, caller)
         return found
 
     async def carry_out(self, operation: Operation[Asked, Answered], request: Asked, caller: Caller) -> Answered:
-        """The reply. Raises ``RelayError``: ``Denied`` without the permission, else whatever the operation says."""
+        """Run an operation and return its reply.
+
+        Raises:
+            Denied: If the caller lacks the permission.
+            RelayError: If the operation fails.
+        """
         try:
             _check(operation, request, caller)
             if operation.follows:
-                raise errors.Unsupported(f"{operation.name} is a stream: ask for it over HTTP or as a client")
+                raise errors.Unsupported(f"{operation.name} is a stream; request it over HTTP or from a client")
             part = self._taken[operation.name]
             if caller.relayed or self._others is None or self._others.alone(operation, request):
                 found = part(request, caller)
             else:
                 found = self._others.carry_out(operation, request, caller, part)
-            # Not ``Awaitable``: asking whether something is a struct costs a tenth.
+            # Test for the reply type, because testing a struct against ``Awaitable`` adds 10% to the cost.
             reply: Answered = found if isinstance(found, operation.reply) else await found
         except errors.RelayError as error:
             self._note(operation, request, caller, f"{error.label}: {error}")
@@ -132,7 +154,11 @@ class AdminDispatcher:
         return reply
 
     async def ask(self, name: str, request: Mapping[str, Any], realm: str = "") -> Reply:
-        """The same for code in the node, by the operation's name. Also raises ``NotFound`` and ``BadBody``."""
+        """Run an operation by name, on behalf of code in the node.
+
+        Raises ``NotFound`` for an unknown name and ``BadBody`` for an invalid request, in addition to the errors of
+        ``carry_out``.
+        """
         operation = OPERATIONS.get(name)
         if operation is None:
             raise errors.NotFound(f"there is no operation {name!r}")
@@ -144,7 +170,7 @@ class AdminDispatcher:
         return reply
 
     def _note(self, operation: Operation[Any, Any], request: Request, caller: Caller, outcome: str) -> None:
-        """The line of an operation that changes something."""
+        """Write an audit log line, unless the operation is read-only."""
         if operation.reads:
             return
         if caller.trace:
@@ -155,7 +181,7 @@ class AdminDispatcher:
     def _tell(self, operation: Operation[Any, Any], request: Request, caller: Caller, outcome: str) -> None:
         others = 0
         if operation.permission == "publish":
-            # Thousands a second: a line now and then.
+            # There can be thousands of these per second, so the log is rate-limited.
             due = self._seldom.due(f"{caller.who} {operation.name} {outcome}")
             if due is None:
                 return
@@ -163,14 +189,14 @@ class AdminDispatcher:
         log.info(
             "{who} from {address}{way}: {operation} {request}: {outcome}{more}",
             who=caller.who, address=caller.address or "this machine", operation=operation.name,
-            way=", by way of another node" if caller.relayed else "",
+            way=", via another node" if caller.relayed else "",
             request=msgspec.json.encode(request.shown()).decode()[:REQUEST_LETTERS_MAX], outcome=outcome,
             more=f" ({others} more like it)" if others else "",
         )  # fmt: skip
 
 
 def _check(operation: Operation[Any, Any], request: Request, caller: Caller) -> None:
-    """Raises ``Denied``."""
+    """Raise ``Denied`` unless the caller has the permissions that the operation and the request require."""
     if operation.permission not in caller.permissions:
         raise errors.Denied(f"{operation.name} needs {_with_cure(operation.permission)}")
     more = request.needs()
@@ -179,4 +205,4 @@ def _check(operation: Operation[Any, Any], request: Request, caller: Caller) -> 
 
 
 def _with_cure(permission: Permission) -> str:
-    return f"the permission {permission}; `relay key api NAME --role {permission}` makes a key that has it"
+    return f"the permission {permission}; create a key that has it with `relay key api NAME --role {permission}`"

@@ -1,6 +1,6 @@
-"""The node's counters in Prometheus' text format, collected when somebody looks.
+"""Prometheus metrics for a node, collected at scrape time.
 
-Names begin with ``relay_``; counters end with ``_total``, times are in seconds, sizes in bytes.
+Names start with ``relay_``, and counters end with ``_total``. Times are in seconds and sizes in bytes.
 """
 
 from __future__ import annotations
@@ -28,32 +28,32 @@ if TYPE_CHECKING:
     from relay.core.sessions.admission import ConnectionAdmission
 
 GZIP_LEVEL: Final = 1
-"""A tenth of the size for 1 ms of a node with 100 KB of metrics; a higher one saves little more."""
+"""Level 1 shrinks 100 KB of metrics to a tenth in 1 ms. Higher levels save little more."""
 
 Doors = Callable[[], Iterable[tuple[str, dict[str, int]]]]
-"""Each listener's name, and its connections that ended before they were peers, by reason."""
+"""Returns each listener's name and its counts, by reason, of connections dropped before protocol detection."""
 
 
 Everywhere = Callable[[], Awaitable[Iterable[Metric]]]
 Figures = Callable[[], dict[str, int]]
-"""What the stores count: some of the names in ``STORE_COUNTERS`` and ``STORE_GAUGES``."""
+"""Returns store statistics, keyed by names from ``STORE_COUNTERS`` and ``STORE_GAUGES``."""
 
 STORE_COUNTERS: Final = {
-    "commits": "Transactions of the store that were synced.",
-    "messages": "Publications, messages and settlements in them, refused ones too.",
-    "refusals": "Transactions that met a full disk.",
+    "commits": "Store transactions synced to disk.",
+    "messages": "Publications, queue messages and settlements in store transactions, including rejected ones.",
+    "refusals": "Transactions that failed because the disk was full.",
 }
 STORE_GAUGES: Final = {
-    "full": "1 while the disk has no room.",
-    "waiting_bytes": "What waits for the next transactions.",
-    "room_bytes": "What the file may still take, as of a short while ago.",
-    "log_bytes": "SQLite's write-ahead log beside the file; it grows while another program reads the store for long.",
-    "memory_bytes": "What the store in memory holds.",
+    "full": "1 while the disk is full.",
+    "waiting_bytes": "Bytes waiting to be written to the store.",
+    "room_bytes": "Bytes by which the store file can still grow, as last measured.",
+    "log_bytes": "Size of SQLite's write-ahead log; it grows while another program holds a long read.",
+    "memory_bytes": "Bytes held by the in-memory store.",
 }
 
 
 class NodeCollector(Collector):
-    """Reads one node's tables when asked."""
+    """Collects metrics from a node's live state."""
 
     def __init__(self, gate: ConnectionAdmission, started_at: float, doors: Doors, figures: Figures = dict) -> None:
         self._figures = figures
@@ -62,7 +62,7 @@ class NodeCollector(Collector):
         self._started_at = started_at
 
     def collect(self) -> Iterator[Metric]:
-        """All families of one node."""
+        """Yield all of the node's metric families."""
         metrics = self._gate.metrics
         yield from self._frames(metrics)
         yield from self._sessions(metrics)
@@ -77,7 +77,7 @@ class NodeCollector(Collector):
         for name, text, row in (
             ("relay_frames_in", "Frames received, by kind.", metrics.frames_in),
             ("relay_frames_out", "Frames sent, by kind.", metrics.frames_out),
-            ("relay_body_bytes_in", "Bytes of bodies received, by kind.", metrics.bytes_in),
+            ("relay_body_bytes_in", "Message body bytes received, by kind.", metrics.bytes_in),
             ("relay_bytes_out", "Bytes of encoded frames sent, by kind.", metrics.bytes_out),
         ):
             family = CounterMetricFamily(name, text, labels=["kind"])
@@ -85,11 +85,15 @@ class NodeCollector(Collector):
                 family.add_metric([label], row[kind])
             family.add_metric(["unknown"], sum(n for kind, n in enumerate(row) if kind not in kinds.KINDS))
             yield family
-        yield CounterMetricFamily("relay_deliveries", "Copies handed to sessions.", value=metrics.delivered)
-        yield CounterMetricFamily("relay_dropped_frames", "Frames left out for slow consumers.", value=metrics.drops)
-        yield CounterMetricFamily("relay_orphan_replies", "Replies that nobody waited for.", value=metrics.orphans)
         yield CounterMetricFamily(
-            "relay_unwritten_messages", "Messages that the protocol of some receivers has no form for.",
+            "relay_deliveries", "Messages delivered to sessions, counting each recipient.", value=metrics.delivered
+        )
+        yield CounterMetricFamily("relay_dropped_frames", "Frames dropped for slow consumers.", value=metrics.drops)
+        yield CounterMetricFamily(
+            "relay_orphan_replies", "Replies that matched no pending call.", value=metrics.orphans
+        )
+        yield CounterMetricFamily(
+            "relay_unwritten_messages", "Messages that could not be encoded in some recipients' protocol.",
             value=metrics.unwritten,
         )  # fmt: skip
 
@@ -105,18 +109,20 @@ class NodeCollector(Collector):
                 live[labels] = live.get(labels, 0) + 1
             queued += peer.queued_bytes()
         sessions = GaugeMetricFamily(
-            "relay_sessions", "Sessions with a connection, by transport and dialect.", labels=["transport", "dialect"]
+            "relay_sessions", "Connected sessions, by transport and protocol.", labels=["transport", "dialect"]
         )
         for pair, count in sorted(live.items()):
             sessions.add_metric(pair, count)
         yield sessions
         yield GaugeMetricFamily(
-            "relay_sessions_detached", "Sessions that may be resumed.", value=gate.sessions.detached
+            "relay_sessions_detached", "Disconnected sessions that can be resumed.", value=gate.sessions.detached
         )
-        yield GaugeMetricFamily("relay_connections", "Connections, with and without session.", len(gate.connections))
-        yield GaugeMetricFamily("relay_queue_bytes", "Bytes that wait for peers.", value=queued)
+        yield GaugeMetricFamily(
+            "relay_connections", "Open connections, with or without a session.", len(gate.connections)
+        )
+        yield GaugeMetricFamily("relay_queue_bytes", "Bytes in connections' send buffers.", value=queued)
         users = GaugeMetricFamily("relay_users", "Users with a session, by realm.", labels=["realm"])
-        channels = GaugeMetricFamily("relay_channels", "Channels and patterns with members.", labels=["realm"])
+        channels = GaugeMetricFamily("relay_channels", "Channels and patterns with subscribers.", labels=["realm"])
         procedures = GaugeMetricFamily("relay_procedures", "Procedures with a provider.", labels=["realm"])
         for name, realm in sorted(hub.realms.items()):
             users.add_metric([name], len(realm.users))
@@ -126,7 +132,7 @@ class NodeCollector(Collector):
         for text, row, name, label in (
             ("Connections accepted, by listener.", metrics.accepted, "relay_accepted", "listener"),
             ("Connections and handshakes refused.", metrics.refused, "relay_refused", "reason"),
-            ("Connections ended.", metrics.closes, "relay_closes", "reason"),
+            ("Connections closed, by reason.", metrics.closes, "relay_closes", "reason"),
             ("Requests answered with an error.", metrics.errors, "relay_errors", "error"),
         ):
             family = CounterMetricFamily(name, text, labels=[label])
@@ -134,55 +140,63 @@ class NodeCollector(Collector):
                 family.add_metric([key], count)
             yield family
         dropped = CounterMetricFamily(
-            "relay_dropped", "Connections ended before they spoke a protocol.", labels=["listener", "reason"]
+            "relay_dropped", "Connections closed before a protocol was detected.", labels=["listener", "reason"]
         )
         for listener, counts in self._doors():
             for reason, count in counts.items():
                 dropped.add_metric([listener, reason], count)
         yield dropped
-        yield CounterMetricFamily("relay_sessions_started", "Sessions begun.", value=metrics.sessions_started)
+        yield CounterMetricFamily("relay_sessions_started", "Sessions started.", value=metrics.sessions_started)
         yield CounterMetricFamily("relay_sessions_ended", "Sessions ended.", value=metrics.sessions_ended)
         yield CounterMetricFamily("relay_sessions_resumed", "Sessions resumed.", value=metrics.resumed)
 
     def _work(self, metrics: Metrics) -> Iterator[Metric]:
-        yield CounterMetricFamily("relay_pull_deadlines", "Pulls that ran out of time.", value=metrics.deadlines)
+        yield CounterMetricFamily(
+            "relay_pull_deadlines", "Calls that exceeded their deadline.", value=metrics.deadlines
+        )
         yield CounterMetricFamily("relay_held_frames", "Frames that waited for a hook or a store.", value=metrics.held)
         for text, row, name, label in (
-            ("Calls of handlers.", metrics.handler_calls, "relay_handler_calls", "route"),
-            ("Seconds in handlers.", metrics.handler_seconds, "relay_handler_seconds", "route"),
-            ("Seconds in hooks.", metrics.hook_seconds, "relay_hook_seconds", "hook"),
-            ("Hooks that failed.", metrics.hook_errors, "relay_hook_errors", "hook"),
+            ("Handler invocations, by route.", metrics.handler_calls, "relay_handler_calls", "route"),
+            ("Time spent in handlers, by route.", metrics.handler_seconds, "relay_handler_seconds", "route"),
+            ("Time spent in hooks.", metrics.hook_seconds, "relay_hook_seconds", "hook"),
+            ("Hook invocations that failed.", metrics.hook_errors, "relay_hook_errors", "hook"),
         ):
             family = CounterMetricFamily(name, text, labels=[label])
             for key, count in sorted(row.items()):
                 family.add_metric([key], count)
             yield family
-        yield GaugeMetricFamily("relay_event_loop_lag_seconds", "How late the last tick was.", value=metrics.lag_s)
+        yield GaugeMetricFamily("relay_event_loop_lag_seconds", "Most recent event loop lag.", value=metrics.lag_s)
         yield GaugeMetricFamily(
-            "relay_event_loop_lag_max_seconds", "The latest tick since the start.", value=metrics.lag_s_max
+            "relay_event_loop_lag_max_seconds", "Highest event loop lag since start-up.", value=metrics.lag_s_max
         )
 
     def _history(self, metrics: Metrics) -> Iterator[Metric]:
         waiting = self._gate.router.histories.waiting_bytes
-        yield GaugeMetricFamily("relay_history_waiting_bytes", "Publications that wait for the store.", value=waiting)
+        yield GaugeMetricFamily(
+            "relay_history_waiting_bytes", "Bytes of publications waiting to be stored.", value=waiting
+        )
         recovered = CounterMetricFamily(
-            "relay_recoveries", "Subscribes to channels with history, by what was recovered.", labels=["recovered"]
+            "relay_recoveries", "Subscriptions to channels with history, by recovery result.", labels=["recovered"]
         )
         for result, count in sorted(metrics.recovered.items()):
             recovered.add_metric([result], count)
         yield recovered
         table = self._gate.router.last_values
-        yield GaugeMetricFamily("relay_last_values", "Channels with a last value.", value=table.count)
-        yield GaugeMetricFamily("relay_last_value_bytes", "What they take in memory.", value=table.bytes)
+        yield GaugeMetricFamily(
+            "relay_last_values", "Channels with a last value (retained message).", value=table.count
+        )
+        yield GaugeMetricFamily("relay_last_value_bytes", "Memory used by last values.", value=table.bytes)
         stored = self._gate.sessions.stored
         yield GaugeMetricFamily("relay_stored_sessions", "Sessions that survive a restart.", value=len(stored))
 
     def _webhooks(self, metrics: Metrics) -> Iterator[Metric]:
-        delivered = CounterMetricFamily("relay_webhook_delivered", "Events that a webhook took.", labels=["webhook"])
+        delivered = CounterMetricFamily(
+            "relay_webhook_delivered", "Events that a webhook accepted.", labels=["webhook"]
+        )
         failed = CounterMetricFamily("relay_webhook_failures", "Requests to a webhook that failed.", labels=["webhook"])
-        waiting = GaugeMetricFamily("relay_webhook_waiting", "Events that wait to be told.", labels=["webhook"])
+        waiting = GaugeMetricFamily("relay_webhook_waiting", "Events waiting to be delivered.", labels=["webhook"])
         dropped = CounterMetricFamily(
-            "relay_webhook_dropped", "Events that are not told any more.", labels=["webhook", "reason"]
+            "relay_webhook_dropped", "Events dropped without being delivered.", labels=["webhook", "reason"]
         )
         for name, counts in sorted(metrics.webhooks.items()):
             delivered.add_metric([name], counts.delivered)
@@ -194,28 +208,28 @@ class NodeCollector(Collector):
 
     def _queues(self, metrics: Metrics) -> Iterator[Metric]:
         desk = self._gate.router.queues.desk
-        yield GaugeMetricFamily("relay_queues", "Queues that hold something or are consumed.", len(desk.queues))
+        yield GaugeMetricFamily("relay_queues", "Queues with messages or consumers.", len(desk.queues))
         waiting = sum(queue.waiting for queue in desk.queues.values())
-        yield GaugeMetricFamily("relay_queue_waiting", "Messages that wait or are held in queues.", waiting)
+        yield GaugeMetricFamily("relay_queue_waiting", "Queued messages, including unacknowledged ones.", waiting)
         dead = sum(queue.dead for queue in desk.queues.values())
-        yield GaugeMetricFamily("relay_queue_dead_now", "Dead messages in queues.", dead)
-        yield GaugeMetricFamily("relay_queue_putting", "Messages on their way to the store.", desk.putting)
-        yield GaugeMetricFamily("relay_queue_settling", "Settlements on their way to the store.", desk.settling)
+        yield GaugeMetricFamily("relay_queue_dead_now", "Dead letters currently in queues.", dead)
+        yield GaugeMetricFamily("relay_queue_putting", "Enqueued messages waiting to be stored.", desk.putting)
+        yield GaugeMetricFamily("relay_queue_settling", "Acks and nacks waiting to be stored.", desk.settling)
         for name, text, value in (
-            ("relay_queue_put", "Messages that queues took.", metrics.queue_put),
+            ("relay_queue_put", "Messages enqueued.", metrics.queue_put),
             ("relay_queue_delivered", "Deliveries to consumers.", metrics.queue_delivered),
             ("relay_queue_acked", "Messages acknowledged.", metrics.queue_acked),
-            ("relay_queue_returned", "Deliveries without success.", metrics.queue_returned),
-            ("relay_queue_dead", "Messages given up.", metrics.queue_dead),
+            ("relay_queue_returned", "Deliveries that failed.", metrics.queue_returned),
+            ("relay_queue_dead", "Messages moved to dead letters.", metrics.queue_dead),
             ("relay_queue_expired", "Messages that expired in queues.", metrics.queue_expired),
         ):
             yield CounterMetricFamily(name, text, value=value)
         yield from self._each_queue(desk)
 
     def _each_queue(self, desk: QueueRegistry) -> Iterator[Metric]:
-        """By realm and queue, as far as ``queue_limits.metrics_max`` goes."""
+        """Yield per-queue metrics, for at most ``queue_limits.metrics_max`` queues."""
         events = CounterMetricFamily(
-            "relay_queue_events", "What happened to messages, by queue.", labels=["realm", "queue", "event"]
+            "relay_queue_events", "Message events, by queue.", labels=["realm", "queue", "event"]
         )
         for (realm, name), counts in sorted(desk.counts.lines.items()):
             for event in EVENTS:
@@ -228,8 +242,8 @@ class NodeCollector(Collector):
             found[1] += queue.dead
             found[2] += len(queue.consumers or ())
         for place, (name, text) in enumerate((
-            ("size", "Messages that wait or are held, by queue."),
-            ("dead_size", "Dead messages, by queue."),
+            ("size", "Queued messages, including unacknowledged ones, by queue."),
+            ("dead_size", "Dead letters, by queue."),
             ("consumers", "Consumers, by queue."),
         )):  # fmt: skip
             family = GaugeMetricFamily(f"relay_queue_{name}", text, labels=["realm", "queue"])
@@ -250,7 +264,9 @@ class NodeCollector(Collector):
             "process_cpu_seconds", "User and system time of the process.", value=usage.ru_utime + usage.ru_stime
         )
         yield GaugeMetricFamily("process_resident_memory_bytes", "Resident memory.", value=resident_bytes())
-        yield GaugeMetricFamily("process_start_time_seconds", "Start, as Unix time.", value=self._started_at)
+        yield GaugeMetricFamily(
+            "process_start_time_seconds", "Process start time, as Unix time.", value=self._started_at
+        )
         family = CounterMetricFamily("python_gc_collections", "Garbage collections.", labels=["generation"])
         for generation, stats in enumerate(gc.get_stats()):
             family.add_metric([str(generation)], stats["collections"])
@@ -258,7 +274,7 @@ class NodeCollector(Collector):
 
 
 def resident_bytes() -> int:
-    """Memory of this process that is in RAM; where /proc is missing, the peak."""
+    """Return the process's resident memory, or its peak on systems without ``/proc``."""
     try:
         with open("/proc/self/statm") as file:
             return int(file.read().split()[1]) * resource.getpagesize()
@@ -267,26 +283,29 @@ def resident_bytes() -> int:
 
 
 def resident_bytes_most() -> int:
-    """The peak of that."""
+    """Return the process's peak resident memory."""
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     return peak if sys.platform == "darwin" else peak * 1024
 
 
 class _Collected(CollectorRegistry):
-    """Families that are there already."""
+    """A registry that serves metric families collected earlier."""
 
     def __init__(self, families: Iterable[Metric]) -> None:
         super().__init__(auto_describe=False)
         self._families = families
 
     def collect(self) -> Iterable[Metric]:
-        """As they are."""
+        """Return the stored families."""
         return self._families
 
 
 class MetricsEndpoint:
-    """``/metrics``, in the form that the client asks for. ``everywhere`` gives the families of all processes of the
-    node, where there are several."""
+    """Serves ``/metrics`` in the format that the client requests.
+
+    Args:
+        everywhere: Returns the combined families of all workers, if the node has several.
+    """
 
     def __init__(
         self,
@@ -300,20 +319,20 @@ class MetricsEndpoint:
         self._registry.register(NodeCollector(gate, time.time(), doors, figures))
 
     def add(self, collector: Collector) -> None:
-        """Serve another part's families, too; their names are nobody else's."""
+        """Register another service's collector. Its metric names must be unique."""
         self._registry.register(collector)
 
     def families(self) -> Iterable[Metric]:
-        """Those of this process."""
+        """Collect this process's metric families."""
         return self._registry.collect()
 
     def text(self, accept: str = "", families: Iterable[Metric] | None = None) -> tuple[bytes, str]:
-        """All families and their content type, for an ``Accept`` header."""
+        """Encode the families in the format chosen by an ``Accept`` header, and return them with the content type."""
         encode, content_type = choose_encoder(accept)
         return encode(self._registry if families is None else _Collected(families)), content_type
 
     async def serve(self, request: Request) -> Response:
-        """The answer to ``request``."""
+        """Handle a scrape."""
         families = None if self._everywhere is None else await self._everywhere()
         text, content_type = self.text(request.all(b"accept").decode("latin-1"), families)
         headers = [(b"Content-Type", content_type.encode()), (b"Vary", b"Accept, Accept-Encoding")]
@@ -324,7 +343,7 @@ class MetricsEndpoint:
 
 
 def takes_gzip(accepted: bytes) -> bool:
-    """Whether an ``Accept-Encoding`` header allows gzip."""
+    """Return True if an ``Accept-Encoding`` header allows gzip."""
     for each in accepted.lower().split(b","):
         name, _, weight = each.replace(b" ", b"").partition(b";q=")
         if name == b"gzip":

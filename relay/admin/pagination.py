@@ -1,7 +1,7 @@
-"""Pages of long tables, made in steps between which others have their turn.
+"""Cursor-based pagination of large in-memory collections, without blocking the reactor.
 
-Of 100 000 names most are passed over by one comparison: they stand behind what was found already. Only the others are
-searched, and looked up in the caller's permissions.
+In a scan of 100,000 names, one comparison rules out most of them, because they sort after the page collected so far.
+Only the rest are matched against the search text and the caller's permissions.
 """
 
 from __future__ import annotations
@@ -16,14 +16,17 @@ from relay.config.types import WHOLE_MAX
 from relay.wire.names import is_pattern, matches
 
 LOOKED_AT_MAX: Final = 1000
-"""Names that are looked at in one step: half a millisecond where all of them are searched."""
+"""The number of names to scan before yielding to the reactor. Searching them all takes half a millisecond."""
 
 Place = tuple[int, Any]
-"""What a page is sorted by: the rank, the largest first, then the name."""
+"""A row's sort key: its negated rank, so that the highest comes first, and then its name."""
 
 
 def chosen(pattern: str, search: str) -> Callable[[str], bool]:
-    """Whether a name belongs to ``pattern`` and contains ``search``, in capitals or not; '' admits all."""
+    """Return a predicate for names that match ``pattern`` and contain ``search``, ignoring case in the latter.
+
+    An empty string matches every name.
+    """
     part = search.casefold()
 
     def fits(name: str) -> bool:
@@ -35,7 +38,7 @@ def chosen(pattern: str, search: str) -> Callable[[str], bool]:
 def named(
     known: Collection[Any], pattern: str, only: Sequence[str] = (), key_of: Callable[[str], Any] = str
 ) -> Iterable[Any]:
-    """Where to look for ``pattern``, or for the names of ``only``: one name is found at once, by its key."""
+    """Return the keys of ``known`` that need scanning. Literal names in ``only`` or ``pattern`` are looked up."""
     if not only and (not pattern or is_pattern(pattern)):
         return known
     return [key for key in map(key_of, only or (pattern,)) if key in known]
@@ -50,10 +53,10 @@ async def page(
     rank: Callable[[str], int] | None = None,
     names_of: Callable[[Sequence[Any]], Sequence[str]] = lambda keys: keys,
 ) -> tuple[list[str], str]:
-    """The first ``limit`` names that fit behind ``after``, and where the next page begins ('': there is none).
+    """Return the first ``limit`` matching names after the cursor ``after``, and the next cursor ("" on the last page).
 
-    By name, or those for which ``rank`` gives most first. It goes on where the last one ended, whatever came and went
-    meanwhile.
+    Names are sorted alphabetically, or by descending ``rank`` if it is given. A cursor stays valid when names are added
+    or removed.
     """
     keys = list(known)
     last = place_after(after, rank is not None)
@@ -82,12 +85,15 @@ async def page(
 
 
 def written(place: Place, name: str, ranked: bool) -> str:
-    """Where a page ended, for who asks for the next one: ``room.1``, by rank ``5 room.1``."""
+    """Encode a cursor, such as ``room.1``, or ``5 room.1`` for a ranked list."""
     return f"{-place[0]} {name}" if ranked else name
 
 
 def place_after(after: str, ranked: bool, tie: Callable[[str], Any] = str) -> Place:
-    """The opposite. What is no such place is one behind all that have a rank. ``tie``: as in ``table.row.Pages``."""
+    """Decode a cursor into a sort key. A malformed cursor sorts after every row with a non-zero rank.
+
+    ``tie`` is described in ``relay.admin.schema.base.Pages``.
+    """
     if not ranked:
         return 0, tie(after)
     if not after:

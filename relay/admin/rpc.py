@@ -1,8 +1,8 @@
-"""The operations as procedures ``$admin.NAME``: for clients, the command line and the console.
+"""Exposes the admin operations as procedures named ``$admin.NAME``, for clients and the command line.
 
-The body is the request as a json or msgpack object, the answer the reply. A session may call what a pattern of its
-``call`` permission allows that begins with ``$admin``: ``$admin.**``, or ``$admin.session.list`` alone; it acts in its
-own realm. While anonymous sessions are let in, those from this machine may, too: they can be anybody as it is.
+The call's body is the request, as a JSON or MessagePack object. A session needs a ``call`` permission whose pattern
+starts with ``$admin``, such as ``$admin.**`` or ``$admin.session.list``, and it acts in its own realm. If anonymous
+sessions are allowed, sessions from this host have access too, since they could claim any identity anyway.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def add_procedures(application: Application, desk: AdminDispatcher) -> None:
-    """A procedure for each operation; there has to be a door to ``PREFIX`` in ``Hub.doors``."""
+    """Register a procedure for each operation. The hub must have an access check for ``PREFIX``."""
     for operation in OPERATIONS.values():
         made = _stream(desk, operation) if operation.follows else _procedure(desk, operation)
         application.add_own(f"{PREFIX}.{operation.name}", made)
@@ -34,7 +34,7 @@ def _procedure(
         reply: Reply = await desk.carry_out(operation, request, _caller(ctx))
         return reply
 
-    # What the body is read as.
+    # The application decodes the body according to these annotations.
     procedure.__annotations__ = {"ctx": Context, "request": operation.request}
     return procedure
 

@@ -1,4 +1,4 @@
-"""What a listener serves over HTTP: the page, the console, the browser's module, health and metrics."""
+"""Builds a listener's HTTP routes: the demo app, the console, the browser client, health checks and metrics."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ CONSOLE: Final = (
     "maintenance", "nodes", "overview", "polled", "procedures", "queues", "reader", "reference", "rows", "sessions",
     "settings", "tokens", "trace", "try", "users", "value", "webhooks",
 )  # fmt: skip
-"""The modules of the console."""
+"""The console's JavaScript modules."""
 STATIC: Final[dict[str, tuple[str, str]]] = {
     "": ("admin/static/index.html", "text/html; charset=utf-8"),
     "relay.js": ("client/browser/relay.js", "text/javascript; charset=utf-8"),
@@ -46,22 +46,22 @@ SECURITY: Final[Headers] = [
     (b"Content-Security-Policy", b"default-src 'self'; connect-src 'self' ws: wss:; frame-ancestors 'none'"),
     (b"X-Content-Type-Options", b"nosniff"),
     (b"Referrer-Policy", b"no-referrer"),
-    # The module may be imported by pages of other sites; whether they may connect is the listener's list of origins.
+    # Any site may import the browser client. The listener's list of origins decides which may connect.
     (b"Access-Control-Allow-Origin", b"*"),
 ]
 
 WEBSOCKET: Final = b'const WEBSOCKET = "./ws";'
-"""The line of relay.js that says where a page's WebSocket is, relative to the file: proxies may add a prefix."""
+"""The line of relay.js that holds the WebSocket URL. The URL is relative, because a proxy may add a path prefix."""
 
 
 def static(name: str, websocket: str) -> bytes:
-    """A file of the package, as a node serves it whose WebSocket is at the path ``websocket``."""
+    """Read a static file from the package, substituting the listener's WebSocket path."""
     content = (files("relay") / name).read_bytes()
     return content.replace(WEBSOCKET, b"const WEBSOCKET = %b;" % msgspec.json.encode(f".{websocket}"))
 
 
 def answer(make: Callable[[], tuple[int, object]]) -> Handler:
-    """A small JSON answer of this moment; ``make`` gives a status and a value."""
+    """Return a handler for an uncached JSON response. ``make`` returns its status and value."""
 
     async def serve(request: Request) -> Response:
         status, value = make()
@@ -71,13 +71,13 @@ def answer(make: Callable[[], tuple[int, object]]) -> Handler:
 
 
 def local_only(handler: Handler) -> Handler:
-    """``handler`` for clients on this machine, as ``relay.http.client_address`` has it."""
+    """Restrict ``handler`` to clients on this host, as determined by ``relay.http.client_address``."""
 
     async def serve(request: Request) -> Response:
         if not request.caller.local:
             sentence = (
-                "for clients on this machine that ask for localhost, not through a proxy; http.metrics: public serves "
-                "it to everybody"
+                "only available to clients on this machine that request localhost without a proxy; set "
+                "http.metrics: public to serve it to everyone"
             )
             raise HttpError(403, sentence)
         return await handler(request)
@@ -93,7 +93,7 @@ def site(
     api: Iterable[Route] = (),
     websocket: str = "/ws",
 ) -> Site:
-    """The routes of one listener. ``websocket``: the path of its WebSocket."""
+    """Build the site for one listener. ``websocket`` is the path of its WebSocket endpoint."""
     routes = [Route("GET", "/healthz", answer(healthy)), Route("GET", "/readyz", answer(ready))]
     if metrics is not None:
         routes.append(Route("GET", "/metrics", metrics))

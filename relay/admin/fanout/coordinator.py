@@ -1,11 +1,10 @@
-"""Any node of a cluster answers for all: each is asked, within a time, and their answers become one.
+"""Sends an admin request to all the nodes it concerns, so that any node can answer for the whole cluster.
 
-    Desk ─▶ Everywhere ─┬─▶ the part of this node
-                        └─▶ ``errands`` ══▶ the same on each other node
-                ◀── ``merging``: sums, lists, and which nodes did not answer
+    AdminDispatcher ─▶ FanoutCoordinator ─┬─▶ the local handler
+                                          └─▶ ``remote_requests`` ══▶ the handler on each other node
 
-The table says for each operation which nodes carry it out (``nodes``), and for each field of a reply how it is merged;
-``joined_pages`` makes one page of those of all nodes.
+``Operation.nodes`` selects the nodes, and each has a time limit to respond. ``merge`` combines the replies field by
+field, and ``merge_pages`` combines paginated lists. The result names the nodes that did not respond.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ Asked = TypeVar("Asked", bound=Request)
 Answered = TypeVar("Answered", bound=Reply)
 Part = Callable[[Any, "Caller"], Any]
 Answers = dict[int, Reply | errors.RelayError]
-"""By the node's number. An error says why one did not answer, or ``NotFound``: it has nothing of what was asked."""
+"""Replies by node number. ``NotFound`` means that the node has no matching data; other errors, that it failed."""
 
 ALL: Final = "all"
 HERE: Final = "here"
@@ -44,10 +43,15 @@ LEADER: Final = "leader"
 
 
 class FanoutCoordinator:
-    """One per node. ``members`` gives the numbers of all nodes that should be there, as far as that is known.
-    ``first``: the node has workers, and that one speaks for it; 0: it has none. Without ``cluster`` all others are
-    workers, which are shown as nodes; in one, the workers of a node go by its number. ``leader`` gives the
-    number of the one that leads, 0 where none is known."""
+    """Chooses the nodes that run an operation, queries them and merges their replies.
+
+    Args:
+        members: Returns the numbers of all nodes that are expected to be up, as far as they are known.
+        first: The number of the worker that represents this node, or 0 if the node has no workers.
+        leader: Returns the leader's node number, or 0 if it is unknown.
+        cluster: Whether the node is in a cluster, where workers are reported under their node's number. Otherwise every
+            peer is a worker and is shown as a separate node.
+    """
 
     def __init__(
         self,
@@ -66,11 +70,11 @@ class FanoutCoordinator:
         self._leader = leader
 
     def configure(self, config: Api) -> None:
-        """Take other limits."""
+        """Apply new limits."""
         self._config = config
 
     def alone(self, operation: Operation[Any, Any], request: Request) -> bool:
-        """Whether this process carries it out without the others."""
+        """Return True if this process can handle the request on its own."""
         if operation.nodes == PROCESS:
             return not self._first and not getattr(request, "node", "")
         if operation.nodes == LEADER:
@@ -79,19 +83,22 @@ class FanoutCoordinator:
         return operation.nodes == HERE and (operation.permission == "publish" or not self._passes())
 
     def _passes(self) -> bool:
-        """Whether this is a worker, and another one speaks for the node."""
+        """Return True if this process is a worker and another worker represents the node."""
         elsewhere = self._hub.elsewhere
         return self._first > 0 and elsewhere is not None and elsewhere.node != self._first
 
     async def carry_out(
         self, operation: Operation[Asked, Answered], request: Asked, caller: Caller, part: Part
     ) -> Answered:
-        """The reply of all nodes that are meant. ``part`` does what concerns this one. Raises ``RelayError``."""
+        """Run the operation on every target node and return the merged reply, or raise ``RelayError``.
+
+        ``part`` is the local handler.
+        """
         own, nodes = self.chosen(operation, request)
         errand = FanoutRequest(self._hub, self._config.nodes_timeout_s, operation, caller, part, own)
         answers = await errand.ask(nodes, request)
         replies = _replies(answers, own)
-        reply: Any  # the operation's own
+        reply: Any  # The operation's reply type.
         if operation.pages is None or len(replies) == 1:
             reply = merged(replies)
         else:
@@ -107,9 +114,14 @@ class FanoutCoordinator:
         return settled
 
     def chosen(self, operation: Operation[Any, Any], request: Request) -> tuple[int, dict[int, NodeInfo | None]]:
-        """This node's number, 0 where there are no others, and the nodes that are meant, None for this one.
+        """Select the nodes that a request is for.
 
-        Raises ``NotFound``, and ``BadBody`` for all where only one can be asked.
+        Returns:
+            This node's number (0 if it is standalone), and the target nodes by number, with None for this node.
+
+        Raises:
+            NotFound: If the request names an unknown node.
+            BadBody: If it asks for all nodes but the operation applies to only one.
         """
         named, elsewhere = getattr(request, "node", ""), self._hub.elsewhere
         own = 0 if elsewhere is None else elsewhere.node
@@ -120,18 +132,18 @@ class FanoutCoordinator:
             }
         together = operation.nodes in (ALL, PROCESS) or issubclass(operation.reply, FromNodes)
         if self._first and not named and together and operation.nodes in ("one", PROCESS):
-            named = str(self._first) if self._cluster else ALL if operation.nodes == "one" else ""  # all its workers
+            named = str(self._first) if self._cluster else ALL if operation.nodes == "one" else ""  # all workers
         known: dict[int, NodeInfo | None] = {}
         if elsewhere is not None and not named and operation.nodes in (HERE, "one") and self._passes():
             found = next((each for each in elsewhere.others() if each.node == self._first), None)
             return own, {self._first: found or NodeInfo(self._first, 0, ())}
         if elsewhere is not None and (named or operation.nodes in (ALL, PROCESS)):
             known |= {each: NodeInfo(each, 0, ()) for each in self._members()}
-            # A worker that is gone is started anew, or its node is missing.
+            # Skip dead workers: either they are being restarted, or their whole node is reported missing.
             known |= {each.node: each for each in elsewhere.others() if each.bit or not worker_of(each.node)}
         known[own] = None
         if named == ALL and not issubclass(operation.reply, FromNodes):
-            raise errors.BadBody(f"node: {operation.name} is about one node at a time")
+            raise errors.BadBody(f"node: {operation.name} applies to one node at a time")
         if named not in ("", ALL):
             known = {
                 node: each for node, each in known.items()
@@ -143,7 +155,7 @@ class FanoutCoordinator:
 
 
 class FanoutRequest:
-    """One operation, for one caller, on any nodes. ``own``: the number of this one."""
+    """One caller's operation in progress on a set of nodes. ``own`` is this node's number."""
 
     def __init__(
         self, hub: Hub, timeout_s: float, operation: Operation[Any, Any], caller: Caller, part: Part, own: int
@@ -157,12 +169,18 @@ class FanoutRequest:
         self._nodes: Mapping[int, NodeInfo | None] = {}
 
     async def ask(self, nodes: Mapping[int, NodeInfo | None], request: Request) -> Answers:
-        """What each of ``nodes`` answers, all asked at once. Raises what this one refuses."""
+        """Send ``request`` to all ``nodes`` concurrently and collect their replies.
+
+        An error from the local handler is raised, except for ``NotFound``.
+        """
         self._nodes = nodes
         return await self.ask_again(dict.fromkeys(nodes, (request, ())))
 
     async def ask_again(self, requests: Mapping[int, tuple[Request, tuple[str, ...]]]) -> Answers:
-        """The same with a request for each node, and of a list the rows that are wanted; none: as the request says."""
+        """Send a separate request to each node.
+
+        Each request is paired with the names of the list rows to return. An empty tuple does not restrict them.
+        """
         waiting = {
             node: self._begin(other, *requests[node]) for node in requests if (other := self._nodes[node]) is not None
         }
@@ -174,7 +192,7 @@ class FanoutRequest:
                 answers[node] = await self._answer(node, deferred)
         finally:
             for deferred in waiting.values():
-                # Where this node refuses, nobody wants the others' answers, or their errors.
+                # If the local handler failed, the remaining replies and errors are no longer needed.
                 deferred.addErrback(lambda failure: None).cancel()
         return answers
 
@@ -205,12 +223,12 @@ class FanoutRequest:
         except errors.RelayError as error:
             return error
         except msgspec.MsgspecError as error:
-            return errors.Unsupported(f"it runs another version, whose answer cannot be read: {error}")
+            return errors.Unsupported(f"it runs a different version, and its reply cannot be decoded: {error}")
         return placed(reply, str(node_of(node)))
 
 
 def _replies(answers: Answers, own: int) -> list[Reply]:
-    """Those that have something, this node's first. Raises ``RelayError`` when there is none."""
+    """Return the successful replies, this node's first. Raise ``RelayError`` if there are none."""
     found = [answers[node] for node in sorted(answers, key=lambda node: (node != own, node))]
     replies = [each for each in found if isinstance(each, Reply)]
     if replies:
@@ -223,7 +241,7 @@ def _replies(answers: Answers, own: int) -> list[Reply]:
 
 
 def _missing(answers: Answers) -> dict[int, str]:
-    """Nodes that did not answer, or not with all their workers, and why."""
+    """Return the reason for each node that did not respond, or that has a worker that did not."""
     found: dict[int, str] = {}
     for process, each in sorted(answers.items()):
         if not isinstance(each, Reply | errors.NotFound):

@@ -1,4 +1,4 @@
-"""What the answers of several nodes become: one, by the rule that each field of a reply has (``table.row.Merged``)."""
+"""Merges replies from several nodes, using the rule declared for each field (``relay.admin.schema.base.Merged``)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Rule = Callable[[Sequence[Any]], Any]
 
 
 def merged(replies: Sequence[R]) -> R:
-    """One of ``replies``, at least one; the first that has something counts where a field has one value."""
+    """Merge one or more replies. For a single-valued field, the first non-empty value wins."""
     first = replies[0]
     if len(replies) == 1:
         return first
@@ -26,7 +26,10 @@ def merged(replies: Sequence[R]) -> R:
 
 
 def placed(reply: R, node: str) -> R:
-    """``reply``, which nobody else has, with the node that gave it in its rows."""
+    """Record ``node`` as the origin of ``reply`` and its rows.
+
+    The frozen struct is modified in place, so it must not be shared.
+    """
     for name, inner in _places(type(reply)):
         value = getattr(reply, name)
         if inner is None:
@@ -46,7 +49,7 @@ def _rules(kind: type[Reply]) -> tuple[tuple[str, Rule], ...]:
 
 @functools.cache
 def _places(kind: type[Reply]) -> tuple[tuple[str, type[Reply] | None], ...]:
-    """Fields that name the node (None), and those with structs that have some."""
+    """Return the fields that hold a node number (paired with None) or contain structs that do (with their type)."""
     found: list[tuple[str, type[Reply] | None]] = []
     for each in _fields(kind):
         if _extra(each)["number"] == _NUMBER:
@@ -79,7 +82,7 @@ assert NODE.extra is not None and NODES.extra is not None
 _NUMBER: Final = NODE.extra["number"]
 
 
-# --- the rules ----------------------------------------------------------------------------------------------------
+# --- merge rules -------------------------------------------------------------------------------------------------
 
 
 def _first(values: Sequence[Any]) -> Any:
@@ -87,7 +90,7 @@ def _first(values: Sequence[Any]) -> Any:
 
 
 def _series(fold: Callable[[Iterable[Any]], Any]) -> Rule:
-    """``fold`` for numbers, and for series of them one by one from their ends."""
+    """Return a rule that applies ``fold`` to numbers, or element-wise to series aligned at their ends."""
 
     def rule(values: Sequence[Any]) -> Any:
         if not isinstance(values[0], tuple):
@@ -113,12 +116,12 @@ def _rows(values: Sequence[Any]) -> Any:
 
 
 def key(row: Reply) -> Key:
-    """Rows of several nodes that have the same are about the same thing."""
+    """Return a row's identity. Rows from different nodes with the same key describe the same object."""
     return getattr(row, row.__struct_fields__[0]), getattr(row, "realm", "")
 
 
 def same_rows(kind: type[Reply], name: str) -> bool:
-    """Whether what stands in a list may be on several nodes."""
+    """Return True if the same row of the list field ``name`` can come from several nodes."""
     return dict(_rules(kind))[name] is _rows
 
 

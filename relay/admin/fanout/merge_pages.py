@@ -1,11 +1,12 @@
-"""One page of a list, out of a page of each node.
+"""Merges one page of a list from each node into a single page.
 
-Each node sends its first rows behind the same place; sorted together, they are right as far as the node that has come
-least far. So a page of 50 costs 50 rows of each node, and the place where the next one begins means the same to all
-nodes: it stays right whatever comes and goes, and whichever node is asked next.
+Every node returns its first rows after the same cursor. Sorted together, the rows are complete up to the earliest point
+at which a node's page ended. A page of 50 therefore costs 50 rows from each node. The next cursor means the same on
+every node, so it stays valid when rows come and go and whichever node receives the next request.
 
-By a count, a row stands where the node has it that has most of it. Rows that another node has further behind are looked
-up there by name, because their counts are sums; one that turns out to stand further in front was on a page before.
+When the list is sorted by a count, a row's position is set by the node with the highest count for it. The displayed
+count is a sum, so the row is also fetched by name from nodes that rank it beyond their page. If it turns out to rank
+before the cursor on one of them, it was on an earlier page and is skipped.
 """
 
 from __future__ import annotations
@@ -22,20 +23,22 @@ from relay.admin.schema.base import PAGE_MAX, Pages, Reply
 from relay.errors import RelayError
 
 ROUNDS_MAX: Final = 10
-"""Where all that the nodes send was on pages before; then a page is empty, and another one follows."""
+"""How many rounds of already-seen rows to skip before returning an empty page with a cursor."""
 
 Answers = Mapping[int, Reply | RelayError]
-"""By the number of the node."""
+"""Replies by node number."""
 Ask = Callable[[Mapping[int, tuple[Any, tuple[str, ...]]]], Awaitable[Answers]]
-"""Sends each node a request, with the names of the rows that are wanted, or none. Any: the operation's own request."""
+"""Sends each node a request, optionally restricted to the named rows."""
 
 
 async def join(
     pages: Pages, request: Any, answers: Answers, ask: Ask, turn: Callable[[], Awaitable[object]]
 ) -> Any:
-    """One reply with the rows of ``answers`` in order, and no more than a page. ``turn()`` lets others have theirs.
+    """Return one reply containing at most a page of the rows in ``answers``, in order.
 
-    Any: the operation's own request and reply.
+    Args:
+        ask: Sends follow-up requests to the nodes.
+        turn: Yields to the reactor.
     """
     order = getattr(request, "order", "")
     column = pages.ranks.get(order, "")
@@ -48,11 +51,11 @@ async def join(
     if not hasattr(replies[0], "next"):
         reply = merged(replies)
         return structs.replace(reply, **{pages.rows: tuple(sorted(getattr(reply, pages.rows), key=place))})
-    # The rows are merged below, as many as a page has.
+    # Leave out the rows here. Only those that fit on the page are merged, below.
     reply = merged([structs.replace(each, **{pages.rows: ()}) for each in replies])
     after = place_after(request.after, bool(column), pages.tie)
     if column and not after[0]:
-        after = place_after("", True, pages.tie)  # from an earlier version: the nodes know what it means
+        after = place_after("", True, pages.tie)  # An older version's cursor; the nodes interpret it.
     spread = bool(column) and same_rows(type(reply), pages.rows)
     for number in range(ROUNDS_MAX):
         rows, places, end = await _read(pages, answers, place, turn)
@@ -88,8 +91,12 @@ async def join(
 async def _read(
     pages: Pages, answers: Answers, place: Callable[[Any], Place], turn: Callable[[], Awaitable[object]]
 ) -> tuple[dict[int, dict[Key, Any]], dict[Key, Place], tuple[Place, Any] | None]:
-    """The rows of each node by their keys, where each stands first, and the last row of the node that has come least
-    far; None: no node has more."""
+    """Index the rows of each node's page.
+
+    Returns:
+        Each node's rows by key; the earliest position of each key; and the position and last row of the page that ends
+        earliest, or None if no node has more rows.
+    """
     rows: dict[int, dict[Key, Any]] = {}
     places: dict[Key, Place] = {}
     last: list[tuple[Place, Any]] = []
@@ -106,7 +113,7 @@ async def _read(
 
 
 def _stand(places: dict[Key, Place], table: Mapping[Key, Any], place: Callable[[Any], Place]) -> None:
-    """Note where each row stands first."""
+    """Record the earliest position of each row in ``places``."""
     for name, row in table.items():
         at = place(row)
         if name not in places or at < places[name]:
@@ -116,7 +123,7 @@ def _stand(places: dict[Key, Place], table: Mapping[Key, Any], place: Callable[[
 async def _look_up(
     pages: Pages, request: Any, rows: Mapping[int, MutableMapping[Key, Any]], wanted: Iterable[Key], ask: Ask
 ) -> None:
-    """Add to ``rows`` those of ``wanted`` that a node has further behind."""
+    """Fetch the rows in ``wanted`` that were not on a node's page, and add them to ``rows``."""
     missing = {node: [each[0] for each in wanted if each not in table] for node, table in rows.items()}
     plain = structs.replace(request, after="", limit=PAGE_MAX)
     while missing := {node: names for node, names in missing.items() if names}:

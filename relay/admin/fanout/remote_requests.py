@@ -1,11 +1,11 @@
-"""What nodes ask one another for operators: an operation and its request, carried out there for who asks here.
+"""Forwards admin requests between nodes.
 
-    Everywhere ── ``ask`` ─▶ IElsewhere.pull (target ``operate``) ══▶ IHere.pull ─▶ Errands.pull ─▶ Desk
-              ◀── the reply as MessagePack, in pieces, or an error ═══════════════════════◀─┘
+    ``ask`` ─▶ internode call (target ``operate``) ══▶ RemoteRequestHandler.pull ─▶ AdminDispatcher
+            ◀── the MessagePack reply in chunks, or an error ══════◀─┘
 
-Who may is decided where it is asked; what the caller may see goes along. Nodes of earlier versions say nothing of
-``ERRANDS`` when they introduce themselves, and are asked only what they know: to change sessions, as
-``RemoteRequestHandler.tell``.
+The node that receives the original request checks authorization, and sends the caller's realm and name permissions
+along. Older nodes do not advertise ``ERRANDS`` in their handshake. They are sent only the operations they support,
+which are those that change sessions (see ``RemoteRequestHandler.tell``).
 """
 
 from __future__ import annotations
@@ -38,16 +38,21 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.admin.errands")
 
 PIECE_BYTES: Final = 131_072
-"""Of a reply in one frame: messages of clients wait behind it on the same link."""
+"""The maximum size of a reply chunk. Client messages share the link and have to wait for each chunk."""
 REALM: Final = "-"
-"""A link wants one; that of the caller is in the errand, and may be empty."""
+"""A placeholder, because links require a realm. The caller's realm is in the request body and may be empty."""
 
 Heard = Callable[[Message], object]
 
 
 class RemoteRequest(msgspec.Struct, array_like=True, frozen=True):
-    """The body of a question. ``may``: the caller's permit, for ``user``. ``only``: of a list, the rows with these
-    names, however it goes on. Later versions may add to it."""
+    """The body of a forwarded request. Later versions may append fields.
+
+    Attributes:
+        may: The caller's permissions, as patterns by action.
+        user: The user that the permissions apply to.
+        only: For a list, the names of the rows to return, regardless of pagination.
+    """
 
     request: msgspec.Raw
     who: str
@@ -63,7 +68,7 @@ _encode: Final = msgspec.msgpack.encode
 
 
 def question(operation: Operation[Any, Any], request: Request, caller: Caller, only: tuple[str, ...] = ()) -> Message:
-    """What other nodes are asked. Any: one of all."""
+    """Encode a request as a message for other nodes."""
     permit, user = caller.may.permit, caller.may.user
     may: dict[str, tuple[str, ...]] = {action: getattr(permit, action) for action in ACTIONS}
     errand = RemoteRequest(msgspec.Raw(_encode(request)), caller.who, caller.address, caller.realm, may, user, only)
@@ -71,7 +76,15 @@ def question(operation: Operation[Any, Any], request: Request, caller: Caller, o
 
 
 def ask(hub: Hub, node: int, message: Message, timeout_s: float, whole: bool) -> Deferred[bytes]:
-    """The reply of ``node``, a bit. Fails with a ``RelayError``. ``whole``: it is not to stop when nobody waits."""
+    """Send a request to another node.
+
+    Args:
+        node: The node's bit in a node bitmask.
+        whole: Let the operation run to completion even after a timeout or cancellation.
+
+    Returns:
+        A Deferred that fires with the encoded reply or fails with a ``RelayError``.
+    """
     elsewhere = hub.elsewhere
     assert elsewhere is not None
     pieces: list[bytes] = []
@@ -116,7 +129,13 @@ def follow(
     each: Callable[[bytes], object],
     ended: Callable[[errors.RelayError | None], object],
 ) -> Callable[[], None]:
-    """Have ``node``, a bit, carry out what goes on. ``ended`` hears when it does not, None: its link is lost."""
+    """Start a streaming operation on another node, and return a function that stops it.
+
+    Args:
+        node: The node's bit in a node bitmask.
+        each: Called with each encoded reply.
+        ended: Called with the error that ended the stream, or with None if the link was lost.
+    """
 
     def heard(answer: Message | None) -> None:
         if answer is None:
@@ -131,7 +150,7 @@ def follow(
 
 
 def error_in(answer: Message) -> errors.RelayError:
-    """What a frame of the kind error says."""
+    """Decode an error frame into an exception."""
     return errors.from_wire(
         answer.get(kinds.ERROR_CODE, 0), answer.body.decode("utf-8", "replace"),
         temporary=answer.get(kinds.TEMPORARY, False), outcome=answer.get(kinds.OUTCOME, "unknown"),
@@ -140,17 +159,17 @@ def error_in(answer: Message) -> errors.RelayError:
 
 @implementer(IRemoteAdmin)
 class RemoteRequestHandler:
-    """Carries out what other nodes ask. ``workers``: they are processes of this one."""
+    """Runs admin requests forwarded by other nodes. ``workers`` is True if they are workers of the same node."""
 
     def __init__(self, desk: AdminDispatcher, workers: bool = False) -> None:
         self._desk = desk
         self._workers = workers
 
     def pull(self, message: Message, reply: Heard) -> Callable[[], None]:
-        """Carry out an operation; what stops that. Raises ``RelayError``."""
+        """Start a forwarded operation and return a function that cancels it. Raise ``RelayError`` if it is invalid."""
         operation = OPERATIONS.get(message.name)
         if operation is None or (operation.nodes == "here" and not self._workers):
-            raise errors.Unsupported(f"this node's version does not carry out {message.name!r} for other nodes")
+            raise errors.Unsupported(f"this node's version does not support {message.name!r} from other nodes")
         try:
             errand = _ERRAND.decode(message.body)
             request = msgspec.msgpack.decode(errand.request, type=operation.request)
@@ -168,7 +187,7 @@ class RemoteRequestHandler:
     ) -> None:
         try:
             if operation.follows:
-                # One reply after the other, until nobody listens.
+                # Stream replies until the requesting node cancels.
                 async with aclosing(self._desk.follow(operation, request, caller)) as replies:
                     async for each in replies:
                         reply(Message(kinds.REPLY, "", _encode(each), kinds.MSGPACK, kinds.MORE))
@@ -178,8 +197,8 @@ class RemoteRequestHandler:
             reply(error_message(error, 0))
         except CancelledError:
             return
-        except Exception:  # noqa: BLE001 - it costs this question alone
-            log.failure("{operation} for another node", operation=operation.name)
+        except Exception:  # noqa: BLE001 - a bug must fail only this request
+            log.failure("{operation} failed for another node", operation=operation.name)
             reply(error_message(errors.InternalError(), 0))
         else:
             last = max(0, len(body) - 1) // PIECE_BYTES * PIECE_BYTES
@@ -188,12 +207,12 @@ class RemoteRequestHandler:
                 reply(Message(kinds.REPLY, "", body[at : at + PIECE_BYTES], kinds.MSGPACK, flags))
 
     def tell(self, realm: str, name: str, text: str) -> Deferred[int]:
-        """The same for a node of an earlier version: how many sessions were changed."""
+        """Run a request from an older node, and return the number of sessions changed."""
 
         async def change() -> int:
             operation = OPERATIONS.get(name)
             if operation is None or operation.reply is not SessionsChanged:
-                raise errors.Unsupported(f"this node's version does not carry out {name!r} for other nodes")
+                raise errors.Unsupported(f"this node's version does not support {name!r} from other nodes")
             request = msgspec.json.decode(text, type=operation.request)
             reply: SessionsChanged = await self._desk.carry_out(
                 operation, request, Caller(who="another node", realm=realm, relayed=True)
@@ -206,12 +225,12 @@ class RemoteRequestHandler:
 def tell_older(
     hub: Hub, node: int, operation: Operation[Any, Any], request: Request, realm: str
 ) -> Deferred[Reply]:
-    """Have a node of an earlier version change its sessions, one realm after the other where all are meant."""
+    """Ask an older node to change sessions. If ``realm`` is "", send one request per realm."""
 
     async def change() -> Reply:
         if operation.reply is not SessionsChanged:
             raise errors.Unsupported(
-                f"it runs an earlier version, which does not carry out {operation.name} for other nodes"
+                f"it runs an earlier version, which does not support {operation.name} from other nodes"
             )
         text, changed = msgspec.json.encode(request).decode(), 0
         for each in [realm] if realm else {"default", *hub.realms}:
@@ -233,11 +252,11 @@ def _tell(hub: Hub, realm: str, target: Target) -> Deferred[int]:
             found.callback(tally.reached)
 
     assert hub.elsewhere is not None
-    # As a push: a node that has no room for one refuses it, and drops others.
+    # Sent as a push, because an overloaded node rejects pushes but silently drops other kinds.
     if not hub.elsewhere.tell(realm, target, Message(kinds.PUSH, target.name), None, heard):
         found.errback(errors.Unavailable("it cannot be reached"))
     return found
 
 
 def _nothing() -> None:
-    """What changes something is done to its end."""
+    """Ignore a cancellation: operations that change state always run to completion."""

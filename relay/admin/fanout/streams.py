@@ -1,4 +1,4 @@
-"""An operation that goes on, on all other nodes: begun on each as soon as it is there, and again after a loss."""
+"""Runs a streaming admin operation on all other nodes, including those that join or reconnect later."""
 
 from __future__ import annotations
 
@@ -23,7 +23,14 @@ LOOK_S: Final = 1.0
 
 
 class FanoutStream:
-    """``heard(node, reply)`` gets each reply, packed, with the node's number. ``missing``: nodes that give it none."""
+    """Keeps a streaming operation running on the other nodes.
+
+    Args:
+        heard: Called with the node number and each encoded reply.
+
+    Attributes:
+        missing: The nodes that are not currently delivering replies.
+    """
 
     def __init__(
         self,
@@ -42,19 +49,22 @@ class FanoutStream:
         self._heard = heard
         self._running: dict[int, Callable[[], None]] = {}
         self._failed: set[int] = set()
-        """Nodes that have refused, or say what this version cannot read."""
+        """Nodes that rejected the request, or whose replies this version cannot decode."""
         self._call: TimerCall | None = None
         self.missing: tuple[str, ...] = ()
 
     def look(self) -> None:
-        """Begin where it does not run. Raises ``NotFound``, the first time."""
+        """Start the stream on each node where it is not running, and schedule the next check.
+
+        The first call raises ``NotFound`` if the request names an unknown node.
+        """
         nodes, missing = dict[int, NodeInfo | None](), list[str]()
         try:
             _, nodes = self._everywhere.chosen(self._operation, self._request)
         except NotFound:
             if self._call is None:
                 raise
-            missing.append(getattr(self._request, "node", ""))  # it was there, and may come back
+            missing.append(getattr(self._request, "node", ""))  # The node has left, but may come back.
         for node, other in nodes.items():
             if other is None:
                 continue
@@ -78,7 +88,7 @@ class FanoutStream:
         try:
             self._heard(node, reply)
         except msgspec.MsgspecError:
-            self._failed.add(node)  # the link to it lives on
+            self._failed.add(node)  # Do not let the error close the link.
 
     def _ended(self, node: int, error: RelayError | None) -> None:
         self._running.pop(node, None)
@@ -86,7 +96,7 @@ class FanoutStream:
             self._failed.add(node)
 
     def stop(self) -> None:
-        """Hear no more."""
+        """Stop the stream on all nodes."""
         if self._call is not None:
             self._call.cancel()
         running, self._running = self._running, {}

@@ -1,7 +1,7 @@
-"""The table of operations over gRPC.
+"""The gRPC front end of the admin operations.
 
-    operations ─▶ schema ─▶ docs/relay.proto, reflection        one method an operation, one message a struct
-                    └─▶ values ─▶ service ─▶ desk               messages to requests, replies to messages
-
-``health`` and ``reflection`` are the services that tools and load balancers expect. The transport is ``relay.http2``.
+``schema`` derives the Protocol Buffers definition (``docs/relay.proto``), with one method per operation and one message
+per struct. ``convert`` translates between messages and structs, ``service`` routes calls to the dispatcher, and
+``error_details`` encodes errors. ``health`` and ``reflection`` are the standard services that load balancers and tools
+expect. The transport is ``relay.http2``.
 """

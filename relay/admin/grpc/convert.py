@@ -1,9 +1,9 @@
-"""Requests and replies of the table as messages of Protocol Buffers, and back.
+"""Converts between Protocol Buffers messages and the admin API's request and reply structs.
 
-    bytes ─▶ google.protobuf ─▶ plain values ─▶ msgspec.convert ─▶ Request       checked as those of the HTTP API are
+    bytes ─▶ google.protobuf ─▶ plain values ─▶ msgspec.convert ─▶ Request       validated as in the HTTP API
     Reply ─▶ plain values ─▶ google.protobuf ─▶ bytes
 
-What a message has and the request does not is refused, as over HTTP: a newer program would be misunderstood otherwise.
+Unknown fields are rejected, as they are over HTTP, because ignoring them would misread a newer client's request.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Turn = Callable[[Any], Any]
 
 
 class ProtobufConverter:
-    """What reads requests and writes replies; each struct's part is made once, for all that have it inside."""
+    """Builds request decoders and reply encoders. Each struct's converter is built once and shared."""
 
     def __init__(self, classes: GeneratedClasses) -> None:
         self._classes = classes
@@ -34,8 +34,10 @@ class ProtobufConverter:
         self._writing: dict[type, Turn] = {}
 
     def reader(self, struct: type[msgspec.Struct]) -> Callable[[bytes], Any]:
-        """What makes a request of a message. It raises ``BadBody``, and ``msgspec.ValidationError`` as for the HTTP
-        API."""
+        """Return a function that decodes a message into ``struct``.
+
+        The function raises ``BadBody`` for a malformed message and ``msgspec.ValidationError`` for invalid values.
+        """
         made, turn = self._classes[struct.__name__], self._from(struct)
 
         def read(data: bytes) -> Any:
@@ -48,7 +50,7 @@ class ProtobufConverter:
         return read
 
     def writer(self, struct: type[msgspec.Struct]) -> Callable[[Any], bytes]:
-        """What makes a message of a reply."""
+        """Return a function that encodes ``struct`` as a message."""
         made, turn = self._classes[struct.__name__], self._to(struct)
 
         def write(reply: Any) -> bytes:
@@ -60,7 +62,7 @@ class ProtobufConverter:
     # --- messages to plain values ---------------------------------------------------------------------------------
 
     def _from(self, struct: type) -> Turn:
-        """What makes plain values of a message of ``struct``."""
+        """Return a function that converts the message for ``struct`` to plain values."""
         if struct in self._reading:
             return self._reading[struct]
         turns: dict[int, tuple[str, Turn | None]] = {}
@@ -73,14 +75,14 @@ class ProtobufConverter:
                 found[name] = value if turn is None else turn(value)
             if len(unknown := UnknownFieldSet(message)):
                 numbers = ", ".join(str(each.field_number) for each in unknown)
-                raise BadBody(f"{struct.__name__} has no field {numbers}; is the program newer than this node?")
+                raise BadBody(f"{struct.__name__} has no field {numbers}; is the client newer than this node?")
             return found
 
         self._reading[struct] = read
         for field, written in fields_of(struct):
             shape = bare(field.type)
             turns[written.number] = field.name, self._turn_from(field.name, shape)
-            # Nothing says that a list is empty or a number 0; who leaves out a text or a message has forgotten it.
+            # Protocol Buffers omits empty lists and zeros, so fill them in. A missing string or message is an error.
             if field.required and written.label in ("repeated", "map"):
                 absent[field.name] = {} if written.label == "map" else []
             elif field.required and isinstance(shape, inspect.BoolType | inspect.IntType | inspect.FloatType):
@@ -88,7 +90,7 @@ class ProtobufConverter:
         return read
 
     def _turn_from(self, name: str, shape: inspect.Type) -> Turn | None:
-        """What turns a value of that shape; None: it stays as it is."""
+        """Return the converter for incoming values of type ``shape``, or None if they need no conversion."""
         match shape:
             case inspect.AnyType():
                 return partial(_json, name)
@@ -104,10 +106,10 @@ class ProtobufConverter:
                 return dict if turn is None else partial(_each, turn)
         return None
 
-    # --- structs to the arguments of messages ---------------------------------------------------------------------
+    # --- structs to message arguments ----------------------------------------------------------------------------
 
     def _to(self, struct: type) -> Turn:
-        """What makes the arguments for a message of what ``struct`` holds."""
+        """Return a function that converts ``struct`` to keyword arguments for its message class."""
         if struct in self._writing:
             return self._writing[struct]
         turns: list[tuple[str, Turn | None]] = []
@@ -125,7 +127,7 @@ class ProtobufConverter:
         return write
 
     def _turn_to(self, shape: inspect.Type) -> Turn | None:
-        """As ``_turn_from``, the other way."""
+        """Return the converter for outgoing values of type ``shape``, or None if they need no conversion."""
         match shape:
             case inspect.AnyType():
                 return _json_text
@@ -155,9 +157,9 @@ def _json_text(value: Any) -> str:
 
 
 def _json(name: str, text: str) -> Raw:
-    """JSON as it came, once it is known to be some. Raises ``BadBody``."""
+    """Check that ``text`` is valid JSON and return it undecoded. Raise ``BadBody`` if it is not."""
     try:
         return msgspec.json.decode(text, type=Raw)
     except (msgspec.DecodeError, RecursionError) as error:
-        hint = "; plain text belongs into the field text" if name == "body" else ""
+        hint = "; put plain text in the field text" if name == "body" else ""
         raise BadBody(f"{name} is not JSON text: {error}{hint}") from None

@@ -1,8 +1,9 @@
-"""Errors with what programs need to decide: as trailers, and as ``google.rpc.ErrorInfo``, which the libraries of most
-languages read by themselves.
+"""Encodes errors as gRPC statuses with machine-readable details.
 
-Source: https://github.com/googleapis/googleapis, ``google/rpc/status.proto`` and ``error_details.proto``; its bytes
-travel in the trailer ``grpc-status-details-bin``.
+The details are sent both as plain trailers and as ``google.rpc.ErrorInfo``, which most gRPC libraries decode
+automatically from the ``grpc-status-details-bin`` trailer.
+
+Source: https://github.com/googleapis/googleapis, ``google/rpc/status.proto`` and ``error_details.proto``.
 """
 
 from __future__ import annotations
@@ -24,13 +25,13 @@ CODES: Final[dict[str, int]] = {
     errors.Conflict.label: status.ALREADY_EXISTS, errors.LimitExceeded.label: status.RESOURCE_EXHAUSTED,
     errors.ApplicationError.label: status.UNKNOWN,
 }  # fmt: skip
-"""Where gRPC has a better word than that for the HTTP status."""
+"""Errors for which gRPC has a more precise code than the one derived from the HTTP status."""
 
 _INFO: Final = MessageDefinition("ErrorInfo", (
     Field(1, "reason", "string"), Field(2, "domain", "string"), Field(3, "metadata", "string", "map"),
 ))  # fmt: skip
 FILE: Final = File("google/rpc/error_details.proto", "google.rpc", (_INFO,), None)
-"""For reflection: tools show the details by it."""
+"""Served by reflection, so that tools can display the details."""
 _STATUS: Final = (
     MessageDefinition("Status", (
         Field(1, "code", "int32"), Field(2, "message", "string"), Field(3, "details", "Any", "repeated"),
@@ -41,7 +42,7 @@ _classes: Final = GeneratedClasses(FILE, File("google/rpc/status.proto", "google
 
 
 def ended(problem: Problem) -> status.GrpcError:
-    """A problem as gRPC says it."""
+    """Convert a problem to a gRPC error with details."""
     name = problem.type.removeprefix(problems.ERROR)
     code = CODES.get(name) or status.OF_HTTP.get(problem.status, status.INTERNAL)
     said = {

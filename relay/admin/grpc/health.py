@@ -1,6 +1,6 @@
-"""``grpc.health.v1.Health``: whether the node takes work, for load balancers and ``grpc_health_probe``.
+"""The standard gRPC health service (``grpc.health.v1.Health``), for load balancers and ``grpc_health_probe``.
 
-Source: https://github.com/grpc/grpc/blob/master/doc/health-checking.md. It needs no key, as ``/readyz`` does not.
+Like ``/readyz``, it needs no API key. Source: https://github.com/grpc/grpc/blob/master/doc/health-checking.md.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from relay.wire.protobuf import Enumeration, Field, File, GeneratedClasses, Mess
 
 SERVING, NOT_SERVING, SERVICE_UNKNOWN = 1, 2, 3
 LOOK_S: Final = 1.0
-"""How often the state is looked at for who watches it."""
+"""The poll interval of ``Watch``."""
 
 FILE: Final = File(
     "grpc/health/v1/health.proto",
@@ -41,7 +41,7 @@ FILE: Final = File(
 
 
 class Health:
-    """``services``: the names of those that are here; '' is the node itself."""
+    """Reports whether the node is ready, for any name in ``services`` or for "", the node as a whole."""
 
     def __init__(self, ready: Callable[[], bool], services: Collection[str], wheel: TimerWheel) -> None:
         self._ready = ready
@@ -50,7 +50,7 @@ class Health:
         self._classes = GeneratedClasses(FILE)
 
     def _state(self, message: bytes) -> int:
-        """The status of the service that ``message`` asks about."""
+        """Return the status of the service named in ``message``."""
         try:
             service = self._classes["HealthCheckRequest"].FromString(message).service
         except DecodeError:
@@ -64,14 +64,14 @@ class Health:
         return data
 
     async def check(self, request: Request, message: bytes) -> bytes:
-        """The state now."""
+        """Return the current status."""
         state = self._state(message)
         if state == SERVICE_UNKNOWN:
-            raise status.GrpcError(status.NOT_FOUND, f"the services here are {', '.join(self._services)}")
+            raise status.GrpcError(status.NOT_FOUND, f"unknown service; available: {', '.join(self._services)}")
         return self._answer(state)
 
     async def watch(self, request: Request, message: bytes) -> AsyncGenerator[bytes, None]:
-        """The state, and each change of it."""
+        """Yield the current status, and then every change."""
         last = None
         while True:
             state = self._state(message)
@@ -79,7 +79,8 @@ class Health:
                 yield self._answer(state)
                 last = state
             later: Deferred[None] = Deferred()
-            call = self._wheel.after(LOOK_S, lambda later=later: later.callback(None))  # type: ignore[misc]  # mypy's own
+            # mypy cannot infer the lambda
+            call = self._wheel.after(LOOK_S, lambda later=later: later.callback(None))  # type: ignore[misc]
             try:
                 await later
             finally:

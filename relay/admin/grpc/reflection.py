@@ -1,7 +1,9 @@
-"""Server reflection: tools such as ``grpcurl`` learn the methods and messages from the node itself.
+"""gRPC server reflection, which lets tools such as ``grpcurl`` discover methods and messages.
 
-Source: https://github.com/grpc/grpc/blob/master/doc/server-reflection.md. Both versions of the service are the same but
-for their name; older tools ask for ``v1alpha``. It needs no key: what it tells stands in ``docs/relay.proto``.
+The two versions of the service differ only in name; older tools use ``v1alpha``. No API key is needed, because the same
+information is public in ``docs/relay.proto``.
+
+Source: https://github.com/grpc/grpc/blob/master/doc/server-reflection.md.
 """
 
 from __future__ import annotations
@@ -42,7 +44,10 @@ _SHAPES: Final = (
 
 
 def file(version: str) -> File:
-    """The service of one of ``VERSIONS``. A ``oneof`` of its source is optional fields here: the bytes are the same."""
+    """Return the service definition for one of ``VERSIONS``.
+
+    The original's ``oneof`` is declared as optional fields, which have the same encoding.
+    """
     method = Method(METHOD, _REQUEST, _RESPONSE, asks=True, answers=True)
     return File(
         f"grpc/reflection/{version}/reflection.proto",
@@ -53,7 +58,12 @@ def file(version: str) -> File:
 
 
 class Reflection:
-    """``services``: their names; ``written``: descriptors by file and by full name (``GeneratedClasses.written``)."""
+    """Answers reflection requests.
+
+    Args:
+        services: The names of the services to list.
+        written: Serialized file descriptors by file name and by full symbol name (``GeneratedClasses.written``).
+    """
 
     def __init__(self, services: Sequence[str], written: Mapping[str, bytes]) -> None:
         self._services = services
@@ -61,7 +71,7 @@ class Reflection:
         self._classes = GeneratedClasses(file(VERSIONS[0]))
 
     def answer(self, request: Request, message: bytes) -> bytes:
-        """What ``message`` asks."""
+        """Return the encoded response to a reflection request."""
         try:
             asked = self._classes[_REQUEST].FromString(message)
         except DecodeError:
@@ -76,9 +86,9 @@ class Reflection:
         if asked.HasField("list_services"):
             return {"list_services_response": {"service": [{"name": each} for each in self._services]}}
         name = asked.file_by_filename or asked.file_containing_symbol
-        # A field is in the file of its message.
+        # For a field, look up the message that contains it.
         data = self._written.get(name) or self._written.get(name.rpartition(".")[0])
         if data is not None:
             return {"file_descriptor_response": {"file_descriptor_proto": [data]}}
-        sentence = f"{name} is not known here" if name else "there are no extensions here"
+        sentence = f"unknown file or symbol: {name}" if name else "this server has no extensions"
         return {"error_response": {"error_code": status.NOT_FOUND, "error_message": sentence}}

@@ -1,14 +1,13 @@
-"""The table of operations as a ``.proto`` file: names, numbers and sentences are the table's own.
+"""Derives the ``.proto`` file from the admin schema, with the same names, field numbers and descriptions.
 
 =====================  ===============================================================================================
-in the table           in the file
+admin schema           ``.proto`` file
 =====================  ===============================================================================================
 ``session.list``       ``rpc SessionList``
-a struct               a message of its name; the numbers of its fields are those of ``row.field``
-any JSON value         ``string``: JSON text, which keeps every number and is copied as it is
-a choice of texts      ``string``, with the choices in the comment: older programs take new ones
-a default that is not  ``optional``: what is not given has it
-the type's zero
+a struct               a message with the same name, and the field numbers given to ``schema.base.field``
+any JSON value         a ``string`` of JSON text, which preserves every number and is passed on unchanged
+a string literal type  a ``string`` with the choices in its comment, so that older clients accept new values
+a non-zero default     an ``optional`` field; the default applies when it is absent
 =====================  ===============================================================================================
 """
 
@@ -26,17 +25,17 @@ from relay.wire.protobuf import Field, File, Label, MessageDefinition, Method, S
 
 PACKAGE: Final = FRAMES.package
 JSON: Final = "JSON"
-"""What stands for any value until the field is made; no message has this name."""
+"""A placeholder type for arbitrary JSON values, replaced by ``string``. No message has this name."""
 LIST: Final = "Texts"
-"""A list of texts where Protocol Buffers have no place for a list: as a value of a map."""
+"""The message that wraps a list of strings, because a map value cannot be a repeated field."""
 ABOUT: Final = (
-    "relay's API for gRPC, made from its table of operations (docs/grpc.md). Fields keep their numbers in all later "
-    "versions; new ones may come."
+    "relay's gRPC API, generated from its admin operations (docs/grpc.md). Field numbers never change; later "
+    "versions may add fields."
 )
 
 
 def bare(shape: inspect.Type) -> inspect.Type:
-    """Without what is said about it, and without None, which stands for "not given"."""
+    """Strip the metadata from a type, and unwrap it if it is optional."""
     while isinstance(shape, inspect.Metadata):
         shape = shape.type
     if isinstance(shape, inspect.UnionType):
@@ -47,7 +46,7 @@ def bare(shape: inspect.Type) -> inspect.Type:
 
 
 def type_of(shape: inspect.Type) -> tuple[str, Label]:
-    """Its type and label. Raises ``TypeError`` for what Protocol Buffers cannot say."""
+    """Return the Protocol Buffers type and label for ``shape``. Raise ``TypeError`` if there is none."""
     match bare(shape):
         case inspect.StrType() | inspect.LiteralType():
             return "string", ""
@@ -73,11 +72,11 @@ def type_of(shape: inspect.Type) -> tuple[str, Label]:
                 return kind, "map"
             if (kind, label) == ("string", "repeated"):
                 return LIST, "map"
-    raise TypeError(f"there is no type of Protocol Buffers for {shape}")
+    raise TypeError(f"Protocol Buffers has no type for {shape}")
 
 
 def fields_of(struct: type) -> tuple[tuple[inspect.Field, Field], ...]:
-    """The fields of a struct of the table, as they are and as they are written."""
+    """Return each field of ``struct``, paired with its Protocol Buffers definition."""
     return tuple((each, _written(struct, each)) for each in structs()[struct].fields)
 
 
@@ -85,7 +84,7 @@ def _written(struct: type, field: inspect.Field) -> Field:
     assert isinstance(field.type, inspect.Metadata), f"{struct.__name__}.{field.name} has no number"
     number = (field.type.extra or {})["number"]
     kind, label = type_of(field.type)
-    # What has neither a default nor a factory is UNSET while it is not given.
+    # A field with neither a default nor a factory is UNSET when absent.
     if not label and not field.required and (field.default or field.default is None):
         label = "optional"
     written = "string" if kind == JSON else kind
@@ -93,12 +92,12 @@ def _written(struct: type, field: inspect.Field) -> Field:
 
 
 def _label(kind: str, label: Label) -> Label:
-    """Whether a message is there can always be seen."""
+    """Drop ``optional`` from message fields, whose presence is always tracked."""
     return "" if label == "optional" and kind not in (JSON, "string", "int64", "double", "bool", "bytes") else label
 
 
 def _about(field: inspect.Field, kind: str) -> str:
-    """The sentence of a field, as it is true here."""
+    """Return a field's description, adapted for gRPC."""
     assert isinstance(field.type, inspect.Metadata)
     said = str((field.type.extra_json_schema or {}).get("description", "")).replace("; base64 in JSON", "")
     found = bare(field.type)
@@ -113,8 +112,10 @@ def _about(field: inspect.Field, kind: str) -> str:
 
 @cache
 def structs() -> dict[type, inspect.StructType]:
-    """All that requests and replies consist of, in the order of the table. Raises ``TypeError`` for a name that two
-    have."""
+    """Return every struct used in requests and replies, in catalog order.
+
+    Raise ``TypeError`` if two have the same name.
+    """
     found: dict[type, inspect.StructType] = {}
 
     def add(shape: inspect.Type) -> None:
@@ -128,7 +129,7 @@ def structs() -> dict[type, inspect.StructType]:
             for each in shape.fields:
                 add(each.type)
 
-    # All at once: alone, each would be looked at again for whatever has it inside.
+    # Inspect all types in one call. Otherwise a nested struct is inspected again for each type that contains it.
     for each in inspect.multi_type_info([side for row in OPERATIONS.values() for side in (row.request, row.reply)]):
         add(each)
     names = [each.__name__ for each in found]
@@ -138,12 +139,12 @@ def structs() -> dict[type, inspect.StructType]:
 
 
 def method_name(operation: Operation[Any, Any]) -> str:
-    """``session.list`` as ``SessionList``."""
+    """Return an operation's gRPC method name, such as ``SessionList`` for ``session.list``."""
     return "".join(each.capitalize() for each in operation.name.split("."))
 
 
 def file() -> File:
-    """The whole file."""
+    """Build the definition of the whole ``.proto`` file."""
     methods = [
         Method(
             method_name(each), each.request.__name__, each.reply.__name__,
@@ -156,6 +157,7 @@ def file() -> File:
         for each in structs()
     ]
     if any(field.type == LIST for shape in shapes for field in shape.fields):
-        shapes.append(MessageDefinition(LIST, (Field(1, "texts", "string", "repeated"),), "A list in a map."))
-    service = Service("Relay", (*methods, SESSION), "The operations of a node, and sessions.")
+        about = "A list of strings, used as a map value."
+        shapes.append(MessageDefinition(LIST, (Field(1, "texts", "string", "repeated"),), about))
+    service = Service("Relay", (*methods, SESSION), "A node's admin operations, and client sessions.")
     return File("relay.proto", PACKAGE, (*shapes, *FRAMES.shapes), service, ABOUT)

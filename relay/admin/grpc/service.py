@@ -1,6 +1,6 @@
-"""What a gRPC call is answered by: the operations of the table, health and reflection.
+"""Routes gRPC calls to the admin operations, the health service and reflection.
 
-Who may, what is wrong and what is logged are the HTTP API's own: ``ApiKeyAuthenticator``, ``problems`` and
+Authentication, errors and logging are shared with the HTTP API, through ``ApiKeyAuthenticator``, ``problems`` and
 ``AdminDispatcher``.
 """
 
@@ -42,7 +42,12 @@ Write = Callable[[Any], bytes]
 
 
 class GrpcAdminService:
-    """One per node. ``ready``: whether the node takes work. ``more``: methods of other servers' APIs, by path."""
+    """Maps gRPC method paths to their handlers. A node has one instance.
+
+    Args:
+        ready: Returns whether the node is ready for traffic.
+        more: Additional unary methods by path, for compatibility with other servers' APIs.
+    """
 
     def __init__(
         self, desk: AdminDispatcher, keys: ApiKeyAuthenticator, bytes_max: int, ready: Callable[[], bool],
@@ -60,9 +65,9 @@ class GrpcAdminService:
         for each in (*others, DETAILS):
             written |= GeneratedClasses(each).written
         self.session = file.path(SESSION.name)
-        """The path of the method that carries a session; it belongs to the listener."""
+        """The path of the method that carries a client session. The listener handles that method itself."""
         self.made: dict[str, Making] = {}
-        """What answers the operations, by path."""
+        """Handler factories for the admin operations, by path."""
         for operation in OPERATIONS.values():
             read, write = values.reader(operation.request), values.writer(operation.reply)
             function = partial(self._follow if operation.follows else self._answer, operation, read, write)
@@ -76,22 +81,25 @@ class GrpcAdminService:
             HEALTH.path("Check"): partial(UnaryMethod, health.check, bytes_max=bytes_max),
             HEALTH.path("Watch"): partial(ServerStreamingMethod, health.watch, bytes_max=bytes_max),
         }
-        """The same for what is no operation."""
+        """Handler factories for health and reflection, by path."""
         for each in others[1:]:
             path = each.path(reflection.METHOD)
             self.others[path] = partial(BidiStreamingMethod, reflected.answer, bytes_max=bytes_max)
 
     def find(self, call: GrpcCall, operations: bool) -> MessageReceiver:
-        """What answers ``call``; ``operations``: whether the listener has them. Raises ``status.Ended``."""
+        """Return the handler for ``call``, or raise ``status.GrpcError``.
+
+        ``operations`` says whether the listener serves the admin operations.
+        """
         path = call.request.path
         made = self.made.get(path) if operations else None
         made = made or self.others.get(path)
         if made is not None:
             return made(call)
         if path in self.made:
-            raise status.GrpcError(status.UNIMPLEMENTED, "this listener has no API (grpc.api)")
+            raise status.GrpcError(status.UNIMPLEMENTED, "the API is not enabled on this listener (grpc.api)")
         close = difflib.get_close_matches(path, self.made, 1)
-        hint = f"; did you mean {close[0]}?" if close else "; docs/relay.proto has all, and so has server reflection"
+        hint = f"; did you mean {close[0]}?" if close else "; see docs/relay.proto or use server reflection"
         raise status.GrpcError(status.UNIMPLEMENTED, f"there is no method {path}{hint}")
 
     # --- operations -----------------------------------------------------------------------------------------------
@@ -99,7 +107,7 @@ class GrpcAdminService:
     async def _answer(
         self, operation: Operation[Any, Any], read: Read, write: Write, request: Request, message: bytes
     ) -> bytes:
-        """One answer; who may not ask hears so before what is wrong with the request."""
+        """Handle a unary call. The caller is authenticated before the request is validated."""
         found = self._keys.caller(request)
         caller = traced(found if isinstance(found, Caller) else await found, request)
         try:
@@ -115,7 +123,7 @@ class GrpcAdminService:
     async def _follow(
         self, operation: Operation[Any, Any], read: Read, write: Write, request: Request, message: bytes
     ) -> AsyncGenerator[bytes, None]:
-        """The same for one that goes on."""
+        """Handle a server-streaming call."""
         found = self._keys.caller(request)
         caller = traced(found if isinstance(found, Caller) else await found, request)
         try:
@@ -129,7 +137,7 @@ class GrpcAdminService:
 
 
 def _in_time(wanted: CallRequest, request: Request) -> CallRequest:
-    """Who answers is told how long the caller waits."""
+    """Copy the gRPC timeout into the call's deadline, so that the provider knows how long the caller will wait."""
     timeout = request.get(b"grpc-timeout")
     if timeout is None:
         return wanted

@@ -1,4 +1,4 @@
-"""Bodies of messages as the fields ``body``, ``text``, ``data`` and ``codec`` of a reply."""
+"""Converts message bodies to the ``body``, ``text``, ``data`` and ``codec`` fields of admin replies."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from relay.wire import kinds
 
 
 def value_of(body: bytes, codec: int) -> dict[str, Any]:
-    """A value where the body is one, else its bytes."""
+    """Return the reply fields for a body: decoded if it is JSON or text, and raw bytes otherwise."""
     try:
         if codec == kinds.JSON:
             return {"body": msgspec.json.decode(body)}
         if codec == kinds.TEXT:
             return {"text": body.decode()}
     except (msgspec.DecodeError, UnicodeDecodeError):
-        pass  # not what it says it is: the caller gets the bytes
+        pass  # The body does not match its codec, so return the bytes.
     if codec == kinds.RAW and not body:
         return {}
     return {"data": body, "codec": kinds.CODECS.get(codec, str(codec))}
 
 
 def whole(value: Any) -> Any:
-    """``value`` with whole numbers where a point stands in them: 5.0 is one in JSON, and what some languages write."""
+    """Recursively convert floats such as 5.0 to integers. Some languages write JSON integers that way."""
     if isinstance(value, float):
         return int(value) if value.is_integer() else value
     if isinstance(value, dict):

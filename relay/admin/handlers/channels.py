@@ -1,4 +1,4 @@
-"""Operations on channels: listed, looked into, read, and users made members of them."""
+"""Admin operations on channels: listing, presence, history and server-side subscriptions."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 
 class ChannelOperations:
-    """Takes the operations whose names begin with ``channel.``."""
+    """Handles the ``channel.*`` operations."""
 
     def __init__(
         self, desk: AdminDispatcher, hub: Hub, router: Router, memberships: Memberships, asking: RouterRequester
@@ -141,7 +141,7 @@ class ChannelOperations:
         )  # fmt: skip
 
     def _subscribe(self, wanted: Subscribe, caller: Caller) -> MembershipChanged:
-        """The same role again changes nothing."""
+        """Subscribe all of a user's sessions. Repeating this with the same role changes nothing."""
         _check(caller, "subscribe", wanted.channel)
         realm = caller.realm or "default"
         before = self._memberships.kept(realm, wanted.user).get(wanted.channel)
@@ -153,7 +153,7 @@ class ChannelOperations:
         return MembershipChanged(changed=self._memberships.part(caller.realm or "default", wanted.user, wanted.channel))
 
     def _remove(self, wanted: Remove, caller: Caller) -> Removed:
-        """Their clients are told."""
+        """Unsubscribe a user's sessions and notify their clients."""
         _check(caller, "subscribe", wanted.channel)
         realm = self._hub.realms.get(caller.realm or "default")
         found = [] if realm is None else list(realm.users.get(wanted.user, ()))
@@ -165,6 +165,6 @@ class ChannelOperations:
 
 
 def _check(caller: Caller, action: Action, channel: str) -> None:
-    """Raises ``Denied`` for a channel, or a pattern of them, that the caller's names do not cover."""
+    """Raise ``Denied`` unless the caller may perform ``action`` on the channel or pattern."""
     if not caller.may.allows(action, channel):
         raise caller.may.denied(action, f"no permission `{action}` for channel {channel}")

@@ -1,4 +1,4 @@
-"""Operations on the cluster. What is known of it comes from the part of the node that is its member."""
+"""Admin operations on the cluster: status, leadership transfer and membership changes."""
 
 from __future__ import annotations
 
@@ -16,26 +16,29 @@ Change = Literal["add", "promote", "remove"]
 
 
 class ClusterBackend(Protocol):
-    """This node's part in a cluster."""
+    """The cluster service, as the admin operations use it."""
 
     def seen(self) -> ClusterShown:
-        """The cluster as it is now."""
+        """Return the current state of the cluster as this node sees it."""
 
     def members(self) -> Iterable[int]:
-        """The numbers of the nodes that should be there, as far as that is known."""
+        """Return the numbers of all nodes that are expected to be up, as far as they are known."""
 
     def leader(self) -> int:
-        """The number of the node that leads; 0: none is known."""
+        """Return the leader's node number, or 0 if it is unknown."""
 
     def hand_over(self, node: int, number: int) -> Awaitable[int]:
-        """Have ``node`` (0: the best of the others) lead the group ``number``; who does then. Raises ``RelayError``."""
+        """Transfer leadership of Raft group ``number`` to ``node``, or to the best candidate if ``node`` is 0.
+
+        Return the new leader's number, or raise ``RelayError``.
+        """
 
     def change(self, change: Change, node: int) -> Awaitable[MembersChanged]:
-        """Add ``node``, give it a vote, or remove it: on the node that leads. Raises ``RelayError``."""
+        """Add, promote or remove ``node``. This must run on the leader. Raise ``RelayError`` on failure."""
 
 
 class ClusterOperations:
-    """Takes the operations whose names begin with ``cluster.``. ``member`` None: the node is on its own."""
+    """Handles the ``cluster.*`` operations. ``member`` is None on a standalone node."""
 
     def __init__(self, desk: AdminDispatcher, member: ClusterBackend | None) -> None:
         self._member = member
@@ -62,5 +65,5 @@ class ClusterOperations:
     def _in_cluster(self, caller: Caller) -> ClusterBackend:
         caller.check_of_node()
         if self._member is None:
-            raise Unsupported("this node is in no cluster (cluster is not configured)")
+            raise Unsupported("this node is not in a cluster (cluster is not configured)")
         return self._member

@@ -1,4 +1,4 @@
-"""Operations on the configuration: what is in force, what its file would change, and taking that."""
+"""Admin operations that show, check and reload the configuration."""
 
 from __future__ import annotations
 
@@ -12,23 +12,26 @@ from relay.config.types import Sent
 from relay.errors import BadBody, ConfigError, Conflict, Unsupported
 
 Changes = tuple[list[str], list[str]]
-"""Settings that a running node takes over, and those for which it has to be started again."""
+"""The changed settings that apply immediately, and those that need a restart."""
 
 
 class ConfigFile(Protocol):
-    """The file that the node was started with; ``path`` None: there is none."""
+    """The node's configuration file. ``path`` is None if the node was started without one."""
 
     path: str | None
 
     def changes(self, sent: Sent | None = None) -> Changes:
-        """What it would change, or ``sent`` in its place. Raises ``ConfigError`` with all mistakes."""
+        """Return what reloading the file, or ``sent`` instead, would change.
+
+        Raise a ``ConfigError`` that lists every problem if the configuration is invalid.
+        """
 
     def reload(self) -> Changes:
-        """Use it as it is now. Raises ``ConfigError``; then nothing has changed."""
+        """Apply the file's current contents. If they are invalid, raise ``ConfigError`` and change nothing."""
 
 
 class ConfigOperations:
-    """Takes ``node.config``, ``node.check`` and ``node.reload``. ``settings`` gives what is in force."""
+    """Handles ``node.config``, ``node.check`` and ``node.reload``. ``settings`` returns the active settings."""
 
     def __init__(
         self, desk: AdminDispatcher, settings: Callable[[], Iterable[SettingShown]], file: ConfigFile | None
@@ -59,6 +62,6 @@ class ConfigOperations:
         try:
             live, restart = what(self._file)
         except ConfigError as error:
-            # A text with a mistake is a good request: no schema can say what a configuration is.
+            # A request with an invalid configuration still matches the API schema, so it is not a ``BadBody``.
             raise (Conflict if sent else BadBody)(str(error)) from None
         return ConfigChanges(live=tuple(live), restart=tuple(restart))

@@ -1,4 +1,4 @@
-"""Operations that drain the node: its clients are sent elsewhere, and who asks is told how many are left."""
+"""Admin operations that drain a node by sending its clients to other nodes, and report the progress."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ if TYPE_CHECKING:
     from relay.core.sessions.admission import ConnectionAdmission
 
 FOLLOW_S: Final = 1.0
-"""Between two looks at who is left."""
+"""The interval between progress reports."""
 
 
 class DrainOperations:
-    """Takes the operations whose names begin with ``drain.``."""
+    """Handles the ``drain.*`` operations."""
 
     def __init__(self, desk: AdminDispatcher, gate: ConnectionAdmission) -> None:
         self._hub = gate.hub

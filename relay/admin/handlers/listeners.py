@@ -1,4 +1,4 @@
-"""Operations that start and stop listeners."""
+"""Admin operations that list, start and stop listeners."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from relay.admin.schema.listeners import ListenersShown, ListenerState, ListList
 
 
 class ListenerBackend(Protocol):
-    """Those of the node; its methods raise ``RelayError``."""
+    """Controls the node's listeners. Its methods raise ``RelayError`` on failure."""
 
     def states(self) -> Iterable[ListenerState]:
-        """All of them."""
+        """Return the state of every listener."""
 
     def start(self, name: str, settings: object) -> ListenerState:
-        """Start one again, or with ``settings`` (None: none) a new one."""
+        """Restart a stopped listener, or start a new one if ``settings`` is not None."""
 
     def stop(self, name: str, over_s: float) -> Awaitable[ListenerState]:
-        """Stop one; its clients are asked to leave within ``over_s``."""
+        """Stop a listener, and ask its clients to disconnect over the next ``over_s`` seconds."""
 
 
 class ListenerOperations:
-    """Takes the operations whose names begin with ``listener.``."""
+    """Handles the ``listener.*`` operations."""
 
     def __init__(self, desk: AdminDispatcher, listeners: ListenerBackend) -> None:
         self._listeners = listeners

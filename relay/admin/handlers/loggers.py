@@ -1,4 +1,4 @@
-"""Operations on the levels of the log."""
+"""Admin operations that show and override log levels at run time."""
 
 from __future__ import annotations
 
@@ -16,39 +16,39 @@ if TYPE_CHECKING:
     from relay.config import Log
 
 CHANGED_MAX: Final = 1000
-"""Loggers with a level that an operator has set."""
+"""The maximum number of log level overrides."""
 
 
 class LevelOverride(Protocol):
-    """A level that was set."""
+    """A log level set by an operator."""
 
     @property
     def level(self) -> str:
-        """Its name."""
+        """The name of the level."""
 
     @property
     def until_s(self) -> float | None:
-        """When it ends, by the reactor's time; None: when the node stops."""
+        """The reactor time at which the override expires, or None if it lasts until the node stops."""
 
 
 class LogLevelBackend(Protocol):
-    """Which levels are written; ``log``: the configuration's."""
+    """Controls the node's log levels. ``log`` holds the configured ones."""
 
     log: Log
 
     @property
     def changed(self) -> Mapping[str, LevelOverride]:
-        """What was set over it, by the beginning of names."""
+        """The active overrides, by logger name prefix."""
 
     def change(self, name: str, level: str, until_s: float | None = None) -> None:
-        """Use this level; '': the configuration's."""
+        """Override a logger's level, or restore the configured level if ``level`` is ""."""
 
     def names(self) -> Iterable[str]:
-        """Of loggers that have written something, or would have."""
+        """Return the names of the loggers that have emitted an event, even one that was filtered out."""
 
 
 class LoggerOperations:
-    """Takes the operations whose names begin with ``logger.``."""
+    """Handles the ``logger.*`` operations."""
 
     def __init__(
         self, desk: AdminDispatcher, levels: LogLevelBackend, clock: IReactorTime, wall: Callable[[], float]
@@ -68,7 +68,7 @@ class LoggerOperations:
         caller.check_of_node()
         changed = self._levels.changed
         if len(changed) >= CHANGED_MAX and wanted.logger not in changed:
-            raise LimitExceeded(f"{CHANGED_MAX} loggers have a level of their own, the limit; reset some")
+            raise LimitExceeded(f"the limit of {CHANGED_MAX} log level overrides is reached; reset some first")
         self._levels.change(wanted.logger, wanted.level, self._clock.seconds() + wanted.for_s if wanted.for_s else None)
         return self._shown()
 

@@ -1,6 +1,6 @@
-"""Operations that send messages: publish, push, call, and many of them at once, on behalf of whoever asks.
+"""Admin operations that send messages: publish, push, call, broadcast and batch.
 
-Each is one request of an ``Agent``, which goes the way of all clients' requests; what the caller may is its permit.
+Each message is sent by an ``InternalSession`` with the caller's permissions, and is routed like any client's request.
 """
 
 from __future__ import annotations
@@ -50,13 +50,13 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 TURN: Final = 50
-"""Messages that are sent before others have their turn: about a millisecond."""
+"""The number of messages to send before yielding to the reactor. They take about a millisecond."""
 
 Table = tuple[tuple[int, ...], Callable[[Content], tuple[Any, ...]]]
 
 
 def _table(*rows: tuple[str, int]) -> Table:
-    """Fields of a request, and the protocol's of the same meaning; empty ones are left out."""
+    """Build a mapping from request attributes to protocol field numbers, including those common to all messages."""
     all_rows = (
         ("metadata", kinds.METADATA), ("ttl_ms", kinds.TTL_MS), ("idempotency_key", kinds.IDEMPOTENCY_KEY), *rows,
     )  # fmt: skip
@@ -73,7 +73,7 @@ _CALL: Final = _table(("user", kinds.USER), ("session", kinds.SESSION), ("deadli
 
 
 class MessageOperations:
-    """Takes what sends messages."""
+    """Handles the operations that send messages."""
 
     def __init__(self, desk: AdminDispatcher, hub: Hub, router: Router, asking: RouterRequester) -> None:
         self._hub = hub
@@ -86,7 +86,7 @@ class MessageOperations:
         desk.take(table.BATCH, self._batch)
 
     def _publish(self, wanted: Publish, caller: Caller) -> Published | Awaitable[Published]:
-        """To the members of a channel."""
+        """Publish a message to a channel."""
         body, codec = content(wanted)
         flags = kinds.RETAINED if wanted.retained else 0
         asked = Message(kinds.PUBLISH, wanted.channel, body, codec, flags, SEQ, _fields(wanted, _PUBLISH))
@@ -94,7 +94,7 @@ class MessageOperations:
         return _published(found) if isinstance(found, Message) else then(_published, found)
 
     def _push(self, wanted: Push, caller: Caller) -> Pushed | Awaitable[Pushed]:
-        """To whom it names: one of several would be passed over."""
+        """Push a message to one target. Conflicting targets are rejected, because all but one would be ignored."""
         if wanted.queue or wanted.everybody or wanted.device:
             _check_target(wanted)
         fields = _fields(wanted, _PUSH) or {}
@@ -107,7 +107,7 @@ class MessageOperations:
         return _pushed(found) if isinstance(found, Message) else then(_pushed, found)
 
     def _call(self, wanted: Call, caller: Caller) -> Called | Awaitable[Called]:
-        """A question, and its answer."""
+        """Call a procedure and return its result."""
         body, codec = content(wanted)
         asked = Message(kinds.PULL, wanted.name, body, codec, 0, SEQ, _fields(wanted, _CALL))
         found = self._asking.ask(caller, self._router.procedures.pull, asked)
@@ -117,15 +117,15 @@ class MessageOperations:
         plain = self._hub.for_handler(answer)
         return Called(**value_of(plain.body, plain.codec))
 
-    # --- many at once ---------------------------------------------------------------------------------------------
+    # --- broadcast and batch -------------------------------------------------------------------------------------
 
     async def _broadcast(self, wanted: Broadcast, caller: Caller) -> Broadcasted:
-        """One message to many channels; what one of them refuses does not keep it from the others."""
+        """Publish one message to many channels. A rejection by one channel does not affect the others."""
         body, codec = content(wanted)
         fields = _fields(wanted, _COMMON)
 
         async def to(channel: str) -> int | Missed:
-            # A copy: a hook or a history may add to it.
+            # Copy the fields, because a hook or a history may add to them.
             asked = Message(kinds.PUBLISH, channel, body, codec, 0, SEQ, None if fields is None else dict(fields))
             try:
                 found = self._asking.ask(caller, self._router.channels.publish, asked)
@@ -140,14 +140,14 @@ class MessageOperations:
         return Broadcasted(reached=sum(each for each in found if isinstance(each, int)), missed=missed)
 
     async def _batch(self, wanted: Batch, caller: Caller) -> Batched:
-        """Begun in their order, and answered in it."""
+        """Start the steps in order, and return their replies in the same order."""
 
         async def one(step: Step) -> Stepped:
             publish, push, call = step.publish, step.push, step.call
             if (publish is UNSET) + (push is UNSET) + (call is UNSET) != 2:
                 return Stepped(error=failed(errors.BadBody("give exactly one of publish, push and call")))
             try:
-                # Fast path: what is answered at once.
+                # Fast path: avoid awaiting replies that are available immediately.
                 if not isinstance(publish, UnsetType):
                     published = self._publish(publish, caller)
                     return Stepped(publish=published if isinstance(published, Published) else await published)
@@ -163,7 +163,7 @@ class MessageOperations:
         return Batched(replies=tuple(await self._all(one, wanted.steps)))
 
     async def _all(self, function: Callable[[T], Coroutine[Any, Any, R]], wanted: Sequence[T]) -> list[R]:
-        """What ``function`` gives for each of ``wanted``. Any: what Deferreds yield and take."""
+        """Run ``function`` concurrently on every item, and return the results in order."""
         found: list[R | Deferred[R]] = []
         try:
             for number, each in enumerate(wanted):
@@ -178,12 +178,12 @@ class MessageOperations:
 
 
 def _check_target(wanted: Push) -> None:
-    """Raises ``BadBody``."""
+    """Raise ``BadBody`` if a push has conflicting or incomplete targets."""
     one = wanted.user or wanted.session or wanted.device
     if (wanted.queue and (one or wanted.everybody)) or (wanted.everybody and one):
         raise errors.BadBody("give only one target: user, session, everybody or queue")
     if wanted.device and not wanted.user:
-        raise errors.BadBody("device needs the user whose device it is")
+        raise errors.BadBody("device also requires user")
 
 
 def _published(answer: Message) -> Published:
@@ -207,7 +207,7 @@ def _forget(failure: Failure) -> None:
 
 
 def failed(error: errors.RelayError) -> Failed:
-    """An error as a part of a reply."""
+    """Convert an error to a struct that can be embedded in a reply."""
     return Failed(
         error=error.label, code=errors.number_of(error), detail=str(error), temporary=error.temporary,
         outcome=error.outcome,
@@ -215,7 +215,7 @@ def failed(error: errors.RelayError) -> Failed:
 
 
 def content(wanted: Content) -> tuple[bytes, int]:
-    """Body and codec of a message. Raises ``BadBody``."""
+    """Return a request's message body and codec. Raise ``BadBody`` if it has more than one body."""
     data, text, body = wanted.data, wanted.text, wanted.body
     if (data is not UNSET) + (text is not UNSET) + (body is not UNSET) > 1:
         raise errors.BadBody("give only one of body, text and data")
@@ -229,5 +229,5 @@ def content(wanted: Content) -> tuple[bytes, int]:
 def _fields(wanted: Content, table: Table) -> Fields | None:
     numbers, values_of = table
     values = values_of(wanted)
-    # Fast path: most messages have none of them.
+    # Fast path: most messages set none of these fields.
     return {number: value for number, value in zip(numbers, values, strict=True) if value} if any(values) else None

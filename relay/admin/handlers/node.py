@@ -1,4 +1,4 @@
-"""Operations on the node itself: what it is, and what it did lately."""
+"""Admin operations that report a node's state, statistics, recent rejections and log."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ if TYPE_CHECKING:
     from relay.core.sessions.admission import ConnectionAdmission
 
 Listeners = Callable[[], Mapping[str, tuple["Listener", int]]]
-"""By label: each listener, and how many connections it has."""
+"""Returns each listener and its connection count, by label."""
 
 
 class NodeOperations:
-    """Takes most operations whose names begin with ``node.``. ``draining``: whether it stops."""
+    """Handles most of the ``node.*`` operations. ``draining`` returns whether the node is shutting down."""
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class NodeOperations:
     def _sample(self) -> Sample:
         hub = self._hub
         metrics = hub.metrics
-        # Only who takes nothing now has something waiting for long.
+        # Only stalled connections have data queued for any length of time.
         waiting = sum(outbox.queued_bytes for outbox in hub.flusher.stalled)
         return Sample(
             sum(metrics.frames_in), sum(metrics.frames_out), sum(metrics.errors.values()),

@@ -1,4 +1,4 @@
-"""Operations on procedures: which there are, who provides one, and who waits for an answer."""
+"""Admin operations that list procedures, their providers and their pending calls."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ if TYPE_CHECKING:
     from relay.core.realm import Procedure, Registration
 
 SHOWN_MAX: Final = 100
-"""Sessions that are named of one procedure, and calls."""
+"""The maximum number of providers, and of calls, listed for one procedure."""
 
 
 class ProcedureOperations:
-    """Takes the operations whose names begin with ``procedure.``."""
+    """Handles the ``procedure.*`` operations."""
 
     def __init__(self, desk: AdminDispatcher, hub: Hub) -> None:
         self._hub = hub

@@ -1,4 +1,4 @@
-"""Operations on queues: the commands of the protocol's kind ``queue``, and a list of all."""
+"""Admin operations on queues. Except for ``queue.list``, they wrap the client protocol's ``queue`` commands."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 
 class QueueOperations:
-    """Takes the operations whose names begin with ``queue.``."""
+    """Handles the ``queue.*`` operations."""
 
     def __init__(self, desk: AdminDispatcher, hub: Hub, queues: Queues, asking: RouterRequester) -> None:
         self._hub = hub
@@ -98,7 +98,7 @@ class QueueOperations:
         return Paused(paused=(await self._command(caller, wanted.queue, "resume"))["paused"])
 
     async def _command(self, caller: Caller, queue: str, op: str, **more: Any) -> dict[str, Any]:
-        """The reply to a command of ``relay.core.queues.admin``. Any: JSON."""
+        """Run a command of ``relay.core.queues.admin`` and return its decoded JSON reply."""
         body = msgspec.json.encode({"op": op, **more})
         asked = Message(kinds.QUEUE_KIND, queue, body, kinds.JSON, 0, SEQ)
         found = self._asking.ask(caller, self._queues.handle, asked)

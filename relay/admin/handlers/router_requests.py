@@ -1,4 +1,4 @@
-"""What parts of the administration ask the router, on behalf of whoever asks them."""
+"""Sends requests to the message router on behalf of admin callers."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 SPARE_MAX: Final = 100
-"""Realms for which an agent is kept: making one is a tenth of a publication."""
+"""The maximum number of realms with a cached session. Creating a session adds 10% to the cost of a publish."""
 METHOD: Final = "operator"
-"""What stands in the place of an authenticator's name."""
+"""The authentication method reported for admin callers."""
 
 
 class RouterRequester:
-    """One per node."""
+    """Submits messages through internal sessions that have the caller's permissions. A node has one instance."""
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
@@ -36,7 +36,7 @@ class RouterRequester:
         message: Message,
         parts: list[Message] | None = None,
     ) -> Message | Awaitable[Message]:
-        """The answer to ``message``, which ``caller`` may send; see ``InternalSession.ask``."""
+        """Pass ``message`` to ``handle`` as ``caller`` and return the reply. See ``InternalSession.ask``."""
         if caller.trace:
             message.fields = {**(message.fields or {}), **caller.trace}
         realm = caller.realm or "default"
@@ -56,5 +56,5 @@ class RouterRequester:
 
 
 async def then(make: Callable[[Message], T], found: Awaitable[Message]) -> T:
-    """What ``make`` makes of an answer that has not come yet."""
+    """Wait for a reply and convert it with ``make``."""
     return make(await found)

@@ -1,6 +1,7 @@
-"""What operators ask of sessions, as tests for one session each: only those that are wanted cost anything.
+"""Compiles the session filters of an admin request into predicates.
 
-A hundred thousand sessions are looked at for one list, so each test is a single expression where it can be.
+One request may scan 100,000 sessions, so only the filters in use are evaluated, and each is a single expression where
+possible.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 
 Test = Callable[["Session"], bool]
 Connections = Mapping["Session", "Connection"]
-"""The open one of each session that has one."""
+"""The open connection of each connected session."""
 
 STATES: Final[dict[str, Test]] = {
     "connected": lambda each: each.peer is not None,
@@ -31,7 +32,10 @@ STATES: Final[dict[str, Test]] = {
 
 
 def tests(wanted: Sessions, realm: str, connections: Connections) -> list[Test]:
-    """What a session has to pass, the cheapest first; ``realm``: the caller's, '' for all. Raises ``BadBody``."""
+    """Return the predicates that a session must satisfy, cheapest first.
+
+    ``realm`` is the caller's realm, or "" for all realms. Raise ``BadBody`` if a filter is invalid.
+    """
     found: list[Test] = []
     if realm:
         found.append(lambda each: each.realm.name == realm)
@@ -41,7 +45,7 @@ def tests(wanted: Sessions, realm: str, connections: Connections) -> list[Test]:
         for name, value in (("method", wanted.method), ("token_id", wanted.token))
         if value
     ]
-    # Without a connection there is no peer: such a session has none of these.
+    # A disconnected session has no peer, so it matches none of these.
     found += [
         _of_peer(name, value) for name in ("listener", "dialect", "transport") if (value := getattr(wanted, name, ""))
     ]
@@ -81,7 +85,7 @@ def _listed(wanted: ListSessions, connections: Connections) -> list[Test]:
 
 
 def _from(address: str) -> Test:
-    """Whether a session comes from an address, or from a network."""
+    """Return a predicate for sessions connected from an IP address or network."""
     try:
         network = ipaddress.ip_network(address, strict=False)
     except ValueError:
@@ -95,7 +99,7 @@ def _from(address: str) -> Test:
         if not found:
             return False
         if version_4:
-            # Fast path: a tenth of what ``ipaddress`` takes.
+            # Fast path: ten times faster than ``ipaddress``.
             try:
                 return int.from_bytes(socket.inet_aton(found), "big") & mask == base
             except OSError:

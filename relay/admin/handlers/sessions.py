@@ -1,4 +1,4 @@
-"""Operations on sessions and their tokens: found by what they are, listed, refreshed, ended, let in no more."""
+"""Admin operations that list, inspect, refresh and end sessions, and revoke tokens."""
 
 from __future__ import annotations
 
@@ -38,17 +38,17 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 LOOKED_AT_MAX: Final = 500
-"""Sessions that are looked at before others have their turn: at most a millisecond."""
+"""The number of sessions to scan before yielding to the reactor. They take at most a millisecond."""
 SHOWN_MAX: Final = 250
-"""Rows of a list that are made before others have their turn."""
+"""The number of rows to build before yielding to the reactor."""
 CHANGED_MAX: Final = 20
-"""Sessions that are changed before others have their turn."""
+"""The number of sessions to change before yielding to the reactor."""
 NAMES_MAX: Final = 100
-"""Channels and procedures that are named of one session."""
+"""The maximum number of channels, and of procedures, listed for one session."""
 
 
 class SessionOperations:
-    """Takes the operations whose names begin with ``session.`` and ``token.``."""
+    """Handles the ``session.*`` operations and ``token.revoke``."""
 
     def __init__(self, desk: AdminDispatcher, hub: Hub, sessions: SessionManager, revocations: Revocations) -> None:
         self._hub = hub
@@ -61,7 +61,7 @@ class SessionOperations:
         desk.take(table.REVOKE_TOKEN, self._revoke)
 
     async def _list(self, wanted: ListSessions, caller: Caller) -> SessionPage:
-        """Sessions, the newest first; from where ``wanted.after`` says on, whatever has ended meanwhile."""
+        """Return a page of sessions, newest first. The cursor stays valid even if its session has ended."""
         newest = NewestSessionsPage(wanted.after, wanted.limit)
         if wanted.order == "waiting":
             slow: list[Session] = []
@@ -84,7 +84,7 @@ class SessionOperations:
         )  # fmt: skip
 
     async def _end(self, wanted: EndSessions, caller: Caller) -> SessionsChanged:
-        """Close sessions as ``kicked``."""
+        """Close sessions with the reason ``kicked``."""
         if wanted.code and wanted.code < table.CODE_MIN:
             raise errors.BadBody(f"code must be {table.CODE_MIN} to {table.CODE_MAX}")
         sessions = await self._chosen(wanted, caller)
@@ -96,7 +96,7 @@ class SessionOperations:
         return await self._close(sessions, kinds.KICKED, wanted.text or "ended by an operator")
 
     async def _refresh(self, wanted: RefreshSessions, caller: Caller) -> SessionsChanged:
-        """Want new proofs of identity within a time."""
+        """Require sessions to present new credentials within a time limit."""
         sessions = await self._chosen(wanted, caller)
         changed = 0
         for number, session in enumerate(sessions, 1):
@@ -108,7 +108,7 @@ class SessionOperations:
         return SessionsChanged(sessions=changed)
 
     async def _revoke(self, wanted: RevokeToken, caller: Caller) -> SessionsChanged:
-        """Remember it, then close what came in with it; who has a new token comes back by itself."""
+        """Record a revocation, then close the affected sessions. Clients with a new token reconnect automatically."""
         if bool(wanted.token) == bool(wanted.user):
             raise errors.BadBody("give either token or user")
         realm = caller.realm or "default"
@@ -124,7 +124,7 @@ class SessionOperations:
             revocation = Revocation(realm=realm, user=wanted.user, issued_before=int(self._hub.wall()))
         try:
             if caller.relayed and self._hub.shared is not None:
-                pass  # this node hears of it when a majority has it
+                pass  # The revocation reaches this node through replication, once a majority has stored it.
             else:
                 await self._revocations.add(revocation, count_max)
             if self._hub.shared is not None and not caller.relayed:
@@ -134,11 +134,11 @@ class SessionOperations:
             changed = await self._close(sessions, kinds.REVOKED, "the token was revoked")
         return changed
 
-    # --- inside ---------------------------------------------------------------------------------------------------
+    # --- helpers -------------------------------------------------------------------------------------------------
 
     async def _chosen(self, wanted: EndSessions | RefreshSessions, caller: Caller) -> Iterable[Session]:
         if not wanted.everybody and not any(getattr(wanted, name) for name in table.Sessions.__struct_fields__):
-            raise errors.BadBody("name the sessions, or set everybody")
+            raise errors.BadBody("select sessions with a filter, or set everybody")
         return [each async for found in self._find(wanted, caller) for each in found]
 
     async def _close(self, sessions: Iterable[Session], reason: int, text: str) -> SessionsChanged:
@@ -154,7 +154,10 @@ class SessionOperations:
     async def _find(
         self, wanted: table.Sessions, caller: Caller, newest: NewestSessionsPage | None = None
     ) -> AsyncIterator[Iterable[Session]]:
-        """The sessions that are meant and have a place in ``newest``, in steps between which others have their turn."""
+        """Yield the matching sessions in batches, letting the reactor run in between.
+
+        If ``newest`` is given, skip sessions that cannot be on that page.
+        """
         passed = session_filters.tests(wanted, caller.realm, self._sessions.connections)
         candidates = self._candidates(wanted, caller)
         for start in range(0, len(candidates), LOOKED_AT_MAX):
@@ -168,7 +171,7 @@ class SessionOperations:
             yield [each for each in found if not each.ended]
 
     def _candidates(self, wanted: table.Sessions, caller: Caller) -> list[Session]:
-        """Those that may be meant, by the best table there is, the newest first."""
+        """Return the sessions that might match, newest first, using the most selective index."""
         hub = self._hub
         if wanted.session:
             session = hub.sessions.get(wanted.session)
@@ -211,8 +214,11 @@ class SessionOperations:
 
 
 class NewestSessionsPage:
-    """The newest sessions behind a place, a page of them. A node has them about in their order, so that most are passed
-    over by one comparison; but clocks are set, and sessions come back from the disk or from other nodes."""
+    """Collects one page of the newest sessions after a cursor.
+
+    A node stores sessions roughly in start order, so one comparison rules out most of them. The order is not exact,
+    because clocks get adjusted and sessions are restored from disk or migrate from other nodes.
+    """
 
     def __init__(self, after: str, limit: int) -> None:
         self._limit = limit
@@ -221,7 +227,7 @@ class NewestSessionsPage:
         self._behind = after != ""
         self._number = 0
         if " " not in after and after:
-            # The id of a session: where pages ended in earlier versions.
+            # Older versions used a session ID as the cursor.
             self._number, _ = counted(after)
             if not self._number:
                 raise errors.BadBody(f"after: {after!r} is not the `next` of a page")
@@ -229,7 +235,7 @@ class NewestSessionsPage:
         self._after = place_after(after, True, counted)
 
     def having_room(self, sessions: Iterable[Session]) -> list[Session]:
-        """Those that belong to the page, as far as that is known."""
+        """Return the sessions that could be on the page, given those added so far."""
         oldest = self._oldest
         found = [each for each in sessions if each.started_at >= oldest]
         if self._behind:
@@ -240,7 +246,7 @@ class NewestSessionsPage:
         return found
 
     def take(self, session: Session) -> None:
-        """One that has room."""
+        """Add a session that ``having_room`` returned."""
         insort(self._found, (_place(session), session.id, session))
         if len(self._found) > self._limit:
             del self._found[self._limit + 1 :]
@@ -248,12 +254,12 @@ class NewestSessionsPage:
 
     @property
     def page(self) -> list[Session]:
-        """The newest first."""
+        """The sessions on the page, newest first."""
         return [session for *_, session in self._found[: self._limit]]
 
     @property
     def next(self) -> str:
-        """Where the next page begins; '': there is none."""
+        """The cursor for the next page, or "" if this is the last page."""
         if len(self._found) <= self._limit:
             return ""
         place, name, _ = self._found[self._limit - 1]

@@ -1,4 +1,4 @@
-"""Operations on tokens that need no session: making one, and looking into one."""
+"""Admin operations that issue and inspect client tokens."""
 
 from __future__ import annotations
 
@@ -16,8 +16,13 @@ from relay.errors import ConfigError, RelayError, Unsupported
 
 
 class TokenOperations:
-    """Takes ``token.issue`` and ``token.check``. ``issuers`` gives ``auth.jwt``, ``identify`` whose a token is,
-    ``wall`` Unix time in seconds."""
+    """Handles ``token.issue`` and ``token.check``.
+
+    Args:
+        issuers: Returns the entries of ``auth.jwt``.
+        identify: Verifies a token and returns its identity.
+        wall: Returns the Unix time in seconds.
+    """
 
     def __init__(
         self,

@@ -1,7 +1,7 @@
-"""The operation ``trace``: messages on their way (``ways``), on this node and on all others at the same time.
+"""The ``trace`` admin operation, which streams the steps that messages take on this node and all others.
 
-    ``ways`` ─┐
-    the other nodes ── ``streams`` ─┴─▶ ``parts``: one trace of what all have seen of a message ─▶ who follows
+    MessageTracer (this node) ──┐
+    FanoutStream (other nodes) ─┴─▶ TraceAssembler: one trace per message ─▶ the caller
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _PART: Final = msgspec.msgpack.Decoder(TraceFragment)
 
 
 class TraceOperations:
-    """One per node. ``now``: as of ``MessageTracer``."""
+    """Handles the ``trace`` operation. ``now`` is the high-resolution clock for ``MessageTracer``."""
 
     def __init__(
         self, desk: AdminDispatcher, hub: Hub, config: Api, everywhere: FanoutCoordinator | None = None,
@@ -44,18 +44,21 @@ class TraceOperations:
         desk.take_stream(table.FOLLOW, self.follow)
 
     def configure(self, config: Api) -> None:
-        """Take other limits."""
+        """Apply new limits."""
         self._ways.config = config
 
     def follow(self, wanted: Follow, caller: Caller) -> AsyncGenerator[Any, None]:
-        """Messages from now on; for another node the parts of them that are seen here. Raises ``LimitExceeded``."""
+        """Start streaming traces, or this node's trace fragments if the caller is another node.
+
+        Raise ``LimitExceeded`` if too many traces are running.
+        """
         self._ways.check()
         if caller.relayed:
             return self._parts(TraceSubscriber(wanted, caller, self._hub))
         return self._follow(wanted, caller)
 
     async def _follow(self, wanted: Follow, caller: Caller) -> AsyncGenerator[TraceShown, None]:
-        """What this node sees, and the others, put together."""
+        """Yield traces assembled from the fragments of all nodes."""
         hub, everywhere = self._hub, self._everywhere
         follower = TraceSubscriber(wanted, caller, hub)
         if hub.elsewhere is None or everywhere is None:

@@ -1,4 +1,4 @@
-"""Operations on users: who is here, and one of them, here or not."""
+"""Admin operations that list online users and show one user, online or offline."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class UserOperations:
-    """Takes the operations whose names begin with ``user.``."""
+    """Handles the ``user.*`` operations."""
 
     def __init__(self, desk: AdminDispatcher, hub: Hub, router: Router, memberships: Memberships) -> None:
         self._hub = hub

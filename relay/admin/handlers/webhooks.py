@@ -1,4 +1,4 @@
-"""Operations on webhooks. What is known of them comes from the part of the node that calls them."""
+"""Admin operations that show the delivery state of webhooks and retry them."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from relay.errors import NotFound
 
 
 class WebhookBackend(Protocol):
-    """Who calls the webhooks."""
+    """The webhook delivery service, as the admin operations use it."""
 
     def shown(self) -> Sequence[WebhookShown]:
-        """All of them, as they are now."""
+        """Return the current state of every webhook."""
 
     def hurry(self, realm: str, name: str) -> None:
-        """Send now what waits for one."""
+        """Send a webhook's pending events now, without waiting for the next retry."""
 
 
 class WebhookOperations:
-    """Takes the operations whose names begin with ``webhook.``."""
+    """Handles the ``webhook.*`` operations."""
 
     def __init__(self, desk: AdminDispatcher, calls: WebhookBackend) -> None:
         self._calls = calls
@@ -46,6 +46,6 @@ class WebhookOperations:
 
 
 def without_secrets(url: str) -> str:
-    """A URL without what lets somebody in: user, password, query."""
+    """Remove the user, password and query from a URL, because they may contain credentials."""
     parts = urlsplit(url)
     return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"

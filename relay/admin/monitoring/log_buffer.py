@@ -1,4 +1,4 @@
-"""The last lines of the log, kept for operators who have no shell on the machine."""
+"""Keeps the most recent log lines in memory, for operators without shell access to the host."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from zope.interface import implementer
 from relay.admin.schema.node import LineShown
 
 LINE_LETTERS_MAX: Final = 4096
-"""Of one entry, a traceback included: a thousand of them stay under a few MB."""
+"""The maximum length of an entry, including its traceback. A thousand entries then take a few MB at most."""
 LEVELS: Final = ("debug", "info", "warn", "error", "critical")
 
 
 @implementer(ILogObserver)
 class LogBuffer:
-    """``count_max`` lines; ``admits`` says which events are lines at all."""
+    """A log observer that keeps the last ``count_max`` events for which ``admits`` returns True."""
 
     def __init__(self, count_max: int, admits: Callable[[LogEvent], bool]) -> None:
         self._admits = admits
@@ -27,12 +27,12 @@ class LogBuffer:
         self.count = 0
 
     def resize(self, count_max: int) -> None:
-        """Keep so many from now on."""
+        """Change the number of lines to keep."""
         if count_max != self._lines.maxlen:
             self._lines = deque(self._lines, maxlen=count_max)
 
     def __call__(self, event: LogEvent) -> None:
-        """One more line."""
+        """Format and store a log event."""
         if not self._admits(event):
             return
         self.count += 1
@@ -41,7 +41,7 @@ class LogBuffer:
         if isinstance(failure, Failure):
             text = f"{text}\n{failure.getTraceback()}"
         if len(text) > LINE_LETTERS_MAX:
-            # The end of a traceback says what went wrong.
+            # Cut out the middle, because the end of a traceback names the error.
             text = f"{text[: LINE_LETTERS_MAX // 2]}\n…\n{text[-LINE_LETTERS_MAX // 2 :]}"
         self._lines.append(
             LineShown(
@@ -51,7 +51,10 @@ class LogBuffer:
         )  # fmt: skip
 
     def find(self, level: str, search: str, after: int, limit: int) -> tuple[LineShown, ...]:
-        """The newest lines of ``level`` and above behind number ``after`` that contain ``search``, the newest last."""
+        """Return the last ``limit`` matching lines, oldest first.
+
+        A line matches if it is at ``level`` or above, is numbered higher than ``after`` and contains ``search``.
+        """
         levels, part = LEVELS[LEVELS.index(level) :], search.casefold()
         found: deque[LineShown] = deque()
         for line in reversed(self._lines):

@@ -1,14 +1,14 @@
-"""Following messages through the node: which steps each takes, and for how long.
+"""Records the steps that messages take through a node, and how long each step lasts.
 
-    Hub.on_accepted ─▶ a ``MessageTrace`` on the message, in its field ``FOLLOWED``, forwarded with it
-    hooks, Hub.on_stored, on_delivered, on_sent ─▶ a step of that way
-    the answer, an error, or nothing for ``PATIENCE_S`` ─▶ its end: handed to who follows
+``MessageTracer`` observes the hub. When a message is accepted, it attaches a ``MessageTrace`` in the ``FOLLOWED``
+field, which travels with the message. Hooks, storage and delivery each add a step. A reply, an error or ``PATIENCE_S``
+seconds of inactivity ends the trace, which is then passed to its subscribers.
 
-A message that goes to another node has the mark of its way, so that its steps there are found again.
+A message forwarded to another node carries its trace ID, so that the steps recorded there can be matched up.
 
-While nobody follows, none of these is set, and a message costs nothing more. While somebody does, so many messages a
-second are looked at (``api.traced_per_s_max``), and so many wait for one that follows (``WAITING_MAX``); the others are
-counted.
+Tracing costs nothing while there are no subscribers, because the observer is not installed. Otherwise at most
+``api.traced_per_s_max`` messages per second are traced, and each subscriber buffers at most ``WAITING_MAX`` traces. The
+rest are counted as skipped.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ if TYPE_CHECKING:
     from relay.wire.message import Message
 
 PATIENCE_S: Final = 10.0
-"""A way without an end is shown as it is after this."""
+"""An unfinished trace is reported after this many seconds of inactivity."""
 WAITING_MAX: Final = 1000
-"""Of one that follows, and does not take them."""
+"""The maximum number of traces buffered for a slow subscriber."""
 BODY_BYTES_MAX: Final = 4096
-"""A longer body is not shown."""
+"""Larger bodies are omitted from traces."""
 LOOK_S: Final = 1.0
 
 CHANNEL_KINDS: Final = frozenset((kinds.PUBLISH, kinds.EVENT, kinds.SUBSCRIBE, kinds.UNSUBSCRIBE, kinds.HISTORY))
@@ -49,16 +49,19 @@ PROCEDURE_KINDS: Final = frozenset((kinds.PULL, kinds.PUSH, kinds.REGISTER, kind
 QUEUE_KINDS: Final = frozenset((kinds.CONSUME, kinds.UNCONSUME, kinds.ACK, kinds.NACK, kinds.QUEUE_KIND))
 SHOWN: Final = (kinds.USER, kinds.SESSION, kinds.QUEUE, kinds.TRACEPARENT)
 KINDS: Final = CHANNEL_KINDS | PROCEDURE_KINDS | QUEUE_KINDS | {kinds.PRESENCE, kinds.BIND}
-"""What is followed; answers are steps of what they answer."""
+"""The frame kinds that are traced. A reply is recorded as a step of its request."""
 READS: Final = frozenset((kinds.HISTORY, kinds.PRESENCE, kinds.QUEUE_KIND))
-"""Not followed when they come from the API: the console itself asks them, again and again."""
+"""Kinds that are not traced when they come from the admin API, because the console polls with them."""
 LABELS: Final = {**kinds.KINDS, kinds.PULL: "call"}
 
 StepName = Literal["accepted", "hook", "stored", "nodes", "delivered", "sent", "answered", "refused"]
 
 
 class MessageTrace:
-    """One message on its way. It has what of the message is shown, and never the message, which holds it."""
+    """The steps recorded for one message.
+
+    It copies the fields it displays instead of referring to the message, which would create a reference cycle.
+    """
 
     __slots__ = (
         "at_ms", "body", "codec", "done", "fields", "first", "followers", "kind", "last", "mark", "name", "nodes",
@@ -78,25 +81,25 @@ class MessageTrace:
         self.last = now
         self.steps: list[StepShown] = []
         self.followers: list[TraceSubscriber] = []
-        self.with_others: list[TraceSubscriber] = []  # who wants it only with what other nodes have seen
+        self.with_others: list[TraceSubscriber] = []  # Subscribers that want it only as part of another node's trace.
         self.mark = ""
-        self.first = False  # it was accepted here
-        self.nodes = 0  # how many others got it
+        self.first = False  # Whether this node accepted the message.
+        self.nodes = 0  # The number of nodes it was forwarded to.
         self.offset = message.get(kinds.OFFSET, 0)
         self.done = False
 
     def __str__(self) -> str:
-        """By what other nodes know it."""
+        """Return the trace ID, which is sent to other nodes."""
         return self.mark
 
     def step(self, now: float, name: StepName, about: str = "", count: int = 0) -> None:
-        """One more step, which ended now."""
+        """Record a step that ended at ``now``."""
         self.steps.append(StepShown(step=name, took_us=round((now - self.last) * 1e6), about=about, count=count))
         self.last = now
 
 
 class TraceSubscriber:
-    """One who follows: what is wanted, and what waits to be taken."""
+    """One running ``trace`` operation: its filter, and the finished traces it has yet to consume."""
 
     def __init__(self, wanted: Follow, caller: Caller, hub: Hub) -> None:
         self._wanted = wanted
@@ -108,7 +111,7 @@ class TraceSubscriber:
         self.skipped = 0
 
     def wants(self, realm: str, message: Message, user: str, session: str) -> bool:
-        """Whether a message that this session sends is wanted."""
+        """Return True if a message sent by this user and session matches the filter."""
         wanted, get = self._wanted, message.get
         if realm != self._realm:
             return False
@@ -119,11 +122,11 @@ class TraceSubscriber:
         return self._names(message)
 
     def belongs(self, realm: str, message: Message) -> bool:
-        """Whether one that somebody follows on another node may be a part of what is wanted."""
+        """Return True if a message traced by another node could be part of a matching trace."""
         return realm == self._realm and self._names(message)
 
     def reaches(self, realm: str, message: Message, receivers: Iterable[Session]) -> bool:
-        """Whether one is wanted because of who gets it."""
+        """Return True if a message matches because one of its receivers is the filtered user or session."""
         wanted = self._wanted
         if realm != self._realm or not self._names(message):
             return False
@@ -136,7 +139,7 @@ class TraceSubscriber:
         return False
 
     def _names(self, message: Message) -> bool:
-        """Whether a message belongs to the channel, procedure or queue that is wanted."""
+        """Return True if a message matches the channel, procedure and queue filters, and the caller may see it."""
         wanted, kind, name = self._wanted, message.kind, message.name
         if wanted.channel and not (kind in CHANNEL_KINDS and _fits(wanted.channel, name)):
             return False
@@ -149,7 +152,7 @@ class TraceSubscriber:
         return not name or self._may.allows("subscribe", name)
 
     def take(self, way: MessageTrace) -> None:
-        """One more to show."""
+        """Buffer a finished trace, or count it as skipped if the buffer is full."""
         if len(self.ways) >= WAITING_MAX:
             self.skipped += 1
             return
@@ -157,9 +160,9 @@ class TraceSubscriber:
         self.wake()
 
     def wake(self) -> None:
-        """There is something to show."""
+        """Wake the consumer that is waiting in ``more``."""
         if self._waiting is not None:
-            # Not now: this is called in the middle of a delivery.
+            # Defer it, because this is called in the middle of a delivery.
             self._hub.clock.callLater(0, self._wake, self._waiting)
             self._waiting = None
 
@@ -169,13 +172,13 @@ class TraceSubscriber:
             waiting.callback(None)
 
     def more(self) -> Deferred[None]:
-        """Fires when there is something."""
+        """Return a Deferred that fires when there are new traces."""
         self._waiting = Deferred()
         return self._waiting
 
 
 class MessageTracer(MessageObserver):
-    """One per node. ``now`` gives seconds, as fine as the machine has them."""
+    """Observes a node's messages and builds traces for subscribers. ``now`` is a high-resolution clock in seconds."""
 
     def __init__(self, hub: Hub, config: Api, now: Callable[[], float]) -> None:
         self._hub = hub
@@ -183,24 +186,24 @@ class MessageTracer(MessageObserver):
         self.now = now
         self._followers: list[TraceSubscriber] = []
         self._open: dict[tuple[Session, int], MessageTrace] = {}
-        """Those that wait for an answer, by who asked and its ``seq``."""
+        """Traces waiting for a reply, by the requesting session and ``seq``."""
         self._others: deque[MessageTrace] = deque()
-        """Those that get none."""
+        """Traces of messages that expect no reply."""
         self._left = 0
         self._marked = 0
         self._look: TimerCall | None = None
 
     def check(self) -> None:
-        """Raises ``LimitExceeded`` when nobody else may follow."""
+        """Raise ``LimitExceeded`` if the maximum number of traces is already running."""
         if len(self._followers) >= self.config.traces_max:
             raise LimitExceeded(
-                f"{len(self._followers)} traces run already, the limit (api.traces_max)", temporary=True
+                f"{len(self._followers)} traces are running, which is the limit (api.traces_max)", temporary=True
             )
 
-    # --- somebody looks -------------------------------------------------------------------------------------------
+    # --- subscribers ---------------------------------------------------------------------------------------------
 
     def begin(self, follower: TraceSubscriber) -> None:
-        """Look for this one, too. Raises ``LimitExceeded``."""
+        """Add a subscriber, and start observing if it is the first. Raise ``LimitExceeded`` if there are too many."""
         self.check()
         self._followers.append(follower)
         if len(self._followers) > 1:
@@ -210,7 +213,7 @@ class MessageTracer(MessageObserver):
         self._hub.witnesses.add(self)
 
     def end(self, follower: TraceSubscriber) -> None:
-        """The opposite."""
+        """Remove a subscriber, and stop observing if it was the last."""
         if follower not in self._followers:
             return
         self._followers.remove(follower)
@@ -224,7 +227,7 @@ class MessageTracer(MessageObserver):
         self._others.clear()
 
     def _tick(self) -> None:
-        """A second has passed: others may be looked at, and what has no end is shown as it is."""
+        """Reset the per-second budget, and report traces that have timed out."""
         self._look = self._hub.wheel.after(LOOK_S, self._tick)
         self._left = self.config.traced_per_s_max
         latest = self.now() - PATIENCE_S
@@ -235,7 +238,7 @@ class MessageTracer(MessageObserver):
         while self._others and (self._others[0].done or self._others[0].last < self.now() - LOOK_S):
             self._finish(self._others.popleft())
 
-    # --- the seams ------------------------------------------------------------------------------------------------
+    # --- MessageObserver callbacks -------------------------------------------------------------------------------
 
     def accepted(self, session: Session, message: Message) -> None:
         if message.kind not in KINDS or (not session.id and message.kind in READS):
@@ -245,7 +248,7 @@ class MessageTracer(MessageObserver):
         way = self._way(message, user, id_, lambda each: each.wants(realm, message, user, id_))
         if way is None and left > 0:
             return
-        # None: it came too fast, and is not to be counted again where it is delivered.
+        # None marks a message that was over the rate limit, so that it is not counted again on delivery.
         message.fields = {**(message.fields or {}), kinds.FOLLOWED: way}
         if way is None:
             return
@@ -267,7 +270,7 @@ class MessageTracer(MessageObserver):
                 way.step(self.now(), "hook", label)
                 fields = getattr(result, "fields", way.fields)
                 if result is not None and (fields is None or kinds.FOLLOWED not in fields):
-                    # The hook has made another message of it.
+                    # The hook replaced the message, so move the trace to the new one.
                     result.fields = {**(fields or {}), kinds.FOLLOWED: way}  # type: ignore[attr-defined]  # a Message
 
     def stored(self, event: Message) -> None:
@@ -291,7 +294,10 @@ class MessageTracer(MessageObserver):
             self._hub.clock.callLater(0, self._finish, way)
 
     def _way_of(self, message: Message, receivers: Iterable[Session], realm: str) -> MessageTrace | None:
-        """The way of one that goes to ``receivers``, if anybody wants it; ``realm`` where it has no sender."""
+        """Find or start the trace of an outgoing message. Return None if no subscriber wants it.
+
+        ``realm`` is used if the message has no sender.
+        """
         if message.sender is not None:
             realm = message.sender.realm
         fields = message.fields
@@ -303,21 +309,24 @@ class MessageTracer(MessageObserver):
             return None
         way = self._unasked(message, receivers, realm, found or "")
         if found:
-            # It came from another node; what else becomes of it here belongs together.
+            # The message came from another node. Attach the trace, so that its later steps here are added to it.
             message.fields = {**(fields or {}), kinds.FOLLOWED: way}
         return way
 
     def _join(self, way: MessageTrace, message: Message, receivers: Iterable[Session], realm: str) -> None:
-        """Who follows one of the receivers sees it, too."""
+        """Add the subscribers whose filter matches one of the receivers."""
         others = [each for each in self._followers if each not in way.followers]
         way.followers += [each for each in others if each.reaches(realm, message, receivers)]
 
     def _unasked(self, message: Message, receivers: Iterable[Session], realm: str, mark: str) -> MessageTrace | None:
-        """A way for what no client here has sent, if anybody wants it; ``mark``: that of another node."""
+        """Start a trace for a message that no local client sent, if a subscriber wants it.
+
+        ``mark`` is the trace ID assigned by another node, if any.
+        """
         if message.kind not in KINDS:
             return None
         sender = message.sender
-        if sender is None:  # or it was stored, with these
+        if sender is None:  # A stored message names its sender in these fields.
             user, id_ = message.get(kinds.FROM_USER, ""), message.get(kinds.FROM_SESSION, "")
         else:
             user, id_ = sender.user, sender.session
@@ -329,7 +338,7 @@ class MessageTracer(MessageObserver):
             (lambda each: each.belongs(place, message)) if mark else None,
         )  # fmt: skip
         if way is not None:
-            way.seq = 0  # nobody here waits for an answer
+            way.seq = 0  # No local session is waiting for a reply.
             way.mark = mark
         return way
 
@@ -362,14 +371,18 @@ class MessageTracer(MessageObserver):
         self._open.pop((session, message.seq), None)
         self._finish(way)
 
-    # --- inside ---------------------------------------------------------------------------------------------------
+    # --- helpers -------------------------------------------------------------------------------------------------
 
     def _way(
         self, message: Message, user: str, session: str, wants: Callable[[TraceSubscriber], bool],
         belongs: Callable[[TraceSubscriber], bool] | None = None,
     ) -> MessageTrace | None:  # fmt: skip
-        """A new way, if anybody wants it, or what ``belongs`` to that of another node, and there is room this
-        second."""
+        """Start a trace if a subscriber matches and this second's budget allows it.
+
+        Args:
+            wants: Selects the subscribers that want the trace.
+            belongs: Selects those that want it only as part of another node's trace.
+        """
         followers = [each for each in self._followers if wants(each)]
         others = [each for each in self._followers if each not in followers and belongs(each)] if belongs else []
         if not followers and not others:
@@ -390,12 +403,12 @@ class MessageTracer(MessageObserver):
                 each.take(way)
 
     def part(self, follower: TraceSubscriber) -> TraceFragment:
-        """The next one that it has not taken."""
+        """Remove a subscriber's oldest buffered trace and return it as a fragment."""
         way = follower.ways.popleft()
         skipped, follower.skipped = follower.skipped, 0
         marks = (way.mark,) if way.nodes or not way.first else ()
         if way.offset:
-            # On all nodes it has the same place in a history, or in a queue.
+            # The offset in a history or queue identifies the message on every node.
             marks = (*marks, f"{way.fields[kinds.QUEUE] or way.name} {way.offset}")
         return TraceFragment(
             shown=self._shown(way, skipped), marks=tuple(filter(None, marks)), first=way.first,

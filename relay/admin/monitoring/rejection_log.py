@@ -1,10 +1,8 @@
-"""The last refusals, each with its reason and what helps against it.
+"""Keeps a node's recent rejections, each with its reason and a suggested fix, for ``node.refusals``.
 
-    Gate, Connection   connections that may not come in, and those that the node ends ─┐
-    the HTTP layer     pages of other sites, API keys                                  ├─▶ note ─▶ ``node.refusals``
-    Hub.refuse         requests answered with an error                                ─┘
-
-Those alike are one row with a count, so that a client that tries again and again does not push the others out.
+It records connections that were refused or closed by the node, requests answered with an error, cross-origin requests
+and invalid API keys. Identical rejections share one row with a count, so that a client that keeps retrying does not
+push out the others.
 """
 
 from __future__ import annotations
@@ -25,38 +23,38 @@ if TYPE_CHECKING:
 What = Literal["connection", "request", "page", "key"]
 
 ORDINARY: Final = frozenset((kinds.NORMAL, kinds.DRAIN, kinds.KICKED, kinds.REPLACED, kinds.REVOKED, kinds.IDLE))
-"""Ends of connections that refuse nothing."""
+"""Close reasons that are not rejections."""
 TEXT_LETTERS_MAX: Final = 300
 
 OWN: Final = "reserved for the server"
 _SETTING: Final = re.compile(r"\b[a-z_]+(?:\.[a-z_]+)+\b")
 CURES: Final = {
-    "denied": "Give the user this permission: `permissions` of the authenticator in `auth`, or in the token.",
-    "unauthorized": "The client has to send a valid token or password; `auth.allow_anonymous` lets clients in without.",
-    "unauthenticated": "The client has to send a valid token or password.",
-    "expired": "The client has to fetch a new token before the old one runs out; clocks may differ by `leeway_s`.",
-    "auth_unavailable": "Who decides about logins did not answer: look at the URLs in `auth`, and at the log.",
-    "refused": "A plugin of this node refused it: its code or its log lines say why.",
-    "no_receiver": "The user is not here. To have messages wait for them, push with level 1, or by a rule in `pushes`.",
+    "denied": "Grant the user this permission, in the token or in `permissions` of the authenticator in `auth`.",
+    "unauthorized": "The client must send a valid token or password, unless you set `auth.allow_anonymous`.",
+    "unauthenticated": "The client must send a valid token or password.",
+    "expired": "The client must fetch a new token before the old one expires. `leeway_s` allows for clock skew.",
+    "auth_unavailable": "The authentication service did not respond. Check the URLs in `auth`, and the log.",
+    "refused": "A plugin on this node rejected it. Check the plugin's code or its log output.",
+    "no_receiver": "The user is offline. To store messages for later, push with level 1 or add a rule in `pushes`.",
     "no_provider": "Start the program that provides this procedure, or correct the name.",
-    "provider_lost": "The program that was asked has gone before it answered: look at its log.",
-    "deadline": "The answer took too long: look at the provider, or call with a longer deadline.",
-    "protocol": "The client speaks something else: compare its protocol and version with those of the listener.",
-    "version_mismatch": "Update the client: it speaks another version of the protocol.",
-    "too_large": "Send less at once, or raise `limits.frame_bytes_max`.",
-    "slow_consumer": "The client takes less than is sent to it: see `slow`, or subscribe with a rate.",
-    "rate": "The client sends more than it may: `limits.frames_per_s_max` and `limits.bytes_per_s_max`.",
-    "handshake_timeout": "The client connected and said nothing: often a monitor or a port scan.",
-    "limit": "A limit of this node is reached.",
-    "full": "There is no room: let somebody take what waits, or raise the limit.",
-    "unavailable": "The node starts, stops, or a part of it is away; clients try again by themselves.",
-    "page": "Allow the page's origin: `websocket.origins` of the listener.",
-    "key": "Use a key of `api.keys`; `relay key api` makes one.",
+    "provider_lost": "The provider disconnected before it replied. Check its log.",
+    "deadline": "The reply took too long. Check the provider, or call with a longer deadline.",
+    "protocol": "The client uses a different protocol. Compare its protocol and version with the listener's.",
+    "version_mismatch": "Update the client: it uses a different version of the protocol.",
+    "too_large": "Send smaller messages, or raise `limits.frame_bytes_max`.",
+    "slow_consumer": "The client reads too slowly. See the `slow` setting, or subscribe with a rate limit.",
+    "rate": "The client exceeded the rate limit. See `limits.frames_per_s_max` and `limits.bytes_per_s_max`.",
+    "handshake_timeout": "The client connected but sent nothing. This is often a health check or a port scan.",
+    "limit": "The node has reached one of its limits.",
+    "full": "The queue or store is full. Consume the waiting messages, or raise the limit.",
+    "unavailable": "The node is starting or stopping, or a service is down. Clients retry automatically.",
+    "page": "Add the page's origin to the listener's `websocket.origins`.",
+    "key": "Use a key listed in `api.keys`. Create one with `relay key api`.",
 }
 
 
 class RejectionLog:
-    """One per node; ``count_max`` rows. ``wall`` gives Unix time in seconds."""
+    """A node's most recent rejections, in at most ``count_max`` rows. ``wall`` returns the Unix time in seconds."""
 
     def __init__(self, wall: Callable[[], float], count_max: int) -> None:
         self._wall = wall
@@ -65,11 +63,11 @@ class RejectionLog:
         self._number = 0
 
     def __iter__(self) -> Iterator[RefusalShown]:
-        """The newest first."""
+        """Iterate over the rows, newest first."""
         return reversed(self._rows.values())
 
     def request(self, session: Session, message: Message, error: RelayError) -> None:
-        """For ``Hub.on_refused``."""
+        """Record a request that was answered with an error."""
         peer = session.peer
         self.note(
             "request", error.label, str(error), name=message.name, kind=kinds.KINDS.get(message.kind, ""),
@@ -78,26 +76,26 @@ class RejectionLog:
         )  # fmt: skip
 
     def connection(self, peer: IPeer, session: Session | None, reason: int, text: str) -> None:
-        """For ``Gate.on_closed``."""
+        """Record a closed connection, unless it was closed for an ordinary reason."""
         if reason not in ORDINARY:
             who = {} if session is None else {"user": session.user, "session": session.id, "realm": session.realm.name}
             name = kinds.CLOSE_REASONS[reason][0]
             self.note("connection", name, text, address=peer.address, listener=peer.listener, **who)
 
     def arrival(self, address: str, listener: str, reason: int) -> None:
-        """For ``Gate.on_turned_away``: a connection that was closed at once."""
+        """Record a connection that admission control closed immediately."""
         text = {
-            kinds.LIMIT: "too many connections, from this address or in all",
-            kinds.UNAUTHORIZED: "this address may not connect (allow and deny of the listener)",
+            kinds.LIMIT: "too many connections, from this address or in total",
+            kinds.UNAUTHORIZED: "this address may not connect (see the listener's allow and deny settings)",
         }.get(reason, "the node is stopping")
         self.note("connection", kinds.CLOSE_REASONS[reason][0], text, address=address, listener=listener)
 
     def key(self, address: str, text: str) -> None:
-        """A wrong API key."""
+        """Record an invalid API key."""
         self.note("key", "unauthenticated", text, address=address)
 
     def page(self, listener: str) -> Callable[[str, str, str], None]:
-        """For ``Entrance.on_refused`` of that listener."""
+        """Return a callback that records the cross-origin requests rejected by ``listener``."""
 
         def note(address: str, origin: str, text: str) -> None:
             self.note("page", "unauthorized", text, name=origin, address=address, listener=listener)
@@ -108,7 +106,7 @@ class RejectionLog:
         self, what: What, label: str, text: str, *, name: str = "", kind: str = "", user: str = "", session: str = "",
         realm: str = "", address: str = "", listener: str = "",
     ) -> None:  # fmt: skip
-        """One more. ``label``: the error's; ``name``: what it was about."""
+        """Record a rejection. ``label`` is the error's name, and ``name`` is the channel or other target involved."""
         text, now_ms = text[:TEXT_LETTERS_MAX], int(self._wall() * 1000)
         key = (what, label, text, name, user or address, realm)
         before = self._rows.pop(key, None)
@@ -125,10 +123,10 @@ class RejectionLog:
 
 
 def cure(what: str, label: str, text: str) -> str:
-    """What helps; '' where nothing general can be said."""
+    """Suggest how to fix a rejection, or return "" if there is no general advice."""
     if OWN in text:
         return "Choose another name."
     setting = _SETTING.search(text)
     if setting is not None and label in ("limit", "full", "rate") and what != "page":
-        return f"If this is ordinary use, raise `{setting[0]}`; else look at what the client does."
+        return f"If this is normal use, raise `{setting[0]}`. Otherwise check what the client is doing."
     return CURES.get(what if what in ("page", "key") else label, "")

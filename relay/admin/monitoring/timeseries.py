@@ -1,6 +1,7 @@
-"""What the node did lately: a sample a second for ten minutes, one a minute for a day, in less than 1 MB.
+"""In-memory time series of a node's activity, for the console's charts.
 
-So whoever opens the console sees the last ten minutes at once, and nothing has to be installed for it.
+It keeps one sample per second for ten minutes and one per minute for a day, in less than 1 MB. The console can
+therefore show recent history as soon as it opens, without an external monitoring system.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ MINUTE: Final = 60
 
 
 class Sample(NamedTuple):
-    """One moment. The first four count what happened since the one before, the others are as they were then."""
+    """One data point. The first four fields count events since the previous sample, and the rest are gauges."""
 
     received: float
     sent: float
@@ -28,11 +29,11 @@ class Sample(NamedTuple):
 
 
 COUNTED: Final = 4
-"""So many fields of a sample are differences."""
+"""The number of leading ``Sample`` fields that are counters."""
 
 
 class TimeSeries:
-    """``read`` gives what was counted since the start, and the state of now; ``take`` is called once a second."""
+    """Stores samples by second and by minute. ``read`` returns the cumulative counters and the current gauges."""
 
     def __init__(self, read: Callable[[], Sample]) -> None:
         self._read = read
@@ -42,7 +43,7 @@ class TimeSeries:
         self._taken = 0
 
     def take(self) -> None:
-        """One more second."""
+        """Record a sample. Call this once per second."""
         now = self._read()
         before, self._before = self._before, now
         if before is None:
@@ -55,7 +56,7 @@ class TimeSeries:
 
 
 def _together(samples: list[Sample]) -> Sample:
-    """One for many: what was counted a second on average, and the highest of each state."""
+    """Combine samples into one, with the mean rate of each counter and the maximum of each gauge."""
     columns = list(zip(*samples, strict=True))
     counted = [sum(column) / len(samples) for column in columns[:COUNTED]]
     return Sample._make([*counted, *map(max, columns[COUNTED:])])

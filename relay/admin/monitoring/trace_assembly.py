@@ -1,9 +1,10 @@
-"""A message's way over several nodes, put together from what each has seen of it.
+"""Assembles the trace of a message from the fragments recorded on several nodes.
 
-    the node that accepted it ── first part, when the message has its answer ─┐
-    others: what came with its mark, or from the same place in a history ─────┴─▶ ``TraceAssembler`` ─▶ one trace
+The node that accepted the message sends the first fragment once the message has been answered. Fragments from other
+nodes are matched to it by trace ID, or by the message's offset in a history or queue.
 
-A part waits for the others for a moment. Without them it is shown as it is, if it is wanted by itself.
+A fragment waits briefly for the others. If they do not arrive, it is shown alone, provided that it matches the
+subscriber's filter by itself.
 """
 
 from __future__ import annotations
@@ -20,24 +21,23 @@ from relay.util.timer_wheel import TimerWheel
 
 WAIT_S: Final = 0.5
 CALL_S: Final = 11.0
-"""A call is shown when it is answered, or after ten seconds."""
+"""How long a call's fragments wait. The first fragment arrives with the reply, or after ten seconds without one."""
 WAITING_MAX: Final = 1000
-"""Parts that wait for others, and traces to be taken; more are shown as they are, or counted."""
+"""Limits both pending fragments (further ones are shown alone) and finished traces (further ones are skipped)."""
 
 
 class TraceFragment(Reply, frozen=True, kw_only=True, omit_defaults=True):
-    """What a node has seen of a message, as nodes say it to each other. ``marks``: parts with the same one belong
-    together."""
+    """One node's part of a message trace, as sent between nodes. Fragments that share a mark belong together."""
 
-    shown: Annotated[TraceShown, field(1, "its steps there")]
-    marks: Annotated[tuple[str, ...], field(2, "names of the way")] = ()
-    first: Annotated[bool, field(3, "it was accepted there")] = False
-    wanted: Annotated[bool, field(4, "it is shown without the others, too")] = True
-    nodes: Annotated[int, field(5, "how many nodes it was passed to")] = 0
+    shown: Annotated[TraceShown, field(1, "the steps recorded on that node")]
+    marks: Annotated[tuple[str, ...], field(2, "identifiers that match it to other fragments")] = ()
+    first: Annotated[bool, field(3, "true: that node accepted the message")] = False
+    wanted: Annotated[bool, field(4, "true: it matches the filter even without the other fragments")] = True
+    nodes: Annotated[int, field(5, "number of nodes that the message was forwarded to")] = 0
 
 
 class PendingFragment:
-    """A part that waits for others."""
+    """A fragment that is waiting for related fragments from other nodes."""
 
     __slots__ = ("more", "node", "part", "used")
 
@@ -49,12 +49,12 @@ class PendingFragment:
 
     @property
     def complete(self) -> bool:
-        """Whether all nodes that got it have said so."""
+        """True once every node that received the message has sent its fragment."""
         return 0 < self.part.nodes <= len(self.more)
 
 
 class TraceAssembler:
-    """Of one who follows. ``wake()`` is called when something is ``ready``."""
+    """Joins fragments into traces for one subscriber. It calls ``wake`` whenever it adds a trace to ``ready``."""
 
     def __init__(self, wheel: TimerWheel, wake: Callable[[], object]) -> None:
         self._wheel = wheel
@@ -66,7 +66,7 @@ class TraceAssembler:
         self.skipped = 0
 
     def take(self, node: str, part: TraceFragment) -> None:
-        """One more part, of ``node``."""
+        """Add a fragment from ``node``."""
         held = PendingFragment(node, part)
         if not part.marks or self._waiting >= WAITING_MAX:
             self._show(held)
@@ -108,7 +108,7 @@ class TraceAssembler:
         self._wheel.after(seconds, over)
 
     def _end(self, held: PendingFragment) -> None:
-        """Nobody waits for more of it."""
+        """Stop waiting for related fragments, and emit this one unless it is already part of a trace."""
         for mark in held.part.marks:
             if self._first.get(mark) is held:
                 del self._first[mark]
@@ -127,7 +127,7 @@ class TraceAssembler:
             return
         steps = _of(held.node, held.part)
         elsewhere = [step for other in held.more for step in _of(*other)]
-        # Where it left this node; the answer comes behind what the others did.
+        # Insert the remote steps where the message left the first node, so that the reply comes after them.
         behind = max((at for at, each in enumerate(steps, 1) if each.step in ("nodes", "stored")), default=len(steps))
         steps[behind:behind] = elsewhere
         skipped = held.part.shown.skipped + sum(part.shown.skipped for _, part in held.more)

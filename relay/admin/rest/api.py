@@ -1,15 +1,15 @@
-"""The operations over HTTP, below ``/api/v1``: one path each, made from the table.
+"""The HTTP admin API: one route under ``/api/v1`` for each operation in the catalog.
 
-    POST /api/v1/NAME                the request as a JSON object, or MessagePack; the reply in the same form
-    GET  /api/v1/NAME?field=value    the same, for operations that only read
-    POST /api/v1/publish/CHANNEL     short forms: the body is the message itself, other fields are in the query
+    POST /api/v1/NAME                the request is a JSON or MessagePack object; the reply has the same encoding
+    GET  /api/v1/NAME?field=value    for read-only operations
+    POST /api/v1/publish/CHANNEL     short forms: the body is the message itself, and other fields go in the query
     POST /api/v1/call/PROCEDURE
-    POST /api/v1/login               another key for the one that is sent: what a browser keeps
-    POST /api/v1/ticket              a key for one request soon, also as ?ticket=: for who cannot send headers
-    GET  /api/v1/openapi.json        all of it as an OpenAPI document
+    POST /api/v1/login               exchanges an API key for a temporary key that a browser can store
+    POST /api/v1/ticket              issues a single-use key (``?ticket=``) for clients that cannot send headers
+    GET  /api/v1/openapi.json        the OpenAPI document
 
-In a short form the content type says what the message is. Under curl's own (a form) and without one it is JSON when it
-reads as JSON, else text: so that ``curl -d '{"text":"hi"}'`` does what it looks like.
+In the short forms, the content type selects the message's codec. If it is missing or is curl's default (form-encoded),
+the body is treated as JSON if it parses and as text otherwise, so that ``curl -d '{"text":"hi"}'`` works as expected.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ from relay.http.static_memory import file
 
 PREFIX: Final = "/api/v1/"
 SHORT: Final = {PUBLISH.name: "channel", CALL.name: "name"}
-"""Operations with a short form, and the field that stands in the path."""
+"""The operations that have a short form, and the request field that the path supplies."""
 PARAMETERS_MAX: Final = 100
 TICKET_S: Final = 30.0
-"""Long enough to open a connection with it."""
+"""A ticket's lifetime: long enough to open a connection."""
 BODY_S: Final = 60.0
-"""For a whole request: 2 MiB over a slow line."""
+"""The time limit for receiving a request: enough for 2 MiB over a slow connection."""
 
 MSGPACK: Final = (b"application/msgpack", b"application/x-msgpack", b"application/vnd.msgpack")
 GUESSED: Final = (b"", b"application/x-www-form-urlencoded")
@@ -52,13 +52,13 @@ CODECS: Final = {
     b"text/plain": "text", b"application/cbor": "cbor", b"application/x-protobuf": "protobuf",
     b"application/protobuf": "protobuf", **dict.fromkeys(MSGPACK, "msgpack"),
 }  # fmt: skip
-"""What a message of this content type is; of any other it is bytes."""
+"""Message codecs by content type. Other types are treated as raw bytes."""
 
 Answering = Coroutine[Any, Any, Response]
 
 
 class RestApi:
-    """The routes of one node's API."""
+    """Serves a node's admin operations over HTTP."""
 
     def __init__(self, desk: AdminDispatcher, keys: ApiKeyAuthenticator, request_bytes_max: int) -> None:
         self._desk = desk
@@ -66,7 +66,7 @@ class RestApi:
         self._limits = RouteLimits(request_bytes_max, BODY_S, None)
 
     def routes(self) -> list[Route]:
-        """For a ``Site``."""
+        """Return the API's routes, for a ``Site``."""
         found = [self._route("GET", "openapi.json", file(document(SHORT), "application/json", []))]
         for operation in OPERATIONS.values():
             post = partial(self._whole, operation, msgspec.json.Decoder(operation.request))
@@ -83,12 +83,12 @@ class RestApi:
     def _route(self, method: str, path: str, handler: Handler) -> Route:
         return Route(method, PREFIX + path, handler, self._limits, problems.answer)
 
-    # --- functions that answer ------------------------------------------------------------------------------------
+    # --- route handlers ------------------------------------------------------------------------------------------
 
     def _whole(
         self, operation: Operation[Any, Any], decoder: msgspec.json.Decoder[Any], request: Request
     ) -> Answering:
-        """The request is in the body."""
+        """Handle a POST whose body is the encoded request."""
 
         def answer(data: bytes) -> Answering:
             if request.media_type in MSGPACK:
@@ -100,13 +100,13 @@ class RestApi:
         return _with_body(request, answer)
 
     def _asked(self, operation: Operation[Any, Any], request: Request) -> Answering:
-        """The request is in the query."""
+        """Handle a GET whose query string holds the request."""
         return self._answer(
             operation, request, lambda: msgspec.convert(_parameters(request.query), operation.request, strict=False)
         )
 
     def _short(self, operation: Operation[Any, Any], request: Request) -> Answering:
-        """The path has whom it is for, the body is the message."""
+        """Handle a short form, where the path names the target and the body is the message."""
         place = SHORT[operation.name]
 
         def answer(data: bytes) -> Answering:
@@ -119,7 +119,9 @@ class RestApi:
                 fields = _parameters(request.query)
                 taken = {place, "data", "codec", "text", "body"} & fields.keys()
                 if taken:
-                    raise HttpError(422, f"{', '.join(sorted(taken))}: given in the path and in the body")
+                    raise HttpError(
+                        422, f"{', '.join(sorted(taken))}: not allowed in the query; the path and the body set it"
+                    )
                 return msgspec.convert(
                     {**fields, place: request.rest, "data": data, "codec": codec}, operation.request, strict=False
                 )
@@ -131,7 +133,7 @@ class RestApi:
     async def _answer(
         self, operation: Operation[Any, Any], request: Request, read: Callable[[], Any], packed: bool = False
     ) -> Response:
-        """Who may not ask hears so before what is wrong with the request."""
+        """Run an operation and encode its reply. The caller is authenticated before the request is validated."""
         found = self.keys.caller(request)
         caller = found if isinstance(found, Caller) else await found
         caller = traced(caller, request)
@@ -150,30 +152,32 @@ class RestApi:
         return Response(msgspec.json.encode(reply) + b"\n", headers=[JSON, NO_STORE])
 
     async def _login(self, request: Request) -> Response:
-        """Another key for who has one: it runs out, and the configuration does not know it."""
+        """Exchange the caller's API key for a temporary one."""
         found = self.keys.caller(request)
         caller = found if isinstance(found, Caller) else await found
         answer = {"key": self.keys.login(caller, request), "who": caller.who, "may": sorted(caller.permissions)}
         return Response(msgspec.json.encode(answer) + b"\n", headers=[JSON, NO_STORE])
 
     async def _ticket(self, request: Request) -> Response:
-        """For browsers, whose EventSource sends no headers: good for one request, and for a short time. A client gets
-        one for its token, too."""
+        """Issue a short-lived, single-use key, because a browser's EventSource cannot send headers.
+
+        A client token can be exchanged for a ticket too.
+        """
         found = self.keys.caller(request, True)
         caller = found if isinstance(found, Caller) else await found
         answer = {"ticket": self.keys.issue(caller, TICKET_S, once=True), "expires_in_s": TICKET_S}
         return Response(msgspec.json.encode(answer) + b"\n", headers=[JSON, NO_STORE])
 
     async def _unknown(self, request: Request) -> Response:
-        """No operation."""
+        """Respond with 404, suggesting the closest operation name."""
         name = request.path.removeprefix(PREFIX)
         close = difflib.get_close_matches(name, OPERATIONS, 1)
-        hint = f"did you mean {PREFIX}{close[0]}?" if close else f"{PREFIX}openapi.json lists all"
+        hint = f"did you mean {PREFIX}{close[0]}?" if close else f"see {PREFIX}openapi.json"
         raise HttpError(404, f"there is no such operation; {hint}")
 
 
 def _with_body(request: Request, answer: Callable[[bytes], Answering]) -> Answering:
-    """What ``answer`` gives for the body; most are there at once, and need no coroutine to wait for them."""
+    """Call ``answer`` with the request body. Most bodies have already arrived, which saves a coroutine."""
     data = request.at_once()
     return answer(data) if data is not None else _later(request, answer)
 
@@ -189,7 +193,7 @@ async def _events(replies: AsyncGenerator[Reply, None]) -> AsyncGenerator[Server
 
 
 def _read(decoder: msgspec.json.Decoder[Any], data: bytes) -> Any:
-    """A request; 5.0 is a whole number in JSON, and what some languages write for one."""
+    """Decode a JSON request, accepting 5.0 for an integer because some languages write it that way."""
     try:
         return decoder.decode(data)
     except msgspec.ValidationError as error:
@@ -199,7 +203,7 @@ def _read(decoder: msgspec.json.Decoder[Any], data: bytes) -> Any:
 
 
 def _parameters(query: str) -> dict[str, str]:
-    """The fields in a query. Raises ``HttpError``."""
+    """Parse a query string into request fields. Raise ``HttpError`` if it is malformed."""
     try:
         pairs = parse_qsl(query, keep_blank_values=True, errors="strict", max_num_fields=PARAMETERS_MAX)
     except ValueError as error:
@@ -212,20 +216,20 @@ def _parameters(query: str) -> dict[str, str]:
 
 
 def _codec(media_type: bytes, data: bytes) -> str:
-    """What a message is. Raises ``HttpError`` when it is not what its type says."""
+    """Return the codec for a message body. Raise ``HttpError`` if the body does not match its content type."""
     if media_type in GUESSED:
         if _is_json(data):
             return "json"
         return "text" if _is_text(data) else "raw"
     if media_type == b"application/json" or media_type.endswith(b"+json"):
         if not _is_json(data):
-            raise HttpError(400, "the body is not JSON, as its content type says")
+            raise HttpError(400, "the body is not JSON, although its content type says so")
         return "json"
     if media_type == b"multipart/form-data":
         raise HttpError(415, "the message is the body itself; with curl use -d or --data-binary, not -F")
     codec = CODECS.get(media_type, "raw")
     if codec == "text" and not _is_text(data):
-        raise HttpError(400, "the body is not UTF-8 text, as its content type says")
+        raise HttpError(400, "the body is not UTF-8 text, although its content type says so")
     return codec
 
 

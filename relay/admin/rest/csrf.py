@@ -1,6 +1,6 @@
-"""Requests that a page of another origin has a browser send, to an API that changes things by GET.
+"""Detects cross-site request forgery (CSRF) against APIs that change state on GET.
 
-Images, scripts, links and forms by GET have no Origin, so ``relay.http.origin`` does not see them.
+Browsers send no Origin header for images, scripts, links and GET forms, so ``relay.http.origin`` cannot catch them.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from relay.http.message import Request
 from relay.http.origin import same_host
 
 _TRUSTWORTHY: Final = re.compile(rb"(?:(?:[\w.-]+\.)?localhost|127(?:\.\d+){3}|\[::1\])(?::\d+)?", re.IGNORECASE)
-"""Hosts to which browsers send Sec-Fetch-Site without TLS (W3C Secure Contexts, section 3.1); 0.0.0.0 is none."""
+"""Hosts to which browsers send Sec-Fetch-Site without TLS (W3C Secure Contexts, section 3.1). Not 0.0.0.0."""
 
 
 def from_other_page(request: Request) -> bool:
-    """Whether the browser says so. Another port of localhost is "same-site"."""
+    """Return True if the headers show a cross-origin request. That includes "same-site": another localhost port."""
     if request.get(b"sec-fetch-site") not in (None, b"same-origin", b"none"):
         return True
     referer, host = (request.all(each).decode("latin-1") for each in (b"referer", b"host"))
@@ -24,5 +24,5 @@ def from_other_page(request: Request) -> bool:
 
 
 def browser_would_tell(request: Request) -> bool:
-    """Whether ``from_other_page`` can be relied on; where not, being on this machine proves nothing."""
+    """Return True if ``from_other_page`` is reliable for this host. If not, a local address proves nothing."""
     return _TRUSTWORTHY.fullmatch(request.get(b"host") or b"") is not None

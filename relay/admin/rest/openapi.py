@@ -1,4 +1,4 @@
-"""The API as an OpenAPI 3.1 document, made from the table of operations."""
+"""Generates the OpenAPI 3.1 document for the HTTP API from the catalog of operations."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from relay.util.version import release
 Schema = dict[str, Any]
 TEMPLATE: Final = "#/components/schemas/{name}"
 ABOUT: Final = (
-    "Ask and tell a relay node what its operators may. Every operation takes an object and gives one; "
-    "errors are problem details (RFC 9457)."
+    "Send messages through a relay node, and inspect and manage it. Every operation takes an object and returns one. "
+    "Errors are problem details (RFC 9457)."
 )
 NAME_SCHEMA: Final = {"pattern": NAME_PATTERN, "maxLength": NAME_BYTES_MAX}
 BODIES: Final = (("body", "text"), ("body", "data"), ("text", "data"))
-"""Fields that exclude one another."""
+"""Pairs of mutually exclusive fields."""
 PARAMETER_LETTERS_MAX: Final = 4096
-"""A field that may be longer has no room in an address."""
+"""Fields that can be longer than this do not fit in a URL, and are not offered as query parameters."""
 
 
 def _given(*names: str) -> Schema:
-    """Where all of these fields say something."""
+    """Return a schema that requires all of these fields to be present and non-empty."""
     return {"required": list(names), "properties": {each: {"minLength": 1} for each in names}}
 
 
@@ -49,7 +49,7 @@ _SEVERAL: Final[Schema] = {
         {"allOf": [_EVERYBODY, {"anyOf": [_given(each) for each in ("queue", *_ONE)]}]},
     ]
 }
-"""Targets of a push of which one would be passed over."""
+"""Matches a push with conflicting targets."""
 RULES: Final[dict[str, Schema]] = {
     "session.end": _WHICH,
     "session.refresh": _WHICH,
@@ -63,7 +63,7 @@ RULES: Final[dict[str, Schema]] = {
         ]
     }
 }
-"""What fields of a request have to do with one another, as far as the core refuses it."""
+"""Constraints between the fields of a request, mirroring those that the server enforces."""
 EXAMPLES: Final[dict[str, Schema]] = {
     "publish": {"channel": "room.1", "body": {"text": "hi"}},
     "push": {"name": "order.ready", "user": "ann", "body": {"order": 17}},
@@ -72,14 +72,17 @@ EXAMPLES: Final[dict[str, Schema]] = {
 
 
 def document(short: Mapping[str, str]) -> bytes:
-    """The document. ``short``: operations with a short form, and the field that its path holds.
+    """Return the OpenAPI document as JSON.
 
-    Those that go on are not in it: OpenAPI 3.1 has no words for an answer without an end.
+    Streaming operations are omitted, because OpenAPI 3.1 cannot describe them.
+
+    Args:
+        short: The operations that have a short form, and the request field that the path supplies.
     """
     rows = [each for each in OPERATIONS.values() if not each.follows]
     types = [*(each.request for each in rows), *(each.reply for each in rows), Problem, Listener]
     references, schemas = msgspec.json.schema_components(types, ref_template=TEMPLATE)
-    # One step of a batch that is refused fails alone: the batch is answered.
+    # An invalid step fails on its own while the batch succeeds, so steps do not get the constraints added below.
     step = schemas[Step.__name__]["properties"]
     for name, kind in (("publish", Publish), ("push", Push), ("call", Call)):
         schemas[f"{kind.__name__}{Step.__name__}"] = dict(schemas[kind.__name__])
@@ -88,7 +91,7 @@ def document(short: Mapping[str, str]) -> bytes:
         if issubclass(operation.request, Content):
             schemas[operation.request.__name__]["not"] = {"anyOf": [{"required": list(each)} for each in BODIES]}
         schemas[operation.request.__name__].update(RULES.get(operation.name, {}))
-    # The command line sends text; everybody else had better send what can be checked.
+    # The command line sends the settings as text. Other clients should send an object, which can be validated.
     settings = schemas[StartListener.__name__]["properties"]["settings"]
     settings["anyOf"] = [{"type": "null"}, references[-1]]
     paths: dict[str, Schema] = {}
@@ -110,7 +113,7 @@ def document(short: Mapping[str, str]) -> bytes:
             "paths": paths,
             "components": {
                 "schemas": schemas,
-                "securitySchemes": {"key": {"type": "http", "scheme": "bearer", "description": "A key of `api.keys`."}},
+                "securitySchemes": {"key": {"type": "http", "scheme": "bearer", "description": "A key in `api.keys`."}},
             },
         }
     )
@@ -122,11 +125,11 @@ def _common(operation: Operation[Any, Any], answered: Schema, suffix: str = "") 
     return {
         "operationId": operation.name + suffix,
         "summary": operation.about,
-        "description": f"Needs the role `{operation.permission}`.",
+        "description": f"Requires the role `{operation.permission}`.",
         "tags": [operation.name.partition(".")[0]],
         "responses": {
             "200": {"description": operation.reply.__doc__, "content": content},
-            "default": {"description": "What is wrong.", "content": problem},
+            "default": {"description": "An error, as problem details.", "content": problem},
         },
     }
 

@@ -1,7 +1,8 @@
-"""Errors over HTTP as problem details (RFC 9457): for persons a sentence, for programs what the protocol has, too.
+"""Formats HTTP API errors as problem details (RFC 9457).
 
-``type`` names the error, ``code`` is its number in the protocol, ``temporary`` and ``outcome`` say whether the same
-request may be sent again; ``at`` is the place of the mistake in the request, as a JSON path.
+``detail`` is a message for people. For programs, ``type`` names the error and ``code`` is its number in the client
+protocol. ``temporary`` and ``outcome`` say whether a retry is useful and safe, and ``at`` is the JSON path of the
+invalid field.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from relay.admin.schema.base import NAME_PATTERN, PATTERN_PATTERN
 from relay.http.message import NO_STORE, HttpError, Response
 
 ERROR: Final = "urn:relay:error:"
-"""What the type of an error of the protocol begins with; its name follows."""
+"""The prefix of a protocol error's ``type``, followed by the error's name."""
 CONTENT_TYPE: Final = (b"Content-Type", b"application/problem+json")
 
 STATUSES: Final[dict[type[errors.RelayError], int]] = {
@@ -30,7 +31,7 @@ STATUSES: Final[dict[type[errors.RelayError], int]] = {
     errors.Conflict: 409, errors.Gone: 410, errors.RateExceeded: 429, errors.LimitExceeded: 409, errors.Full: 503,
     errors.Unavailable: 503, errors.ConnectionClosed: 502, errors.ApplicationError: 422,
 }  # fmt: skip
-"""Other errors are 500: something of the node's own went wrong."""
+"""HTTP status by error class. Any other error is an internal failure and maps to 500."""
 
 WORDS: Final = {
     NAME_PATTERN: "a name is expected, without control characters, and not a pattern",
@@ -43,7 +44,7 @@ _UNKNOWN: Final = re.compile(r"Object contains unknown field `(.*)`", re.DOTALL)
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What is wrong."""
+    """An error, as problem details (RFC 9457)."""
 
     type: str = "about:blank"
     title: str
@@ -56,18 +57,18 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def answer(refused: HttpError) -> Response:
-    """The server's own refusal of a request."""
+    """Return the response for an HTTP-level error."""
     problem = Problem(title=_title(refused.status), status=int(refused.status), detail=refused.sentence)
     return _response(problem, refused.headers)
 
 
 def of_error(error: errors.RelayError) -> Response:
-    """An error of the protocol."""
+    """Return the response for a protocol error."""
     return _response(problem_of(error))
 
 
 def problem_of(error: errors.RelayError) -> Problem:
-    """What is wrong, whatever the way to say it."""
+    """Convert a protocol error to a ``Problem``, for either HTTP or gRPC."""
     status = next((STATUSES[each] for each in type(error).__mro__ if each in STATUSES), 500)
     detail, at = _split(str(error))
     return Problem(
@@ -77,12 +78,12 @@ def problem_of(error: errors.RelayError) -> Problem:
 
 
 def of_mistake(error: msgspec.ValidationError, wanted: type[msgspec.Struct]) -> Response:
-    """A request that is not what the operation takes."""
+    """Return the response for a request that failed validation."""
     return _response(mistake(error, wanted))
 
 
 def mistake(error: msgspec.ValidationError, wanted: type[msgspec.Struct]) -> Problem:
-    """The same, whatever the way to say it."""
+    """Convert a validation error to a ``Problem`` with a readable message, for either HTTP or gRPC."""
     detail, at = _split(str(error))
     if detail.startswith("Expected `str` matching regex"):
         detail = next((words for regex, words in WORDS.items() if repr(regex)[1:-1] in detail), detail)
@@ -92,16 +93,16 @@ def mistake(error: msgspec.ValidationError, wanted: type[msgspec.Struct]) -> Pro
     if unknown is not None and not at:
         fields = wanted.__struct_fields__
         close = difflib.get_close_matches(unknown[1], fields, 1)
-        hint = f"did you mean {close[0]}?" if close else f"there are {', '.join(fields)}"
-        detail, at = f"{unknown[1]} is not known here; {hint}", f"$.{unknown[1]}"
+        hint = f"did you mean {close[0]}?" if close else f"valid fields: {', '.join(fields)}"
+        detail, at = f"unknown field {unknown[1]}; {hint}", f"$.{unknown[1]}"
     return Problem(
-        type=f"{ERROR}{errors.BadBody.label}", title="the request is not understood", status=422, detail=detail,
+        type=f"{ERROR}{errors.BadBody.label}", title="invalid request", status=422, detail=detail,
         code=errors.BadBody.code, outcome="not_done", at=at or "$",
     )  # fmt: skip
 
 
 def _expected(sentence: str, wanted: type[msgspec.Struct]) -> str:
-    """What has to stand where msgspec found another word."""
+    """Describe the values allowed at the location of an "Invalid enum value" error."""
     match = _AT.fullmatch(sentence)
     kinds = _kinds(inspect.type_info(wanted))
     for name in [] if match is None else _STEP.findall(match["at"]):
@@ -109,11 +110,11 @@ def _expected(sentence: str, wanted: type[msgspec.Struct]) -> str:
     if match is not None and match["key"]:
         kinds = [inner for each in kinds if isinstance(each, inspect.DictType) for inner in _kinds(each.key_type)]
     words = [str(word) for each in kinds if isinstance(each, inspect.LiteralType) for word in each.values if word]
-    return f"one of {', '.join(words)}" if words else "another word"
+    return f"one of {', '.join(words)}" if words else "a different value"
 
 
 def _inside(kinds: list[inspect.Type], name: str) -> list[inspect.Type]:
-    """What a value may be one step further in: the field ``name``, or '' in lists and tables."""
+    """Return the possible types of the struct field ``name``, or of the items of a list or dict."""
     found: list[inspect.Type] = []
     for each in kinds:
         if isinstance(each, inspect.StructType):
@@ -126,7 +127,7 @@ def _inside(kinds: list[inspect.Type], name: str) -> list[inspect.Type]:
 
 
 def _kinds(shape: inspect.Type) -> list[inspect.Type]:
-    """``shape`` without its description; of a union, the members."""
+    """Strip the metadata from a type, and expand a union into its members."""
     while isinstance(shape, inspect.Metadata):
         shape = shape.type
     if isinstance(shape, inspect.UnionType):
@@ -135,7 +136,7 @@ def _kinds(shape: inspect.Type) -> list[inspect.Type]:
 
 
 def _split(sentence: str) -> tuple[str, str]:
-    """msgspec's sentences, and the place that they name."""
+    """Split a msgspec error message into its text and the JSON path it names."""
     match = _AT.fullmatch(sentence)
     return (sentence, "") if match is None else (match["what"], match["at"])
 

@@ -1,1 +1,4 @@
-"""What may be asked and told: one module of declarations a subject, put together in ``relay.admin.schema.catalog``."""
+"""Declares the admin operations, one module per subject. ``relay.admin.schema.catalog`` collects them.
+
+The docstrings and field descriptions of requests and replies are published in OpenAPI, gRPC and ``--help``.
+"""

@@ -1,4 +1,4 @@
-"""What one row of the table of operations is made of; ``relay.admin.schema.catalog`` says what follows from it."""
+"""Base classes and field helpers for declaring admin operations."""
 
 from __future__ import annotations
 
@@ -12,34 +12,35 @@ from msgspec import Meta
 from relay.config.types import NAME_BYTES_MAX
 
 Permission = Literal["read", "publish", "operate", "admin"]
-"""``read``: look at everything but secrets. ``publish``: send messages, call procedures. ``operate``: change what
-sessions, channels and queues do. ``admin``: change the node itself, and who may come in."""
+"""``read`` shows everything except secrets. ``publish`` sends messages and calls procedures. ``operate`` changes
+sessions, channels and queues. ``admin`` changes the node itself and who can access it.
+"""
 
 Label = Annotated[str, Meta(min_length=1, pattern=r"^(?!relay\.)")]
-"""What metadata and tags are known by; those that begin with ``relay.`` are the server's own."""
+"""A metadata or tag key. Keys that start with ``relay.`` are reserved for the server."""
 Codec = Literal["raw", "text", "json", "msgpack", "protobuf", "form", "cbor", "wamp"]
 
 Merged = Literal["first", "sum", "least", "most", "all", "rows"]
-"""What a field of a reply becomes where several nodes have answered.
+"""How a reply field is merged when several nodes respond.
 
 =========  ==========================================================================================================
-first      the first value that says something: what is the same on all nodes, or true on one
-sum        numbers are added; series of them one by one, the newest at the end
-least      the smallest that is not 0
-most       the largest; of series one by one
-all        one list behind the other
-rows       the same, and rows with the same first field become one, by these rules
+first      the first non-empty value; for values that are equal on all nodes or set on only one
+sum        the sum; series are added element-wise, aligned at the newest value
+least      the smallest non-zero value
+most       the largest value; element-wise for series
+all        the concatenation of the lists
+rows       the concatenation, in which rows with the same first field are merged by these rules
 =========  ==========================================================================================================
 """
 Nodes = Literal["here", "process", "one", "all", "leader"]
-"""Which nodes carry out an operation.
+"""Which nodes run an operation.
 
 =========  ==========================================================================================================
-here       the one that is asked; messages and what is shared find their way by themselves
-process    the same as ``one``, with all of its workers
-one        the one that is asked, or the one that the request's ``node`` names
-all        all of them, or the one that ``node`` names. What only one has, such as a session, is found wherever it is
-leader     the one that leads the replicated state, whichever is asked
+here       the node that receives the request; messages and shared state reach other nodes by the usual routes
+one        the node that receives the request, or the one named in its ``node`` field
+process    like ``one``, but on every worker of that node
+all        every node, or the one named in ``node``; finds an object such as a session on whichever node has it
+leader     the leader of the replicated state, whichever node receives the request
 =========  ==========================================================================================================
 """
 
@@ -48,7 +49,7 @@ PAGE_MAX: Final = 1000
 TEXT_LETTERS_MAX: Final = 1000
 BASE64_PATTERN: Final = r"^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{3}=|[A-Za-z0-9+/]{2}==)?$"
 PLACE: Final = r"^$|(^|-)0*[1-9a-f][0-9a-f]*$"
-"""A session's id, by its end: a number from 1 on."""
+"""Matches a session cursor, which ends with a session ID's non-zero hexadecimal counter."""
 _BYTE: Final = "(25[0-5]|2[0-4][0-9]|1[0-9]{2}|[1-9]?[0-9])"
 NETWORK: Final = rf"^({_BYTE}\.){{3}}{_BYTE}/(3[0-2]|[12]?[0-9])$"
 PATTERN_PATTERN: Final = r"^(?!(.*\.)?\*\*\.)[^\u0000-\u001f\u007f-\u009f]+$"
@@ -56,88 +57,96 @@ NAME_PATTERN: Final = r"^(?!(.*\.)?\*\*?(\.|$))[^\u0000-\u001f\u007f-\u009f]+$"
 
 
 def field(number: int, about: str, merged: Merged = "first", **bounds: Any) -> Meta:
-    """What the table knows of a field: its number, a sentence, and bounds as in ``msgspec.Meta``. ``merged``: what the
-    answers of several nodes become."""
+    """Return the annotation for a request or reply field.
+
+    Args:
+        number: The Protocol Buffers field number.
+        about: The description shown to users.
+        merged: How values from several nodes are combined.
+        bounds: Constraints for ``msgspec.Meta``.
+    """
     return Meta(description=about, extra={"number": number, "merged": merged}, **bounds)
 
 
 def name(number: int, about: str, wanted: bool = False) -> Meta:
-    """As ``field``, for one that holds a name; ``wanted``: it has no default."""
+    """Annotate a field that holds a name. It may be empty unless ``wanted`` is True."""
     pattern = NAME_PATTERN if wanted else f"^$|{NAME_PATTERN}"
     return Meta(description=about, extra={"number": number}, pattern=pattern, max_length=NAME_BYTES_MAX)
 
 
 def pattern(number: int, about: str, wanted: bool = False) -> Meta:
-    """As ``name``, for one that may be a pattern of names."""
+    """Annotate a field that holds a name or a pattern. It may be empty unless ``wanted`` is True."""
     regex = PATTERN_PATTERN if wanted else f"^$|{PATTERN_PATTERN}"
     return Meta(description=about, extra={"number": number}, pattern=regex, max_length=NAME_BYTES_MAX)
 
 
 def packed(number: int, about: str) -> Meta:
-    """As ``field``, for bytes."""
+    """Annotate a bytes field, which is base64 in JSON."""
     return Meta(description=about, extra={"number": number}, extra_json_schema={"pattern": BASE64_PATTERN})
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
-    """Base of all requests. A realm is not among the fields: a caller acts in its own."""
+    """Base class of requests. They have no realm field, because a caller always acts in its own realm."""
 
     def shown(self) -> Request:
-        """What the log may show of it."""
+        """Return the request with any sensitive content removed, for logging."""
         return self
 
     def needs(self) -> Permission | None:
-        """The permission that it takes beside the operation's, because of what it asks for."""
+        """Return the permission that this request needs in addition to the operation's, if any."""
         return None
 
 
 class Reply(msgspec.Struct, frozen=True, kw_only=True):
-    """Base of all replies."""
+    """Base class of replies."""
 
     def settled(self) -> Self:
-        """What is left of it when the answers of several nodes were merged."""
+        """Return the final reply after merging. Subclasses override this to recompute derived fields."""
         return self
 
 
 ONE_OF_ALL: Final = field(90, "only this node, by its number in `cluster.show`; empty: all nodes")
 ANOTHER: Final = field(90, "another node, by its number in `cluster.show`; empty: this one")
 ANOTHER_OR_ALL: Final = field(90, "another node, by its number in `cluster.show`, or `all`; empty: this one")
-"""The field ``node`` of a request."""
-NODE: Final = field(90, "the node that has it, by its number in `cluster.show`; empty: a node on its own")
-NODES: Final = field(90, "the nodes that have it, by their numbers in `cluster.show`; none: a node on its own", "all")
-"""``node`` and ``nodes`` of a row."""
+"""Annotations for the ``node`` field of a request."""
+NODE: Final = field(90, "the node it is on, by its number in `cluster.show`; empty on a standalone node")
+NODES: Final = field(90, "the nodes it is on, by their numbers in `cluster.show`; empty on a standalone node", "all")
+"""Annotations for the ``node`` and ``nodes`` fields of a row."""
 
 
 class Missing(Reply, frozen=True, kw_only=True):
     """A node that did not answer."""
 
     node: Annotated[str, field(1, "number of the node")]
-    why: Annotated[str, field(2, "what is known of the reason")]
+    why: Annotated[str, field(2, "the reason, if known")]
 
 
 class FromNodes(Reply, frozen=True, kw_only=True):
-    """Base of replies to which all nodes of a cluster contribute."""
+    """Base class of replies that are merged from all nodes of a cluster."""
 
     answered: Annotated[int, field(91, "number of nodes that answered", "sum")] = 1
-    missing: Annotated[tuple[Missing, ...], field(92, "nodes that did not; their part is missing", "all")] = ()
+    missing: Annotated[tuple[Missing, ...], field(92, "nodes that did not answer; their data is missing", "all")] = ()
 
 
 class Failed(Reply, frozen=True, kw_only=True, omit_defaults=True):
-    """Why one of several things was not done."""
+    """The error for one item of a batch or broadcast."""
 
-    error: Annotated[str, field(1, "its name")]
-    code: Annotated[int, field(2, "its number in the protocol")]
-    detail: Annotated[str, field(3, "the sentence for people")]
+    error: Annotated[str, field(1, "name of the error")]
+    code: Annotated[int, field(2, "error code in the client protocol")]
+    detail: Annotated[str, field(3, "human-readable message")]
     temporary: Annotated[bool, field(4, "the same request may succeed later")] = False
-    outcome: Annotated[str, field(5, "`not_done`, or `unknown` if it may have been done")] = ""
+    outcome: Annotated[str, field(5, "`not_done`, or `unknown` if the request may have taken effect")] = ""
 
 
 @attrs.frozen(kw_only=True)
 class Pages:
-    """How a list is sorted and cut into pages, so that those of several nodes can be joined.
+    """Describes how a list is sorted and paginated, so that pages from several nodes can be merged.
 
-    ``rows``: the reply's field. They are sorted by their first field, or for an ``order`` in ``ranks`` by that column,
-    the largest first. ``tie``: by what rows of the same rank are sorted, made of the first field. ``whole``: orders of
-    which there is one page only.
+    Attributes:
+        rows: The reply field that holds the rows. By default they are sorted by their first field.
+        ranks: Maps a request's ``order`` to the column to sort by instead, in descending order.
+        tie: Computes the tie-breaker for rows of equal rank from their first field.
+        whole: The orders that return only a single page.
     """
 
     rows: str
@@ -152,7 +161,7 @@ Answered = TypeVar("Answered", bound=Reply)
 
 @attrs.frozen(kw_only=True)
 class Operation(Generic[Asked, Answered]):
-    """One row of the table; see the module."""
+    """The declaration of an admin operation. ``relay.admin.schema.catalog`` explains the attributes."""
 
     name: str
     about: str
@@ -166,5 +175,5 @@ class Operation(Generic[Asked, Answered]):
 
     @property
     def reads(self) -> bool:
-        """Whether it changes nothing."""
+        """True if the operation is read-only."""
         return self.permission == "read"

@@ -1,22 +1,22 @@
-"""The operations of a node: what its operators, and programs that are no clients, may ask and tell it.
+"""The catalog of all admin operations, which operators and back-end services use to inspect and control a node.
 
-One declaration each, and nothing of it anywhere else: ``relay.admin.dispatcher`` carries operations out, and every face
-is made from this table. It knows neither, so that a document or a client can be made from it without a node.
+Each operation is declared exactly once. ``relay.admin.dispatcher`` runs it, and every front end is generated from the
+declaration. This module imports neither, so documentation and clients can be generated without a node.
 
 ==================  ==================================================================================================
-of an operation     what follows from it
+attribute           meaning
 ==================  ==================================================================================================
-``name``            words parted by ``.``, the last is what is done: ``session.list`` is the procedure
+``name``            dot-separated words ending in the action: ``session.list`` becomes the procedure
                     ``$admin.session.list`` and the command ``relay session list``
-``about``           one sentence, for help and documents
-``request``         its fields are options and parameters; one that is not known is refused
-``reply``           what comes back; later versions may add fields
-``permission``      the role that a caller needs; ``read`` also says that nothing is changed
-``repeatable``      to ask again, not knowing whether the first time was heard, does no harm
-``follows``         the reply is one of many: over HTTP they are server-sent events, for clients progressive replies
+``about``           a one-sentence summary for help and documentation
+``request``         the request struct, whose fields become options and parameters; unknown fields are rejected
+``reply``           the reply struct; later versions may add fields
+``permission``      the role that a caller needs; ``read`` also marks the operation as read-only
+``repeatable``      the operation is idempotent, so it is safe to retry when the outcome is unknown
+``follows``         the operation streams replies: server-sent events over HTTP, progressive replies for clients
 ==================  ==================================================================================================
 
-Each field has a number, by which Protocol Buffers know it: it never changes, and no other field ever gets it.
+Every field has a Protocol Buffers number, which must never change or be reused.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from relay.admin.schema import (
 from relay.admin.schema.base import Operation
 
 PREFIX: Final = "$admin"
-"""What the names of their procedures begin with."""
+"""The prefix of the operations' procedure names."""
 
 SUBJECTS: Final = (
     messages, channels, queues, sessions, tokens, users, procedures, webhooks, cluster, status, node, traces,
@@ -55,4 +55,4 @@ SUBJECTS: Final = (
 OPERATIONS: Final[dict[str, Operation[Any, Any]]] = {
     each.name: each for subject in SUBJECTS for each in vars(subject).values() if isinstance(each, Operation)
 }
-"""All of them, by name."""
+"""Every operation, by name."""

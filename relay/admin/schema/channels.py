@@ -1,4 +1,4 @@
-"""Channels: which there are, who is in them, what was said, and users that are always members."""
+"""Schema of the ``channel.*`` operations: listing, presence, history and server-side subscriptions."""
 
 from __future__ import annotations
 
@@ -28,54 +28,54 @@ Number = Annotated[int, Meta(ge=0, le=WHOLE_MAX)]
 
 
 class ListChannels(Request, frozen=True, kw_only=True):
-    """Channels with members, page by page."""
+    """Request for a page of the channels that have subscribers."""
 
     pattern: Annotated[str, pattern(1, "only names that match this pattern, such as room.*; empty: all")] = ""
     limit: Annotated[int, field(2, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
     after: Annotated[str, field(3, "continue after the previous page: its `next`")] = ""
     search: Annotated[str, field(4, "only names that contain this; case does not matter")] = ""
-    order: Annotated[Literal["name", "members"], field(5, "by name, or the largest first")] = "name"
+    order: Annotated[Literal["name", "members"], field(5, "sort by name, or by most subscribers")] = "name"
     node: Annotated[str, ONE_OF_ALL] = ""
 
 
 class ChannelShown(Reply, frozen=True, kw_only=True):
-    """A channel, or a pattern that somebody subscribes to."""
+    """A channel or pattern that has subscribers."""
 
-    channel: Annotated[str, field(1, "its name")]
+    channel: Annotated[str, field(1, "name of the channel or pattern")]
     members: Annotated[int, field(2, "subscribed sessions", "sum")]
     nodes: Annotated[tuple[str, ...], NODES] = ()
 
 
 class ChannelPage(FromNodes, frozen=True, kw_only=True):
-    """Channels."""
+    """A page of channels."""
 
     channels: Annotated[tuple[ChannelShown, ...], field(1, "in the requested order", "rows")]
     next: Annotated[str, field(2, "`after` for the next page; empty: this is the last one")] = ""
 
 
 class AskChannel(Request, frozen=True, kw_only=True):
-    """One channel, with members or without."""
+    """Request for the details of a channel, which need not have subscribers."""
 
-    channel: Annotated[str, pattern(1, "the channel, or a pattern that somebody subscribes to", True)]
+    channel: Annotated[str, pattern(1, "the channel, or a subscribed pattern", True)]
 
 
 class ChannelSeen(FromNodes, frozen=True, kw_only=True):
-    """What a channel is."""
+    """The details of a channel."""
 
     members: Annotated[int, field(1, "subscribed sessions", "sum")]
-    history: Annotated[str, field(2, "where publications are stored: memory, durable, redis; empty: nowhere")]
-    presence: Annotated[bool, field(3, "true: clients can ask who is a member, and are notified of changes")]
+    history: Annotated[str, field(2, "where history is stored: memory, durable or redis; empty: no history")]
+    presence: Annotated[bool, field(3, "true: clients can list the members and are notified of changes")]
 
 
 class AskPresence(Request, frozen=True, kw_only=True):
-    """Who is in a channel."""
+    """Request for a channel's presence list."""
 
     channel: Annotated[str, name(1, "the channel", True)]
     count_only: Annotated[bool, field(2, "return only the count, no list")] = False
 
 
 class MemberShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
-    """One member of a channel."""
+    """A member in a channel's presence list."""
 
     session: Annotated[str, field(1, "the member's session")]
     user: Annotated[str, field(2, "the user")] = ""
@@ -86,14 +86,14 @@ class MemberShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class MembersShown(Reply, frozen=True, kw_only=True):
-    """Who is there."""
+    """A channel's presence list."""
 
     count: Annotated[int, field(1, "number of members")]
-    members: Annotated[tuple[MemberShown, ...], field(2, "at most limits.presence_list_max of them")] = ()
+    members: Annotated[tuple[MemberShown, ...], field(2, "the members, up to limits.presence_list_max")] = ()
 
 
 class AskHistory(Request, frozen=True, kw_only=True):
-    """A page of what was published to a channel."""
+    """Request for a page of a channel's history."""
 
     channel: Annotated[str, name(1, "the channel", True)]
     after: Annotated[Number, field(2, "only publications after this offset")] = 0
@@ -104,9 +104,9 @@ class AskHistory(Request, frozen=True, kw_only=True):
 
 
 class MessageShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
-    """A publication: one of `body`, `text` and `data`."""
+    """A publication. Its content is in one of `body`, `text` and `data`."""
 
-    offset: Annotated[int, field(1, "number in the history")]
+    offset: Annotated[int, field(1, "offset in the history")]
     at_ms: Annotated[int, field(2, "when it was accepted, Unix time in ms")] = 0
     user: Annotated[str, field(3, "user who published it; absent: the node, or a program without a session")] = ""
     session: Annotated[str, field(4, "session that published it")] = ""
@@ -115,67 +115,67 @@ class MessageShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
     data: Annotated[bytes | UnsetType, packed(7, "bytes; base64 in JSON")] = UNSET
     codec: Annotated[str, field(8, "codec of `data`")] = "raw"
     metadata: Annotated[dict[Label, str], field(9, "metadata")] = {}
-    tags: Annotated[dict[Label, str], field(10, "tags, by which subscribers select it")] = {}
+    tags: Annotated[dict[Label, str], field(10, "tags that subscribers can filter on")] = {}
 
 
 class HistoryPage(Reply, frozen=True, kw_only=True, omit_defaults=True):
-    """Publications, and how far the history reaches."""
+    """A page of publications, and the range of offsets in the history."""
 
     messages: Annotated[tuple[MessageShown, ...], field(1, "the oldest first, unless backwards")]
-    epoch: Annotated[str, field(2, "epoch of the history; if it changes, offsets begin anew")] = ""
-    first: Annotated[int, field(3, "the oldest kept offset; `last` + 1: there is none")] = 0
+    epoch: Annotated[str, field(2, "epoch of the history; offsets restart when it changes")] = ""
+    first: Annotated[int, field(3, "the oldest stored offset; `last` + 1 if the history is empty")] = 0
     last: Annotated[int, field(4, "the newest offset")] = 0
     next: Annotated[int, field(5, "`after` (backwards: `before`) for the next page; absent: this is the last one")] = 0
 
 
 class PurgeHistory(Request, frozen=True, kw_only=True):
-    """Forget what was published to a channel."""
+    """Request to delete a channel's history."""
 
     channel: Annotated[str, name(1, "the channel", True)]
 
 
 class HistoryPurged(Reply, frozen=True, kw_only=True):
-    """The history begins anew, with another epoch."""
+    """Confirms that the history was deleted. It restarts with a new epoch."""
 
 
 class Member(Request, frozen=True, kw_only=True):
-    """A user and a channel."""
+    """Identifies a user's subscription to a channel."""
 
     channel: Annotated[str, pattern(1, "the channel, or a pattern of channels", True)]
     user: Annotated[str, name(2, "the user", True)]
 
 
 class Subscribe(Member, frozen=True, kw_only=True):
-    """Make a user a member with all sessions, present and future, while the node runs."""
+    """Request to subscribe all current and future sessions of a user, until the node stops."""
 
-    role: Annotated[str, field(3, "the role that others see")] = ""
+    role: Annotated[str, field(3, "the role shown in presence")] = ""
 
 
 class Remove(Member, frozen=True, kw_only=True):
-    """End subscriptions, whoever has made them."""
+    """Request to end a user's subscriptions, whether the client or the server created them."""
 
     session: Annotated[str, field(3, "only the session with this id")] = ""
 
 
 class Removed(FromNodes, frozen=True, kw_only=True):
-    """How many it was."""
+    """The number of sessions that were unsubscribed."""
 
     sessions: Annotated[int, field(1, "sessions that were subscribed", "sum")]
 
 
 class MembershipChanged(Reply, frozen=True, kw_only=True):
-    """Whether anything has changed."""
+    """Reports whether the subscription changed."""
 
-    changed: Annotated[bool, field(1, "false: the user was a member already")]
+    changed: Annotated[bool, field(1, "false: there was nothing to change")]
 
 
 LIST_CHANNELS: Final = Operation(
-    name="channel.list", about="List channels with members, by name.",
+    name="channel.list", about="List the channels that have subscribers.",
     request=ListChannels, reply=ChannelPage, permission="read", repeatable=True, nodes="all",
     pages=Pages(rows="channels", ranks={"members": "members"}),
 )  # fmt: skip
 SHOW_CHANNEL: Final = Operation(
-    name="channel.show", about="Show the number of members of a channel, and its history and presence settings.",
+    name="channel.show", about="Show a channel's subscriber count and its history and presence settings.",
     request=AskChannel, reply=ChannelSeen, permission="read", repeatable=True, nodes="all",
 )  # fmt: skip
 PRESENCE: Final = Operation(
@@ -183,22 +183,22 @@ PRESENCE: Final = Operation(
     request=AskPresence, reply=MembersShown, permission="read", repeatable=True,
 )  # fmt: skip
 HISTORY: Final = Operation(
-    name="channel.history", about="Show what was published to a channel that keeps history.",
+    name="channel.history", about="Show the publications in a channel's history.",
     request=AskHistory, reply=HistoryPage, permission="read", repeatable=True,
 )  # fmt: skip
 PURGE: Final = Operation(
-    name="channel.purge", about="Remove everything that was published to a channel from its history.",
+    name="channel.purge", about="Delete all publications from a channel's history.",
     request=PurgeHistory, reply=HistoryPurged, permission="operate", repeatable=True,
 )  # fmt: skip
 SUBSCRIBE: Final = Operation(
-    name="channel.subscribe", about="Make a user a member of a channel, with all sessions.",
+    name="channel.subscribe", about="Subscribe all sessions of a user to a channel.",
     request=Subscribe, reply=MembershipChanged, permission="operate", repeatable=True,
 )  # fmt: skip
 UNSUBSCRIBE: Final = Operation(
-    name="channel.unsubscribe", about="End a membership that `channel.subscribe` created.",
+    name="channel.unsubscribe", about="End a subscription that `channel.subscribe` created.",
     request=Member, reply=MembershipChanged, permission="operate", repeatable=True,
 )  # fmt: skip
 REMOVE: Final = Operation(
-    name="channel.remove", about="End the subscriptions of a user's sessions to a channel; they may subscribe again.",
+    name="channel.remove", about="Unsubscribe a user's sessions from a channel; they may subscribe again.",
     request=Remove, reply=Removed, permission="operate", repeatable=True, nodes="all",
 )  # fmt: skip

@@ -1,4 +1,4 @@
-"""Draining: the node's clients are sent to other nodes, so that it can be stopped or changed without haste."""
+"""Schema of the ``drain.*`` operations, which move clients to other nodes before a shutdown or maintenance."""
 
 from __future__ import annotations
 
@@ -14,35 +14,35 @@ ADDRESS: Final = r"^$|^(tcp|tls|ws|wss|udp|kcp|quic|auto)://[^\u0000-\u0020\u007
 
 
 class StartDrain(Request, frozen=True, kw_only=True):
-    """Let no further clients in, and ask those that are here to connect to another node."""
+    """Request to stop accepting clients and ask connected clients to move to another node."""
 
     over_s: Annotated[
-        float, field(1, "ask them one after the other over this many seconds; 0: all at once", ge=0, le=OVER_S_MAX)
+        float, field(1, "spread the reconnects over this many seconds; 0: all at once", ge=0, le=OVER_S_MAX)
     ] = OVER_S_DEFAULT
     to: Annotated[
         str,
         field(
-            2, "address that clients are to prefer, such as wss://b.example; empty: they know others, or a load "
-            "balancer finds one", pattern=ADDRESS, max_length=1000,
+            2, "address that clients should reconnect to, such as wss://b.example; empty: they use their own list or "
+            "a load balancer", pattern=ADDRESS, max_length=1000,
         ),
     ] = ""  # fmt: skip
     node: Annotated[str, ANOTHER] = ""
 
 
 class ShowDrain(Request, frozen=True, kw_only=True):
-    """How far it is."""
+    """Request for the progress of a drain."""
 
     node: Annotated[str, ANOTHER] = ""
 
 
 class CancelDrain(Request, frozen=True, kw_only=True):
-    """Let clients in again, and ask no more of them to leave."""
+    """Request to cancel a drain and accept clients again."""
 
     node: Annotated[str, ANOTHER] = ""
 
 
 class DrainShown(Reply, frozen=True, kw_only=True):
-    """How far it is."""
+    """The progress of a drain."""
 
     state: Annotated[
         Literal["open", "draining", "drained"],
@@ -53,22 +53,22 @@ class DrainShown(Reply, frozen=True, kw_only=True):
     started_at_ms: Annotated[int, field(4, "when it started, Unix time in ms; 0: the node is open", "least")] = 0
     until_at_ms: Annotated[int, field(5, "when the last client is asked to leave, Unix time in ms", "most")] = 0
     waiting: Annotated[
-        int, field(6, "sessions without a connection that their clients can still resume, here or elsewhere", "sum")
+        int, field(6, "disconnected sessions that can still be resumed, on this node or another", "sum")
     ] = 0
 
     def settled(self) -> Self:
-        """Of several workers: some have no clients left, others still have some."""
+        """Derive the state from the total, because some workers may finish draining before others."""
         if self.state == "open":
             return self
         return msgspec.structs.replace(self, state="draining" if self.left else "drained")
 
 
 START_DRAIN: Final = Operation(
-    name="drain.start", about="Let no clients in, and ask those that are here to connect to another node.",
+    name="drain.start", about="Stop accepting clients, and ask connected clients to move to another node.",
     request=StartDrain, reply=DrainShown, permission="admin", repeatable=True, nodes="process",
 )  # fmt: skip
 SHOW_DRAIN: Final = Operation(
-    name="drain.show", about="Show how many clients have still to leave a node that drains.",
+    name="drain.show", about="Show how many clients are still connected to a draining node.",
     request=ShowDrain, reply=DrainShown, permission="read", repeatable=True, nodes="process",
 )  # fmt: skip
 FOLLOW_DRAIN: Final = Operation(
@@ -76,6 +76,6 @@ FOLLOW_DRAIN: Final = Operation(
     request=ShowDrain, reply=DrainShown, permission="read", repeatable=True, follows=True,
 )  # fmt: skip
 CANCEL_DRAIN: Final = Operation(
-    name="drain.cancel", about="Let clients in again; those that were not asked to leave yet, stay.",
+    name="drain.cancel", about="Accept clients again; those not yet asked to leave stay connected.",
     request=CancelDrain, reply=DrainShown, permission="admin", repeatable=True, nodes="process",
 )  # fmt: skip

@@ -1,4 +1,4 @@
-"""Listeners: the ports and sockets of the node, started and stopped while it runs."""
+"""Schema of the ``listener.*`` operations, which open and close a node's ports and sockets at run time."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from relay.admin.schema.base import ANOTHER, Operation, Reply, Request, field
 
 STOP_S_MAX: Final = 3600.0
 PLAIN: Final = ("name", "address", "transport", "protocols", "realm")
-"""Settings of a listener that the log may show."""
+"""The listener settings that are safe to log."""
 
 
 class ListListeners(Request, frozen=True, kw_only=True):
-    """All listeners, those that were stopped too."""
+    """Request for all listeners, including stopped ones."""
 
     node: Annotated[str, ANOTHER] = ""
 
 
 class StartListener(Request, frozen=True, kw_only=True):
-    """Listen: with the settings of the configuration, or with others."""
+    """Request to restart a stopped listener or start a new one."""
 
     listener: Annotated[
-        str, field(1, "name of a stopped listener, or of a new one; empty: the new one's address", max_length=255)
+        str, field(1, "name of a stopped or new listener; empty: name a new one by its address", max_length=255)
     ] = ""
     settings: Annotated[
         Any,
@@ -35,7 +35,7 @@ class StartListener(Request, frozen=True, kw_only=True):
     node: Annotated[str, ANOTHER] = ""
 
     def shown(self) -> StartListener:
-        """Without the settings that may hold a key or a password; of a text none can be told apart."""
+        """Mask the settings that may hold a key or password. Settings given as text are masked entirely."""
         settings = self.settings
         if isinstance(settings, dict):
             settings = {name: value if name in PLAIN else "…" for name, value in settings.items()}
@@ -45,17 +45,17 @@ class StartListener(Request, frozen=True, kw_only=True):
 
 
 class StopListener(Request, frozen=True, kw_only=True):
-    """Accept no more connections, and ask clients to connect elsewhere."""
+    """Request to stop accepting connections and ask the listener's clients to connect elsewhere."""
 
     listener: Annotated[str, field(1, "its name, or its address if it has none", min_length=1, max_length=1000)]
     over_s: Annotated[
-        float, field(2, "ask its clients one after the other over this many seconds", ge=0, le=STOP_S_MAX)
+        float, field(2, "spread the reconnects over this many seconds", ge=0, le=STOP_S_MAX)
     ] = 5.0
     node: Annotated[str, ANOTHER] = ""
 
 
 class ListenerState(Reply, frozen=True, kw_only=True):
-    """A listener."""
+    """The state of a listener."""
 
     listener: Annotated[str, field(1, "its name, or its address if it has none")]
     address: Annotated[str, field(2, "its address, as in the configuration")]
@@ -68,15 +68,15 @@ class ListenerState(Reply, frozen=True, kw_only=True):
     ]
     connections: Annotated[int, field(7, "open connections", "sum")] = 0
     started_by: Annotated[
-        Literal["configuration", "operator"], field(8, "operator: it was started while the node runs")
+        Literal["configuration", "operator"], field(8, "operator: it was started through the API")
     ] = "configuration"
-    error: Annotated[str, field(9, "why it does not listen")] = ""
+    error: Annotated[str, field(9, "why it failed to listen")] = ""
 
 
 class ListenersShown(Reply, frozen=True, kw_only=True):
-    """All listeners."""
+    """A node's listeners."""
 
-    listeners: Annotated[tuple[ListenerState, ...], field(1, "those of the configuration first", "rows")]
+    listeners: Annotated[tuple[ListenerState, ...], field(1, "the listeners, configured ones first", "rows")]
 
 
 LIST_LISTENERS: Final = Operation(
@@ -84,10 +84,11 @@ LIST_LISTENERS: Final = Operation(
     request=ListListeners, reply=ListenersShown, permission="read", repeatable=True, nodes="process",
 )  # fmt: skip
 START_LISTENER: Final = Operation(
-    name="listener.start", about="Start a stopped listener, or a new one, until the node stops.",
+    name="listener.start", about="Start a new or stopped listener; the change lasts until the node stops.",
     request=StartListener, reply=ListenerState, permission="admin", repeatable=True, nodes="one",
 )  # fmt: skip
 STOP_LISTENER: Final = Operation(
-    name="listener.stop", about="Stop a listener until the node stops, and ask its clients to connect elsewhere.",
+    name="listener.stop",
+    about="Stop a listener and ask its clients to connect elsewhere; the change lasts until the node stops.",
     request=StopListener, reply=ListenerState, permission="admin", repeatable=True, nodes="one",
 )  # fmt: skip

@@ -1,4 +1,4 @@
-"""Publish, push, call."""
+"""Schema of the operations that send messages: publish, push, call, broadcast and batch."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from relay.wire.kinds import PRIORITY_LEVELS
 
 YEAR_2001_MS: Final = 1_000_000_000_000
 MANY_MAX: Final = 1000
-"""Channels of a broadcast, and requests of a batch."""
+"""The maximum number of channels in a broadcast, and of steps in a batch."""
 
 
 class Content(Request, frozen=True, kw_only=True):
-    """What a message carries: one of `body`, `text` and `data`, or nothing."""
+    """The content of a message: at most one of `body`, `text` and `data`."""
 
     body: Annotated[Any, field(1, "any JSON value")] = UNSET
     text: Annotated[str | UnsetType, field(2, "the body as text instead")] = UNSET
@@ -26,79 +26,83 @@ class Content(Request, frozen=True, kw_only=True):
     ttl_ms: Annotated[int, field(6, "lifetime in ms; 0: no limit", ge=0, le=WHOLE_MAX)] = 0
     idempotency_key: Annotated[
         str,
-        field(7, "in queues, inboxes and histories: a repeated request with this key stores nothing new"),
+        field(7, "deduplicates retries in queues, inboxes and histories: a repeated key stores nothing new"),
     ] = ""
 
     def shown(self) -> Content:
-        """Without what is said."""
+        """Remove the body and metadata, for logging."""
         return structs.replace(self, body=UNSET, text=UNSET, data=UNSET, codec="raw", metadata={})
 
 
 class Publish(Content, frozen=True, kw_only=True):
-    """A message for the members of a channel."""
+    """Request to publish a message to a channel's subscribers."""
 
     channel: Annotated[str, name(20, "the channel", True)]
-    tags: Annotated[dict[Label, str], field(21, "tags, by which subscribers select messages")] = {}
-    conflation_key: Annotated[str, field(22, "a newer message with this key replaces one that waits")] = ""
-    retained: Annotated[bool, field(23, "keep it as the channel's last value, which new subscribers can get")] = False
+    tags: Annotated[dict[Label, str], field(21, "tags that subscribers can filter on")] = {}
+    conflation_key: Annotated[
+        str, field(22, "a newer message with the same key replaces one that is still unsent")
+    ] = ""
+    retained: Annotated[bool, field(23, "retain it as the channel's last value, which new subscribers can get")] = False
 
 
 class Published(Reply, frozen=True, kw_only=True, omit_defaults=True):
-    """What became of a publication."""
+    """The result of a publish."""
 
-    reached: Annotated[int, field(1, "sessions that got it")]
+    reached: Annotated[int, field(1, "number of sessions that received it")]
     offset: Annotated[int, field(2, "offset in the channel's history; absent: the channel keeps none")] = 0
-    epoch: Annotated[str, field(3, "epoch of the history; if it changes, offsets begin anew")] = ""
-    repeated: Annotated[bool, field(4, "it was published before, under the same `idempotency_key`")] = False
+    epoch: Annotated[str, field(3, "epoch of the history; offsets restart when it changes")] = ""
+    repeated: Annotated[bool, field(4, "true: a duplicate of a message with the same `idempotency_key`")] = False
 
 
 class Push(Content, frozen=True, kw_only=True):
-    """A message for a user, a device, a session, everybody, a queue, or a procedure."""
+    """Request to send a one-way message to a user, a device, a session, all sessions, a queue or a procedure."""
 
-    name: Annotated[str, name(20, "name for the receivers; without a target: the procedure", True)]
+    name: Annotated[
+        str, name(20, "message name that receivers see; without a target, the procedure to send it to", True)
+    ]
     user: Annotated[str, name(21, "send it to all devices of this user")] = ""
     device: Annotated[str, field(22, "send it only to this device of the user")] = ""
     session: Annotated[str, field(23, "send it to this session")] = ""
     everybody: Annotated[bool, field(24, "send it to all sessions of the realm")] = False
-    queue: Annotated[str, name(25, "put it into this queue")] = ""
+    queue: Annotated[str, name(25, "enqueue it in this queue")] = ""
     level: Annotated[
         Annotated[int, Meta(ge=0, le=2)] | None,
-        field(26, "for a user: 0: connected sessions; 1: the inbox; 2: the inbox, once, with an `idempotency_key`"),
+        field(26, "QoS for a user: 0: connected sessions only; 1: the inbox; 2: the inbox, once per `idempotency_key`"),
     ] = None
     deliver_at: Annotated[
         int,
         field(
             27, "in queues and inboxes: earliest delivery, Unix time in ms", ge=0, le=WHOLE_MAX,
-            # A smaller one is seconds, or a delay.
+            # A smaller value would be in seconds, or a relative delay.
             extra_json_schema={"anyOf": [{"const": 0}, {"minimum": YEAR_2001_MS}]},
         ),
     ] = 0  # fmt: skip
     priority: Annotated[Annotated[int, Meta(ge=0, lt=PRIORITY_LEVELS)] | None, field(28, "0 is delivered first")] = None
-    ordering_key: Annotated[str, field(29, "messages with the same key are handled one after the other")] = ""
+    ordering_key: Annotated[str, field(29, "messages with the same key are processed one at a time, in order")] = ""
 
 
 class Pushed(Reply, frozen=True, kw_only=True, omit_defaults=True):
-    """What became of a push."""
+    """The result of a push."""
 
-    addressed: Annotated[int, field(1, "sessions that it was addressed to")] = 0
-    reached: Annotated[int, field(2, "sessions that got it")] = 0
+    addressed: Annotated[int, field(1, "number of sessions that it was addressed to")] = 0
+    reached: Annotated[int, field(2, "number of sessions that received it")] = 0
     offset: Annotated[int, field(3, "offset in the queue or inbox; absent: it was not stored")] = 0
-    repeated: Annotated[bool, field(4, "it was stored before, under the same `idempotency_key`")] = False
+    repeated: Annotated[bool, field(4, "true: a duplicate of a message with the same `idempotency_key`")] = False
 
 
 class Call(Content, frozen=True, kw_only=True):
-    """A question to whoever provides a procedure, or to a user."""
+    """Request to call a procedure, a user or a session (RPC)."""
 
     name: Annotated[str, name(20, "the procedure", True)]
     user: Annotated[str, field(21, "call this user; the newest session answers")] = ""
     session: Annotated[str, field(22, "call this session")] = ""
     deadline_ms: Annotated[
-        int, field(23, "time limit for the answer in ms; 0: the node's default", ge=0, le=WHOLE_MAX)
+        int, field(23, "time limit for the reply in ms; 0: the node's default", ge=0, le=WHOLE_MAX)
     ] = 0
 
 
 class Called(Reply, frozen=True, kw_only=True, omit_defaults=True):
-    """The answer: one of `body`, `text` and `data`."""
+    """The result of a call, in one of `body`, `text` and `data`."""
 
     body: Annotated[Any, field(1, "a JSON value")] = UNSET
     text: Annotated[str | UnsetType, field(2, "text")] = UNSET
@@ -107,7 +111,7 @@ class Called(Reply, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Broadcast(Content, frozen=True, kw_only=True):
-    """One message for the members of many channels."""
+    """Request to publish one message to many channels."""
 
     channels: Annotated[tuple[str, ...], field(20, "the channels", min_length=1, max_length=MANY_MAX)]
 
@@ -116,52 +120,52 @@ class Missed(Reply, frozen=True, kw_only=True):
     """A channel that a message was not published to."""
 
     channel: Annotated[str, field(1, "the channel")]
-    error: Annotated[Failed, field(2, "why")]
+    error: Annotated[Failed, field(2, "the error")]
 
 
 class Broadcasted(Reply, frozen=True, kw_only=True):
-    """What became of it."""
+    """The result of a broadcast."""
 
-    reached: Annotated[int, field(1, "sessions that got it, in all channels")]
+    reached: Annotated[int, field(1, "total number of sessions that received it, over all channels")]
     missed: Annotated[tuple[Missed, ...], field(2, "channels that refused it")] = ()
 
 
 class Step(Request, frozen=True, kw_only=True):
-    """One request of a batch: exactly one of these."""
+    """One request in a batch. Set exactly one field."""
 
-    publish: Annotated[Publish | UnsetType, field(1, "a request of `publish`")] = UNSET
-    push: Annotated[Push | UnsetType, field(2, "a request of `push`")] = UNSET
-    call: Annotated[Call | UnsetType, field(3, "a request of `call`")] = UNSET
+    publish: Annotated[Publish | UnsetType, field(1, "a `publish` request")] = UNSET
+    push: Annotated[Push | UnsetType, field(2, "a `push` request")] = UNSET
+    call: Annotated[Call | UnsetType, field(3, "a `call` request")] = UNSET
 
     def shown(self) -> Step:
-        """Without what is said."""
+        """Remove the body and metadata, for logging."""
         given = {each: getattr(self, each) for each in self.__struct_fields__}
         return Step(**{name: each.shown() for name, each in given.items() if each is not UNSET})
 
 
 class Batch(Request, frozen=True, kw_only=True):
-    """Several requests at once, begun in their order."""
+    """Several requests, which are started in order."""
 
     steps: Annotated[tuple[Step, ...], field(1, "the requests", max_length=MANY_MAX)]
 
     def shown(self) -> Batch:
-        """Without what is said."""
+        """Remove the bodies and metadata, for logging."""
         return Batch(steps=tuple(each.shown() for each in self.steps))
 
 
 class Stepped(Reply, frozen=True, kw_only=True, omit_defaults=True):
-    """What became of one request."""
+    """The result of one request in a batch."""
 
-    publish: Annotated[Published | UnsetType, field(1, "the answer to `publish`")] = UNSET
-    push: Annotated[Pushed | UnsetType, field(2, "the answer to `push`")] = UNSET
-    call: Annotated[Called | UnsetType, field(3, "the answer to `call`")] = UNSET
+    publish: Annotated[Published | UnsetType, field(1, "the result of `publish`")] = UNSET
+    push: Annotated[Pushed | UnsetType, field(2, "the result of `push`")] = UNSET
+    call: Annotated[Called | UnsetType, field(3, "the result of `call`")] = UNSET
     error: Annotated[Failed | UnsetType, field(4, "the error, if the step failed")] = UNSET
 
 
 class Batched(Reply, frozen=True, kw_only=True):
-    """The answers."""
+    """The results of a batch."""
 
-    replies: Annotated[tuple[Stepped, ...], field(1, "one answer for each request, in the same order")]
+    replies: Annotated[tuple[Stepped, ...], field(1, "one result for each request, in the same order")]
 
 
 PUBLISH: Final = Operation(
@@ -173,7 +177,7 @@ PUSH: Final = Operation(
     request=Push, reply=Pushed, permission="publish", repeatable=False,
 )  # fmt: skip
 CALL: Final = Operation(
-    name="call", about="Call a procedure or a user, and return the answer.",
+    name="call", about="Call a procedure or a user, and return the result.",
     request=Call, reply=Called, permission="publish", repeatable=False,
 )  # fmt: skip
 BROADCAST: Final = Operation(
@@ -181,6 +185,6 @@ BROADCAST: Final = Operation(
     request=Broadcast, reply=Broadcasted, permission="publish", repeatable=False,
 )  # fmt: skip
 BATCH: Final = Operation(
-    name="batch", about="Publish, push and call several times with one request.",
+    name="batch", about="Send several publish, push and call requests at once.",
     request=Batch, reply=Batched, permission="publish", repeatable=False,
 )  # fmt: skip

@@ -1,4 +1,4 @@
-"""The node itself: what it is, and what it did lately."""
+"""Schema of the ``node.*`` operations: state, statistics, recent rejections, log and configuration."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ from relay.admin.schema.base import (
 from relay.config.types import WHOLE_MAX
 
 TEXT_MAX: Final = 100_000
-"""Letters of a configuration that is sent."""
+"""The maximum length of a submitted configuration, in characters."""
 
 
 class ShowNode(Request, frozen=True, kw_only=True):
-    """A node."""
+    """Request for a node's state."""
 
     node: Annotated[str, ANOTHER_OR_ALL] = ""
 
 
 class ListenerShown(Reply, frozen=True, kw_only=True):
-    """Where the node listens."""
+    """A listener and its connection count."""
 
     name: Annotated[str, field(1, "its name, or the address")]
     address: Annotated[str, field(2, "the address")]
@@ -45,35 +45,34 @@ class ListenerShown(Reply, frozen=True, kw_only=True):
 
 
 class NodeShown(FromNodes, frozen=True, kw_only=True):
-    """What the node is, and how much of everything there is."""
+    """A node's version, state and counts."""
 
     node: Annotated[str, field(1, "its id")]
     version: Annotated[str, field(2, "version of relay")]
     started_at_ms: Annotated[int, field(3, "when it started, Unix time in ms")]
     draining: Annotated[bool, field(4, "true while the node is stopping and accepts no connections")]
-    sessions: Annotated[int, field(5, "sessions, including those that wait to be resumed", "sum")]
-    detached: Annotated[int, field(6, "sessions that wait to be resumed", "sum")]
-    connections: Annotated[int, field(7, "connections of clients", "sum")]
+    sessions: Annotated[int, field(5, "sessions, including disconnected ones", "sum")]
+    detached: Annotated[int, field(6, "disconnected sessions that can be resumed", "sum")]
+    connections: Annotated[int, field(7, "client connections", "sum")]
     users: Annotated[int, field(8, "users with a session", "sum")]
-    channels: Annotated[int, field(9, "channels and patterns with members", "sum")]
+    channels: Annotated[int, field(9, "channels and patterns with subscribers", "sum")]
     procedures: Annotated[int, field(10, "procedures that clients provide", "sum")]
     queues: Annotated[int, field(11, "queues with messages or consumers", "sum")]
-    resident_bytes: Annotated[int, field(12, "memory of the process", "sum")]
+    resident_bytes: Annotated[int, field(12, "resident memory of the process", "sum")]
     listeners: Annotated[tuple[ListenerShown, ...], field(13, "listeners", "all")]
 
 
 class AskFigures(Request, frozen=True, kw_only=True):
-    """What the node did lately."""
+    """Request for a node's recent statistics."""
 
     span: Annotated[Literal["minutes", "day"], field(1, "ten minutes by second, or a day by minute")] = "minutes"
     node: Annotated[str, ANOTHER_OR_ALL] = ""
 
 
 class FiguresShown(FromNodes, frozen=True, kw_only=True):
-    """Rows of the same length, the newest at the end; of a day by minute what happened a second, and the highest
-    states."""
+    """Time series of equal length, oldest first. Per-minute values are mean rates and peak gauges."""
 
-    step_s: Annotated[int, field(1, "seconds from one value to the next")]
+    step_s: Annotated[int, field(1, "seconds between values")]
     end_at_ms: Annotated[int, field(2, "the time of the last values, Unix time in ms", "most")]
     received: Annotated[tuple[float, ...], field(3, "frames received per second", "sum")]
     sent: Annotated[tuple[float, ...], field(4, "frames sent per second", "sum")]
@@ -81,77 +80,77 @@ class FiguresShown(FromNodes, frozen=True, kw_only=True):
     refused: Annotated[tuple[float, ...], field(6, "connections refused per second", "sum")]
     sessions: Annotated[tuple[float, ...], field(7, "sessions", "sum")]
     connections: Annotated[tuple[float, ...], field(8, "connections", "sum")]
-    waiting_bytes: Annotated[tuple[float, ...], field(9, "bytes that wait for slow clients", "sum")]
-    lag_ms: Annotated[tuple[float, ...], field(10, "delay of the event loop in ms", "most")]
+    waiting_bytes: Annotated[tuple[float, ...], field(9, "bytes buffered for slow clients", "sum")]
+    lag_ms: Annotated[tuple[float, ...], field(10, "event loop lag in ms", "most")]
 
 
 class AskRefusals(Request, frozen=True, kw_only=True):
-    """What was refused lately."""
+    """Request for recent rejections."""
 
     what: Annotated[
         Literal["", "connection", "request", "page", "key"],
-        field(1, "only connections, requests of clients, pages of other sites, or API keys"),
+        field(1, "only rejected connections, client requests, cross-origin pages, or API keys"),
     ] = ""
-    search: Annotated[str, field(2, "only refusals whose reason, name, user or address contains this")] = ""
+    search: Annotated[str, field(2, "only rejections whose reason, name, user or address contains this")] = ""
     node: Annotated[str, ONE_OF_ALL] = ""
 
 
 class RefusalShown(Reply, frozen=True, kw_only=True):
-    """Something that was refused, once or several times."""
+    """A rejection, or several identical ones."""
 
-    number: Annotated[int, field(1, "number of the refusal; a larger one is newer")]
+    number: Annotated[int, field(1, "sequence number; higher is newer")]
     what: Annotated[str, field(2, "connection, request, page or key")]
     error: Annotated[str, field(3, "the error's name")]
-    text: Annotated[str, field(4, "the reason, as the client got it")]
-    cure: Annotated[str, field(5, "how to solve it")]
+    text: Annotated[str, field(4, "the reason that was sent to the client")]
+    cure: Annotated[str, field(5, "how to fix it")]
     kind: Annotated[str, field(6, "kind of the request: publish, call …")] = ""
     name: Annotated[str, field(7, "the channel, procedure or queue")] = ""
     user: Annotated[str, field(8, "the user")] = ""
-    session: Annotated[str, field(9, "the last refused session")] = ""
+    session: Annotated[str, field(9, "the most recently rejected session")] = ""
     realm: Annotated[str, field(10, "the realm")] = ""
     address: Annotated[str, field(11, "address of the client")] = ""
     listener: Annotated[str, field(12, "the listener")] = ""
-    count: Annotated[int, field(13, "number of refusals")]
-    at_ms: Annotated[int, field(14, "when it happened last, Unix time in ms")]
-    first_at_ms: Annotated[int, field(15, "when it happened first, Unix time in ms")]
+    count: Annotated[int, field(13, "number of occurrences")]
+    at_ms: Annotated[int, field(14, "when it last happened, Unix time in ms")]
+    first_at_ms: Annotated[int, field(15, "when it first happened, Unix time in ms")]
     node: Annotated[str, NODE] = ""
 
 
 class RefusalsShown(FromNodes, frozen=True, kw_only=True):
-    """Refusals, those alike in one row."""
+    """Recent rejections. Identical ones share a row."""
 
     refusals: Annotated[tuple[RefusalShown, ...], field(1, "the newest first", "all")]
 
 
 class AskLog(Request, frozen=True, kw_only=True):
-    """The last lines of the log."""
+    """Request for the most recent log lines."""
 
     level: Annotated[Literal["debug", "info", "warn", "error"], field(1, "this level and those above")] = "info"
     search: Annotated[str, field(2, "only lines that contain this; case does not matter")] = ""
-    after: Annotated[int, field(3, "only lines after this one: `next` of the previous answer", ge=0, le=WHOLE_MAX)] = 0
-    limit: Annotated[int, field(4, "at most this many, the newest", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
+    after: Annotated[int, field(3, "only lines after this one: `next` of the previous reply", ge=0, le=WHOLE_MAX)] = 0
+    limit: Annotated[int, field(4, "at most this many of the newest lines", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
     node: Annotated[str, ANOTHER] = ""
 
 
 class LineShown(Reply, frozen=True, kw_only=True):
-    """One line."""
+    """A log line."""
 
-    number: Annotated[int, field(1, "number of the line since the start")]
+    number: Annotated[int, field(1, "line number since the node started")]
     at_ms: Annotated[int, field(2, "when it was written, Unix time in ms")]
     level: Annotated[str, field(3, "debug, info, warn, error or critical")]
-    logger: Annotated[str, field(4, "the part of the node that wrote it")]
+    logger: Annotated[str, field(4, "name of the logger")]
     text: Annotated[str, field(5, "the text, with a traceback if there is one")]
 
 
 class LogShown(Reply, frozen=True, kw_only=True):
-    """Lines of the log."""
+    """Recent log lines."""
 
     lines: Annotated[tuple[LineShown, ...], field(1, "the newest last")]
-    next: Annotated[int, field(2, "`after` for the following lines")]
+    next: Annotated[int, field(2, "`after` for the next request")]
 
 
 class ShowConfig(Request, frozen=True, kw_only=True):
-    """The configuration that is in force."""
+    """Request for the active configuration."""
 
     node: Annotated[str, ANOTHER] = ""
 
@@ -159,49 +158,49 @@ class ShowConfig(Request, frozen=True, kw_only=True):
 class SettingShown(Reply, frozen=True, kw_only=True):
     """One setting."""
 
-    path: Annotated[str, field(1, "its place, such as limits.frame_bytes_max")]
-    value: Annotated[str, field(2, "as JSON; secrets are asterisks")]
-    default: Annotated[bool, field(3, "true: it has its default")]
-    about: Annotated[str, field(4, "what it does")]
+    path: Annotated[str, field(1, "path of the setting, such as limits.frame_bytes_max")]
+    value: Annotated[str, field(2, "the value as JSON, with secrets masked")]
+    default: Annotated[bool, field(3, "true: the value is the default")]
+    about: Annotated[str, field(4, "description of the setting")]
 
 
 class ConfigShown(Reply, frozen=True, kw_only=True):
-    """All settings."""
+    """A node's active settings."""
 
     file: Annotated[str, field(1, "the configuration file; empty: none")]
     settings: Annotated[tuple[SettingShown, ...], field(2, "in the order of docs/configuration.md")]
 
 
 class CheckConfig(Request, frozen=True, kw_only=True):
-    """Read the configuration file again, or one that is sent, and change nothing."""
+    """Request to validate the configuration file, or a submitted configuration, without applying it."""
 
     text: Annotated[
         str,
         field(
-            1, "a configuration to check in place of the file; it may name files of the node, so this needs `admin`",
+            1, "a configuration to check instead of the file; requires `admin`, as it can refer to the node's files",
             max_length=TEXT_MAX,
         ),
     ] = ""  # fmt: skip
-    format: Annotated[Literal["yaml", "toml"], field(2, "what `text` is; `yaml` takes JSON, too")] = "yaml"
+    format: Annotated[Literal["yaml", "toml"], field(2, "format of `text`; `yaml` also accepts JSON")] = "yaml"
     node: Annotated[str, ANOTHER] = ""
 
     def shown(self) -> CheckConfig:
-        """Without what may have secrets in it."""
+        """Remove the configuration text, which may contain secrets."""
         return structs.replace(self, text="")
 
     def needs(self) -> Permission | None:
-        """See ``text``."""
+        """Require ``admin`` for a submitted configuration, because it can refer to files on the node."""
         return "admin" if self.text else None
 
 
 class ReloadConfig(Request, frozen=True, kw_only=True):
-    """Read the configuration file again, and use what has changed."""
+    """Request to reload the configuration file."""
 
     node: Annotated[str, ANOTHER] = ""
 
 
 class ConfigChanges(Reply, frozen=True, kw_only=True):
-    """What differs between the file and what is in force."""
+    """The settings that differ from the active configuration."""
 
     live: Annotated[tuple[str, ...], field(1, "settings that apply without a restart")]
     restart: Annotated[tuple[str, ...], field(2, "settings that need a restart")]
@@ -212,11 +211,11 @@ SHOW_NODE: Final = Operation(
     request=ShowNode, reply=NodeShown, permission="read", repeatable=True, nodes="one",
 )  # fmt: skip
 FIGURES: Final = Operation(
-    name="node.figures", about="Show the node's activity in the last ten minutes, or in a day.",
+    name="node.figures", about="Show the node's statistics for the last ten minutes or the last day.",
     request=AskFigures, reply=FiguresShown, permission="read", repeatable=True, nodes="one",
 )  # fmt: skip
 REFUSALS: Final = Operation(
-    name="node.refusals", about="Show recent refusals, with the reason and how to solve it.",
+    name="node.refusals", about="Show recent errors and rejections, with the reason and how to fix it.",
     request=AskRefusals, reply=RefusalsShown, permission="read", repeatable=True, nodes="all",
     pages=Pages(rows="refusals", ranks={"": "at_ms"}),
 )  # fmt: skip
@@ -225,14 +224,14 @@ LOG: Final = Operation(
     request=AskLog, reply=LogShown, permission="read", repeatable=True, nodes="one",
 )  # fmt: skip
 CONFIG: Final = Operation(
-    name="node.config", about="Show the configuration in force, without its secrets.",
+    name="node.config", about="Show the active configuration, with secrets masked.",
     request=ShowConfig, reply=ConfigShown, permission="read", repeatable=True, nodes="one",
 )  # fmt: skip
 CHECK: Final = Operation(
-    name="node.check", about="Check the configuration file, or one that is sent, and show what it would change.",
+    name="node.check", about="Check the configuration file, or a submitted one, and show what it would change.",
     request=CheckConfig, reply=ConfigChanges, permission="read", repeatable=True, nodes="one",
 )  # fmt: skip
 RELOAD: Final = Operation(
-    name="node.reload", about="Apply the configuration file as it is now.",
+    name="node.reload", about="Reload the configuration file.",
     request=ReloadConfig, reply=ConfigChanges, permission="admin", repeatable=True, nodes="one",
 )  # fmt: skip

@@ -1,4 +1,4 @@
-"""Procedures that somebody provides."""
+"""Schema of the ``procedure.*`` operations, which show registered procedures and their providers."""
 
 from __future__ import annotations
 
@@ -21,80 +21,80 @@ from relay.admin.schema.base import (
 
 
 class ListProcedures(Request, frozen=True, kw_only=True):
-    """Procedures with a provider, page by page."""
+    """Request for a page of the procedures that have a provider."""
 
     pattern: Annotated[str, pattern(1, "only names that match this pattern, such as price.*; empty: all")] = ""
     limit: Annotated[int, field(2, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
     after: Annotated[str, field(3, "continue after the previous page: its `next`")] = ""
     search: Annotated[str, field(4, "only names that contain this; case does not matter")] = ""
     order: Annotated[
-        Literal["name", "pending", "providers"], field(5, "by name, or the most calls or providers first")
+        Literal["name", "pending", "providers"], field(5, "sort by name, most pending calls or most providers")
     ] = "name"
     node: Annotated[str, ONE_OF_ALL] = ""
 
 
 class ProcedureShown(Reply, frozen=True, kw_only=True):
-    """A procedure, or a pattern of them that somebody answers."""
+    """A registered procedure or pattern."""
 
-    procedure: Annotated[str, field(1, "its name")]
-    policy: Annotated[str, field(2, "how several providers share the calls")]
-    providers: Annotated[tuple[str, ...], field(3, "the sessions that provide it, a hundred of each node", "all")]
-    pending: Annotated[int, field(4, "calls that wait for their answer", "sum")]
+    procedure: Annotated[str, field(1, "name of the procedure or pattern")]
+    policy: Annotated[str, field(2, "load-balancing policy")]
+    providers: Annotated[tuple[str, ...], field(3, "the sessions that provide it, up to 100 per node", "all")]
+    pending: Annotated[int, field(4, "number of pending calls", "sum")]
     provided: Annotated[int, field(5, "number of sessions that provide it", "sum")]
     nodes: Annotated[tuple[str, ...], NODES] = ()
 
 
 class ProcedurePage(FromNodes, frozen=True, kw_only=True):
-    """Procedures by name."""
+    """A page of procedures."""
 
     procedures: Annotated[tuple[ProcedureShown, ...], field(1, "in the requested order", "rows")]
     next: Annotated[str, field(2, "`after` for the next page; empty: this is the last one")] = ""
 
 
 class AskProcedure(Request, frozen=True, kw_only=True):
-    """One procedure."""
+    """Request for the details of a procedure."""
 
-    procedure: Annotated[str, pattern(1, "its name, or the pattern that is provided", True)]
+    procedure: Annotated[str, pattern(1, "the procedure, or a registered pattern", True)]
 
 
 class ProviderShown(Reply, frozen=True, kw_only=True):
-    """Who answers."""
+    """A session that provides a procedure."""
 
     session: Annotated[str, field(1, "the session")]
     user: Annotated[str, field(2, "its user")]
     device: Annotated[str, field(3, "its device")]
-    connected: Annotated[bool, field(4, "false: it waits to be resumed, and gets no calls")]
-    since_at_ms: Annotated[int, field(5, "since when it provides the procedure, Unix time in ms")]
+    connected: Annotated[bool, field(4, "false: it is disconnected and receives no calls")]
+    since_at_ms: Annotated[int, field(5, "when it registered the procedure, Unix time in ms")]
     pending: Annotated[int, field(6, "calls that it has not answered yet")]
     weight: Annotated[int, field(7, "its share of the calls, with the policy `weighted`")]
     node: Annotated[str, NODE] = ""
 
 
 class CallShown(Reply, frozen=True, kw_only=True):
-    """A call that waits for its answer."""
+    """A pending call."""
 
     procedure: Annotated[str, field(1, "the name that was called")]
-    caller: Annotated[str, field(2, "the session that waits for the answer; empty: this node or another one")]
-    user: Annotated[str, field(3, "its user")]
-    provider: Annotated[str, field(4, "the session that has to answer")]
+    caller: Annotated[str, field(2, "the calling session; empty: this node or another one")]
+    user: Annotated[str, field(3, "the calling user")]
+    provider: Annotated[str, field(4, "the session that is handling the call")]
 
 
 class ProcedureSeen(FromNodes, frozen=True, kw_only=True):
-    """Who answers, and who waits."""
+    """A procedure's providers and pending calls."""
 
-    policy: Annotated[str, field(1, "how several providers share the calls; empty: nobody provides it")]
+    policy: Annotated[str, field(1, "load-balancing policy; empty: there is no provider")]
     providers: Annotated[
-        tuple[ProviderShown, ...], field(2, "the providers, the oldest of each node first, a hundred of each", "all")
+        tuple[ProviderShown, ...], field(2, "the providers, up to 100 per node, oldest first", "all")
     ]
-    calls: Annotated[tuple[CallShown, ...], field(3, "calls without an answer, a hundred of each node", "all")]
+    calls: Annotated[tuple[CallShown, ...], field(3, "pending calls, up to 100 per node", "all")]
 
 
 LIST_PROCEDURES: Final = Operation(
-    name="procedure.list", about="List procedures that clients provide, by name.",
+    name="procedure.list", about="List the procedures that clients provide.",
     request=ListProcedures, reply=ProcedurePage, permission="read", repeatable=True, nodes="all",
     pages=Pages(rows="procedures", ranks={"pending": "pending", "providers": "provided"}),
 )  # fmt: skip
 SHOW_PROCEDURE: Final = Operation(
-    name="procedure.show", about="Show who provides a procedure, and which calls wait for an answer.",
+    name="procedure.show", about="Show a procedure's providers and pending calls.",
     request=AskProcedure, reply=ProcedureSeen, permission="read", repeatable=True, nodes="all",
 )  # fmt: skip

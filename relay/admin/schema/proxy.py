@@ -1,4 +1,4 @@
-"""The reverse proxy: its table, changed while the node runs, and how its backends are."""
+"""Schema of the ``proxy.*`` operations, which show the reverse proxy's backends and edit its routing table."""
 
 from __future__ import annotations
 
@@ -12,32 +12,32 @@ ADDRESS: Final = field(2, "HOST:PORT, unix:/PATH, tunnel:NAME or procedure:NAME"
 
 
 class ShowProxy(Request, frozen=True, kw_only=True):
-    """How the backends are."""
+    """Request for the state of the reverse proxy."""
 
     node: Annotated[str, ANOTHER] = ""
 
 
 class GetProxyTable(Request, frozen=True, kw_only=True):
-    """The table in force, or an earlier one."""
+    """Request for the active routing table or an earlier version."""
 
-    version: Annotated[int, field(1, "its number; 0: the one in force", ge=0, le=2**31)] = 0
+    version: Annotated[int, field(1, "version number; 0: the active version", ge=0, le=2**31)] = 0
     node: Annotated[str, ANOTHER] = ""
 
 
 class SetProxyTable(Request, frozen=True, kw_only=True):
-    """Replace all routes and pools."""
+    """Request to replace all routes and pools."""
 
     table: Annotated[
         Any,
         field(1, "`routes` and `pools`, as in the section `proxy` of the configuration: an object, or YAML"),
     ]
-    if_version: Annotated[int, field(2, "only if this version is in force; 0: whichever is", ge=0, le=2**31)] = 0
-    check: Annotated[bool, field(3, "only check the table")] = False
+    if_version: Annotated[int, field(2, "only if this version is active; 0: unconditionally", ge=0, le=2**31)] = 0
+    check: Annotated[bool, field(3, "validate the table without applying it")] = False
     node: Annotated[str, ANOTHER] = ""
 
 
 class AddProxyBackend(Request, frozen=True, kw_only=True):
-    """Add a backend to a pool. One that is there gets this weight, and stops draining."""
+    """Request to add a backend to a pool. An existing backend gets the new weight and stops draining."""
 
     pool: Annotated[str, POOL]
     backend: Annotated[str, ADDRESS]
@@ -46,7 +46,7 @@ class AddProxyBackend(Request, frozen=True, kw_only=True):
 
 
 class NameProxyBackend(Request, frozen=True, kw_only=True):
-    """One backend of a pool."""
+    """Identifies a backend in a pool."""
 
     pool: Annotated[str, POOL]
     backend: Annotated[str, ADDRESS]
@@ -54,61 +54,63 @@ class NameProxyBackend(Request, frozen=True, kw_only=True):
 
 
 class RollBackProxy(Request, frozen=True, kw_only=True):
-    """Make an earlier table the newest version."""
+    """Request to restore an earlier routing table as a new version."""
 
     version: Annotated[int, field(1, "its number in `proxy.versions`", ge=0, le=2**31)]
     node: Annotated[str, ANOTHER] = ""
 
 
 class ProxyBackend(Reply, frozen=True, kw_only=True):
-    """A backend. The counts are of the requests that the node has forwarded itself."""
+    """The state of a backend. The counts cover only requests that the node forwarded itself."""
 
     pool: Annotated[str, field(1, "its pool")]
     backend: Annotated[str, field(2, "its address")]
     state: Annotated[
         Literal["up", "starting", "resting", "down", "draining", "removed"],
-        field(3, "starting: slowly; resting: after failed requests; down: by its checks; removed: but still in use"),
+        field(3, "starting: slow start; resting: recent failures; down: failed checks; removed: finishing requests"),
     ]
     weight: Annotated[int, field(4, "its weight")]
-    active: Annotated[int, field(5, "requests under way, with WebSockets")]
+    active: Annotated[int, field(5, "requests in flight, including WebSockets")]
     requests: Annotated[int, field(6, "requests that were sent to it")]
     failures: Annotated[int, field(7, "requests that it has not answered")]
     error: Annotated[str, field(8, "why the last request or check failed")] = ""
 
 
 class ProxyShown(Reply, frozen=True, kw_only=True):
-    """The proxy."""
+    """The state of the reverse proxy."""
 
-    version: Annotated[int, field(1, "number of the table in force")]
+    version: Annotated[int, field(1, "version of the active routing table")]
     driver: Annotated[str, field(2, "builtin, haproxy or nginx")]
-    error: Annotated[str, field(3, "why the driver does not go by the table yet")] = ""
-    backends: Annotated[tuple[ProxyBackend, ...], field(4, "those of the table, and those of tunnels", "all")] = ()
+    error: Annotated[str, field(3, "why the driver has not applied the table yet")] = ""
+    backends: Annotated[
+        tuple[ProxyBackend, ...], field(4, "the backends of the routing table and of tunnels", "all")
+    ] = ()
 
 
 class ProxyTable(Reply, frozen=True, kw_only=True):
-    """A table."""
+    """A routing table."""
 
-    version: Annotated[int, field(1, "its number")]
-    table: Annotated[Any, field(2, "`routes` and `pools`, as `proxy.set` takes them")]
+    version: Annotated[int, field(1, "version number")]
+    table: Annotated[Any, field(2, "`routes` and `pools`, in the format that `proxy.set` accepts")]
 
 
 class ProxyVersion(Reply, frozen=True, kw_only=True):
-    """One version of the table."""
+    """One version of the routing table."""
 
-    version: Annotated[int, field(1, "its number")]
-    time: Annotated[int, field(2, "when it was made, Unix time in milliseconds")]
-    by: Annotated[str, field(3, "who made it")]
-    what: Annotated[str, field(4, "what was done")]
+    version: Annotated[int, field(1, "version number")]
+    time: Annotated[int, field(2, "when it was created, Unix time in ms")]
+    by: Annotated[str, field(3, "who created it")]
+    what: Annotated[str, field(4, "description of the change")]
 
 
 class ProxyVersions(Reply, frozen=True, kw_only=True):
-    """The versions that are kept."""
+    """The stored versions of the routing table."""
 
-    versions: Annotated[tuple[ProxyVersion, ...], field(1, "the one in force first, then up to ten before it", "all")]
+    versions: Annotated[tuple[ProxyVersion, ...], field(1, "the active version, then up to ten earlier ones", "all")]
 
 
 SHOW_PROXY: Final = Operation(
-    name="proxy.show", about="Show how the reverse proxy's backends are.",
+    name="proxy.show", about="Show the state of the reverse proxy's backends.",
     request=ShowProxy, reply=ProxyShown, permission="read", repeatable=True, nodes="one",
 )  # fmt: skip
 GET_PROXY_TABLE: Final = Operation(
@@ -116,7 +118,7 @@ GET_PROXY_TABLE: Final = Operation(
     request=GetProxyTable, reply=ProxyTable, permission="read", repeatable=True, nodes="one",
 )  # fmt: skip
 LIST_PROXY_VERSIONS: Final = Operation(
-    name="proxy.versions", about="List the versions of the reverse proxy's table.",
+    name="proxy.versions", about="List the versions of the reverse proxy's routing table.",
     request=ShowProxy, reply=ProxyVersions, permission="read", repeatable=True, nodes="one",
 )  # fmt: skip
 SET_PROXY_TABLE: Final = Operation(
@@ -124,18 +126,18 @@ SET_PROXY_TABLE: Final = Operation(
     request=SetProxyTable, reply=ProxyVersion, permission="admin", repeatable=True, nodes="one",
 )  # fmt: skip
 ADD_PROXY_BACKEND: Final = Operation(
-    name="proxy.add", about="Add a backend to a pool, change its weight, or end its draining.",
+    name="proxy.add", about="Add a backend to a pool, change its weight, or stop draining it.",
     request=AddProxyBackend, reply=ProxyVersion, permission="admin", repeatable=True, nodes="one",
 )  # fmt: skip
 DRAIN_PROXY_BACKEND: Final = Operation(
-    name="proxy.drain", about="Send a backend no new clients.",
+    name="proxy.drain", about="Stop sending new clients to a backend.",
     request=NameProxyBackend, reply=ProxyVersion, permission="admin", repeatable=True, nodes="one",
 )  # fmt: skip
 REMOVE_PROXY_BACKEND: Final = Operation(
-    name="proxy.remove", about="Remove a backend from a pool; its requests under way go on.",
+    name="proxy.remove", about="Remove a backend from a pool; requests in flight finish normally.",
     request=NameProxyBackend, reply=ProxyVersion, permission="admin", repeatable=True, nodes="one",
 )  # fmt: skip
 ROLL_BACK_PROXY: Final = Operation(
-    name="proxy.rollback", about="Go back to an earlier version of the reverse proxy's table.",
+    name="proxy.rollback", about="Restore an earlier version of the reverse proxy's routing table.",
     request=RollBackProxy, reply=ProxyVersion, permission="admin", repeatable=True, nodes="one",
 )  # fmt: skip

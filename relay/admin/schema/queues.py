@@ -1,4 +1,4 @@
-"""Queues: which there are, what waits in them, and what is to become of it."""
+"""Schema of the ``queue.*`` operations, which inspect, pause and purge queues and manage dead letters."""
 
 from __future__ import annotations
 
@@ -28,64 +28,64 @@ OFFSETS_MAX: Final = 1000
 
 
 class ListQueues(Request, frozen=True, kw_only=True):
-    """Queues that hold something or are consumed, page by page."""
+    """Request for a page of the queues that have messages or consumers."""
 
     pattern: Annotated[str, pattern(1, "only names that match this pattern, such as mail.*; empty: all")] = ""
     limit: Annotated[int, field(2, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
     after: Annotated[str, field(3, "continue after the previous page: its `next`")] = ""
     search: Annotated[str, field(4, "only names that contain this; case does not matter")] = ""
     order: Annotated[
-        Literal["name", "waiting", "dead"], field(5, "by name, or the most messages first")
+        Literal["name", "waiting", "dead"], field(5, "sort by name, most waiting messages or most dead letters")
     ] = "name"
     node: Annotated[str, ONE_OF_ALL] = ""
 
 
 class QueueShown(Reply, frozen=True, kw_only=True):
-    """One queue."""
+    """The state of a queue."""
 
-    queue: Annotated[str, field(1, "its name")]
-    waiting: Annotated[int, field(2, "waiting messages, including delivered ones", "sum")]
-    dead: Annotated[int, field(3, "dead messages", "sum")]
-    bytes: Annotated[int, field(4, "their size in bytes", "sum")]
+    queue: Annotated[str, field(1, "name of the queue")]
+    waiting: Annotated[int, field(2, "waiting messages, including unacknowledged ones", "sum")]
+    dead: Annotated[int, field(3, "number of dead letters", "sum")]
+    bytes: Annotated[int, field(4, "size of the messages in bytes", "sum")]
     paused: Annotated[bool, field(5, "true: the queue is paused")]
     consumers: Annotated[int, field(6, "number of consumers", "sum")]
     nodes: Annotated[tuple[str, ...], NODES] = ()
 
 
 class QueuePage(FromNodes, frozen=True, kw_only=True):
-    """Queues."""
+    """A page of queues."""
 
     queues: Annotated[tuple[QueueShown, ...], field(1, "in the requested order", "rows")]
     next: Annotated[str, field(2, "`after` for the next page; empty: this is the last one")] = ""
 
 
 class OneQueue(Request, frozen=True, kw_only=True):
-    """A queue."""
+    """Identifies a queue."""
 
     queue: Annotated[str, name(1, "the queue", True)]
 
 
 class Peek(OneQueue, frozen=True, kw_only=True):
-    """Look at messages; nothing changes for them."""
+    """Request to read a queue's messages without consuming them."""
 
-    dead: Annotated[bool, field(2, "show the dead messages, with the reason")] = False
-    after: Annotated[int, field(3, "only messages with a larger number", ge=0, le=WHOLE_MAX)] = 0
+    dead: Annotated[bool, field(2, "show dead letters, with the reason")] = False
+    after: Annotated[int, field(3, "only messages after this offset", ge=0, le=WHOLE_MAX)] = 0
     limit: Annotated[int, field(4, "at most this many", ge=1, le=PAGE_MAX)] = 20
 
 
 class QueuedShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
-    """A message in a queue: one of `body`, `text` and `data`."""
+    """A message in a queue. Its content is in one of `body`, `text` and `data`."""
 
-    offset: Annotated[int, field(1, "number of the message")]
-    name: Annotated[str, field(2, "name of the message for consumers")] = ""
+    offset: Annotated[int, field(1, "offset in the queue")]
+    name: Annotated[str, field(2, "message name that consumers see")] = ""
     user: Annotated[str, field(3, "user who sent it; absent: the node, or a program without a session")] = ""
     at_ms: Annotated[int, field(4, "when it was stored, Unix time in ms")] = 0
     due_ms: Annotated[int, field(5, "not delivered before this time, Unix time in ms")] = 0
     expires_ms: Annotated[int, field(6, "expires at this time, Unix time in ms")] = 0
     priority: Annotated[int, field(7, "priority; 0 is delivered first")] = 0
-    ordering_key: Annotated[str, field(8, "messages with the same key are handled one after the other")] = ""
+    ordering_key: Annotated[str, field(8, "messages with the same key are processed one at a time, in order")] = ""
     deliveries: Annotated[int, field(9, "number of deliveries")] = 0
-    reason: Annotated[str, field(10, "why it is dead")] = ""
+    reason: Annotated[str, field(10, "why it became a dead letter")] = ""
     body: Annotated[Any, field(11, "a JSON value")] = UNSET
     text: Annotated[str | UnsetType, field(12, "text")] = UNSET
     data: Annotated[bytes | UnsetType, packed(13, "bytes; base64 in JSON")] = UNSET
@@ -93,53 +93,53 @@ class QueuedShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Peeked(Reply, frozen=True, kw_only=True):
-    """Messages by number."""
+    """A page of a queue's messages."""
 
-    messages: Annotated[tuple[QueuedShown, ...], field(1, "by number")]
-    more: Annotated[bool, field(2, "true: there are further messages")]
+    messages: Annotated[tuple[QueuedShown, ...], field(1, "in offset order")]
+    more: Annotated[bool, field(2, "true: there are more messages")]
 
 
 class DeadOnes(OneQueue, frozen=True, kw_only=True):
-    """Messages of a queue that were given up."""
+    """Selects dead letters in a queue."""
 
-    offsets: Annotated[tuple[Number, ...], field(2, "numbers of the messages; none: all", max_length=OFFSETS_MAX)] = ()
+    offsets: Annotated[tuple[Number, ...], field(2, "offsets of the messages; empty: all", max_length=OFFSETS_MAX)] = ()
 
 
 class MessagesChanged(Reply, frozen=True, kw_only=True):
-    """How many messages it was."""
+    """The number of messages affected."""
 
     messages: Annotated[int, field(1, "number of messages")]
 
 
 class Paused(Reply, frozen=True, kw_only=True):
-    """Whether the queue is paused now."""
+    """The queue's new pause state."""
 
     paused: Annotated[bool, field(1, "true: the queue is paused")]
 
 
 LIST_QUEUES: Final = Operation(
-    name="queue.list", about="List queues with messages or consumers, by name.",
+    name="queue.list", about="List the queues that have messages or consumers.",
     request=ListQueues, reply=QueuePage, permission="read", repeatable=True, nodes="all",
     pages=Pages(rows="queues", ranks={"waiting": "waiting", "dead": "dead"}),
 )  # fmt: skip
 PEEK: Final = Operation(
-    name="queue.peek", about="Show messages of a queue without taking them.",
+    name="queue.peek", about="Show a queue's messages without consuming them.",
     request=Peek, reply=Peeked, permission="read", repeatable=True,
 )  # fmt: skip
 REQUEUE: Final = Operation(
-    name="queue.requeue", about="Deliver dead messages again, as if they were new.",
+    name="queue.requeue", about="Requeue dead letters, as if they were new messages.",
     request=DeadOnes, reply=MessagesChanged, permission="operate", repeatable=True,
 )  # fmt: skip
 REMOVE: Final = Operation(
-    name="queue.remove", about="Remove dead messages.",
+    name="queue.remove", about="Delete dead letters.",
     request=DeadOnes, reply=MessagesChanged, permission="operate", repeatable=True,
 )  # fmt: skip
 PURGE: Final = Operation(
-    name="queue.purge", about="Remove all messages of a queue, including delivered ones.",
+    name="queue.purge", about="Delete all messages in a queue, including unacknowledged ones.",
     request=OneQueue, reply=MessagesChanged, permission="operate", repeatable=True,
 )  # fmt: skip
 PAUSE: Final = Operation(
-    name="queue.pause", about="Pause a queue until it is resumed, also after a restart of the node.",
+    name="queue.pause", about="Pause a queue until it is resumed, even across restarts.",
     request=OneQueue, reply=Paused, permission="operate", repeatable=True,
 )  # fmt: skip
 RESUME: Final = Operation(

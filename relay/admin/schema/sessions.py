@@ -1,4 +1,4 @@
-"""Sessions, and the tokens that let them in."""
+"""Schema of the ``session.*`` operations and ``token.revoke``."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from relay.admin.schema.base import (
 from relay.config.types import SECONDS_MAX, WHOLE_MAX
 
 CODE_MIN: Final = 3000
-"""What is lower belongs to WebSocket itself."""
+"""Lower close codes are reserved by the WebSocket protocol."""
 CODE_MAX: Final = 4999
 
 
 class Sessions(Request, frozen=True, kw_only=True):
-    """Which sessions: those of which all that is given is true."""
+    """Session filters. A session must match all that are set."""
 
     session: Annotated[str, field(1, "the session with this id")] = ""
     user: Annotated[str, field(2, "sessions of this user")] = ""
@@ -43,18 +43,18 @@ class Sessions(Request, frozen=True, kw_only=True):
         ),
     ] = ""
     method: Annotated[
-        str, field(5, "sessions that this authenticator accepted: static, anonymous, the name of an entry of auth.jwt")
+        str, field(5, "sessions with this auth method: static, anonymous, or the name of an auth.jwt entry")
     ] = ""
     token: Annotated[str, field(6, "sessions that logged in with this token (its claim jti)")] = ""
     listener: Annotated[str, field(7, "sessions on this listener")] = ""
-    dialect: Annotated[str, field(8, "sessions that speak this protocol, such as relay or mqtt")] = ""
+    dialect: Annotated[str, field(8, "sessions that use this protocol, such as relay or mqtt")] = ""
     client: Annotated[
-        str, field(9, "sessions whose client names itself so; the beginning is enough: `relay-js/1`")
+        str, field(9, "sessions whose client name starts with this, such as `relay-js/1`")
     ] = ""
 
 
 class ListSessions(Sessions, frozen=True, kw_only=True):
-    """Sessions, page by page."""
+    """Request for a page of sessions."""
 
     limit: Annotated[int, field(20, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
     after: Annotated[
@@ -70,14 +70,14 @@ class ListSessions(Sessions, frozen=True, kw_only=True):
     ] = ""
     state: Annotated[
         Literal["", "connected", "away", "slow"],
-        field(23, "connected, waiting to be resumed, or slow to receive"),
+        field(23, "connected, disconnected but resumable (away), or slow to receive"),
     ] = ""
     transport: Annotated[
         str,
         field(24, "sessions over this transport: tcp, tls, ws, wss, http, https, unix, udp, kcp, quic, secure, grpc"),
     ] = ""
     order: Annotated[
-        Literal["newest", "waiting"], field(25, "the newest first, or the most waiting bytes first (one page only)")
+        Literal["newest", "waiting"], field(25, "sort by newest, or by largest send buffer (one page only)")
     ] = "newest"
     idle_s: Annotated[
         float, field(26, "only connected sessions that have sent nothing for this many seconds", ge=0, le=SECONDS_MAX)
@@ -86,85 +86,85 @@ class ListSessions(Sessions, frozen=True, kw_only=True):
 
 
 class SessionShown(Reply, frozen=True, kw_only=True):
-    """One session."""
+    """Summary of a session."""
 
-    session: Annotated[str, field(1, "its id")]
+    session: Annotated[str, field(1, "the session id")]
     user: Annotated[str, field(2, "the user; empty: none")] = ""
     device: Annotated[str, field(3, "the device")] = ""
     realm: Annotated[str, field(4, "the realm")]
-    method: Annotated[str, field(5, "the authenticator that accepted it")]
+    method: Annotated[str, field(5, "the auth method that accepted it")]
     token: Annotated[str, field(6, "the id of its token")] = ""
-    started_at_ms: Annotated[int, field(7, "when it began, Unix time in ms")]
+    started_at_ms: Annotated[int, field(7, "when it started, Unix time in ms")]
     expires_at_ms: Annotated[int, field(8, "when its login expires, Unix time in ms; 0: never")] = 0
-    connected: Annotated[bool, field(9, "false while it waits to be resumed")]
+    connected: Annotated[bool, field(9, "false while it is disconnected and can be resumed")]
     address: Annotated[str, field(10, "address of the client; empty: a Unix socket")] = ""
     listener: Annotated[str, field(11, "the listener")] = ""
     transport: Annotated[str, field(12, "tcp, tls, ws, wss, http, https, unix, udp, kcp, quic, secure, grpc")] = ""
-    dialect: Annotated[str, field(13, "the protocol it speaks")] = ""
+    dialect: Annotated[str, field(13, "the client protocol")] = ""
     subscriptions: Annotated[int, field(14, "subscriptions")] = 0
     registrations: Annotated[int, field(15, "registered procedures")] = 0
-    queued_bytes: Annotated[int, field(16, "bytes that wait for the client")] = 0
-    client: Annotated[str, field(17, "name and version that the client gives itself")] = ""
+    queued_bytes: Annotated[int, field(16, "bytes in its send buffer")] = 0
+    client: Annotated[str, field(17, "name and version reported by the client")] = ""
     idle_s: Annotated[
-        float, field(18, "how long it has sent nothing but signs of life, to half a heartbeat, in seconds")
+        float, field(18, "seconds since it last sent anything but heartbeats, accurate to half a heartbeat")
     ] = 0.0
     node: Annotated[str, NODE] = ""
 
 
 class SessionPage(FromNodes, frozen=True, kw_only=True):
-    """Sessions, the newest first."""
+    """A page of sessions."""
 
     sessions: Annotated[tuple[SessionShown, ...], field(1, "the newest first", "all")]
     next: Annotated[str, field(2, "`after` for the next page; empty: this is the last one")] = ""
 
 
 class AskSession(Request, frozen=True, kw_only=True):
-    """One session."""
+    """Request for the details of a session."""
 
-    session: Annotated[str, field(1, "its id")]
+    session: Annotated[str, field(1, "the session id")]
 
 
 class SessionSeen(Reply, frozen=True, kw_only=True):
-    """What a session has, and what it did."""
+    """A session's subscriptions, procedures and message counts."""
 
     session: Annotated[SessionShown, field(1, "the session, as in `session.list`")]
-    channels: Annotated[tuple[str, ...], field(2, "channels and patterns it is subscribed to, a hundred at most")]
-    procedures: Annotated[tuple[str, ...], field(3, "procedures it provides, a hundred at most")]
+    channels: Annotated[tuple[str, ...], field(2, "subscribed channels and patterns, up to 100")]
+    procedures: Annotated[tuple[str, ...], field(3, "procedures that it provides, up to 100")]
     received: Annotated[int, field(4, "messages received from it")]
     sent: Annotated[int, field(5, "messages sent to it")]
-    calls: Annotated[int, field(6, "its calls that wait for an answer")]
+    calls: Annotated[int, field(6, "its outgoing calls that are pending")]
     pending: Annotated[int, field(7, "calls that it has not answered yet")]
 
 
 class EndSessions(Sessions, frozen=True, kw_only=True):
-    """End sessions for good; their clients do not reconnect by themselves."""
+    """Request to end sessions permanently. Their clients do not reconnect automatically."""
 
-    everybody: Annotated[bool, field(20, "all sessions; needed if no other option selects some")] = False
-    text: Annotated[str, field(21, "text for the clients", max_length=TEXT_LETTERS_MAX)] = ""
+    everybody: Annotated[bool, field(20, "all sessions; required if no filter is given")] = False
+    text: Annotated[str, field(21, "close reason sent to the clients", max_length=TEXT_LETTERS_MAX)] = ""
     code: Annotated[
         int,
         field(
-            22, "code for clients of Centrifuge, 3000 to 4999; 0: 3503, and they stay away", ge=0, le=CODE_MAX,
+            22, "close code for Centrifuge clients, 3000 to 4999; 0: 3503 (do not reconnect)", ge=0, le=CODE_MAX,
             extra_json_schema={"anyOf": [{"const": 0}, {"minimum": CODE_MIN}]},
         ),
     ] = 0  # fmt: skip
 
 
 class RefreshSessions(Sessions, frozen=True, kw_only=True):
-    """Ask clients for a new token; who gives none in time is closed as `expired`."""
+    """Request to ask clients for a new token. Sessions that send none in time are closed as `expired`."""
 
-    everybody: Annotated[bool, field(20, "all sessions; needed if no other option selects some")] = False
+    everybody: Annotated[bool, field(20, "all sessions; required if no filter is given")] = False
     within_s: Annotated[float, field(21, "time limit in seconds", ge=0, le=SECONDS_MAX)] = 60.0
 
 
 class SessionsChanged(FromNodes, frozen=True, kw_only=True):
-    """How many sessions it was."""
+    """The number of sessions affected."""
 
     sessions: Annotated[int, field(1, "number of sessions", "sum")]
 
 
 def counted(session: str) -> tuple[int, str]:
-    """By what sessions that began at the same time are sorted: a node counts its own, at the end of their ids."""
+    """Return the tie-breaker for sessions that started at the same time: the counter at the end of the session ID."""
     prefix, _, number = session.rpartition("-")
     try:
         return -int(number, 16), prefix
@@ -184,7 +184,7 @@ SHOW_SESSION: Final = Operation(
     request=AskSession, reply=SessionSeen, permission="read", repeatable=True, nodes="all",
 )  # fmt: skip
 END_SESSIONS: Final = Operation(
-    name="session.end", about="End sessions for good; their clients do not reconnect by themselves.",
+    name="session.end", about="End sessions permanently; their clients do not reconnect automatically.",
     request=EndSessions, reply=SessionsChanged, permission="operate", repeatable=True, nodes="all",
 )  # fmt: skip
 REFRESH_SESSIONS: Final = Operation(
@@ -194,20 +194,20 @@ REFRESH_SESSIONS: Final = Operation(
 
 
 class RevokeToken(Request, frozen=True, kw_only=True):
-    """Let a token in no more, and close its sessions. One of `token` and `user` is needed."""
+    """Request to revoke tokens and close their sessions. Set either `token` or `user`."""
 
     token: Annotated[str, field(1, "the token's id (its claim jti)", max_length=TEXT_LETTERS_MAX)] = ""
-    user: Annotated[str, field(2, "all tokens of this user that were issued until now")] = ""
+    user: Annotated[str, field(2, "all tokens issued to this user so far")] = ""
     expires_at: Annotated[
         int,
         field(
-            3, "when the token expires, Unix time in s: the node remembers it until then; 0: for ever", ge=0,
+            3, "when the token expires and the revocation can be dropped, Unix time in s; 0: never", ge=0,
             le=WHOLE_MAX,
         ),
     ] = 0
 
 
 REVOKE_TOKEN: Final = Operation(
-    name="token.revoke", about="Revoke a token, or all tokens of a user until now, and end their sessions.",
+    name="token.revoke", about="Revoke a token, or all tokens issued to a user so far, and end their sessions.",
     request=RevokeToken, reply=SessionsChanged, permission="operate", repeatable=True, nodes="all",
 )  # fmt: skip

@@ -1,4 +1,4 @@
-"""How the nodes stand together: what each says of its links and groups, and what is wrong when all of it is read."""
+"""Schema of ``cluster.status``, and the checks that find problems by comparing every node's view of the cluster."""
 
 from __future__ import annotations
 
@@ -11,31 +11,31 @@ from relay.admin.schema.base import NODE, FromNodes, Operation, Reply, Request, 
 from relay.admin.schema.cluster import ClusterShown, GroupSeen
 
 KEYS: Final = 1
-"""The group whose members all others follow."""
+"""The Raft group whose membership all other groups follow."""
 BEHIND_MAX: Final = 1000
-"""Entries that a node may lack while writes go on: a few are always on their way."""
+"""The replication lag, in entries, that counts as healthy. Some entries are always in flight during writes."""
 
 
 class AskStatus(Request, frozen=True, kw_only=True):
-    """Ask all nodes."""
+    """Request for a health check of the whole cluster."""
 
 
 class View(Reply, frozen=True, kw_only=True):
-    """What one node sees."""
+    """One node's view of the cluster."""
 
     node: Annotated[str, NODE] = ""
-    sees: Annotated[ClusterShown, field(1, "its answer to `cluster.show`")]
+    sees: Annotated[ClusterShown, field(1, "its reply to `cluster.show`")]
 
 
 class ClusterStatus(FromNodes, frozen=True, kw_only=True):
-    """Whether all is well."""
+    """The health of the cluster."""
 
-    well: Annotated[bool, field(1, "true: there are no troubles")] = False
-    troubles: Annotated[tuple[str, ...], field(2, "what is wrong, a sentence each")] = ()
-    views: Annotated[tuple[View, ...], field(3, "what each node sees", "all")] = ()
+    well: Annotated[bool, field(1, "true: no problems were found")] = False
+    troubles: Annotated[tuple[str, ...], field(2, "a description of each problem")] = ()
+    views: Annotated[tuple[View, ...], field(3, "each node's view of the cluster", "all")] = ()
 
     def settled(self) -> Self:
-        """With the verdict."""
+        """Check the merged views and fill in ``well`` and ``troubles``."""
         views = {each.node: each.sees for each in self.views}
         silent = [f"node {each.node} does not answer: {each.why}" for each in self.missing]
         found = tuple(dict.fromkeys([*silent, *_of_links(views), *_of_groups(views)]))
@@ -54,7 +54,7 @@ def _of_links(views: dict[str, ClusterShown]) -> Iterator[str]:
 
 
 def _of_groups(views: dict[str, ClusterShown]) -> Iterator[str]:
-    """Every node's own count matters: it votes, and wins, by the members that it knows."""
+    """Yield problems with Raft groups. Each node's view matters, because it counts votes by the members it knows."""
     groups = {node: {each.group: each for each in shown.groups} for node, shown in views.items()}
     keys = max((each[KEYS] for each in groups.values() if KEYS in each), key=lambda each: each.applied, default=None)
     numbers = {number for each in groups.values() for number in each}
@@ -62,9 +62,9 @@ def _of_groups(views: dict[str, ClusterShown]) -> Iterator[str]:
         if shown.by != "cluster":
             continue
         if keys is None or not shown.begun:
-            yield f"node {node} has not begun: it waits for the other founding voters"
+            yield f"node {node} has not bootstrapped: it is waiting for the other founding voters"
         elif node not in (*keys.voters, *keys.learners):
-            yield f"node {node} runs, but is not a member of the cluster: it was removed, or has not been added yet"
+            yield f"node {node} is running but is not a member of the cluster: it was removed, or not added yet"
         else:
             if lacking := sorted(numbers - groups[node].keys()):
                 yield f"node {node} does not have the groups {_listed(lacking)} yet"
@@ -75,20 +75,20 @@ def _of_groups(views: dict[str, ClusterShown]) -> Iterator[str]:
         committed = max(each.committed for each in copies.values())
         for node, copy in copies.items():
             if committed - copy.applied > BEHIND_MAX:
-                yield f"node {node} lacks {committed - copy.applied} entries of group {number}"
+                yield f"node {node} is {committed - copy.applied} entries behind in group {number}"
 
 
 def _of_group(node: str, group: GroupSeen, keys: GroupSeen) -> Iterator[str]:
     where = f"group {group.group} on node {node}"
     if not group.voters:
-        yield f"{where} waits for its first snapshot"
+        yield f"{where} is waiting for its first snapshot"
         return
     if not group.leader:
-        yield f"{where} has no leader: it takes no writes"
+        yield f"{where} has no leader and cannot accept writes"
     if replaced := sorted({*group.voters, *group.outgoing} - set(keys.voters)):
-        yield f"{where} still counts node {_listed(replaced)}, which is no voter any more: stop no other node yet"
+        yield f"{where} still counts node {_listed(replaced)}, which is no longer a voter: do not stop another node yet"
     if new := sorted(set(keys.voters) - set(group.voters)):
-        yield f"{where} does not count the voter {_listed(new)} yet: stop no other node yet"
+        yield f"{where} does not count the voter {_listed(new)} yet: do not stop another node yet"
 
 
 def _listed(numbers: Iterable[object]) -> str:
@@ -96,6 +96,6 @@ def _listed(numbers: Iterable[object]) -> str:
 
 
 STATUS: Final = Operation(
-    name="cluster.status", about="Ask all nodes about their links and groups, and say what is wrong.",
+    name="cluster.status", about="Check the links and Raft groups of all nodes, and report any problems.",
     request=AskStatus, reply=ClusterStatus, permission="read", repeatable=True, nodes="all",
 )  # fmt: skip

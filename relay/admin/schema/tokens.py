@@ -1,4 +1,4 @@
-"""Tokens that let clients in: made for somebody who tries things, and looked into."""
+"""Schema of ``token.issue`` and ``token.check``, which create client tokens for testing and inspect them."""
 
 from __future__ import annotations
 
@@ -18,44 +18,44 @@ PATTERNS_MAX: Final = 100
 
 
 class IssueToken(Request, frozen=True, kw_only=True):
-    """Make a token with the secret that the configuration has."""
+    """Request to sign a token with a secret from the configuration."""
 
     user: Annotated[str, name(1, "the user who logs in with it", True)]
     lifetime_s: Annotated[float, field(2, "lifetime in seconds", ge=1, le=SECONDS_MAX)] = 3600.0
     permissions: Annotated[
         dict[Action, Annotated[tuple[Pattern, ...], field(0, "names and patterns", max_length=PATTERNS_MAX)]],
-        field(3, "names and patterns by action; none: the permissions of the issuer's tokens"),
+        field(3, "names and patterns by action; empty: the issuer's default permissions"),
     ] = {}
-    issuer: Annotated[str, field(4, "the entry of auth.jwt; needed where several have a secret")] = ""
+    issuer: Annotated[str, field(4, "the auth.jwt entry to sign with; required if several have a secret")] = ""
 
 
 class TokenIssued(Reply, frozen=True, kw_only=True):
     """A new token."""
 
-    token: Annotated[str, field(1, "what the client sends")]
-    id: Annotated[str, field(2, "id, with which it can be revoked (its claim jti)")]
+    token: Annotated[str, field(1, "the token for the client to send")]
+    id: Annotated[str, field(2, "token id (the jti claim), used to revoke it")]
     expires_at_ms: Annotated[int, field(3, "when it expires, Unix time in ms")]
 
 
 class CheckToken(Request, frozen=True, kw_only=True):
-    """Look into a token."""
+    """Request to verify and inspect a token."""
 
     token: Annotated[str, field(1, "the token")]
 
     def shown(self) -> CheckToken:
-        """Without what lets somebody in."""
+        """Mask the token, for logging."""
         return structs.replace(self, token="…")
 
 
 class TokenSeen(Reply, frozen=True, kw_only=True):
-    """What a token is good for."""
+    """A token's validity, identity and permissions."""
 
     valid: Annotated[bool, field(1, "true: a client can log in with it")]
     why: Annotated[str, field(2, "why it is not valid")] = ""
     user: Annotated[str, field(3, "the user who logs in with it")] = ""
     realm: Annotated[str, field(4, "the realm")] = ""
     issuer: Annotated[str, field(5, "the entry of auth.jwt that accepts it")] = ""
-    id: Annotated[str, field(6, "id, with which it can be revoked (its claim jti)")] = ""
+    id: Annotated[str, field(6, "token id (the jti claim), used to revoke it")] = ""
     expires_at_ms: Annotated[int, field(7, "when it expires, Unix time in ms; 0: never")] = 0
     role: Annotated[str, field(8, "its role in the HTTP API; empty: none")] = ""
     permissions: Annotated[dict[str, tuple[str, ...]], field(9, "names and patterns, by action")] = {}
@@ -63,10 +63,10 @@ class TokenSeen(Reply, frozen=True, kw_only=True):
 
 
 ISSUE_TOKEN: Final = Operation(
-    name="token.issue", about="Make a token for a user, with the secret in the configuration.",
+    name="token.issue", about="Create a token for a user, signed with a secret from the configuration.",
     request=IssueToken, reply=TokenIssued, permission="admin", repeatable=False,
 )  # fmt: skip
 CHECK_TOKEN: Final = Operation(
-    name="token.check", about="Show who can log in with a token, and with which permissions.",
+    name="token.check", about="Verify a token, and show its user and permissions.",
     request=CheckToken, reply=TokenSeen, permission="operate", repeatable=True,
 )  # fmt: skip

@@ -1,4 +1,4 @@
-"""Messages as they go through the node, one after the other, with the time that each step takes."""
+"""Schema of the ``trace`` operation, which streams the steps that messages take and the duration of each."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from relay.admin.schema.base import NODE, ONE_OF_ALL, Operation, Reply, Request,
 
 
 class Follow(Request, frozen=True, kw_only=True):
-    """Which messages: those of which all that is given is true."""
+    """Trace filters. A message must match all that are set."""
 
     user: Annotated[str, field(1, "messages from or to this user")] = ""
     session: Annotated[str, field(2, "messages from or to this session")] = ""
@@ -21,48 +21,48 @@ class Follow(Request, frozen=True, kw_only=True):
 
 
 class StepShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
-    """A step on the way of a message."""
+    """One step in a message's trace."""
 
     step: Annotated[
         Literal["accepted", "hook", "stored", "nodes", "delivered", "sent", "answered", "refused"],
-        field(1, "accepted, asked a hook, stored, passed to other nodes, delivered, sent to one session, answered"),
+        field(1, "the kind of step; nodes: forwarded to other nodes; sent: sent to one session"),
     ]
     took_us: Annotated[int, field(2, "time since the previous step on this node, in microseconds")]
-    about: Annotated[str, field(3, "the hook, the session, the reason")] = ""
+    about: Annotated[str, field(3, "the hook, the receiving session, or the reason for a rejection")] = ""
     count: Annotated[int, field(4, "number of sessions or nodes; for `stored`, the offset")] = 0
     node: Annotated[str, NODE] = ""
 
 
 class TraceShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
-    """A message and its way."""
+    """The trace of one message."""
 
     number: Annotated[int, field(1, "number of the trace, counted from 1")]
     at_ms: Annotated[int, field(2, "when the node accepted it, Unix time in ms")]
-    kind: Annotated[str, field(3, "publish, push, call, subscribe …; event: from another node, or made by this one")]
+    kind: Annotated[str, field(3, "publish, push, call, subscribe …; event: created by this node or another")]
     name: Annotated[str, field(4, "the channel, procedure or queue, or the name of the push")]
     outcome: Annotated[
         Literal["done", "refused", "waiting"], field(5, "waiting: it did not finish within ten seconds")
     ]
     user: Annotated[str, field(6, "user who sent it; absent: the API, the node, or a user without a name")] = ""
     session: Annotated[str, field(7, "session that sent it")] = ""
-    to_user: Annotated[str, field(8, "user that it is for")] = ""
-    to_session: Annotated[str, field(9, "session that it is for")] = ""
+    to_user: Annotated[str, field(8, "user it is addressed to")] = ""
+    to_session: Annotated[str, field(9, "session it is addressed to")] = ""
     queue: Annotated[str, field(10, "queue that it went into or came from")] = ""
     size: Annotated[int, field(11, "size of its body in bytes")] = 0
     steps: Annotated[tuple[StepShown, ...], field(12, "the steps, in order")]
     took_us: Annotated[int, field(13, "time from the first step to the last, in microseconds")]
-    skipped: Annotated[int, field(14, "messages left out before this one, because too many came")] = 0
+    skipped: Annotated[int, field(14, "messages skipped before this one because the rate was too high")] = 0
     body: Annotated[Any, field(15, "a JSON value")] = UNSET
     text: Annotated[str | UnsetType, field(16, "text")] = UNSET
-    data: Annotated[bytes | UnsetType, packed(17, "bytes; base64 in JSON. Without any of the three: too long")] = UNSET
+    data: Annotated[bytes | UnsetType, packed(17, "bytes; base64 in JSON. Large bodies are omitted")] = UNSET
     codec: Annotated[str, field(18, "codec of `data`")] = "raw"
-    trace_id: Annotated[str, field(19, "trace that it belongs to, as OpenTelemetry has it")] = ""
+    trace_id: Annotated[str, field(19, "OpenTelemetry trace id")] = ""
     missing: Annotated[tuple[str, ...], field(20, "nodes whose steps are missing, because they do not answer")] = ()
     node: Annotated[str, NODE] = ""
 
 
 FOLLOW: Final = Operation(
-    name="trace", about="Follow messages through the nodes, with the duration of each step.",
+    name="trace", about="Trace messages through the nodes, with the duration of each step.",
     request=Follow, reply=TraceShown, permission="read", repeatable=True, follows=True,
     nodes="all",
 )  # fmt: skip

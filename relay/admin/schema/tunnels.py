@@ -1,4 +1,4 @@
-"""Tunnels: services of clients that are reachable through a node."""
+"""Schema of the ``tunnel.*`` operations. A tunnel exposes a client's local service through a node."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from relay.admin.schema.base import ANOTHER, NODE, ONE_OF_ALL, FromNodes, Operat
 
 
 class ListTunnels(Request, frozen=True, kw_only=True):
-    """All that are open."""
+    """Request for all open tunnels."""
 
     node: Annotated[str, ONE_OF_ALL] = ""
 
@@ -16,35 +16,35 @@ class ListTunnels(Request, frozen=True, kw_only=True):
 class TunnelShown(Reply, frozen=True, kw_only=True):
     """One client's tunnel; several may have the same name."""
 
-    tunnel: Annotated[str, field(1, "its name")]
-    url: Annotated[str, field(2, "where visitors go; without a host: the node's")]
-    user: Annotated[str, field(3, "whose it is")]
-    target: Annotated[str, field(4, "where it leads, as the client says")]
+    tunnel: Annotated[str, field(1, "name of the tunnel")]
+    url: Annotated[str, field(2, "public URL; if it has no host, use the node's")]
+    user: Annotated[str, field(3, "the user who owns it")]
+    target: Annotated[str, field(4, "the local target, as reported by the client")]
     state: Annotated[
-        Literal["up", "down", "away"], field(5, "down: the service does not answer; away: the client has no connection")
+        Literal["up", "down", "away"], field(5, "down: the service does not respond; away: the client is disconnected")
     ]
-    streams: Annotated[int, field(6, "connections now")]
-    opened: Annotated[int, field(7, "connections and flows of datagrams so far")]
-    refused: Annotated[int, field(8, "connections and datagrams that a limit or an address list has kept out")]
-    bytes_in: Annotated[int, field(9, "bytes from visitors")]
-    bytes_out: Annotated[int, field(10, "bytes to visitors")]
-    round_trip_ms: Annotated[float, field(11, "between node and client")]
+    streams: Annotated[int, field(6, "open connections")]
+    opened: Annotated[int, field(7, "total connections and datagram flows")]
+    refused: Annotated[int, field(8, "connections and datagrams rejected by a limit or an address list")]
+    bytes_in: Annotated[int, field(9, "bytes received from external clients")]
+    bytes_out: Annotated[int, field(10, "bytes sent to external clients")]
+    round_trip_ms: Annotated[float, field(11, "round-trip time between the node and the client")]
     realm: Annotated[str, field(12, "the user's realm")]
     node: Annotated[str, NODE] = ""
 
 
 class TunnelsShown(FromNodes, frozen=True, kw_only=True):
-    """All of them."""
+    """The open tunnels."""
 
     tunnels: Annotated[tuple[TunnelShown, ...], field(1, "by name", "all")]
 
 
 class OpenTunnel(Request, frozen=True, kw_only=True):
-    """Ask a client for a tunnel; it opens one only to a target that it allows."""
+    """Request for a client to open a tunnel. The client accepts only targets that it allows."""
 
-    tunnel: Annotated[str, name(1, "its name", True)]
+    tunnel: Annotated[str, name(1, "name of the tunnel", True)]
     user: Annotated[str, name(2, "the client's user", True)]
-    kind: Annotated[Literal["tcp", "udp", "http"], field(3, "what the service speaks")]
+    kind: Annotated[Literal["tcp", "udp", "http"], field(3, "protocol of the service")]
     target: Annotated[str, name(4, "`PORT` or `HOST:PORT`, seen from the client", True)]
     device: Annotated[str, name(5, "only this device of the user")] = ""
     port: Annotated[int, field(6, "the node's port for tcp and udp; 0: any", ge=0, le=65_535)] = 0
@@ -52,22 +52,22 @@ class OpenTunnel(Request, frozen=True, kw_only=True):
 
 
 class TunnelOpened(Reply, frozen=True, kw_only=True):
-    """It is open."""
+    """The address of a newly opened tunnel."""
 
-    url: Annotated[str, field(1, "where visitors go")]
+    url: Annotated[str, field(1, "public URL")]
 
 
 class CloseTunnel(Request, frozen=True, kw_only=True):
-    """Close a name for new visitors; open connections go on."""
+    """Request to stop accepting connections to a tunnel. Existing connections stay open."""
 
-    tunnel: Annotated[str, name(1, "its name", True)]
+    tunnel: Annotated[str, name(1, "name of the tunnel", True)]
     node: Annotated[str, ONE_OF_ALL] = ""
 
 
 class TunnelClosed(FromNodes, frozen=True, kw_only=True):
-    """It is closed."""
+    """The result of closing a tunnel."""
 
-    clients: Annotated[int, field(1, "clients that had it", "sum")]
+    clients: Annotated[int, field(1, "number of clients that served it", "sum")]
 
 
 LIST_TUNNELS: Final = Operation(
@@ -75,10 +75,10 @@ LIST_TUNNELS: Final = Operation(
     request=ListTunnels, reply=TunnelsShown, permission="read", repeatable=True, nodes="all",
 )  # fmt: skip
 OPEN_TUNNEL: Final = Operation(
-    name="tunnel.open", about="Have a client open a tunnel to one of the targets that it allows.",
+    name="tunnel.open", about="Ask a client to open a tunnel to a target that it allows.",
     request=OpenTunnel, reply=TunnelOpened, permission="admin", repeatable=False, nodes="one",
 )  # fmt: skip
 CLOSE_TUNNEL: Final = Operation(
-    name="tunnel.close", about="Close a tunnel for new visitors.",
+    name="tunnel.close", about="Close a tunnel to new connections.",
     request=CloseTunnel, reply=TunnelClosed, permission="operate", repeatable=True, nodes="all",
 )  # fmt: skip

@@ -1,4 +1,4 @@
-"""Users: who is here, and what there is to know of one."""
+"""Schema of the ``user.*`` operations, which list online users and show one user's state."""
 
 from __future__ import annotations
 
@@ -22,47 +22,47 @@ from relay.admin.schema.base import (
 
 
 class ListUsers(Request, frozen=True, kw_only=True):
-    """Users with a session, page by page."""
+    """Request for a page of the users that have a session."""
 
     search: Annotated[str, field(1, "only names that contain this; case does not matter")] = ""
-    order: Annotated[Literal["name", "sessions"], field(2, "by name, or the most sessions first")] = "name"
+    order: Annotated[Literal["name", "sessions"], field(2, "sort by name, or by most sessions")] = "name"
     limit: Annotated[int, field(3, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
     after: Annotated[str, field(4, "continue after the previous page: its `next`")] = ""
     node: Annotated[str, ONE_OF_ALL] = ""
 
 
 class UserShown(Reply, frozen=True, kw_only=True):
-    """Somebody who is here."""
+    """A user who has at least one session."""
 
     user: Annotated[str, field(1, "the user")]
-    sessions: Annotated[int, field(2, "sessions, including those that wait to be resumed", "sum")]
-    connected: Annotated[int, field(3, "sessions with a connection", "sum")]
-    since_at_ms: Annotated[int, field(4, "when the oldest session began, Unix time in ms", "least")]
+    sessions: Annotated[int, field(2, "sessions, including disconnected ones", "sum")]
+    connected: Annotated[int, field(3, "connected sessions", "sum")]
+    since_at_ms: Annotated[int, field(4, "when the oldest session started, Unix time in ms", "least")]
     nodes: Annotated[tuple[str, ...], NODES] = ()
 
 
 class UserPage(FromNodes, frozen=True, kw_only=True):
-    """Users."""
+    """A page of users."""
 
     users: Annotated[tuple[UserShown, ...], field(1, "in the requested order", "rows")]
     next: Annotated[str, field(2, "`after` for the next page; empty: this is the last one")] = ""
 
 
 class AskUser(Request, frozen=True, kw_only=True):
-    """One user, here or not."""
+    """Request for the state of a user, who may be offline."""
 
     user: Annotated[str, name(1, "the user", True)]
 
 
 class MembershipShown(Reply, frozen=True, kw_only=True):
-    """A channel that the user is a member of with all sessions."""
+    """A server-side subscription that applies to all of a user's sessions."""
 
     channel: Annotated[str, field(1, "the channel, or a pattern of channels")]
-    role: Annotated[str, field(2, "the role there")] = ""
+    role: Annotated[str, field(2, "the role shown in presence")] = ""
 
 
 class UserSeen(FromNodes, frozen=True, kw_only=True):
-    """What there is to know of a user."""
+    """A user's presence, server-side subscriptions and inbox."""
 
     online: Annotated[bool, field(1, "true: the user has a session, or had one a moment ago")]
     sessions: Annotated[int, field(2, "number of sessions", "sum")]
@@ -70,22 +70,22 @@ class UserSeen(FromNodes, frozen=True, kw_only=True):
         int, field(3, "when the user was last online, Unix time in ms; 0: now, or unknown", "most")
     ]
     memberships: Annotated[
-        tuple[MembershipShown, ...], field(4, "memberships that `channel.subscribe` created", "rows")
+        tuple[MembershipShown, ...], field(4, "subscriptions that `channel.subscribe` created", "rows")
     ]
-    inbox: Annotated[int, field(5, "messages that wait in the inbox", "sum")]
-    inbox_dead: Annotated[int, field(6, "dead messages of the inbox", "sum")]
+    inbox: Annotated[int, field(5, "messages waiting in the inbox", "sum")]
+    inbox_dead: Annotated[int, field(6, "dead letters in the inbox", "sum")]
 
     def settled(self) -> UserSeen:
-        """Who is online on one node was not last seen on another."""
+        """Clear the last-seen time if the user is online on any node."""
         return structs.replace(self, last_seen_at_ms=0) if self.online else self
 
 
 LIST_USERS: Final = Operation(
-    name="user.list", about="List users who are online, by name.",
+    name="user.list", about="List the users who are online.",
     request=ListUsers, reply=UserPage, permission="read", repeatable=True, nodes="all",
     pages=Pages(rows="users", ranks={"sessions": "sessions"}),
 )  # fmt: skip
 SHOW_USER: Final = Operation(
-    name="user.show", about="Show whether a user is online, when they last were, and what waits in the inbox.",
+    name="user.show", about="Show a user's online status, last-seen time and inbox size.",
     request=AskUser, reply=UserSeen, permission="read", repeatable=True, nodes="all",
 )  # fmt: skip

@@ -171,7 +171,7 @@ class NodesTests(SynchronousTestCase):
         self.change(tab, "Remove …", "Then 3 nodes vote, and writes need 2 of them.", "")
         done = 'cluster.remove {"node":4}: done'  # written after the first node may show it
         nodes[follower].wait_until(lambda: done in nodes[follower].log)
-        until(lambda: any(f"by way of another node: {done}" in nodes[each].log for each in USERS))  # who leads by now
+        until(lambda: any(f"via another node: {done}" in nodes[each].log for each in USERS))  # who leads by now
         nodes[4].close()
 
     def leader_at_rest(self) -> int:

@@ -301,7 +301,7 @@ class DeskTests(OperationsCase):
             [formatEvent(event) for event in events],
             [
                 'key ops from 192.0.2.7: session.end {"user":"ann"}: done',
-                "test from this machine: session.end {}: bad_body: name the sessions, or set everybody",
+                "test from this machine: session.end {}: bad_body: select sessions with a filter, or set everybody",
             ],
         )
 

@@ -57,11 +57,11 @@ class Verdicts(SynchronousTestCase):
     def test_groups(self):
         """No leader, no snapshot, too far behind, not there at all."""
         self.troubled(status(view("1", leader="")), "group 2 on node 1 has no leader")
-        self.troubled(status(view("1", voters=())), "waits for its first snapshot")
-        self.troubled(status(view("1", applied=0)), "node 1 lacks 5000 entries of group 2")
+        self.troubled(status(view("1", voters=())), "is waiting for its first snapshot")
+        self.troubled(status(view("1", applied=0)), "node 1 is 5000 entries behind in group 2")
         sees = view("1").sees
         self.troubled(status(View(node="1", sees=structs.replace(sees, groups=sees.groups[:1]))), "the groups 2 yet")
-        self.troubled(status(View(node="1", sees=structs.replace(sees, groups=(), begun=False))), "has not begun")
+        self.troubled(status(View(node="1", sees=structs.replace(sees, groups=(), begun=False))), "not bootstrapped")
 
     def test_links(self):
         """A link that is lost, also where messages go round it; a node that does not answer."""
