@@ -1,4 +1,4 @@
-"""Who may come in, as the configuration says it: the public name of what stands in ``relay.config.auth``."""
+"""Authentication settings. This is the public import path for the classes in ``relay.config.auth``."""
 
 from relay.config.auth import EVERYTHING, Anonymous, Auth, CallOut, DuplicateDevice, Jwt, KeyUser, Permit, StaticUser
 

@@ -1,9 +1,13 @@
-"""The errors of relay: one hierarchy, numbered on the wire.
+"""relay's exception hierarchy and its error codes.
 
-Every error that can reach another party carries three facts: ``code`` (a number of the table below), ``temporary``
-(the same request may succeed later) and ``outcome`` (``not_done``: it had no effect; ``unknown``: it may have had).
-The table is part of the protocol (``docs/protocol.md``, "Errors"); numbers are never given twice. Codes from
-:data:`APPLICATION_CODE_MIN` on belong to applications.
+Every error that can be sent to a peer has three attributes:
+
+    code        a number that identifies the error class
+    temporary   whether the same request may succeed later
+    outcome     ``not_done`` if the request had no effect, ``unknown`` if it may have had one
+
+The codes are part of the protocol (``docs/protocol.md``, "Errors") and are never reused. Codes from
+:data:`APPLICATION_CODE_MIN` upwards belong to applications.
 """
 
 from __future__ import annotations
@@ -16,7 +20,10 @@ APPLICATION_CODE_MIN = 1000
 
 
 class RelayError(Exception):
-    """The root. ``str(error)`` is a sentence for a person; ``code``, ``temporary`` and ``outcome`` are for programs."""
+    """Base class of all relay errors.
+
+    ``str(error)`` is for people. Programs should use ``code``, ``temporary`` and ``outcome``.
+    """
 
     code: ClassVar[int] = 1
     label: ClassVar[str] = "internal"
@@ -32,68 +39,70 @@ class RelayError(Exception):
 
 
 class InternalError(RelayError):
-    """Something of relay's own went wrong; it is logged there with a traceback."""
+    """An unexpected failure inside relay. The node logs the traceback."""
 
     outcome: Outcome = "unknown"
 
 
 class ConfigError(RelayError):
-    """The configuration cannot be used; the sentence says file, path, what was expected and the nearest right name."""
+    """The configuration is invalid. The message gives the file, the setting, the expected value and the closest valid
+    name.
+    """
 
     code = 2
     label = "configuration"
 
 
-# --- what a peer sent ---------------------------------------------------------------------------------------------
+# --- invalid input from a peer ------------------------------------------------------------------------------------
 
 
 class RemoteProtocolError(RelayError):
-    """The peer broke the protocol: its connection ends with close reason ``protocol``."""
+    """The peer violated the protocol. The connection is closed with reason ``protocol``."""
 
     code = 10
     label = "protocol"
 
 
 class FrameTooLarge(RemoteProtocolError):
-    """A frame, or what it unpacks to, is over a limit: the connection ends with close reason ``too_large``."""
+    """A frame exceeds a size limit, before or after decompression. The connection is closed with ``too_large``."""
 
     code = 11
     label = "too_large"
 
 
 class Unsupported(RelayError):
-    """A kind, a critical flag, a critical field or an option that this side does not know."""
+    """The receiver does not support this frame kind, critical flag, critical field or option."""
 
     code = 12
     label = "unsupported"
 
 
 class BadName(RelayError):
-    """A name or pattern outside the grammar of names."""
+    """A name or pattern is not syntactically valid."""
 
     code = 13
     label = "bad_name"
 
 
 class BadBody(RelayError):
-    """The body or a field of a well-formed frame does not say what its kind needs."""
+    """The frame is well formed, but its body or one of its fields is not valid for its kind."""
 
     code = 14
     label = "bad_body"
 
 
 class FilterError(RelayError):
-    """A transfer filter is unknown, fails its check, or inflates past the limit."""
+    """A transfer filter is unknown, fails its integrity check, or expands the body beyond the limit."""
 
     code = 15
     label = "filter"
 
 
-# --- who may ------------------------------------------------------------------------------------------------------
+# --- authentication and authorization -----------------------------------------------------------------------------
 
 
 class Unauthenticated(RelayError):
-    """No accepted proof of identity."""
+    """The client did not present valid credentials."""
 
     code = 20
     label = "unauthenticated"
@@ -107,14 +116,14 @@ class Denied(RelayError):
 
 
 class Expired(RelayError):
-    """The session's credentials have run out or were revoked."""
+    """The session's credentials have expired or were revoked."""
 
     code = 22
     label = "expired"
 
 
 class AuthUnavailable(RelayError):
-    """Whoever decides (a key URL, a call-out, a plugin) does not answer."""
+    """The authentication backend (a key URL, an auth webhook or a plugin) is not responding."""
 
     code = 23
     label = "auth_unavailable"
@@ -122,17 +131,17 @@ class AuthUnavailable(RelayError):
 
 
 class Refused(RelayError):
-    """A hook of the application refused this one message."""
+    """An application hook rejected this message."""
 
     code = 24
     label = "refused"
 
 
-# --- who is there -------------------------------------------------------------------------------------------------
+# --- routing and lookup -------------------------------------------------------------------------------------------
 
 
 class NoReceiver(RelayError):
-    """The addressed user, device, session or node is not here."""
+    """The addressed user, device, session or node is not connected."""
 
     code = 30
     label = "no_receiver"
@@ -140,7 +149,7 @@ class NoReceiver(RelayError):
 
 
 class NoProvider(RelayError):
-    """Nobody answers that procedure now."""
+    """No provider is currently registered for the procedure."""
 
     code = 31
     label = "no_provider"
@@ -148,7 +157,7 @@ class NoProvider(RelayError):
 
 
 class ProviderLost(RelayError):
-    """The provider vanished after it was asked."""
+    """The provider disconnected after it received the call."""
 
     code = 32
     label = "provider_lost"
@@ -157,7 +166,7 @@ class ProviderLost(RelayError):
 
 
 class DeadlineExceeded(RelayError):
-    """No answer within the deadline."""
+    """No reply arrived before the deadline."""
 
     code = 33
     label = "deadline"
@@ -166,7 +175,7 @@ class DeadlineExceeded(RelayError):
 
 
 class Cancelled(RelayError):
-    """The one who asked took the question back."""
+    """The caller cancelled the request."""
 
     code = 34
     label = "cancelled"
@@ -174,31 +183,31 @@ class Cancelled(RelayError):
 
 
 class NotFound(RelayError):
-    """The subscription, registration, message or other thing named does not exist."""
+    """The named subscription, registration, message or other resource does not exist."""
 
     code = 35
     label = "not_found"
 
 
 class Conflict(RelayError):
-    """It exists already, or in another form."""
+    """The resource already exists, or the request conflicts with its current state."""
 
     code = 36
     label = "conflict"
 
 
 class Gone(RelayError):
-    """The part of a history that was asked for is kept no more: look at the state, then go on from there."""
+    """The requested part of a history is no longer retained. Fetch the current state and continue from there."""
 
     code = 37
     label = "gone"
 
 
-# --- how much -----------------------------------------------------------------------------------------------------
+# --- limits and availability --------------------------------------------------------------------------------------
 
 
 class RateExceeded(RelayError):
-    """Too much at once."""
+    """A rate limit was exceeded."""
 
     code = 40
     label = "rate"
@@ -206,14 +215,14 @@ class RateExceeded(RelayError):
 
 
 class LimitExceeded(RelayError):
-    """A number of things (subscriptions, registrations, pending pulls …) is at its limit."""
+    """A limit on a count, such as of subscriptions, registrations or pending calls, was reached."""
 
     code = 41
     label = "limit"
 
 
 class Full(RelayError):
-    """A store or queue has no room."""
+    """A store or queue is full."""
 
     code = 42
     label = "full"
@@ -221,7 +230,7 @@ class Full(RelayError):
 
 
 class Unavailable(RelayError):
-    """The node is stopping, starting, or lost what it needs."""
+    """The node is starting or stopping, or something it depends on is unavailable."""
 
     code = 43
     label = "unavailable"
@@ -229,7 +238,7 @@ class Unavailable(RelayError):
 
 
 class ConnectionClosed(RelayError):
-    """The session ended before the answer came."""
+    """The session ended before the reply arrived."""
 
     code = 44
     label = "connection_closed"
@@ -241,7 +250,12 @@ class ConnectionClosed(RelayError):
 
 
 class ApplicationError(RelayError):
-    """A provider's own error: ``app_code`` (>= 1000 when it gave one) and ``data`` (JSON) are the provider's."""
+    """An error defined by the application that provides a procedure.
+
+    Attributes:
+        app_code: The application's error code, 1000 or greater.
+        data: Optional details, which must be serializable as JSON.
+    """
 
     code = APPLICATION_CODE_MIN
     label = "application"
@@ -262,7 +276,7 @@ class ApplicationError(RelayError):
 
 
 class RemoteError(RelayError):
-    """An error with a number that this side has no class for."""
+    """An error received from a peer whose code (``number``) this version does not know."""
 
     def __init__(self, message: str, number: int, *, temporary: bool, outcome: Outcome) -> None:
         super().__init__(message, temporary=temporary, outcome=outcome)
@@ -283,7 +297,7 @@ BY_CODE: dict[int, type[RelayError]] = {
 
 
 def number_of(error: RelayError) -> int:
-    """The number that goes on the wire for ``error``."""
+    """Return the error code to send on the wire for ``error``."""
     if isinstance(error, ApplicationError):
         return error.app_code
     if isinstance(error, RemoteError):
@@ -292,9 +306,9 @@ def number_of(error: RelayError) -> int:
 
 
 def from_wire(number: int, message: str, *, temporary: bool, outcome: Outcome, data: object = None) -> RelayError:
-    """The error that another party reported, as the class with that number.
+    """Build the exception for an error code received from a peer.
 
-    An unknown number below 1000 becomes :class:`RemoteError`, one from 1000 on :class:`ApplicationError`.
+    An unknown code below 1000 becomes :class:`RemoteError`. Codes from 1000 upwards become :class:`ApplicationError`.
     """
     if number >= APPLICATION_CODE_MIN:
         return ApplicationError(message, app_code=number, data=data, temporary=temporary, outcome=outcome)

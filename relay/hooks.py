@@ -1,17 +1,19 @@
-"""The hooks of all plugins, composed: one callable per hook, or None when no plugin has it.
+"""Combines the hooks of all plugins into one callable per hook, or None if no plugin defines it.
 
-    accept             raise to refuse the connection                                          may be awaited
-    before_message     every session frame; returns the message, a new one, or None as "unchanged"   likewise
-    before_publish     likewise, of publications
-    before_subscribe   raise to refuse; gets session, name and the subscribe message             likewise
-    after_message, session_started, session_lost, session_resumed, session_ended, tick         errors are logged only
+The node waits for these hooks, which may be asynchronous and may raise to reject:
 
-``tick`` is called once a second, or every ``tick_s`` of its plugin: as often as a game's world moves.
+    accept             a new connection
+    before_message     every session frame; returns a replacement message, or None to leave it unchanged
+    before_publish     every publication; returns a replacement message, or None
+    before_subscribe   a subscription; receives the session, the name and the subscribe message
 
-Plugins are asked in order, each with what the one before it made of the message. While all of them are plain functions
-the result is there at once; a coroutine that does not suspend costs no Deferred either. A hook that raises a
-``RelayError`` refuses with it, one that raises anything else refuses with ``Refused``; both are counted under
-``plugin.hook``.
+The others are notifications, whose errors are only logged: ``after_message``, ``session_started``, ``session_lost``,
+``session_resumed``, ``session_ended`` and ``tick``. ``tick`` runs once a second, or every ``tick_s`` seconds if the
+plugin has that attribute.
+
+Plugins run in order, and each receives the message returned by the previous one. No Deferred is created unless a hook
+actually suspends. If a hook raises a ``RelayError``, the client receives that error; any other exception becomes
+``Refused``. Both are counted under the label ``plugin.hook``.
 """
 
 from __future__ import annotations
@@ -39,8 +41,8 @@ HOOKS: Final = (
     "session_started", "session_lost", "session_resumed", "session_ended", "tick",
 )  # fmt: skip
 AWAITED: Final = ("accept", "before_message", "before_subscribe", "before_publish")
-"""Somebody waits for these to end; the others may wait as long as they like."""
-# Asynchronous hooks that nobody waits for (session_ended and the like) under way at once.
+"""The hooks whose result the node waits for. The others run in the background for as long as they need."""
+# Maximum number of asynchronous notification hooks (such as session_ended) running at once.
 BACKGROUND_MAX: Final = 10_000
 
 log = Logger()
@@ -50,18 +52,18 @@ Rewrite = Callable[["Session", Message], "Message | Awaitable[Message]"]
 
 
 class PluginHook:
-    """One hook of one plugin: timed, counted, its errors made ``RelayError``."""
+    """Wraps one hook of one plugin to time it, count its errors and convert them to ``RelayError``."""
 
     __slots__ = ("_awaited", "_function", "_operations", "label")
 
     def __init__(self, label: str, function: Callable[..., Any], operations: CallTimer, awaited: bool = True) -> None:
         self.label = label
         self._awaited = awaited
-        self._function = function  # Callable[..., Any]: a plugin's, whatever it is
+        self._function = function
         self._operations = operations
 
     def __call__(self, *args: Any) -> Result | Deferred[Result]:
-        """The hook's result; a Deferred for it only when the hook really waits."""
+        """Call the hook and return its result, or a Deferred if the hook suspends."""
         operations = self._operations
         started_at = operations.now()
         try:
@@ -105,7 +107,7 @@ class PluginHook:
         return result
 
     def _refusal(self, error: BaseException) -> RelayError:
-        """What the client is told; called while ``error`` is handled."""
+        """Return the error to send to the client. Must be called while ``error`` is being handled."""
         if isinstance(error, RelayError):
             self._operations.errors[self.label] += 1
             return error
@@ -114,10 +116,17 @@ class PluginHook:
 
 
 class Hooks:
-    """See the module. ``seconds`` and ``errors``, by ``plugin.hook``, are for the metrics."""
+    """The combined hooks of a node's plugins. Also starts and stops the plugins.
+
+    Each hook is an attribute, which is None if no plugin defines it.
+
+    Attributes:
+        seconds: Time spent in each hook, by ``plugin.hook`` label, for the metrics.
+        errors: Number of errors in each hook, by the same label.
+    """
 
     def __init__(self, clock: IReactorTime, slow_operation_ms: int = 100, plugins: Iterable[Any] = ()) -> None:
-        # Any: a plugin has the hooks that it has (IRelayPlugin).
+        # Plugins are typed as Any because all their hooks are optional (see IRelayPlugin).
         self._clock = clock
         self._operations = CallTimer(clock, slow_operation_ms)
         self._paced: list[LoopingCall] = []
@@ -128,7 +137,7 @@ class Hooks:
         self.use(plugins)
 
     def use(self, plugins: Iterable[Any]) -> None:
-        """Compose the hooks of these plugins, instead of those before."""
+        """Replace the current plugins with ``plugins`` and rebuild the hooks."""
         self._plugins = list(plugins)
         steps = {hook: self._steps(hook, self._plugins) for hook in HOOKS}
         self.accept: Callable[[IPeer], Awaitable[None] | None] | None = self._checks(steps["accept"])
@@ -147,15 +156,18 @@ class Hooks:
         )
 
     def follow(self, told: Callable[[str, tuple[Any, ...], object, float], None] | None) -> None:
-        """Tell ``told`` of each hook that is done, as ``CallTimer.on_hook``; None: nobody. Any: what hooks take."""
+        """Set the callback that runs after each hook (``CallTimer.on_hook``), or remove it with None.
+
+        The callback receives the hook's label, arguments, result and duration in seconds.
+        """
         self._operations.on_hook = told
 
     def add(self, plugin: Any) -> None:
-        """Ask one more, after the others."""
+        """Add a plugin whose hooks run after the existing ones."""
         self.use((*self._plugins, plugin))
 
     async def start(self, node: INode) -> None:
-        """Start all plugins, in order. Raises ``ConfigError`` for one that cannot; those before it are stopped."""
+        """Start all plugins in order. If one fails, stop those already started and raise ``ConfigError``."""
         for number, plugin in enumerate(self._plugins):
             try:
                 await _maybe(plugin, "start", node)
@@ -166,14 +178,14 @@ class Hooks:
         for plugin in self._plugins:
             tick = self._tick(self._steps("tick", [plugin])) if hasattr(plugin, "tick_s") else None
             if tick is not None:
-                # It keeps its pace: what comes late is left out, not made up for.
+                # LoopingCall keeps a fixed rate: missed ticks are skipped, not made up.
                 paced = LoopingCall(lambda tick=tick: tick(self._clock.seconds()))
                 paced.clock = self._clock
                 paced.start(plugin.tick_s, now=False)
                 self._paced.append(paced)
 
     async def stop(self) -> None:
-        """Cancel what is under way, then stop all plugins, the last first."""
+        """Cancel running hooks, then stop all plugins in reverse order."""
         self._operations.stop()
         for paced in self._paced:
             paced.stop()
@@ -187,7 +199,7 @@ class Hooks:
         for plugin in reversed(plugins):
             try:
                 await _maybe(plugin, "stop")
-            except MISTAKES:  # the others have to stop too
+            except MISTAKES:  # the remaining plugins must still be stopped
                 log.failure("the plugin {name} failed to stop", name=plugin.name)
 
     def _steps(self, hook: str, plugins: Iterable[Any]) -> list[PluginHook]:
@@ -200,7 +212,7 @@ class Hooks:
 
     @staticmethod
     def _checks(steps: list[PluginHook]) -> Callable[..., Awaitable[None] | None] | None:
-        """Hooks that refuse by raising; their results mean nothing."""
+        """Combine hooks that reject by raising. Their return values are ignored."""
         if not steps:
             return None
 
@@ -221,7 +233,7 @@ class Hooks:
         return check
 
     def _tells(self, steps: list[PluginHook]) -> Callable[..., None] | None:
-        """Hooks that nobody waits for, and whose errors refuse nothing."""
+        """Combine notification hooks, which run in the background and cannot reject anything."""
         if not steps:
             return None
 
@@ -232,7 +244,7 @@ class Hooks:
         return tell
 
     def _tick(self, steps: list[PluginHook]) -> Callable[[float], None] | None:
-        """As ``_tells``; a plugin whose last tick is still under way is left out."""
+        """Combine tick hooks. A plugin is skipped while its previous tick is still running."""
         if not steps:
             return None
 
@@ -250,14 +262,14 @@ class Hooks:
         self._ticking.discard(step)
 
     def _start(self, step: PluginHook, args: tuple[Any, ...]) -> Deferred[Any] | None:
-        """Call a hook; the Deferred for the one that suspends, which is in the background then."""
+        """Call a notification hook. If it suspends, track it as a background task and return its Deferred."""
         if len(self._background) >= BACKGROUND_MAX:
             self.errors[step.label] += 1
             return None
         try:
             result = step(*args)
         except RelayError:
-            return None  # counted, and logged where it is no RelayError of the plugin's own
+            return None  # already counted, and logged unless the plugin itself raised a RelayError
         if not isinstance(result, Deferred):
             return None
         self._background.add(result)
@@ -270,7 +282,7 @@ class Hooks:
 
 
 def _rewrites(steps: list[PluginHook]) -> Rewrite | None:
-    """Hooks that may replace the message."""
+    """Combine hooks that may replace the message."""
     if not steps:
         return None
 
@@ -298,7 +310,7 @@ def _rewrites(steps: list[PluginHook]) -> Rewrite | None:
 
 
 async def _maybe(plugin: Any, method: str, *args: object) -> None:
-    """Call a method that the plugin may have, and that may be asynchronous."""
+    """Call an optional plugin method, and await its result if it is asynchronous."""
     function = getattr(plugin, method, None)
     if function is not None:
         result = function(*args)

@@ -1,9 +1,9 @@
-"""Rooms, for application code: a class says the rules of a game, relay runs one object of it for each room.
+"""The API for game rooms. Subclass ``Room`` to define a game's rules; relay runs one instance per room.
 
     created ─▶ admit ─▶ joined ─▶ input … step, ``rate`` times a second … ─▶ left ─▶ closed
                           away ⇄ back        the seat is held for ``hold_s``
 
-After each step ``state`` goes to the members. All methods run in the node's thread and must not wait. See
+After each step, ``state`` is sent to the members. All methods run in the reactor thread and must not block. See
 ``docs/rooms.md``.
 """
 
@@ -26,8 +26,13 @@ Thing = TypeVar("Thing")
 
 @attrs.define(eq=False)
 class Member:
-    """A player or a spectator. ``id`` is its own in this room, and stays over lost connections and new sessions.
-    ``info``: what its client said when it joined."""
+    """A player or spectator in a room.
+
+    Attributes:
+        id: Identifies the member within the room. It survives reconnects and new sessions.
+        info: The data that the client sent when it joined.
+        away: Whether the member is disconnected while its seat is held.
+    """
 
     id: str
     user: str
@@ -37,114 +42,127 @@ class Member:
 
 
 class Runner(Protocol):
-    """What runs a room."""
+    """The operations that a ``Room`` delegates to the object that runs it."""
 
     grids: dict[tuple[int, float], Grid]
 
     def send(self, name: str, value: object, to: Member | None) -> None:
-        """As ``Room``."""
+        """Send an event to one member, or to all if ``to`` is None."""
 
     def kick(self, member: Member) -> None:
-        """As ``Room``."""
+        """Remove a member from the room."""
 
     def close(self) -> None:
-        """As ``Room``."""
+        """Close the room."""
 
 
 class Room:
-    """Derive from this, and override what the game needs. relay sets the attributes below before ``created``."""
+    """Base class for game rooms. Override the callbacks that your game needs.
+
+    relay sets the instance attributes before it calls ``created``.
+    """
 
     pattern: ClassVar[str] = ""
-    """The names of its rooms, with one ``*`` as the last segment: ``arena.*``."""
+    """The room names that this class serves, with one ``*`` as the last segment, such as ``arena.*``."""
     seats: ClassVar[int] = 16
     rate: ClassVar[float] = 20.0
-    """Steps a second."""
+    """Steps per second."""
     hold_s: ClassVar[float] = 30.0
-    """How long the seat of a player is held whose connection is lost."""
+    """Seconds for which a disconnected player's seat is held."""
     empty_s: ClassVar[float] = 0.0
-    """How long a room goes on without players."""
+    """Seconds for which a room stays open without players."""
     spectators: ClassVar[int] = 0
     spectator_rate: ClassVar[float] = 5.0
     changes: ClassVar[bool] = True
-    """Send what has changed; False: always the whole state."""
+    """Send only the changes to the state. If False, always send the whole state."""
     twice: ClassVar[bool] = True
-    """Send each picture twice to players whose transport may lose it."""
+    """Send each state snapshot twice to players on an unreliable transport."""
 
     name: str
     realm: str
     properties: Properties
-    """What matchmaking compares: at first those that its creator wished for."""
+    """The properties that matchmaking compares. Initially, those that the room's creator requested."""
     locked: bool = False
-    """No further players come in."""
+    """If True, no more players can join."""
     state: Any
-    """A dictionary or a struct. With an annotation in the subclass it has that type after a move, too."""
+    """The game state, a dictionary or struct. Annotate it in the subclass to keep its type when the room migrates."""
     players: dict[str, Member]
-    """By id, with those who are away."""
+    """The players by ID, including disconnected ones."""
     watchers: dict[str, Member]
-    """The spectators."""
+    """The spectators by ID."""
     node: INode
     runner: Runner
 
     # --- to override ------------------------------------------------------------------------------------------------
 
     def created(self) -> None:
-        """Make the first state. A ``RelayError`` refuses the room."""
+        """Set up the initial state. Raise ``RelayError`` to reject the creation of the room."""
 
     def admit(self, member: Member) -> None:
-        """A player or spectator wants to come in. A ``RelayError`` refuses it."""
+        """Check a player or spectator that wants to join. Raise ``RelayError`` to reject it."""
 
     def joined(self, player: Member) -> None:
-        """A player has come in."""
+        """Called when a player has joined."""
 
     def away(self, player: Member) -> None:
-        """Its connection is lost."""
+        """Called when a player loses its connection."""
 
     def back(self, player: Member) -> None:
-        """It is connected again."""
+        """Called when a disconnected player reconnects."""
 
     def left(self, player: Member, reason: str) -> None:
-        """Its seat is free: it has ``left``, was ``kicked``, or was away until the seat ``expired``."""
+        """Called when a player's seat is freed. ``reason`` is "left", "kicked" or "expired" (disconnected too long)."""
 
     def input(self, player: Member, value: Any) -> None:
-        """Before a step: the newest input of a player, if there is a new one. One of another type is refused."""
+        """Called before a step with a player's latest input, if there is new input.
+
+        If you annotate ``value``, input of any other type is rejected.
+        """
 
     def asked(self, member: Member, name: str, value: Any) -> Any:
-        """The answer to a member's question, for what must not be lost. A ``RelayError`` reaches the client."""
+        """Handle a member's request and return the reply. Use requests for actions that must not be lost.
+
+        A ``RelayError`` raised here is sent to the client.
+        """
         raise NotImplementedError
 
     def step(self, tick: int, now: float) -> None:
-        """Move the world. ``tick`` counts from 1; ``now``: seconds since the room was created."""
+        """Advance the game by one step. ``tick`` counts from 1, and ``now`` is the room's age in seconds."""
 
     def view(self, member: Member) -> Any:
-        """What ``member`` may see of the state."""
+        """Return the part of the state that ``member`` may see. By default, that is all of it."""
         return self.state
 
     def closed(self) -> None:
-        """The room has ended. Not called when it moves."""
+        """Called when the room has closed, but not when it migrates to another node."""
 
     def save(self) -> Any:
-        """What the room needs beside ``state``, properties and members to go on at another node."""
+        """Return any data, besides ``state``, properties and members, that the room needs to migrate to another node.
+        """
 
     def restore(self, saved: Any) -> None:
-        """There, instead of ``created``."""
+        """Called on the new node after a migration, instead of ``created``, with the result of ``save``."""
 
     # --- to call ----------------------------------------------------------------------------------------------------
 
     def send(self, name: str, value: object = None, to: Member | None = None) -> None:
-        """An event for one member, or for all. It arrives in order, and is not lost while the session lasts."""
+        """Send an event to one member, or to all. Events arrive in order and are not lost while the session lasts."""
         self.runner.send(name, value, to)
 
     def kick(self, member: Member) -> None:
-        """Take a member's seat."""
+        """Remove a member from the room."""
         self.runner.kick(member)
 
     def close(self) -> None:
-        """End the room, after a last picture."""
+        """Close the room after sending a final state snapshot."""
         self.runner.close()
 
     def near(self, things: Mapping[Key, Thing], x: float, y: float, radius: float) -> dict[Key, Thing]:
-        """For ``view``: those of ``things`` within ``radius`` of a place. Each has ``x`` and ``y``, as keys or as
-        attributes. They are sorted into cells once for all members."""
+        """Return the entries of ``things`` within ``radius`` of a point. Intended for use in ``view``.
+
+        Each value must have ``x`` and ``y`` as keys or attributes. The spatial index is built once and shared by the
+        views of all members.
+        """
         grids, key = self.runner.grids, (id(things), radius)
         if key not in grids:
             grids[key] = Grid(things, radius)
@@ -152,10 +170,10 @@ class Room:
 
 
 class Grid:
-    """``things`` in square cells as wide as ``radius``, so that nine of them hold all that is near a place."""
+    """A spatial index with square cells of width ``radius``, so that a radius search only visits nine cells."""
 
     def __init__(self, things: Mapping[Any, Any], radius: float) -> None:
-        self._things = things  # kept, so that no other object gets its id
+        self._things = things  # the reference also stops another object from reusing its id()
         self._radius = radius
         self._cells: defaultdict[tuple[float, float], list[tuple[float, float, Any]]] = defaultdict(list)
         for key, thing in things.items():
@@ -163,7 +181,7 @@ class Grid:
             self._cells[x // radius, y // radius].append((x, y, key))
 
     def around(self, x: float, y: float) -> dict[Any, Any]:
-        """See ``Room.near``."""
+        """Return the entries within ``radius`` of the point (x, y)."""
         column, row, square = x // self._radius, y // self._radius, self._radius**2
         return {
             key: self._things[key]

@@ -1,17 +1,17 @@
-"""Application handlers: classes whose methods answer pulls and take pushes, in the node itself.
+"""Application handlers: classes whose methods handle calls and one-way pushes inside the node.
 
     class Home:                                  prefix "group" ─▶ group.home.test, group.home.count, group.home.ask
         def test(self, text: str) -> str
-        async def count(self, upto: int): yield …            several replies
-        async def ask(self, ctx: Context) -> str             asks its own caller: await ctx.pull("name?")
+        async def count(self, upto: int): yield …            streams several replies
+        async def ask(self, ctx: Context) -> str             calls back to the client: await ctx.pull("name?")
 
-    pull ─▶ arguments out of the body ─▶ method ─┬─ result ─────────────────▶ reply
-                                                 ├─ coroutine that waits ───▶ (cancelled with its caller) ─▶ reply
-                                                 └─ asynchronous generator ─▶ reply, more … reply
+    call ─▶ arguments from the body ─▶ method ─┬─ result ─────────────────▶ reply
+                                               ├─ suspended coroutine ────▶ reply (cancelled if the call is)
+                                               └─ asynchronous generator ─▶ progressive replies, final reply
 
-The first step of a coroutine runs at once; a Deferred is made only for one that waits. A ``RelayError`` (for one's own:
-``ApplicationError``) reaches the caller with its code, any other exception as ``internal``: its traceback is in the
-log. See ``docs/handlers.md``.
+A coroutine starts immediately, and a Deferred is created only if it suspends. A ``RelayError`` reaches the caller with
+its code; use ``ApplicationError`` for your own errors. Any other exception is logged with its traceback and reported as
+``internal``. See ``docs/handlers.md``.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ if TYPE_CHECKING:
     from relay.core.metrics import Metrics
     from relay.core.sessions.session import Session
 
-# A generator that never waits gives way to others after so many replies, for so long.
+# After this many replies, a streaming handler pauses for GIVE_WAY_S so that it cannot starve other clients.
 REPLIES_PER_TURN_MAX: Final = 64
 GIVE_WAY_S: Final = 0.001
 
-# A generator is asked for more when the caller has less than this waiting: well below ``slow.queue_bytes_max``.
+# A stream pauses while more than this is queued for its caller. It is well below ``slow.queue_bytes_max``.
 QUEUED_BYTES_MAX: Final = 65_536
 BEHIND_CHECK_S: Final = 0.02
 
@@ -62,25 +62,28 @@ Decorated = TypeVar("Decorated", bound=Any)
 
 
 def pull(function: F) -> F:
-    """The method answers pulls only; a push to the same name may have a method of its own."""
+    """Make a method handle calls only. Another method may handle pushes to the same name."""
     marks_of(function).pull = True
     return function
 
 
 def push(function: F) -> F:
-    """The method takes pushes only."""
+    """Make a method handle one-way pushes only."""
     marks_of(function).push = True
     return function
 
 
 def unknown(function: F) -> F:
-    """The method takes what no other route and no client provides, below the class's own name (all, without one)."""
+    """Make a method the fallback for names that no route or client provides.
+
+    It covers the names under the class's route name, or all names if that is empty.
+    """
     marks_of(function).unknown = True
     return function
 
 
 def route(name: str) -> Callable[[Decorated], Decorated]:
-    """``name`` instead of the method's or the class's own; '' leaves it out."""
+    """Override the route name of a method or class. With "", that segment of the name is omitted."""
 
     def decorate(target: Decorated) -> Decorated:
         if isinstance(target, type):
@@ -93,7 +96,7 @@ def route(name: str) -> Callable[[Decorated], Decorated]:
 
 
 def alias(*names: str) -> Callable[[F], F]:
-    """Further names of the method, in full."""
+    """Give a method additional route names. They are full names, to which no prefix is added."""
 
     def decorate(function: F) -> F:
         marks = marks_of(function)
@@ -103,23 +106,23 @@ def alias(*names: str) -> Callable[[F], F]:
     return decorate
 
 
-# --- what a handler may give back ---------------------------------------------------------------------------------
+# --- handler results ----------------------------------------------------------------------------------------------
 
 
 @attrs.frozen
 class Reply:
-    """A result that says its codec (``relay.wire.kinds``) and metadata itself; ``body`` is sent as it is."""
+    """A handler result with an explicit codec (from ``relay.wire.kinds``) and metadata. ``body`` is sent unchanged."""
 
     body: bytes
     codec: int = kinds.RAW
     metadata: dict[str, str] | None = None
 
 
-# --- what the core calls ------------------------------------------------------------------------------------------
+# --- dispatch -----------------------------------------------------------------------------------------------------
 
 
 class Method:
-    """One method, ready to be called."""
+    """A handler method together with the decoder for its arguments."""
 
     __slots__ = ("arguments", "function", "label", "stream", "takes_context", "where")
 
@@ -134,7 +137,7 @@ class Method:
 
 @implementer(IDirectProvider)
 class Route:
-    """What answers under one name: a method for pulls, one for pushes, either may be missing."""
+    """The handlers for one name: a method for calls and one for pushes. Either may be missing."""
 
     __slots__ = ("_application", "_name", "puller", "pusher")
 
@@ -166,7 +169,7 @@ class Route:
 
 @implementer(ILocalProvider)
 class UnknownRoutes:
-    """What takes names that nobody provides."""
+    """Dispatches names that have no provider to the ``@unknown`` handlers."""
 
     __slots__ = ("_application",)
 
@@ -190,7 +193,13 @@ class UnknownRoutes:
 
 
 class Application:
-    """All handlers of a node. ``calls``, ``seconds`` and ``errors`` are by route, for the metrics."""
+    """Registers and runs a node's application handlers.
+
+    Attributes:
+        calls: Number of invocations by route, for the metrics.
+        seconds: Time spent, by route.
+        errors: Number of unexpected exceptions, by route.
+    """
 
     def __init__(self, node: INode, config: Handlers, clock: IReactorTime, metrics: Metrics) -> None:
         self.node = node
@@ -206,22 +215,28 @@ class Application:
         self.seconds = metrics.handler_seconds
         self.errors = self._operations.errors
 
-    # --- what there is --------------------------------------------------------------------------------------------
+    # --- registration -------------------------------------------------------------------------------------------------
 
     def use(self, plugins: Iterable[Any]) -> None:
-        """Add what ``routes()`` of each plugin gives; an object's attribute ``prefix`` begins its names."""
+        """Register the objects returned by each plugin's ``routes()``, under their ``prefix`` attribute if any."""
         for plugin in plugins:
             for instance in plugin.routes() if hasattr(plugin, "routes") else ():
                 self.add(instance, getattr(instance, "prefix", ""))
 
     def add(self, instance: object, prefix: str = "", own: bool = False) -> None:
-        """Add the methods of one object. ``own``: a part of relay, whose names begin with $; there has to be a door to
-        them in ``Hub.doors``. Raises ``ConfigError``, for instance when a name is taken."""
+        """Register the public methods of ``instance`` as routes.
+
+        Args:
+            own: The routes are built-in ``$`` procedures, which also need an access check in ``Hub.doors``.
+
+        Raises:
+            ConfigError: A method is not a valid handler, or its name is already in use.
+        """
         for found in routes_of(instance, prefix, own):
             self._put(found)
 
     def add_own(self, name: str, function: Callable[..., Any]) -> None:
-        """Add a function that answers pulls to ``name``; a part of relay, as in ``add``."""
+        """Register ``function`` as the built-in procedure ``name``. It needs an access check in ``Hub.doors``."""
         where = f"{function.__module__}.{function.__qualname__}"
         stream = isasyncgenfunction(function)
         self._put(RouteSpec((name,), function, pull=True, push=False, unknown=False, stream=stream, where=where))
@@ -239,15 +254,15 @@ class Application:
                     setattr(there, kind, method)
 
     def providers(self) -> dict[str, ILocalProvider]:
-        """All routes by name."""
+        """Return all routes by name."""
         return dict(self._routes)
 
     def unknown(self) -> ILocalProvider | None:
-        """What takes names that nobody else provides; None without such handlers."""
+        """Return the provider for unknown names, or None if there are no ``@unknown`` handlers."""
         return UnknownRoutes(self) if self._unknown else None
 
     def unknown_method(self, name: str, kind: str) -> Method | None:
-        """The ``@unknown`` method (kind ``puller`` or ``pusher``) for that name: that of the longest base."""
+        """Return the ``@unknown`` method with the longest prefix of ``name``. ``kind`` is "puller" or "pusher"."""
         base = name
         while base:
             base = base.rpartition(".")[0]
@@ -259,11 +274,11 @@ class Application:
 
     @property
     def running(self) -> int:
-        """Handlers that wait for something."""
+        """The number of handlers that are suspended."""
         return len(self._running)
 
     def stop(self) -> None:
-        """Cancel what is under way: its callers are told that the node stops."""
+        """Cancel running handlers. Their callers receive an error saying that the node is stopping."""
         self._stopping = True
         for each in list(self._running):
             each.cancel()
@@ -271,13 +286,13 @@ class Application:
     # --- calling --------------------------------------------------------------------------------------------------
 
     def pull(self, method: Method, session: Session, message: Message, answer: IResponder) -> None:
-        """Call ``method`` and answer with what comes of it. Never raises."""
+        """Handle a call with ``method``, and send its result or error as the response. Never raises."""
         operations = self._operations
         started_at = operations.now()
         try:
             context = self._begin(method, session, message)
             result = method.arguments.call(method.function, message.body, message.codec, context)
-            # Fast path: the result is there, and needs no encoding.
+            # Fast path: the result is ready and needs no encoding.
             if type(result) is bytes:
                 answer.reply(result, kinds.RAW)
                 operations.spent(method.label, operations.now() - started_at)
@@ -291,7 +306,7 @@ class Application:
     def _conclude(
         self, method: Method, result: Any, codec: int, started_at: float, session: Session, answer: IResponder
     ) -> None:
-        """Answer with ``result``, now or when it is there."""
+        """Reply with ``result``, waiting for it first if it is asynchronous."""
         operations = self._operations
         try:
             if method.stream:
@@ -315,7 +330,7 @@ class Application:
             waiting.cancel()
 
     def push(self, method: Method, session: Session, message: Message) -> None:
-        """Call ``method``. Raises ``RelayError`` for what goes wrong before it waits for the first time."""
+        """Handle a push with ``method``. Raises ``RelayError`` if it fails before it first suspends."""
         started_at = self._operations.now()
         try:
             context = self._begin(method, session, message)
@@ -328,11 +343,11 @@ class Application:
             self._operations.spent(method.label, self._operations.now() - started_at)
         if hasattr(result, "__await__"):
             waiting = self._wait(result)
-            # It was taken; what happens later is for the log, not for the sender.
+            # The push has been accepted, so later errors are not reported to the sender.
             waiting.addErrback(self._failed, method, None)
 
     def _begin(self, method: Method, session: Session, message: Message) -> Context | None:
-        """Count the call; the context, for a method that takes one. Raises ``RelayError`` when it may not be."""
+        """Count the call, and return a ``Context`` if the method takes one. Raises ``RelayError`` to reject it."""
         if self._stopping or len(self._running) >= self._running_max:
             raise _unavailable(self)
         if message.fields is not None:
@@ -341,7 +356,7 @@ class Application:
         return Context(self, session, message, method.label) if method.takes_context else None
 
     def _wait(self, result: Awaitable[Any]) -> Deferred[Any]:
-        """A Deferred for ``result`` that is counted, and cancelled when the node stops."""
+        """Wrap ``result`` in a Deferred that counts as running and is cancelled when the node stops."""
 
         async def wait() -> Any:
             return await result
@@ -360,7 +375,7 @@ class Application:
     async def _stream(
         self, generator: AsyncGenerator[Any, None], session: Session, answer: IResponder, codec: int
     ) -> None:
-        """Send what the generator yields, each as a reply that others follow, then the end."""
+        """Send each yielded value as a progressive reply, then an empty final reply."""
         sent = 0
         async with aclosing(generator) as values:
             async for value in values:
@@ -379,7 +394,7 @@ class Application:
             return
         try:
             _reply(answer, result, codec)
-        except MISTAKES as error:  # a result that cannot be written is the handler's mistake
+        except MISTAKES as error:  # a result that cannot be encoded is a bug in the handler
             answer.fail(self._told(method, error, answer))
 
     def _failed(self, failure: Failure, method: Method, answer: IResponder | None) -> None:
@@ -394,14 +409,14 @@ class Application:
         answer: IResponder | None = None,
         failure: Failure | None = None,
     ) -> RelayError:
-        """What the caller is told of ``error``, which is handled now or in ``failure``."""
+        """Return the error to send to the caller. Pass ``failure`` unless ``error`` is currently being handled."""
         if isinstance(error, RelayError):
             return error
         if isinstance(error, CancelledError):
             if self._stopping:
                 return Unavailable("the node is stopping", outcome="unknown")
             if answer is not None and answer.done:
-                return Cancelled()  # nobody hears it
+                return Cancelled()  # never delivered, because the call is already complete
         self._operations.failed(method.label, "the handler", failure)
         return InternalError("the handler failed")
 
@@ -415,7 +430,7 @@ def _reply(answer: IResponder, result: Any, codec: int, more: bool = False) -> N
 
 
 def _direct(application: Application, method: Method, bytes_max: int) -> Callable[[bytes, int], object]:
-    """As ``IDirectProvider.direct``, for a method that takes no context."""
+    """Build the shortcut that ``IDirectProvider.direct`` describes, for a method that takes no context."""
     label, function, call, bare = method.label, method.function, method.arguments.call, method.arguments.bare
     operations, calls = application._operations, application.calls
     ticks, seconds, slow_s = operations.ticks, operations.seconds, operations.slow_s
@@ -431,7 +446,7 @@ def _direct(application: Application, method: Method, bytes_max: int) -> Callabl
             operations.spent(label, ticks() - began)
             return partial(_fail, application._told(method, error))
         took_s = ticks() - began
-        # Fast path; it counts as ``spent`` does, as a call more costs 60 ns.
+        # Fast path. CallTimer.spent is inlined here because the extra call costs 60 ns.
         if type(result) is bytes and len(result) <= bytes_max and took_s < slow_s:
             seconds[label] += took_s
             return result
@@ -451,6 +466,6 @@ def _fail(error: RelayError, session: Session, answer: IResponder) -> None:
 
 
 def _is_behind(session: Session) -> bool:
-    """Whether the caller does not take what was sent to it, or is away."""
+    """Return whether the caller is disconnected or has too much unread data queued."""
     peer = session.peer
     return peer is None or peer.queued_bytes() > QUEUED_BYTES_MAX

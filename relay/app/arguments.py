@@ -1,15 +1,15 @@
-"""From a message's body to a handler's arguments, and from its result to a body.
+"""Decodes message bodies into handler arguments, and encodes handler results.
 
-    parameters            the body
+    parameters            how the body is decoded
     ────────────────────  ─────────────────────────────────────────────────────────────────────────────────────────
-    none                  not looked at
-    one, ``bytes``        as it is, whatever its codec
-    one, ``str``          raw and text as UTF-8, json and msgpack when they hold a string
-    one, anything else    the whole body, json or msgpack, as that type; an empty body is the default, or ``{}``
-    several               a json or msgpack object with the parameters as keys; keys beside them are ignored. Of a WAMP
-                          client: its args in order, and its kwargs
+    none                  ignored
+    one, ``bytes``        passed unchanged, whatever its codec
+    one, ``str``          raw and text bodies as UTF-8; JSON and MessagePack bodies must contain a string
+    one, any other type   the whole JSON or MessagePack body as that type; if empty, the default value or ``{}``
+    several               a JSON or MessagePack object with the parameters as keys; other keys are ignored. For a
+                          WAMP client, its args by position and its kwargs by name
 
-Types are whatever msgspec understands. A parameter of the context type is not part of the body.
+Parameters may have any type that msgspec supports. A ``Context`` parameter is not read from the body.
 """
 
 from __future__ import annotations
@@ -26,26 +26,34 @@ from relay.wire import kinds
 from relay.wire.bodies import decode_body
 
 CONTEXT_NAMES: Final = ("ctx", "context")
-"""Names of a parameter without type that is taken for the context."""
+"""An unannotated parameter with one of these names receives the context."""
 
 _DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
 class _Wamp(msgspec.Struct):
-    """A body of a WAMP client."""
+    """The body of a call from a WAMP client."""
 
     args: list[msgspec.Raw] = []
     kwargs: dict[str, msgspec.Raw] = {}
 
 
 class ArgumentDecoder:
-    """What a handler takes. ``function`` is bound; ``where`` names it in errors. Raises ``ConfigError``."""
+    """Decodes message bodies into the arguments of one handler.
+
+    Args:
+        function: The handler, as a bound method.
+        where: The handler's name, for error messages.
+
+    Raises:
+        ConfigError: The handler's signature is not supported.
+    """
 
     __slots__ = ("_alone", "_default", "_json", "_msgpack", "_several", "_type", "_whole", "bare", "context")
 
     def __init__(self, function: Callable[..., Any], context_type: type, where: str) -> None:
         self.context = ""
-        """The name of the parameter that is given the context; '' when there is none."""
+        """The name of the parameter that receives the context, or "" if there is none."""
         self._whole = ""
         self._several = False
         self._type: Any = None
@@ -61,7 +69,7 @@ class ArgumentDecoder:
         elif body:
             self._several = True
             self._type = _struct(body)
-        # What the fast path of ``call`` asks: one parameter, given by position; and nothing to be done to the body.
+        # For the fast paths in ``call``: _alone means a single positional parameter; bare means it needs no decoding.
         self._alone = bool(self._whole) and not self.context and _by_position(function)
         self.bare = self._alone and self._type is bytes and self._default is inspect.Parameter.empty
         try:
@@ -71,8 +79,8 @@ class ArgumentDecoder:
             raise ConfigError(f"{where}: {error}") from None
 
     def call(self, function: Callable[..., Any], body: bytes, codec: int, context: object) -> Any:
-        """``function`` with these arguments; the same as ``function(**self.read(…))``. Raises ``BadBody``."""
-        # Fast path: saves the dictionary, 0.15 us.
+        """Call ``function`` with arguments decoded from ``body``. Raises ``BadBody`` if it cannot be decoded."""
+        # Fast path: not building a dictionary saves 0.15 us.
         if self.bare:
             return function(body)
         if self._alone:
@@ -80,7 +88,7 @@ class ArgumentDecoder:
         return function(**self.read(body, codec, context))
 
     def read(self, body: bytes, codec: int, context: object) -> dict[str, Any]:
-        """The keyword arguments. Raises ``BadBody``."""
+        """Decode ``body`` into keyword arguments. Raises ``BadBody`` if that fails."""
         arguments: dict[str, Any] = {}
         if self._several:
             found = self._decode(body, codec)
@@ -104,7 +112,11 @@ class ArgumentDecoder:
         return self._decode(body, codec)
 
     def _from_wamp(self, body: bytes) -> bytes:
-        """The args by position and the kwargs by name as one object; for one parameter what there is of both."""
+        """Convert WAMP args and kwargs to JSON for the handler.
+
+        With several parameters, they are merged into one object. A single parameter receives whichever of the two is
+        non-empty, or the whole body if both are.
+        """
         given = msgspec.json.decode(body, type=_Wamp)
         if self._several:
             names = self._type.__struct_fields__
@@ -131,8 +143,11 @@ class ArgumentDecoder:
 
 
 def encode(value: Any, codec: int) -> tuple[bytes, int]:
-    """A result as body and codec: bytes as raw; else in the caller's codec where that is json or msgpack, a string as
-    text, anything else as json. Raises what msgspec raises for a value that cannot be written."""
+    """Encode a handler's result, and return the body and its codec.
+
+    Bytes are sent raw. Other values use the caller's codec if that is JSON or MessagePack; otherwise strings are sent
+    as text and the rest as JSON. msgspec's exception propagates if the value cannot be encoded.
+    """
     # Fast path: bytes are sent as they are, whatever the caller's codec.
     if type(value) is bytes:
         return value, kinds.RAW
@@ -146,7 +161,7 @@ def encode(value: Any, codec: int) -> tuple[bytes, int]:
 
 
 def _parameters(function: Callable[..., Any], where: str) -> list[tuple[str, Any, Any]]:
-    """Name, type (Any without annotation) and default of each parameter."""
+    """Return the name, type (Any if unannotated) and default of each parameter."""
     try:
         hints = typing.get_type_hints(function, include_extras=True)
     except (NameError, TypeError) as error:
@@ -160,7 +175,7 @@ def _parameters(function: Callable[..., Any], where: str) -> list[tuple[str, Any
 
 
 def _by_position(function: Callable[..., Any]) -> bool:
-    """Whether its first parameter may be given without its name."""
+    """Return whether the first parameter can be passed by position."""
     first = next(iter(inspect.signature(function).parameters.values()))
     return first.kind is first.POSITIONAL_OR_KEYWORD
 
@@ -176,5 +191,5 @@ def _struct(parameters: list[tuple[str, Any, Any]]) -> type[msgspec.Struct]:
 
 
 def _giving(value: Any) -> Callable[[], Any]:
-    """Python's own rule for defaults: one object for all calls. msgspec would refuse mutable ones."""
+    """Return a factory that shares one default among all calls, as Python does. msgspec rejects mutable defaults."""
     return lambda: value

@@ -1,4 +1,7 @@
-"""What a handler is given when it asks for it: its caller, and the ways to other clients (``docs/handlers.md``)."""
+"""The ``Context`` argument of application handlers: access to the caller and to other clients.
+
+See ``docs/handlers.md``.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,13 @@ if TYPE_CHECKING:
 
 
 class Context:
-    """One call. ``session``: the caller's; ``message``: as it came; ``route``: the method's name in full."""
+    """The context of one handler invocation.
+
+    Attributes:
+        session: The caller's session.
+        message: The message that invoked the handler.
+        route: The handler's full route name.
+    """
 
     __slots__ = ("_application", "message", "route", "session")
 
@@ -33,20 +42,26 @@ class Context:
 
     @property
     def user(self) -> str:
-        """The caller's user, '' while unbound."""
+        """The caller's user name, or "" if the session is not bound to a user."""
         return self.session.user
 
     @property
     def metadata(self) -> dict[str, str]:
-        """The message's metadata; not to be changed."""
+        """The message's metadata. Do not modify it."""
         found: dict[str, str] = self.message.get(kinds.METADATA) or {}
         return found
 
     async def push(
         self, name: str, value: Any = None, metadata: dict[str, str] | None = None, **extras: Any
     ) -> None:
-        """Tell the caller. Raises ``NoReceiver`` when its session has ended. ``extras``: ``ttl_ms``, ``conflation_key``
-        and the like, as clients give them."""
+        """Send a one-way message to the caller.
+
+        Args:
+            extras: Message options such as ``ttl_ms`` and ``conflation_key``, as in the client API.
+
+        Raises:
+            NoReceiver: The caller's session has ended.
+        """
         self._application.node.push_session(self.session, self._message(kinds.PUSH, name, value, metadata, extras))
 
     async def pull(
@@ -57,7 +72,12 @@ class Context:
         deadline_s: float | None = None,
         metadata: dict[str, str] | None = None,
     ) -> Any:
-        """Ask the caller; its answer as ``type``. Raises the ``RelayError`` that it answered, or ``BadBody``."""
+        """Call the procedure ``name`` on the caller, and return its reply decoded as ``type``.
+
+        Raises:
+            RelayError: The caller replied with an error, disconnected or missed the deadline.
+            BadBody: The reply cannot be decoded as ``type``.
+        """
         question = self._message(kinds.PULL, name, value, metadata)
         reply = await self._application.node.pull_session(self.session, question, deadline_s)
         check_plain(reply)
@@ -67,8 +87,12 @@ class Context:
         self, channel: str, value: Any = None, metadata: dict[str, str] | None = None, as_caller: bool = False,
         **extras: Any,
     ) -> int:  # fmt: skip
-        """Publish on a channel, with ``as_caller`` in the caller's name; how many sessions it reached. ``extras`` as in
-        ``push``."""
+        """Publish ``value`` on a channel, and return the number of sessions it reached.
+
+        Args:
+            as_caller: Show the caller as the sender.
+            extras: Message options such as ``ttl_ms`` and ``conflation_key``.
+        """
         message = self._message(kinds.PUBLISH, channel, value, metadata, extras)
         if as_caller:
             message.sender = self.session.sender
@@ -79,17 +103,23 @@ class Context:
         self, user: str, name: str, value: Any = None, device: str = "", metadata: dict[str, str] | None = None,
         **extras: Any,
     ) -> tuple[int, int]:  # fmt: skip
-        """Tell all sessions of a user, or one device; how many were addressed, and reached. ``extras``: as in
-        ``push``."""
+        """Send a one-way message to all of a user's sessions, or only to ``device``.
+
+        Args:
+            extras: Message options such as ``ttl_ms`` and ``conflation_key``.
+
+        Returns:
+            The number of sessions addressed and the number reached.
+        """
         message = self._message(kinds.PUSH, name, value, metadata, extras)
         return self._application.node.push_user(self.session.realm.name, user, device, message)
 
     def bind(self, user: str) -> None:
-        """From now on the caller's session speaks for ``user`` ('' for nobody). Raises ``RelayError``."""
+        """Bind the caller's session to ``user``, or unbind it with "". Raises ``RelayError`` if that is not allowed."""
         self._application.node.bind(self.session, user)
 
     async def sleep(self, seconds: float) -> None:
-        """Let others run for ``seconds``."""
+        """Wait for ``seconds`` without blocking the reactor."""
         await deferLater(self._application.clock, seconds)
 
     def _message(
@@ -101,6 +131,8 @@ class Context:
 
 
 def check_plain(message: Message) -> None:
-    """Handlers negotiate no transfer filters: the core undoes them before. Raises ``FilterError``."""
+    """Raise ``FilterError`` if the body still has a transfer filter. The core removes filters before it calls a
+    handler.
+    """
     if message.fields is not None and kinds.FILTERS in message.fields:
         raise FilterError("the body has a transfer filter; handlers cannot read it")

@@ -1,10 +1,10 @@
-"""Which methods of an object answer which routes.
+"""Maps the methods of a handler object to route names.
 
     prefix "group", class Home, method test        →  group.home.test
 
-Every public method of the class (and of its bases) is a route, in snake_case; the decorators of ``relay.app`` leave
-their marks on functions and classes, which are read here. Without a mark a method answers pulls and takes pushes; a
-method that gives several replies (``async def`` with ``yield``) answers pulls only.
+Every public method, including inherited ones, becomes a route named in snake_case. The decorators in ``relay.app``
+store options on functions and classes, which this module reads. By default a method handles both calls and pushes. An
+asynchronous generator, which streams several replies, handles calls only.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _WORD: Final = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 
 @attrs.define
 class RouteMarks:
-    """What decorators say about a method."""
+    """The options that decorators have set on a handler method."""
 
     pull: bool = False
     push: bool = False
@@ -38,7 +38,13 @@ class RouteMarks:
 
 @attrs.frozen
 class RouteSpec:
-    """One method. ``names``: its route and its aliases; for ``unknown`` what its names begin with, '' for all."""
+    """A handler method and the routes it serves.
+
+    Attributes:
+        names: The route name and its aliases. For an ``unknown`` handler, the name prefixes it covers ("" for all).
+        stream: Whether the method is an asynchronous generator.
+        where: The method's qualified name, for error messages.
+    """
 
     names: tuple[str, ...]
     function: Callable[..., Any]
@@ -50,7 +56,7 @@ class RouteSpec:
 
 
 def marks_of(function: Any) -> RouteMarks:
-    """The marks of ``function``, made when it has none."""
+    """Return the ``RouteMarks`` of ``function``, creating them if needed."""
     marks: RouteMarks | None = function.__dict__.get(MARKS)
     if marks is None:
         marks = RouteMarks()
@@ -59,12 +65,19 @@ def marks_of(function: Any) -> RouteMarks:
 
 
 def snake_case(name: str) -> str:
-    """``HomePage`` and ``homePage`` as ``home_page``."""
+    """Convert ``HomePage`` or ``homePage`` to ``home_page``."""
     return _WORD.sub("_", name).lower()
 
 
 def routes_of(instance: object, prefix: str, own: bool = False) -> Iterator[RouteSpec]:
-    """The routes of an object; ``own``: relay's own, whose names begin with $. Raises ``ConfigError``."""
+    """Yield a ``RouteSpec`` for each public method of ``instance``.
+
+    Args:
+        own: Allow names that start with ``$``, which are reserved for relay's built-in procedures.
+
+    Raises:
+        ConfigError: A method or its name is not valid for a handler.
+    """
     class_ = type(instance)
     if isinstance(instance, type):
         raise ConfigError(f"{instance.__name__}: pass an instance, not the class")

@@ -1,13 +1,15 @@
-"""The zope interfaces through which relay's packages, and plugins, call each other.
+"""The zope interfaces through which relay's packages and plugins call each other.
 
-This module defines the interfaces of authenticators, procedure providers and discovery, and re-exports the public ones
-of its submodules:
+This module defines the interfaces for authenticators, procedure providers and node discovery. It also re-exports the
+public interfaces of its submodules:
 
-    transport   between a client connection and the core
-    storage     between the core and the stores; ``records`` has the values that they exchange
-    cluster     between the core and other nodes
-    raft        Raft groups, their state machines and links, and elections
-    plugin      plugins, and what they may do with the node
+    transport       between a client connection and the core
+    storage         between the core and the stores
+    records         the values that the core and the stores exchange
+    slot_commands   the commands in the Raft log of a slot (a storage shard)
+    cluster         between the core and other nodes
+    raft            Raft groups, their state machines and transport, and elections
+    plugin          plugins, and the node API available to them
 """
 
 from __future__ import annotations
@@ -52,69 +54,85 @@ if TYPE_CHECKING:
 
 
 class IAuthenticator(Interface):
-    """One way to find out who a hello speaks for; several are asked in order."""
+    """An authentication method. The node tries its authenticators in order for each handshake."""
 
     name: str = Attribute("Label in logs, metrics and ``Identity.method``.")
 
     def authenticate(hello: Hello, peer: IPeer) -> Identity | Awaitable[Identity | None] | None:
-        """The identity; None: not mine, ask the next. Raises ``Unauthenticated`` or ``Expired`` to refuse for good,
-        ``AuthUnavailable`` when it cannot tell now. Must not block."""
+        """Authenticate a client from its hello. Must not block.
+
+        Returns:
+            The client's identity, or None to let the next authenticator try. May be an awaitable.
+
+        Raises:
+            Unauthenticated: The credentials are invalid. No further authenticator is tried.
+            Expired: The credentials have expired. No further authenticator is tried.
+            AuthUnavailable: The credentials cannot be checked at the moment.
+        """
 
 
 class IResponder(Interface):
-    """The way back for one pull. Exactly one of a final ``reply`` or ``fail`` counts; later ones are ignored."""
+    """Sends the response to one call. The first final ``reply`` or ``fail`` completes it; later ones are ignored."""
 
-    done: bool = Attribute("True once answered, cancelled or out of time.")
-    on_cancel: Callable[[], None] | None = Attribute("Called once when the caller cancels, leaves, or time is up.")
+    done: bool = Attribute("True once the call has been answered, cancelled or timed out.")
+    on_cancel: Callable[[], None] | None = Attribute("Called once if the caller cancels, disconnects or times out.")
 
     def reply(body: bytes, codec: int, more: bool = False, fields: dict[int, Any] | None = None) -> None:
-        """An answer; with ``more`` a progressive one, others follow."""
+        """Send a reply. With ``more``, it is a progressive reply and others will follow."""
 
     def fail(error: RelayError) -> None:
-        """The end, as an error."""
+        """Complete the call with an error."""
 
 
 class ILocalProvider(Interface):
-    """A procedure's provider that is code in this node."""
+    """A procedure provider that runs inside this node."""
 
     def pull(session: Any, message: Message, answer: IResponder) -> None:
-        """Start answering. Must return soon and never raise; an asynchronous handler goes on by itself."""
+        """Start handling a call. Must return promptly and never raise; asynchronous work continues in the background.
+        """
 
     def push(session: Any, message: Message) -> None:
-        """Take a message that wants no answer. Raises ``RelayError`` to refuse it."""
+        """Handle a one-way message. Raises ``RelayError`` to reject it."""
 
 
 class IDirectProvider(ILocalProvider):
-    """One whose pulls may need nothing but their bodies."""
+    """A local provider that the fast path can call with just the message body."""
 
     def direct(bytes_max: int) -> Callable[[bytes, int], object] | None:
-        """What stands for ``pull`` where it has no flags, and no field but a deadline; None: nothing does. It is given
-        body and codec, and never raises. It returns the raw answer, of ``bytes_max`` bytes at most, or a function that
-        must be called at once with session and ``IResponder``, and goes on as ``pull``."""
+        """Return a shortcut for ``pull``, or None if there is none.
+
+        The shortcut is used for calls with no flags and no fields other than a deadline. It takes the body and codec,
+        and never raises. It returns either the raw reply, of at most ``bytes_max`` bytes, or a function that must be
+        called immediately with the session and an ``IResponder`` to finish the call as ``pull`` would.
+        """
 
 
 class IDirectory(Interface):
-    """Who is interested, on this node and (in a cluster) on others. One node: nothing to tell."""
+    """Receives changes in this node's subscriptions, users and providers, so that a cluster can route to it."""
 
     def channel_interest(realm: str, name: str, interested: bool) -> None:
-        """The first member of a channel or pattern on this node came, or the last went."""
+        """Report that a channel or pattern gained its first local subscriber, or lost its last."""
 
     def user_interest(realm: str, user: str, interested: bool) -> None:
-        """The first session of a user on this node came, or the last went."""
+        """Report that a user's first local session started, or the last one ended."""
 
     def providers_changed(realm: str, procedure: str, providers: int, policy: str) -> None:
-        """The number of providers of a procedure on this node changed."""
+        """Report that the number of local providers of a procedure changed."""
 
 
 class IRegistry(Interface):
-    """Where other nodes may be. What it says need not be true: a node that is found proves that it belongs."""
+    """A source of addresses for node discovery. It need not be trusted: discovered nodes must still authenticate."""
 
     def start(port: int, found: Callable[[Iterable[str]], object]) -> None:
-        """Look, and go on looking. ``found`` takes addresses, ``HOST:PORT``, each time that they are seen, this node's
-        own too. ``port``: where this node takes links, for others to find; 0: it only looks."""
+        """Start discovering nodes, and continue until ``stop``.
+
+        Args:
+            port: The port on which this node accepts links, to be advertised. With 0, nothing is advertised.
+            found: Called with ``HOST:PORT`` addresses each time they are seen, including this node's own.
+        """
 
     def stop() -> None:
-        """Look no more."""
+        """Stop discovering nodes."""
 
 
 # Former names, kept for compatibility.

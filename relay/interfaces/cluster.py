@@ -1,6 +1,6 @@
-"""The border between a node's core and the other nodes, as interfaces; part of ``relay.interfaces``.
+"""Interfaces between a node's core and the other nodes. ``relay.interfaces`` re-exports them.
 
-core ── IElsewhere ─▶ links, or whatever else passes messages ── IHere ─▶ core of another node
+    core ── IRemoteNodes ─▶ links or another message transport ── ILocalNode ─▶ core of another node
 """
 
 from __future__ import annotations
@@ -19,171 +19,212 @@ if TYPE_CHECKING:
 
 
 class IStartupSync(Interface):
-    """The first moments of a node, in which it does not know the others yet."""
+    """The start-up phase in which a node waits to learn about the other nodes before it serves clients."""
 
-    over: bool = Attribute("Whether clients may be served.")
+    over: bool = Attribute("Whether the phase has finished, so that clients may be served.")
 
     def after(function: Callable[[], object]) -> None:
-        """``function()`` when it is over, which it is not yet."""
+        """Call ``function`` when the phase finishes. Only valid while ``over`` is False."""
 
 
 class IRemoteNodes(Interface):
-    """The other nodes, as the core sees them; ``Hub.elsewhere`` is None on a node on its own.
+    """The core's interface to the other nodes. ``Hub.elsewhere`` is None on a standalone node.
 
-    What is sent arrives in order, behind what ``IDirectory`` was told before, or is lost with the link. Methods with
-    ``done`` say how many nodes are concerned; 0: none, and it is never called; else it is, once, later.
+    Messages arrive in order, after any earlier ``IDirectory`` updates, or are lost when the link fails. Methods that
+    take ``done`` return the number of nodes involved. If that is 0, ``done`` is never called; otherwise it is called
+    once, later.
     """
 
     node: int = Attribute("This node's number on its links.")
-    reports: bool = Attribute("Whether this node reports what concerns all, such as occupied channels: one does.")
-    meeting: IStartupSync = Attribute("Whether they are known yet.")
-    grouped: bool = Attribute("Whether another node has members of a group.")
+    reports: bool = Attribute("Whether this is the one node that reports cluster-wide events, like occupied channels.")
+    meeting: IStartupSync = Attribute("The start-up synchronization with the other nodes.")
+    grouped: bool = Attribute("Whether another node has members of a shared subscription.")
 
     def publish(realm: str, event: Message, sender: Any, done: Done | None, mark: str = "") -> int:
-        """``event`` to the members of its channel. ``sender`` is slowed down where a node takes less than is sent.
-        ``mark``: the ``way`` of a target. Any: core's Session, or None."""
+        """Forward ``event`` to the nodes with subscribers to its channel.
+
+        Args:
+            sender: The publishing ``Session``, or None. It is paused if a receiving node cannot keep up.
+            mark: The trace ID, which is sent as the target's ``way``.
+        """
 
     def tell(realm: str, target: Target, message: Message, sender: Any, done: Done | None) -> int:
-        """``message`` to whom ``target`` says."""
+        """Send ``message`` to the recipients that ``target`` describes."""
 
     def push(realm: str, user: str, stamp: bytes, frame: bytes) -> bool:
-        """``tell`` for the lane: a push to ``user`` that wants no answer, as a binary frame without its sender, whose
-        fields are ``stamp``. False: nothing was done, as no node has the user or one needs a closer look."""
+        """Forward an unacknowledged push to ``user``. This is the fast path's version of ``tell``.
+
+        Args:
+            stamp: The encoded sender fields.
+            frame: The binary frame, without the sender.
+
+        Returns:
+            False if nothing was sent, because no node has the user or one of them needs the slow path.
+        """
 
     def others() -> Sequence[NodeInfo]:
-        """The other nodes, also those that were lost a moment ago."""
+        """Return the other nodes, including recently lost ones."""
 
     def groups(realm: str, name: str) -> dict[str, tuple[int, ...]]:
-        """The groups that a publication to ``name`` goes to, each with the nodes that have members, as bits."""
+        """Return the shared subscriptions that match channel ``name``, each with the bits of its members' nodes."""
 
     def find(realm: str, target: Target, passed: int = 0) -> int:
-        """The nodes on which ``target`` is, as bits; 0: none. ``passed``: those that have said it is not there."""
+        """Return a bitmask of the nodes that host ``target``, or 0 if there are none.
+
+        Args:
+            passed: Bitmask of nodes to skip because they reported that they do not have it.
+        """
 
     def choose(realm: str, name: str, own: tuple[str, int, int] | None, message: Message, passed: int) -> int:
-        """The node whose provider answers a pull, as a bit; 0: this one, or nobody. ``own``: as ``Procedures.offer``;
-        ``passed``: nodes that have none after all."""
+        """Choose the node that should handle a call. Return its bit, or 0 for this node or if there is no provider.
+
+        Args:
+            own: This node's providers, as returned by ``Procedures.offer``.
+            passed: Bitmask of nodes to skip because they turned out to have no provider.
+        """
 
     def policy(realm: str, name: str) -> str:
-        """By which policy other nodes provide ``name``; '' when they do not."""
+        """Return the policy with which other nodes provide procedure ``name``, or "" if none does."""
 
     def prevails(realm: str, name: str) -> bool:
-        """Whether a node with a larger number provides ``name``: of two that want it alone at once, that one has it."""
+        """Return whether a higher-numbered node provides ``name``. It wins if two register exclusively at once."""
 
     def pull(
         node: int, realm: str, target: Target, message: Message, sender: Any, heard: Callable[[Message | None], object]
     ) -> Callable[..., None]:
-        """Ask on ``node``: ``heard`` gets each reply, or None when the node is lost. Returns what takes it back, and,
-        called with a message, sends that as the next part of the pull. Where ``knows`` says no to ``PARTS``, pulls have
-        one part."""
+        """Forward a call to ``node``. The callback receives each reply, or None if the node is lost.
+
+        Returns:
+            A function that cancels the call or, if given a message, sends it as the call's next part. Multi-part calls
+            require ``knows(PARTS)``.
+        """
 
     def when_told(function: Callable[[], object]) -> None:
-        """``function()`` when the other nodes know all that ``IDirectory`` was told, or after a short time."""
+        """Call ``function`` once the other nodes have all ``IDirectory`` updates so far, or after a short timeout."""
 
     def expect(
         realm: str, user: str, device: str, refuse: bool, function: Callable[[RelayError | None], object]
     ) -> None:
-        """``when_told``, with ``user`` as if a session were here already; ``function`` begins it, or does not. Sessions
-        of the same ``device`` ('': it has no name) on other nodes end; with ``refuse`` they make an error of it."""
+        """Announce a session of ``user`` before it starts, and call ``function`` once the other nodes know of it.
+
+        ``function`` then decides whether to start the session. Sessions of the same ``device`` ("" if unnamed) on other
+        nodes are ended. With ``refuse`` they stay, and ``function`` receives an error instead.
+        """
 
     def moved(session: str, here: bool) -> None:
-        """Whether the session with that id is here, though the id names another node."""
+        """Record whether a migrated session is on this node, although its ID names another node."""
 
     def knows(what: str) -> bool:
-        """Whether all other nodes know ``what``, which earlier versions of relay do not."""
+        """Return whether all other nodes support the feature ``what``, which older versions of relay lack."""
 
     def crowded(node: int) -> bool:
-        """Whether so much waits for ``node`` that what can wait should."""
+        """Return whether the link to ``node`` is congested, so that non-urgent traffic should wait."""
 
     def ask(
         question: PresenceQuery, done: Callable[[Callable[[], Sequence[Any]], int], object]
     ) -> int:
-        """What gives the answers of the other nodes, as they are when it is called, and how many did not answer."""
+        """Send a presence query to the other nodes.
+
+        ``done`` receives a function that returns their current responses, and the number of nodes that did not respond.
+        """
 
     def watched(realm: str, name: str, watched: bool) -> None:
-        """Whether ``joined`` and ``left`` of a channel or pattern are wanted here."""
+        """Start or stop receiving ``joined`` and ``left`` events for a channel or pattern."""
 
     def members(realm: str, name: str) -> Sequence[Any]:
-        """Those on other nodes of a channel that is watched here, as its watchers know them."""
+        """Return the remote members of a channel that this node watches, as reported to its watchers."""
 
     def occupied(realm: str, name: str, occupied: bool) -> bool:
-        """A channel (``$user.NAME``: a user) has its first member here, or none; False when other nodes have some."""
+        """Report that a channel (or a user, as ``$user.NAME``) gained its first local member or lost its last.
+
+        Returns False if other nodes have members.
+        """
 
 
 class IQueueRouting(Interface):
-    """The nodes of a cluster as its queues see them, this one too. Each queue has one node that leads it."""
+    """Routes queue requests among the nodes of a cluster, including this one. Each queue has one leader node."""
 
     def leader(realm: str, queue: str) -> int:
-        """The node that leads the queue of that stored name, as far as known; 0: none does."""
+        """Return the last known leader of the queue with this stored name, or 0 if there is none."""
 
     def leads(realm: str, queue: str) -> bool:
-        """Whether this node does, and knows what is in it."""
+        """Return whether this node leads the queue and has loaded its state."""
 
     def ask(node: int, realm: str, ask: QueueRequest, message: Message) -> bool:
-        """``message`` of a session here to ``node``; False: it cannot be reached."""
+        """Forward a local session's queue request to ``node``. Return False if the node is unreachable."""
 
     def tell(node: int, session: str, message: Message) -> None:
-        """An answer, or a message of a queue, to a session of ``node``; lost when that cannot be reached."""
+        """Send a reply or a delivery to a session on ``node``. It is dropped if the node is unreachable."""
 
 
 class ILocalNode(Interface):
-    """This node's core, as other nodes see it."""
+    """The interface through which other nodes reach this node's core."""
 
-    source: MessageOrigin = Attribute("Told whose message is being carried out.")
-    lane: Callable[..., tuple[int, int]] | None = Attribute("``arrive`` of the compiled code, with its ``Lane``.")
+    source: MessageOrigin = Attribute("Set by the caller to the origin of the message that is being handled.")
+    lane: Callable[..., tuple[int, int]] | None = Attribute("The C fast path's ``arrive``, bound to its ``Lane``.")
 
     def publish(realm: str, event: Message) -> int:
-        """``event`` to the members of its channel; how many it reached."""
+        """Deliver ``event`` to the local subscribers of its channel, and return how many it reached."""
 
     def tell(realm: str, target: Target, message: Message) -> tuple[int, int] | Deferred[int]:
-        """``message`` to whom ``target`` says: addressed and reached; later where it is stored first."""
+        """Deliver ``message`` to ``target``, and return the numbers of sessions addressed and reached.
+
+        Returns a Deferred instead if the message must be stored first.
+        """
 
     def pull(realm: str, target: Target, message: Message, reply: Callable[[Message], object]) -> Callable[..., None]:
-        """Have somebody here answer; returns what takes the pull back, or the next part of one that has parts. Raises
-        ``RelayError``."""
+        """Pass a call to a local provider or session. Raises ``RelayError`` if that is not possible.
+
+        Returns:
+            A function that cancels the call or, for a multi-part call, accepts its next part.
+        """
 
     def devices() -> Iterator[tuple[str, str, str, str]]:
-        """Realm, user, name and age (as in the target ``older``) of the devices with a session."""
+        """Yield the realm, user, name and age (as in an ``older`` target) of each device that has a session."""
 
     def ask(question: PresenceQuery, done: Callable[[Any], None]) -> None:
-        """Who is here; ``done`` may get a ``RelayError``."""
+        """Answer a presence query about this node. ``done`` receives the result or a ``RelayError``."""
 
     def occupied(realm: str, name: str, occupied: bool) -> None:
-        """The other nodes together have the first member of a channel or none any more, and this one has none."""
+        """Report that a channel with no local members gained its first remote member or lost its last."""
 
 
 class IRemoteAdmin(Interface):
-    """What other nodes may have done here for their operators; ``Hub.operators`` is None while nobody does it."""
+    """Handles admin requests forwarded by other nodes. ``Hub.operators`` is None until one is installed."""
 
     def pull(message: Message, reply: Callable[[Message], object]) -> Callable[[], None]:
-        """Carry out the operation that ``message`` names, and has in its body; what stops it. Raises ``RelayError``."""
+        """Run the admin operation in ``message``, and return a function that cancels it. Raises ``RelayError``."""
 
     def tell(realm: str, name: str, text: str) -> Deferred[int]:
-        """The same for a node of an earlier version, with the request as JSON: how many sessions were changed."""
+        """Run a JSON admin request from a node of an older version. Fires with the number of sessions changed."""
 
 
 class ISignaling(Interface):
-    """This node's sides of calls between clients (``relay.nat.signaling``); ``Hub.calls`` is None until it is made."""
+    """Signaling for peer-to-peer calls (``relay.nat.signaling``). ``Hub.calls`` is None until it is created."""
 
     def pull(realm: str, session: str, message: Message, reply: Callable[[Message], object]) -> Callable[[], None]:
-        """Ring, hand on to ``session``, or end a call for all but ``session``, as the message's name says; returns what
-        stops it. Raises ``RelayError``."""
+        """Handle a signaling request, and return a function that cancels it. Raises ``RelayError``.
+
+        Depending on its name, the message is an invitation, a signal to forward to ``session``, or the end of a call
+        for everyone except ``session``.
+        """
 
 
 class IRooms(Interface):
-    """This node's parts of rooms (``relay.core.rooms``); ``Hub.rooms`` is None on a node without."""
+    """Receives game room traffic from other nodes. ``Hub.rooms`` is None on a node without rooms."""
 
     def told(node: int, realm: str, target: Target, message: Message) -> None:
-        """Something from ``node``, a bit, for a room here or for a session here."""
+        """Handle a one-way message for a local room or session. ``node`` is the sending node's bit."""
 
     def asked(realm: str, message: Message, reply: Callable[[Message], object]) -> None:
-        """A question of another node."""
+        """Handle a request from another node, and pass the response to ``reply``."""
 
 
 class ISharedTables(Interface):
-    """Small tables that all nodes of a cluster have; ``Hub.shared`` is None on a node on its own."""
+    """Small tables that are replicated to all nodes of a cluster. ``Hub.shared`` is None on a standalone node."""
 
     def put(table: str, name: str, value: bytes) -> Awaitable[None]:
-        """Have it on a majority of the nodes. Raises ``RelayError``."""
+        """Store a value, and wait until a majority of the nodes has it. Raises ``RelayError``."""
 
     def want(table: str, name: str, value: bytes | None) -> None:
-        """The same some time later, whatever fails meanwhile; None: remove it. Raises ``Full``."""
+        """Store a value in the background, retrying after failures. None deletes it. Raises ``Full``."""

@@ -1,6 +1,6 @@
-"""Code of applications in the node, as interfaces: what a plugin has, and what it may do; part of ``relay.interfaces``.
+"""The plugin interface, and the node API available to plugins. ``relay.interfaces`` re-exports both.
 
-``docs/node.md`` has samples.
+``docs/node.md`` has examples.
 """
 
 from __future__ import annotations
@@ -18,87 +18,118 @@ if TYPE_CHECKING:
 
 
 class INode(Interface):
-    """What handlers and plugins may do with the node that they run in: the same as a client with every permission.
+    """The node API for handlers and plugins, which act like a client with all permissions.
 
-    All methods are called in the reactor's thread. ``session`` is the core's ``Session``; the messages are made by the
-    caller, ``sender`` and ``seq`` are stamped by the node.
+    Call all methods from the reactor thread. ``session`` is the core's ``Session``. You build the messages, and the
+    node sets their ``sender`` and ``seq``.
     """
 
     def push_session(session: Any, message: Message) -> None:
-        """Send a push to one session, also to one that waits to be resumed. Raises ``NoReceiver`` when it has ended."""
+        """Send a one-way message to a session, even one that is disconnected and waiting to be resumed.
+
+        Raises:
+            NoReceiver: The session has ended.
+        """
 
     def pull_session(session: Any, message: Message, deadline_s: float | None) -> Deferred[Message]:
-        """Ask one session. Fires with its final reply, or fails with the ``RelayError`` that it answered, with
-        ``DeadlineExceeded`` or ``ConnectionClosed``. ``deadline_s`` None: the configured default. Cancelling the
-        Deferred sends a cancel.
+        """Call a procedure on one session.
+
+        Args:
+            deadline_s: Timeout in seconds, or None for the configured default.
+
+        Returns:
+            A Deferred that fires with the final reply. It fails with the ``RelayError`` that the client sent, with
+            ``DeadlineExceeded`` or with ``ConnectionClosed``. Cancelling it cancels the call.
         """
 
     def push_user(realm: str, user: str, device: str, message: Message) -> tuple[int, int]:
-        """Send a push to a user's sessions, or to one ``device``; how many were addressed, reached (a node: 1)."""
+        """Send a one-way message to all of a user's sessions, or only to ``device``.
+
+        Returns:
+            The number of sessions addressed and the number reached. Each remote node counts as one session.
+        """
 
     def publish(realm: str, message: Message) -> Any:
-        """Publish; how many sessions on this node it reached.
+        """Publish a message, and return the number of sessions it reached on this node. There are two forms.
 
-        ``publish(channel, value, realm="default", sender=None, codec=None, flags=(), **fields)``: a value, as clients
-        publish it, with ``ttl_ms``, ``conflation_key``, ``tags`` and the like; ``sender``: the session in whose name. A
-        Deferred for the number.
+        ``publish(channel, value, realm="default", sender=None, codec=None, flags=(), **fields)`` publishes a value as a
+        client would, and returns a Deferred. ``fields`` are options such as ``ttl_ms``, ``conflation_key`` and
+        ``tags``. ``sender`` is the session to show as the sender.
 
-        ``publish(realm, message)``: on the channel ``message.name``. The number; awaitable where the publication has to
-        be stored first."""
+        ``publish(realm, message)`` publishes on the channel ``message.name``. It returns the number directly, or an
+        awaitable if the publication must be stored first.
+        """
 
     def history(
         channel: str, after: int = 0, before: int = 0, since_time: int = 0, limit: int = 100, backwards: bool = False,
         realm: str = "default",
     ) -> Deferred[History]:  # fmt: skip
-        """Read what was published on a channel that keeps history, as clients do: ``events``, ``epoch``, ``first``,
-        ``last``, ``next``. Fails with ``Unsupported`` for one that keeps none."""
+        """Read a page of a channel's history, as a client would.
+
+        Returns:
+            A Deferred that fires with a ``History`` (``events``, ``epoch``, ``first``, ``last`` and ``next``). It fails
+            with ``Unsupported`` if the channel has no history.
+        """
 
     def operate(operation: str, request: Mapping[str, Any], realm: str = "") -> Deferred[Any]:
-        """Do what an operator may: an operation of ``relay.admin.schema.catalog`` by its name, with the fields of its
-        request; its reply, a struct. ``await node.operate("session.end", {"user": "ann"})``. ``realm`` '': all of them,
-        or ``default`` where it has to be one. It is begun at once, also when nobody awaits it; fails with
-        ``RelayError``."""
+        """Run an admin operation, for example ``await node.operate("session.end", {"user": "ann"})``.
+
+        The operation starts immediately, even if you do not await it.
+
+        Args:
+            operation: The name of an operation in ``relay.admin.schema.catalog``.
+            request: The fields of its request.
+            realm: The realm to act on. "" means all realms, or ``default`` if the operation needs exactly one.
+
+        Returns:
+            A Deferred that fires with the response struct, or fails with ``RelayError``.
+        """
 
     def bind(session: Any, user: str) -> None:
-        """Bind a session to a user, to another one, or with '' unbind it. Raises ``RelayError`` when it may not be:
-        ``Conflict`` for a device that the user has already, ``LimitExceeded``, ``NoReceiver`` for one that has ended.
+        """Bind a session to ``user``, replacing any current binding, or unbind it with "".
+
+        Raises:
+            Conflict: The user already has a session for this device.
+            LimitExceeded: The binding would exceed a limit.
+            NoReceiver: The session has ended.
         """
 
     def subscribe(session: Any, channel: str, role: str = "") -> None:
-        """Make a session a member of a channel or pattern. Raises ``BadName``, ``LimitExceeded``, ``NoReceiver``."""
+        """Subscribe a session to a channel or pattern. Raises ``BadName``, ``LimitExceeded`` or ``NoReceiver``."""
 
     def unsubscribe(session: Any, channel: str) -> bool:
-        """End a session's membership; False when there was none."""
+        """Unsubscribe a session. Return False if it was not subscribed."""
 
     def subscribe_user(realm: str, user: str, channel: str, role: str = "") -> None:
-        """Make a user a member of a channel or pattern: all sessions, present and future, while this node runs.
-        Raises ``BadName``, ``LimitExceeded``."""
+        """Subscribe all current and future sessions of a user to a channel or pattern, until this node stops.
+
+        Raises ``BadName`` or ``LimitExceeded``.
+        """
 
     def unsubscribe_user(realm: str, user: str, channel: str) -> bool:
-        """End a user's membership; False when there was none."""
+        """Undo ``subscribe_user``. Return False if the user was not subscribed."""
 
 
 class IRelayPlugin(Interface):
-    """Application code in the node. All attributes but ``name`` are optional: the ones present are used.
+    """Application code that runs inside the node. Only ``name`` is required; define the hooks that you need.
 
-    ``session`` is the core's ``Session`` (``id``, ``realm``, ``user``, ``device``), ``message`` a ``Message`` (make a
-    new one to rewrite it). A method may be plain or ``async``; one that raises refuses that one message
-    (``refused``, or the ``RelayError`` it raised) and is counted.
+    ``session`` is the core's ``Session`` (with ``id``, ``realm``, ``user`` and ``device``). ``message`` is a
+    ``Message``; to rewrite it, return a new one. Hooks may be plain or ``async``. If a hook raises, the error is
+    counted and that one message is rejected, with the ``RelayError`` raised or else with ``refused``.
 
-    ===================================================  ==========================================================
-    ``routes() -> Iterable[object]``                     instances whose methods become procedures (``relay.app``)
-    ``start(node)``, ``stop()``                          the node runs; the node stops
-    ``accept(peer)``                                     before the hello; raise to refuse
-    ``authenticate(hello, peer) -> Identity | None``     as ``IAuthenticator``
-    ``session_started(session)``                         after the welcome; also ``session_resumed(session)`` and
-                                                         ``session_ended(session, reason)``
-    ``session_lost(session, reason)``                    its connection is gone; it is resumed, or ends
-    ``before_message(session, message) -> Message``      every session frame; may rewrite it
-    ``after_message(session, message)``                  it was routed
-    ``before_subscribe(session, name, options)``         raise to refuse
-    ``before_publish(session, message) -> Message``      may rewrite it
-    ``tick(now_s)``                                      once a second, or every ``tick_s``, an attribute
-    ===================================================  ==========================================================
+        routes() -> Iterable[object]                  returns objects whose methods become procedures (relay.app)
+        start(node), stop()                           called when the node starts and stops
+        accept(peer)                                  called before the handshake; raise to reject
+        authenticate(hello, peer) -> Identity | None  see IAuthenticator
+        session_started(session)                      called after the welcome
+        session_lost(session, reason)                 the connection dropped; the session will resume or end
+        session_resumed(session)                      the client reconnected
+        session_ended(session, reason)                the session ended
+        before_message(session, message) -> Message   called for every session frame; may rewrite it
+        after_message(session, message)               called after the message was routed
+        before_subscribe(session, name, options)      raise to reject the subscription
+        before_publish(session, message) -> Message   may rewrite the publication
+        tick(now_s)                                   called every second, or every tick_s (an attribute)
     """
 
     name: str = Attribute("Label in logs, metrics and errors.")

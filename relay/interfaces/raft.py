@@ -15,154 +15,188 @@ if TYPE_CHECKING:
 
 
 class IStateMachine(Interface):
-    """What one Raft group replicates. Every call comes from the reactor's thread, none during another.
+    """The state that a Raft group replicates. All calls come from the reactor thread and never overlap.
 
-    It is a function of the entries applied, and of nothing else: no clock, no random, no I/O, no order of a set. All
-    members then hold the same state after the same index. It lives in memory: after a restart the group calls
-    ``restore`` with the newest snapshot, if there is one, and applies the entries behind it again, so state and applied
-    index are one by construction.
+    The state must depend only on the applied entries: no clocks, randomness, I/O or set iteration order. All members
+    then have the same state at the same index. The state lives in memory. After a restart, the group calls ``restore``
+    with the latest snapshot, if any, and reapplies the later entries, so the state always matches the applied index.
     """
 
     def apply(entries: Sequence[Entry]) -> Sequence[object]:
-        """Apply committed ``entries`` in order; one result for each, in order.
+        """Apply committed ``entries`` in order, and return one result for each.
 
-        An entry has ``index``, ``term`` and ``data`` (never empty: elections' and memberships' entries do not come
-        here, so indexes have gaps). What a command may not do is a result, never an exception: one that is raised here
-        ends the process, because members would differ. A result goes to the ``done`` of whoever proposed the entry on
-        this node; it is not sent anywhere.
+        An entry has ``index``, ``term`` and non-empty ``data``. Election and membership entries are filtered out, so
+        indexes have gaps. Report an invalid command as a result, never as an exception: an exception ends the process,
+        because the members would diverge. A result is passed to the proposer's ``done`` callback if the entry was
+        proposed on this node. It is never sent over the network.
         """
 
     def snapshot() -> Iterator[bytes]:
-        """The state after the last ``apply``, in chunks of 1 byte to 1 MiB (64 KiB to 256 KiB are good), at least one.
+        """Return the current state as at least one chunk of 1 byte to 1 MiB (ideally 64 to 256 KiB).
 
-        Cheap to begin: take a frozen copy, or note what changes. The chunks are taken later, one or a few in a
-        reactor's turn, while ``apply`` goes on; they show the state at the time of this call. The iterator may be
-        closed before its end. Equal states give equal bytes.
+        This call must be cheap: take a frozen copy, or track later changes. The chunks are consumed a few per reactor
+        iteration while ``apply`` continues, and must show the state at the time of this call. The iterator may be
+        closed early. Equal states must produce equal bytes.
         """
 
     def restore(chunks: Iterable[bytes]) -> None:
-        """Replace the whole state by a snapshot's. The chunks may be cut elsewhere than they were made. Before the
-        first ``apply``, and again whenever the leader sends a snapshot. Watchers have to be told to look again."""
+        """Replace the whole state with a snapshot, whose chunk boundaries may differ from the original ones.
+
+        Called before the first ``apply``, and whenever the leader sends a snapshot. Implementations must notify their
+        watchers that the state has changed.
+        """
 
     def leader_changed(leader: int, term: int, leading: bool) -> None:
-        """This group has another leader (0: none known) or term; ``leading``: it is this node. Not a part of the state:
-        for what only the leader proposes, as time. May propose, but not wait."""
+        """Handle a change of leader (0 if unknown) or term. ``leading`` is True if this node is the leader.
+
+        This is not part of the replicated state. Use it for commands that only the leader proposes, such as the time.
+        It may propose, but must not block.
+        """
 
 
 class IFileBackedStateMachine(IStateMachine):
-    """One that keeps its state in a file, which may be large. It knows itself which entries it has: those that come
-    again after a start it passes over, and a snapshot may show more than the index says under which it is kept."""
+    """A state machine that stores its state in a file, which may be large.
 
-    size_bytes: int = Attribute("What a snapshot has, about. None is taken before the log has grown by as much.")
+    It tracks which entries it has applied and skips those replayed after a restart. A snapshot may therefore include
+    entries beyond the index it is stored under.
+    """
+
+    size_bytes: int = Attribute("Approximate snapshot size. No snapshot is taken until the log has grown by this much.")
 
     def settle(done: Callable[[], object]) -> None:
-        """Call when ``copy`` would have all that was applied before this call."""
+        """Call ``done`` once ``copy`` would include everything applied so far."""
 
     def takes(again: Callable[[], object]) -> bool:
-        """Whether ``apply`` may be called now. If not, too much of what it was given waits for the disk; ``again`` is
-        called when it may."""
+        """Return whether ``apply`` may be called now. If the disk is backlogged, call ``again`` once it catches up."""
 
     def copy() -> None:
-        """Write the copy that the next ``snapshot`` gives. Called in another thread; may block."""
+        """Write the copy that the next ``snapshot`` returns. Called in a worker thread, so it may block."""
 
 
 class IRaftGroup(Interface):
-    """One Raft group as its users on this node see it; calls work on every member, leader or not.
+    """The local API of a Raft group. Unless noted, its methods work on followers as well as on the leader.
 
-    ``done`` is called exactly once, in a later turn or in this one, with ``(result, None)`` or ``(None, error)``. The
-    error is a ``RelayError``: ``outcome`` ``not_done`` (failed for certain, may be made again) or ``unknown`` (it may
-    have been done, or still be): make it again only with the (client, sequence) under which the machine knows it.
-    What is asked in one turn goes out together; nothing here costs a Deferred.
+    ``done`` is called exactly once, possibly synchronously, with ``(result, None)`` or ``(None, error)``. The error is
+    a ``RelayError``. If its ``outcome`` is ``not_done``, the request is safe to retry. If it is ``unknown``, the
+    request may have been applied or may still be, so retry only with the same (client, sequence) pair, by which the
+    state machine detects duplicates.
+
+    Requests made in one reactor iteration are batched. No Deferreds are created.
     """
 
     number: int = Attribute("The group's number, 1 to 2**32 - 1; the same on all nodes.")
     node: int = Attribute("This node's id.")
-    leader: int = Attribute("The leader's node id as far as known, or 0.")
-    term: int = Attribute("The term.")
-    leading: bool = Attribute("Whether this node leads.")
-    applied: int = Attribute("The index that the state machine shows.")
+    leader: int = Attribute("The node ID of the last known leader, or 0.")
+    term: int = Attribute("The current term.")
+    leading: bool = Attribute("Whether this node is the leader.")
+    applied: int = Attribute("The index of the last entry applied to the state machine.")
 
     def propose(data: bytes, done: Callable[[Any, RelayError | None], object]) -> None:
-        """Have ``data`` (1 byte to ``proposal_bytes_max``) committed and applied; ``done`` gets what this node's
-        ``apply`` returned for it. Never raises: what cannot be is told to ``done``, at once."""
+        """Commit and apply ``data`` (1 to ``proposal_bytes_max`` bytes). ``done`` receives the local ``apply`` result.
+
+        Never raises. An invalid proposal is reported to ``done`` immediately.
+        """
 
     def read_index(done: Callable[[None, RelayError | None], object]) -> None:
-        """Wait until this node's state machine shows everything that was acknowledged anywhere before this call; then
-        a look at it is linearizable, in ``done`` itself. A failed read may always be made again."""
+        """Wait until the local state machine reflects every write acknowledged anywhere before this call.
+
+        A read made inside ``done`` is linearizable. A failed read is always safe to retry.
+        """
 
     def status() -> Any:
-        """Role, leader, term, indexes, members, and on the leader the progress of each."""
+        """Return the role, leader, term, indexes and members. On the leader, include each member's progress."""
 
     def transfer(node: int, done: Callable[[None, RelayError | None], object]) -> None:
-        """Hand leadership to ``node``, a voter; on a follower the leader is asked to. 0: to the voter that is best
-        caught up. ``done`` when another leader is known; fails after an election time-out."""
+        """Transfer leadership to the voter ``node``, or with 0 to the most up-to-date voter.
+
+        A follower forwards the request to the leader. It succeeds when a new leader is known, and fails after an
+        election timeout.
+        """
 
     def add_learner(node: int, done: Callable[[Any, RelayError | None], object]) -> None:
-        """Make ``node`` receive the log without a vote; ``done`` gets the members as applied. On the leader only."""
+        """Add ``node`` as a non-voting member. ``done`` receives the new membership. Leader only."""
 
     def promote(node: int, done: Callable[[Any, RelayError | None], object]) -> None:
-        """Make a learner that has caught up a voter; ``Conflict`` when it has not. On the leader only."""
+        """Promote a learner to voter. Fails with ``Conflict`` if it has not caught up. Leader only."""
 
     def remove(node: int, done: Callable[[Any, RelayError | None], object]) -> None:
-        """Take ``node`` out of the group. Its id never comes back: a new disk is a new id. On the leader only."""
+        """Remove ``node`` from the group. Its ID is never reused: a new disk gets a new ID. Leader only."""
 
     def take_snapshot(done: Callable[[Any, RelayError | None], object]) -> None:
-        """Snapshot now, and compact what two snapshots cover; ``done`` gets the index."""
+        """Take a snapshot now, and compact the entries that two snapshots cover. ``done`` receives the index."""
 
 
 class IRaftReceiver(Interface):
-    """What the transport tells the groups; none of it during a call of the groups' own."""
+    """Receives events from the Raft transport. It is never called while a group is calling the transport."""
 
     def received(node: int, frame: bytes) -> None:
-        """A frame from ``node``. Raises ``RemoteProtocolError`` for one that means nothing: the link ends."""
+        """Handle a frame from ``node``. Raises ``RemoteProtocolError`` if it is invalid, which closes the link."""
 
     def linked(node: int) -> None:
-        """Frames to ``node`` are taken from now on."""
+        """Report that the link to ``node`` is up and accepts frames."""
 
     def unlinked(node: int) -> None:
-        """The link to ``node`` is gone; what was not delivered is lost. It will be tried again, at once first."""
+        """Report that the link to ``node`` is down. Undelivered frames are lost, and reconnection starts at once."""
 
     def unreachable(node: int) -> None:
-        """The link ended and the attempt to have it again was refused: nobody listens there. Said once an outage."""
+        """Report that reconnecting to ``node`` was refused, so it is not listening. Called once per outage."""
 
 
 class IRaftTransport(Interface):
-    """Frames to other nodes. Promise: while linked, frames of one lane arrive whole, in order and at most once; those
-    of a lower lane before those of a higher one that are not yet under way. A frame may be lost only together with all
-    later ones of the link. Nothing is called back during ``send``."""
+    """Sends Raft frames to other nodes, in priority classes called lanes.
+
+    While a link is up, the frames of one lane arrive whole, in order and at most once. Frames in a lower lane overtake
+    unsent frames in a higher one. If a frame is lost, so are all later frames on that link. ``send`` never invokes a
+    callback.
+    """
 
     def send(node: int, lane: int, frame: bytes) -> bool:
-        """Queue ``frame`` in ``lane``: 0 urgent (heartbeats, votes, acknowledgements), 1 entries, 2 snapshots. False
-        when there is no link or the lane's queue is full: nothing was sent."""
+        """Queue ``frame``. Return False, having sent nothing, if there is no link or the lane's queue is full.
+
+        Args:
+            lane: 0 for urgent frames (heartbeats, votes, acknowledgements), 1 for entries, 2 for snapshots.
+        """
 
     def waiting_bytes(node: int, lane: int) -> int:
-        """What was queued in ``lane`` and not yet handed to the network; 0 without a link."""
+        """Return the number of unsent bytes queued in ``lane``, or 0 if there is no link."""
 
     def drop(node: int) -> None:
-        """End the link to a node that was removed from the cluster, and dial it no more."""
+        """Close the link to a node that was removed from the cluster, and stop reconnecting to it."""
 
 
 class ICandidacy(Interface):
-    """One candidate in one election."""
+    """A candidate's participation in a leader election."""
 
     election: str = Attribute("The election's name.")
     state: str = Attribute("busy, standby, on-duty or out: see relay.cluster.coordination.candidacy.")
-    duty: str = Attribute("The candidate who is on duty as far as known, or ''.")
+    duty: str = Attribute("The last known leader, or ''.")
     token: tuple[int, int] | None = Attribute(
-        "While on duty: the fencing token. What is guarded refuses smaller ones than it has seen."
+        "The fencing token, while this candidate leads. A guarded resource rejects tokens below the highest it saw."
     )
 
     def give_up() -> Deferred[None]:
-        """Leave: ``out`` from this call on, so that nobody else is on duty while this one believes to be. Fires when
-        the others know; the next is on duty then."""
+        """Withdraw from the election.
+
+        The state becomes ``out`` immediately, so two candidates never both believe that they lead. The Deferred fires
+        once the others know, at which point the next candidate leads.
+        """
 
 
 class IElections(Interface):
-    """Many elections at once."""
+    """Takes part in any number of leader elections."""
 
     def campaign(election: str, changed: Callable[[ICandidacy], object], value: bytes = b"") -> ICandidacy:
-        """Become a candidate. ``changed`` is called after every change of state or duty; ``value`` is what the others
-        see of a candidate on duty. Raises ``Conflict`` when it is one already, ``BadName``, ``LimitExceeded``."""
+        """Become a candidate in ``election``.
+
+        Args:
+            changed: Called after every change of state or leader.
+            value: Data that the other candidates see while this one leads.
+
+        Raises:
+            Conflict: It is already a candidate in this election.
+            BadName: The election's name is invalid.
+            LimitExceeded: A limit was reached.
+        """
 
     def stop() -> Deferred[None]:
-        """Give up everything; fires when that is done, or cannot be."""
+        """Withdraw from all elections. The Deferred fires when that has finished or failed."""

@@ -1,16 +1,16 @@
-"""What the stores are asked to keep, and what they give back: plain values, the same for every kind of store.
+"""The records that the core exchanges with the stores. They are plain values, shared by all store backends.
 
-    Append  ─▶ IHistory.append     ─▶ the same Append with offset and epoch, or an error
-    Range   ─▶ IHistory.read       ─▶ Page of Publications
-    Put     ─▶ IQueueStore.put     ─▶ the same Put with its number, or an error
-    Settle  ─▶ IQueueStore.settle  ─▶ the same Settle, or with an error
-               IQueueStore.load    ─▶ Items
-    LastValue ─▶ ILastValues.keep  ─▶ done, or an error
-    Change    ─▶ ISessionStore.change ─▶ done, or an error ─(after a restart)─▶ StoredSession
+    HistoryAppend   ─▶ IHistory.append      ─▶ the same record with offset and epoch, or an error
+    HistoryQuery    ─▶ IHistory.read        ─▶ HistoryResult with Publications
+    QueuePut        ─▶ IQueueStore.put      ─▶ the same record with its number, or an error
+    QueueSettlement ─▶ IQueueStore.settle   ─▶ the same record, possibly with an error
+                       IQueueStore.load     ─▶ QueueItems
+    LastValue       ─▶ ILastValues.keep     ─▶ success or an error
+    SessionChange   ─▶ ISessionStore.change ─▶ success or an error ─(after a restart)─▶ StoredSession
 
-``…_ms`` in the name of a point in time is Unix time in ms; 0 stands for "none". A ``frame`` is the message in the
-binary form of the protocol without length, ``seq``, offset and epoch: what a receiver gets is made from it without a
-look at the body. The objects a batch consists of come back filled: a store makes no object per message.
+Timestamps (``…_ms``) are Unix time in milliseconds, with 0 for "none". A ``frame`` is a message in the binary protocol
+encoding without its length, ``seq``, offset and epoch, so that it can be delivered without parsing the body. Stores
+write results into the records of a batch instead of allocating an object per message.
 """
 
 from __future__ import annotations
@@ -26,12 +26,11 @@ from relay.wire import kinds
 PRIORITIES: Final = kinds.PRIORITY_LEVELS
 PRIORITY_DEFAULT: Final = 1
 LOAD_BYTES_MIN: Final = 1_048_576
-"""``IQueueStore.load`` gives fewer messages than were asked for only at the end, or when their frames have so many
-bytes."""
+"""``IQueueStore.load`` returns a short page only at the end of the queue, or once the frames total this size."""
 
 
 class Retention(msgspec.Struct, frozen=True, gc=False):
-    """How much of a channel is kept; 0: no such limit. What is over any of them goes, the oldest first."""
+    """Retention limits for a channel's history; 0 means no limit. The oldest publications are deleted first."""
 
     messages_max: int = 0
     bytes_max: int = 0
@@ -39,7 +38,7 @@ class Retention(msgspec.Struct, frozen=True, gc=False):
 
 
 class HistoryAppend(msgspec.Struct, gc=False):
-    """One publication to be stored. ``error`` is None and ``offset`` set when it was."""
+    """A request to store one publication. On success, ``offset`` is set and ``error`` is None."""
 
     realm: str
     channel: str
@@ -51,39 +50,44 @@ class HistoryAppend(msgspec.Struct, gc=False):
     """Idempotency key, unique in its channel until ``key_until_ms``; '' for none."""
     key_until_ms: int = 0
     retained: bool = False
-    """It is the channel's last value from now on, also when it is trimmed from the history."""
+    """Whether this becomes the channel's last value (retained message), which outlives history trimming."""
     context: Any = None
     offset: int = 0
     epoch: str = ""
     repeated: bool = False
-    """A message with this key is stored already: ``offset`` is that one's, and nothing was stored now."""
+    """Set if the key is a duplicate. Nothing was stored, and ``offset`` is that of the original message."""
     error: RelayError | None = None
     digest: int = 0
-    """Of the content that ``key`` stands for, at most 63 bits; 0: not known. Another one under the same key is refused
-    as ``Conflict``."""
+    """A hash of the content (at most 63 bits; 0 if unknown). Reusing ``key`` with other content is a ``Conflict``."""
 
 
 class Publication(msgspec.Struct, frozen=True, gc=False):
-    """One publication as it was stored."""
+    """A stored publication."""
 
     offset: int
     at_ms: int
     expires_ms: int
     frame: bytes
     retained: bool = False
-    """Whether it is to be its channel's last value; known where nodes tell each other what was stored."""
+    """Whether it is the channel's new last value. Only set when nodes notify each other of stored publications."""
 
     @property
     def size(self) -> int:
-        """Bytes of the frame."""
+        """The frame's size in bytes."""
         return len(self.frame)
 
 
 class HistoryQuery(msgspec.Struct, frozen=True, gc=False):
-    """A part of a channel's history: offsets over ``after`` and under ``before`` (0: no bound), accepted at or after
-    ``since_ms``, from the oldest on, or with ``backwards`` from the newest; at most ``limit`` and about ``bytes_max``,
-    at least one (0: as much as the store gives at once). Whoever has not met the end goes on from the last one.
-    ``limit`` 0 asks for the ends only."""
+    """A request for one page of a channel's history. To paginate, continue from the last offset returned.
+
+    Attributes:
+        after: Exclusive lower bound on offsets.
+        before: Exclusive upper bound on offsets, or 0 for none.
+        since_ms: Only return publications accepted at or after this time.
+        limit: Maximum number of publications. With 0, only the first and last offsets are returned.
+        bytes_max: Approximate size limit, or 0 for the store's own. It never reduces a page below one publication.
+        backwards: Start from the newest publication instead of the oldest.
+    """
 
     realm: str
     channel: str
@@ -96,9 +100,13 @@ class HistoryQuery(msgspec.Struct, frozen=True, gc=False):
 
 
 class HistoryResult(msgspec.Struct, frozen=True, gc=False):
-    """The answer to a ``HistoryQuery``. ``first``: the oldest offset still kept, ``last``: the newest that was ever
-    given (``first`` is ``last`` + 1 when nothing is kept). Expired publications are left out, as if they were not kept.
-    ``forgotten``: a number that is another one after the channel was forgotten; known where ``after`` is 0."""
+    """The response to a ``HistoryQuery``. Expired publications are treated as deleted.
+
+    Attributes:
+        first: The oldest retained offset, or ``last`` + 1 if the history is empty.
+        last: The highest offset ever assigned.
+        forgotten: A number that changes when the channel is evicted. Only set if the query's ``after`` is 0.
+    """
 
     epoch: str
     first: int
@@ -110,8 +118,10 @@ class HistoryResult(msgspec.Struct, frozen=True, gc=False):
 
 
 class LastValue(msgspec.Struct, frozen=True, gc=False):
-    """What a channel has as its last value; an empty ``frame``: it has none any more. ``offset`` and ``epoch`` where it
-    is a publication of a history."""
+    """A channel's last value (retained message). An empty ``frame`` deletes it.
+
+    ``offset`` and ``epoch`` are set if the value is also part of a history.
+    """
 
     realm: str
     channel: str
@@ -123,24 +133,24 @@ class LastValue(msgspec.Struct, frozen=True, gc=False):
 
 
 class SessionChange(msgspec.Struct, gc=False):
-    """What is new about one stored session. ``number``: the session's, given by who keeps it, never twice."""
+    """An update to one stored session. The caller assigns ``number``, which identifies it and is never reused."""
 
     number: int
     owner: tuple[str, str, str, str] | None = None
-    """Dialect, realm, user and device, where all of it is told: what there was is forgotten."""
+    """Dialect, realm, user and device. If set, this is a full snapshot that replaces everything stored before."""
     parts: dict[str, bytes] = {}
-    """Of its state, those that are different; an empty one is removed."""
+    """The parts of the session state that changed. An empty value deletes the part."""
     messages: list[tuple[int, bytes]] = []
-    """Frames by their place among all that were for it. Equal objects in one batch are stored once."""
+    """New frames with their positions in the session's stream. Equal objects in one batch are stored once."""
     done: int = 0
-    """Messages up to this place are forgotten."""
+    """Messages up to this position are deleted."""
     ends_ms: int = 0
-    """When it ends, if its client does not come back; 0: the client is here."""
+    """When the session expires unless the client reconnects, or 0 while the client is connected."""
     ended: bool = False
 
 
 class StoredSession(msgspec.Struct, frozen=True, gc=False):
-    """One session as it was stored."""
+    """A session loaded from the store."""
 
     number: int
     dialect: str
@@ -153,7 +163,7 @@ class StoredSession(msgspec.Struct, frozen=True, gc=False):
 
 
 class OwnedSession(msgspec.Struct, frozen=True, gc=False):
-    """A stored session of a cluster, and the life of a node that has it."""
+    """A stored session in a cluster, and the node incarnation (``holder``) that owns it."""
 
     number: int
     holder: str
@@ -161,45 +171,46 @@ class OwnedSession(msgspec.Struct, frozen=True, gc=False):
 
 
 class QueuePut(msgspec.Struct, gc=False):
-    """One message for a queue. ``error`` is None and ``number`` set when it was stored."""
+    """A request to enqueue one message. On success, ``number`` is set and ``error`` is None."""
 
     realm: str
     queue: str
     frame: bytes
     at_ms: int
     due_ms: int = 0
-    """Not to be delivered before."""
+    """The earliest delivery time."""
     expires_ms: int = 0
     priority: int = PRIORITY_DEFAULT
     ordering_key: str = ""
     key: str = ""
     key_until_ms: int = 0
     queue_bytes_max: int = 0
-    """What the queue may hold with this one, else ``Full``; for an inbox ``store.user_bytes_max``. 0: no such limit."""
+    """Fail with ``Full`` if the queue would exceed this size (0: no limit). Inboxes use ``store.user_bytes_max``."""
     context: Any = None
     number: int = 0
-    """1, 2, 3 … in its queue, in the order of storing; never given twice. An empty queue may be forgotten when there
-    are nearly too many; it then goes on with a higher number."""
+    """The sequence number in the queue, from 1, never reused. An empty queue may be evicted when the number of queues
+    nears its limit; it then continues from a higher number.
+    """
     repeated: bool = False
     error: RelayError | None = None
     digest: int = 0
-    """As in Append."""
+    """A hash of the content; see ``HistoryAppend.digest``."""
 
 
 ACKED: Final = 0
-"""Done with: it is removed."""
+"""Delete an acknowledged message."""
 RETRY: Final = 1
-"""To be delivered again, not before ``due_ms``; ``deliveries`` is kept."""
+"""Redeliver the message at ``due_ms`` or later, and store its ``deliveries`` count."""
 DEAD: Final = 2
-"""Given up: it stays, apart from the others, with ``reason``."""
+"""Move the message to the dead letters, with ``reason``."""
 REVIVED: Final = 3
-"""A dead one is to be delivered again, with ``deliveries`` 0."""
+"""Requeue a dead letter, resetting ``deliveries`` to 0."""
 REMOVED: Final = 4
-"""A dead one is removed."""
+"""Delete a dead letter."""
 
 
 class QueueSettlement(msgspec.Struct, gc=False):
-    """What became of one message of a queue."""
+    """A request to acknowledge, retry, dead-letter, requeue or delete one queue message."""
 
     realm: str
     queue: str
@@ -210,11 +221,11 @@ class QueueSettlement(msgspec.Struct, gc=False):
     reason: str = ""
     context: Any = None
     error: RelayError | None = None
-    """``NotFound``: there is no such message (any more)."""
+    """``NotFound`` if the message does not exist."""
 
 
 class QueueItem(msgspec.Struct, frozen=True, gc=False):
-    """One message of a queue as it was stored. ``reason`` is '' unless it is dead."""
+    """A stored queue message. ``reason`` is "" unless it is a dead letter."""
 
     number: int
     at_ms: int
@@ -228,7 +239,12 @@ class QueueItem(msgspec.Struct, frozen=True, gc=False):
 
 
 class QueueState(msgspec.Struct, frozen=True, gc=False):
-    """What a store holds of one queue. ``first``, ``last``: numbers of the oldest waiting and of the newest ever."""
+    """A summary of one stored queue.
+
+    Attributes:
+        first: The number of the oldest waiting message.
+        last: The highest number ever assigned.
+    """
 
     realm: str
     queue: str
@@ -241,5 +257,5 @@ class QueueState(msgspec.Struct, frozen=True, gc=False):
 
 
 def is_end(items: Sequence[QueueItem], limit: int) -> bool:
-    """Whether the queue has no more behind ``items``, of which ``limit`` were asked for."""
+    """Return whether ``items``, loaded with ``limit``, are the last page of the queue."""
     return not items or (len(items) < limit and sum(len(each.frame) for each in items) < LOAD_BYTES_MIN)

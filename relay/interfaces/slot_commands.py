@@ -1,25 +1,26 @@
-"""What the log of a slot says, as bytes: the commands of ``relay.cluster.slots``, done by
-``relay.store.sqlite.replica.store``.
+"""The commands in the Raft log of a slot (a storage shard), and their encoding.
+
+``relay.cluster.slots`` proposes them, and ``relay.store.sqlite.replica.store`` applies them.
 
 ::
 
     command   MessagePack [life, number, operation]
     append    ["append", [[realm, channel, frame, at_ms, retention, expires_ms, key, digest, retained]…]]
     purge     ["purge", realm, channel]
-    forget    ["forget", [[realm, channel, last]…]]     purge those to which nothing has come since
-    keys      ["keys", index]              idempotency keys that came before ``index`` stand for nothing any more
-    last      ["last", [[realm, channel, frame, at_ms, expires_ms]…]]      last values; an empty frame takes it away
+    forget    ["forget", [[realm, channel, last]…]]     purge the channels with no newer publication
+    keys      ["keys", index]              expire the idempotency keys stored before ``index``
+    last      ["last", [[realm, channel, frame, at_ms, expires_ms]…]]      last values; an empty frame deletes
     import    ["import", realm, channel, epoch, retention, last, [[offset, at_ms, expires_ms, frame]…], retained]
     put       ["put", [[realm, queue, frame, at_ms, due_ms, expires_ms, priority, ordering_key, key, digest]…]]
     settle    ["settle", [[realm, queue, number, action, deliveries, due_ms, reason]…]]
-    empty     ["empty", realm, queue, dead]         all that wait, or all dead messages
+    empty     ["empty", realm, queue, dead]         delete all waiting messages, or all dead letters
     pause     ["pause", realm, queue, paused]
-    sessions  ["sessions", holder, [frame…], [[number, owner, first, parts, [[place, frame's index]…], done, …]…]]
-    adopt     ["adopt", holder before, holder, [number…]]           stored sessions of a node that is gone
+    sessions  ["sessions", holder, [frame…], [[number, owner, first, parts, [[position, frame index]…], done, …]…]]
+    adopt     ["adopt", old holder, holder, [number…]]           take over the stored sessions of a lost node
 
-``life`` is a random number for as long as a node proposes without a break, ``number`` counts its commands from 1. A
-command is done when it is the next of its life, and by then only: so it is done once, however often it was proposed,
-and none passes another. Everything else that decides is in the command or in the state: no clock, no configuration.
+``life`` is a random ID for an unbroken run of proposals from one node, and ``number`` counts the commands of that run
+from 1. A command is applied only if it is the next in its run. It is therefore applied once and in order, however often
+it is proposed. The result depends only on the command and the state, never on a clock or the configuration.
 """
 
 from __future__ import annotations
@@ -43,11 +44,11 @@ from relay.interfaces.records import (
 )
 
 Whole = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
-"""What a file can keep."""
+"""A non-negative integer that fits in an SQLite column."""
 
 
 class AppendRow(msgspec.Struct, array_like=True, gc=False):
-    """A publication, as ``relay.interfaces.records.HistoryAppend``. ``retention``: messages, bytes and ms."""
+    """The log encoding of a ``HistoryAppend``. ``retention`` is (messages, bytes, milliseconds)."""
 
     realm: str
     channel: str
@@ -67,26 +68,26 @@ class Appends(msgspec.Struct, array_like=True, tag="append", gc=False):
 
 
 class PurgeChannel(msgspec.Struct, array_like=True, tag="purge"):
-    """Forget a channel's publications."""
+    """Delete a channel's publications."""
 
     realm: str
     channel: str
 
 
 class DropIdleChannels(msgspec.Struct, array_like=True, tag="forget"):
-    """Forget channels that keep nothing, unless one has another last offset by now."""
+    """Delete empty channels, except those whose last offset has changed since the command was proposed."""
 
     rows: list[tuple[str, str, Whole]]
 
 
 class ForgetKeys(msgspec.Struct, array_like=True, tag="keys"):
-    """Forget the idempotency keys that came with entries up to ``index``."""
+    """Delete the idempotency keys stored by log entries up to ``index``."""
 
     index: Whole
 
 
 class ImportedPublication(msgspec.Struct, array_like=True, gc=False):
-    """A publication that a node had before."""
+    """A publication that a node stored before it joined the cluster."""
 
     offset: Whole
     at_ms: Whole
@@ -95,9 +96,11 @@ class ImportedPublication(msgspec.Struct, array_like=True, gc=False):
 
 
 class Import(msgspec.Struct, array_like=True, tag="import"):
-    """Take over a part of a channel that a node had before it joined, the oldest first; the last value comes with the
-    last part. A channel that is new here has the epoch and the offsets that it had there; else they come behind what it
-    has."""
+    """Import a batch of the history that a node stored before it joined the cluster.
+
+    Batches come oldest first, and the final one carries the last value. A channel that is new to the cluster keeps its
+    epoch and offsets. Otherwise the publications are appended to the existing history.
+    """
 
     realm: str
     channel: str
@@ -109,7 +112,7 @@ class Import(msgspec.Struct, array_like=True, tag="import"):
 
 
 class PutRow(msgspec.Struct, array_like=True, gc=False):
-    """A message for a queue, as ``relay.interfaces.records.QueuePut``."""
+    """The log encoding of a ``QueuePut``."""
 
     realm: str
     queue: str
@@ -124,13 +127,13 @@ class PutRow(msgspec.Struct, array_like=True, gc=False):
 
 
 class Puts(msgspec.Struct, array_like=True, tag="put", gc=False):
-    """Store messages."""
+    """Enqueue messages."""
 
     rows: list[PutRow]
 
 
 class SettleRow(msgspec.Struct, array_like=True, gc=False):
-    """What became of a message, as ``relay.interfaces.records.QueueSettlement``."""
+    """The log encoding of a ``QueueSettlement``."""
 
     realm: str
     queue: str
@@ -142,13 +145,13 @@ class SettleRow(msgspec.Struct, array_like=True, gc=False):
 
 
 class Settles(msgspec.Struct, array_like=True, tag="settle", gc=False):
-    """Remove, postpone, bury or revive messages."""
+    """Delete, postpone, dead-letter or requeue messages."""
 
     rows: list[SettleRow]
 
 
 class PurgeQueue(msgspec.Struct, array_like=True, tag="empty"):
-    """Remove all waiting messages of a queue, or all dead ones."""
+    """Delete all of a queue's waiting messages, or all of its dead letters."""
 
     realm: str
     queue: str
@@ -156,7 +159,7 @@ class PurgeQueue(msgspec.Struct, array_like=True, tag="empty"):
 
 
 class Pause(msgspec.Struct, array_like=True, tag="pause"):
-    """Deliver nothing of a queue, or again."""
+    """Pause or resume delivery from a queue."""
 
     realm: str
     queue: str
@@ -164,7 +167,7 @@ class Pause(msgspec.Struct, array_like=True, tag="pause"):
 
 
 class ValueRow(msgspec.Struct, array_like=True, gc=False):
-    """A channel's last value, as ``relay.interfaces.records.LastValue``."""
+    """The log encoding of a ``LastValue``."""
 
     realm: str
     channel: str
@@ -174,14 +177,13 @@ class ValueRow(msgspec.Struct, array_like=True, gc=False):
 
 
 class SetLastValues(msgspec.Struct, array_like=True, tag="last", gc=False):
-    """Keep last values of channels without history."""
+    """Store the last values of channels without history."""
 
     rows: list[ValueRow]
 
 
 class SessionRow(msgspec.Struct, array_like=True, gc=False):
-    """What is new about a stored session, as ``relay.interfaces.records.SessionChange``. ``first``: the cluster may not
-    know it yet."""
+    """The log encoding of a ``SessionChange``. ``first`` is set if the cluster may not know the session yet."""
 
     number: Whole
     owner: tuple[str, str, str, str] | None = None
@@ -194,7 +196,7 @@ class SessionRow(msgspec.Struct, array_like=True, gc=False):
 
 
 class UpdateSessions(msgspec.Struct, array_like=True, tag="sessions", gc=False):
-    """Change stored sessions of ``holder``, the life of a node."""
+    """Update the stored sessions owned by ``holder``, a node incarnation."""
 
     holder: str
     frames: list[bytes]
@@ -202,7 +204,7 @@ class UpdateSessions(msgspec.Struct, array_like=True, tag="sessions", gc=False):
 
 
 class AdoptSessions(msgspec.Struct, array_like=True, tag="adopt"):
-    """``holder`` takes those of these sessions that are still ``before``'s."""
+    """Transfer sessions to ``holder``, if ``before`` still owns them."""
 
     before: str
     holder: str
@@ -226,7 +228,7 @@ Operation = (
 
 
 class Command(msgspec.Struct, array_like=True):
-    """One entry."""
+    """One log entry: an operation, with the run ID and sequence number that deduplicate it."""
 
     life: Whole
     number: Whole
@@ -239,11 +241,11 @@ decode: Final = msgspec.msgpack.Decoder(Command).decode
 
 
 _retention: Final = lru_cache(maxsize=256)(Retention)
-"""Publications have few different ones, and stores tell by identity that a channel's is still the same."""
+"""Interns ``Retention`` objects: there are few distinct ones, and stores compare them by identity."""
 
 
 def appends_of(batch: Iterable[HistoryAppend]) -> Appends:
-    """The command for ``batch``."""
+    """Build the command that stores a batch of publications."""
     return Appends([
         AppendRow(
             each.realm, each.channel, each.frame, each.at_ms,
@@ -255,7 +257,7 @@ def appends_of(batch: Iterable[HistoryAppend]) -> Appends:
 
 
 def puts_of(batch: Iterable[QueuePut]) -> Puts:
-    """The command for ``batch``."""
+    """Build the command that enqueues a batch of messages."""
     return Puts([
         PutRow(
             each.realm, each.queue, each.frame, each.at_ms, each.due_ms, each.expires_ms, each.priority,
@@ -266,7 +268,7 @@ def puts_of(batch: Iterable[QueuePut]) -> Puts:
 
 
 def settles_of(batch: Iterable[QueueSettlement]) -> Settles:
-    """The command for ``batch``."""
+    """Build the command that applies a batch of settlements."""
     return Settles([
         SettleRow(each.realm, each.queue, each.number, each.action, each.deliveries, each.due_ms, each.reason)
         for each in batch
@@ -274,12 +276,12 @@ def settles_of(batch: Iterable[QueueSettlement]) -> Settles:
 
 
 def values_of(values: SetLastValues) -> list[LastValue]:
-    """What a store is asked to keep for it."""
+    """Convert a ``SetLastValues`` command to store records."""
     return [LastValue(each.realm, each.channel, each.frame, each.at_ms, each.expires_ms) for each in values.rows]
 
 
 def batch_of(operation: Operation) -> list[Any]:
-    """What a store is asked to do for it, one by one."""
+    """Convert an append, put or settle operation to store records. Return [] for other operations."""
     if type(operation) is Puts:
         return [
             QueuePut(

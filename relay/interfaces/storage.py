@@ -34,62 +34,72 @@ if TYPE_CHECKING:
 
 
 class IHistory(Interface):
-    """The publications of channels, in the order of their offsets.
+    """Stores the publications of channels in offset order.
 
-    Promise:
+    Implementations guarantee the following:
 
-    - Offsets of a channel are 1, 2, 3 … without gap, in the order in which the appends were submitted. A failed append
-      takes no offset; two publications never have the same one, whatever crashes.
-    - A channel's ``epoch`` is made with its first publication and changes when its log was lost or purged: a position
-      is an offset together with its epoch.
-    - When ``done`` is called, what carries no error is as safe as the store makes it: on the disk (synced), or for a
-      memory store in this process. What carries one was certainly not stored (outcome ``not_done``), or nobody knows
-      (``unknown``).
-    - ``done`` is called in the reactor's thread, once per batch, in the order of submission; a memory store calls it
-      before the method returns, and so does any store that refuses a batch because it is closed or because too many
-      refused ones wait already. Nothing here blocks.
-    - Trimming by retention and expiry happens behind, in small steps; what is over its limits may still be read.
+    - A channel's offsets are 1, 2, 3 … without gaps, in submission order. A failed append uses no offset, and no
+      offset is assigned twice, even after a crash.
+    - A channel's ``epoch`` is created with its first publication, and changes if its log is lost or purged. A
+      position consists of an offset and its epoch.
+    - When ``done`` is called, records without an error are stored: synced to disk, or in memory for a memory store.
+      Records with an error were not stored (outcome ``not_done``), or may have been (``unknown``).
+    - ``done`` is called in the reactor thread, once per batch, in submission order. A memory store calls it
+      synchronously. So does any store that rejects a batch because it is closed, or because too many rejected
+      batches are already waiting. No method blocks.
+    - Retention and expiry are enforced in the background, in small steps, so a read may return publications that
+      exceed the limits.
     """
 
     def append(batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
-        """Store publications; each comes back with its ``offset`` and ``epoch``, or with an ``error``: ``Full`` when
-        the disk or a quota is (temporary), ``Unavailable`` while the store is stopping."""
+        """Store publications, setting each record's ``offset`` and ``epoch``, or its ``error``.
+
+        The error is ``Full`` (temporary) if the disk or a quota is full, or ``Unavailable`` if the store is stopping.
+        """
 
     def read(wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
-        """A part of a channel's history. A channel that nobody published to, or that was forgotten, has epoch '' and
-        ``last`` 0; ``forgotten`` tells them apart from what somebody knew."""
+        """Read a page of a channel's history.
+
+        A channel that was never used or was evicted has epoch "" and ``last`` 0. Compare ``forgotten`` with an earlier
+        result to distinguish the two cases.
+        """
 
     def purge(realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
-        """Forget a channel's publications; the next one begins another epoch."""
+        """Delete a channel's publications. The next publication starts a new epoch."""
 
 
 class ISharedHistory(IHistory):
-    """One history for several nodes, with one log, one epoch and one order for all of them. Each of them is told what
-    was stored, of whatever node, and delivers it to its own clients; so whoever appends does not."""
+    """A history shared by several nodes, with a single log, epoch and order.
+
+    Every node is notified of every stored publication and then delivers it to its own clients. The caller of ``append``
+    must therefore not deliver it.
+    """
 
 
 class IEventHistory(IHistory):
-    """A history in this process, which takes an event as it is and writes its frame only for who reads it."""
+    """An in-memory history that stores event objects directly, and encodes them only when they are read."""
 
     def keep(realm: str, event: Message, at_ms: int, retention: Retention) -> None:
-        """Store ``event``, which has no fields, and give it ``offset`` and ``epoch``, as ``append`` would store its
-        frame. Neither expires it nor is it retained. Raises ``Full``; then it has no fields."""
+        """Store ``event``, which must have no fields, and set its ``offset`` and ``epoch`` as ``append`` would.
+
+        The event has no expiry and is not retained. Raises ``Full``, in which case the event is left without fields.
+        """
 
 
 class IQueueStore(Interface):
-    """Messages that wait until somebody has acknowledged them, by realm and queue.
+    """Stores queue messages, by realm and queue, until they are acknowledged.
 
-    Promise: as ``IHistory`` for ``done`` and errors. A message that was stored is there after any crash until it was
-    settled as ``ACKED``, expired or purged; a settlement that was reported is never undone by a crash. Numbers of a
-    queue grow in the order of submission and are never given twice, though a queue that was empty may skip some.
-    Leases are not stored: after a restart all that was not settled waits again.
+    ``done`` and errors work as in ``IHistory``. A stored message survives any crash until it is ``ACKED``, expires or
+    is purged. A confirmed settlement is never undone by a crash. Message numbers increase in submission order and are
+    never reused, although a queue that was empty may skip some. Leases are not stored, so all unsettled messages are
+    waiting again after a restart.
     """
 
     def put(batch: Sequence[QueuePut], done: Callable[[Sequence[QueuePut]], None]) -> None:
-        """Store messages; each comes back with its ``number``, or with an ``error``: ``Full``, ``Unavailable``."""
+        """Store messages, setting each record's ``number``, or its ``error`` (``Full`` or ``Unavailable``)."""
 
     def settle(batch: Sequence[QueueSettlement], done: Callable[[Sequence[QueueSettlement]], None] | None) -> None:
-        """Remove, postpone, bury or revive messages. ``done`` None: the caller need not know."""
+        """Delete, postpone, dead-letter or requeue messages. ``done`` may be None if no confirmation is needed."""
 
     def load(
         realm: str,
@@ -99,78 +109,83 @@ class IQueueStore(Interface):
         dead: bool,
         done: Callable[[Sequence[QueueItem] | RelayError], None],
     ) -> None:
-        """At most ``limit`` messages with numbers over ``after``, ascending, those that have not expired; the waiting
-        ones or the dead ones. Fewer when they are large, see ``relay.interfaces.records.is_end``."""
+        """Load up to ``limit`` unexpired messages with numbers above ``after``, in ascending order.
+
+        With ``dead``, load dead letters instead of waiting messages. Large messages may shorten the page; see
+        ``relay.interfaces.records.is_end``.
+        """
 
     def states(done: Callable[[Sequence[QueueState] | RelayError], None]) -> None:
-        """All queues that hold a message or are paused: asked once, at the start."""
+        """List all queues that contain messages or are paused. Called once, at start-up."""
 
     def purge(realm: str, queue: str, dead: bool, done: Callable[[int | RelayError], None]) -> None:
-        """Remove all waiting messages, or all dead ones; how many there were."""
+        """Delete all waiting messages, or all dead letters. ``done`` receives the number deleted."""
 
     def pause(realm: str, queue: str, paused: bool, done: Callable[[RelayError | None], None]) -> None:
-        """Keep in mind that a queue is not to be delivered from."""
+        """Store whether a queue is paused."""
 
 
 class ILastValues(Interface):
-    """The last values of channels without history, beyond the life of the process; the core has all of them in memory.
+    """Persists the last values (retained messages) of channels without history. The core also has them in memory.
 
-    Promise: as ``IHistory`` for ``done``. What it was called for without an error is there after any crash.
+    ``done`` works as in ``IHistory``. A value that was confirmed without an error survives any crash.
     """
 
     def keep(batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
-        """Have these, each channel at most once, in the place of what there was; an empty frame removes it."""
+        """Store or replace last values. An empty frame deletes one. Each channel may appear only once in the batch."""
 
     def take() -> Sequence[LastValue]:
-        """All that there were when the store was opened, those of histories, too. Once: they are forgotten then."""
+        """Return the last values found when the store was opened, including those of histories. Works only once."""
 
 
 class ISessionStore(Interface):
-    """Sessions beyond the life of the process, with what waits for them.
+    """Persists sessions and their pending messages across restarts.
 
-    Promise: as ``IHistory`` for ``done``. The changes of a batch are stored together or not at all.
+    ``done`` works as in ``IHistory``. Each batch is stored atomically.
     """
 
     def change(batch: Sequence[SessionChange], done: Callable[[RelayError | None], None]) -> None:
-        """Store what is new."""
+        """Apply a batch of session updates."""
 
     def take() -> Sequence[StoredSession]:
-        """All that there were when the store was opened. Once: they are forgotten then."""
+        """Return the sessions found when the store was opened. Works only once."""
 
 
 class ISessionHolder(Interface):
-    """The core, as ``ISharedSessions`` sees it."""
+    """The callbacks through which ``ISharedSessions`` notifies the core of ownership changes."""
 
     def adopt(found: StoredSession) -> None:
-        """A session of a node that is gone is this one's from now on."""
+        """Take over a session from a lost node."""
 
     def lost(number: int) -> None:
-        """One of this node's is another's."""
+        """Report that another node has taken over one of this node's sessions."""
 
 
 class ISharedSessions(ISessionStore):
-    """Sessions beyond the life of the node, in a cluster. Each has one node that holds it, and another one when that is
-    gone; only what the holder says counts. Numbers of sessions are the same on all nodes.
+    """A session store that is replicated across a cluster, so that sessions survive the loss of a node.
 
-    Promise: ``done`` is called in the order of the batches. A batch that has failed may be stored in part.
+    Each session is owned by one node, and passes to another if that node is lost. Only the owner's updates are applied.
+    Session numbers are cluster-wide. ``done`` is called in batch order. A failed batch may be partly stored.
     """
 
-    first: int = Attribute("The numbers behind this one are this node's to give.")
-    troubled: bool = Attribute("Whether there may be sessions whose node is gone.")
+    first: int = Attribute("This node assigns the session numbers that follow this one.")
+    troubled: bool = Attribute("Whether any session may belong to a lost node.")
 
     def claim(device: tuple[str, str, str], done: Callable[[OwnedSession | RelayError | None], object]) -> None:
-        """Have the session of a realm, user and device adopted here, if its node is gone. ``done`` gets who held it
-        when that was looked at, None when there is none, or why that is not known."""
+        """Take over the session of a (realm, user, device) if its node is lost.
+
+        ``done`` receives the session with its owner at the time of the lookup, None if there is none, or an error.
+        """
 
 
 class IPresence(Interface):
-    """When users were last here. Who is here now is the core's to know: it follows from the sessions.
+    """Stores when each user was last seen. The core derives who is online now from its sessions.
 
-    Promise: a lost write costs the last seconds before a crash, nothing else. ``done`` as in ``IHistory``.
+    A crash may lose the last few seconds of updates. ``done`` works as in ``IHistory``.
     """
 
     def seen(batch: Sequence[tuple[str, str, int]]) -> None:
-        """Realm, user and Unix time in ms of users whose last session has ended. Written behind, never awaited."""
+        """Record the (realm, user, Unix time in ms) of users whose last session ended. Written in the background."""
 
     def last_seen(realm: str, user: str, done: Callable[[int | RelayError], None]) -> None:
-        """Unix time in ms; 0 for a user who was never here, or is forgotten (``store.users_max``)."""
+        """Look up a user's last-seen Unix time in ms. It is 0 for unknown or evicted users (``store.users_max``)."""

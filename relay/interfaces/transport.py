@@ -16,89 +16,98 @@ if TYPE_CHECKING:
 
 
 class IPeer(Interface):
-    """One live connection as the core sees it: an object beside the Twisted protocol.
+    """The core's handle on one live connection. It is a separate object from the Twisted protocol.
 
-    Promise: frames leave in the order of ``send``; what is sent in one reactor turn leaves in one write where that is
-    possible; nothing is sent after ``close``.
+    Frames are written in the order of ``send``. Those sent in one reactor iteration share a single write where
+    possible. Nothing is sent after ``close``.
 
-    One that has ``fresh``, which is False, and ``freshen()`` is called before the first frame that has a ``key``, a
-    time after which it is worth nothing, or may be dropped: from then on it lets little wait where nothing can be left
-    out.
+    A peer may also have a ``fresh`` attribute and a ``freshen()`` method. If ``fresh`` is False, ``freshen()`` is
+    called before the first frame that has a ``key``, has an expiry or may be dropped. From then on, the peer minimizes
+    the data held in lower-level buffers, where stale frames can no longer be dropped.
     """
 
     transport: str = Attribute("tcp, tls, unix, ws, wss …: the label of the transport.")
     dialect: str = Attribute("The dialect's name.")
-    encoding: int = Attribute("A number that peers share whose ``encode`` makes the same frames.")
-    encode: Callable[[Message], Frame] = Attribute("Makes a message a frame, the same for all peers of the encoding.")
+    encoding: int = Attribute("Identifies the encoding. Peers with the same number can share encoded frames.")
+    encode: Callable[[Message], Frame] = Attribute("Encodes a message as a frame for all peers with this encoding.")
     machine: DialectProtocol | None = Attribute(
-        "The dialect's machine where frames differ from peer to peer, else None."
+        "The dialect's protocol state machine if frames must be encoded per peer, otherwise None."
     )
-    address: str = Attribute("The client's address, without port, also behind a trusted proxy; '' for a Unix socket.")
+    address: str = Attribute("The client's IP address, as reported by a trusted proxy if any; '' for a Unix socket.")
     listener: str = Attribute("The listener's name in the configuration.")
     certificate: str = Attribute("Common name of a verified client certificate, or ''.")
-    key: str = Attribute("Public key that the client proved in the secure channel, base64, or ''.")
-    local: bool = Attribute("True for clients on this machine: ``relay.http.client_address`` says who is.")
+    key: str = Attribute("The base64 public key with which the client authenticated the secure channel, or ''.")
+    local: bool = Attribute("Whether the client is on this host, as determined by ``relay.http.client_address``.")
 
     loose: Callable[[bytes, str | None], bool | None] | None = Attribute(
-        "Where the transport carries frames apart from the session's: sends one that is neither counted nor sent again "
-        "after a resume; of those with the same key only the newest is handed over. False: it is too large to be "
-        "carried so. None: all frames go by send."
+        "Sends a frame unreliably, outside the session's stream: it is not counted or resent after a resume, and only "
+        "the newest frame with a given key is delivered. Returns False if the frame is too large. None if the "
+        "transport has no unreliable channel."
     )
-    apart: int = Attribute("Flags of the messages without seq that go by loose and come so; 0 where loose is None.")
+    apart: int = Attribute("The flags that select unsequenced messages for ``loose``, both ways; 0 if it is None.")
 
     def send(frame: Frame, key: str | None = None, flags: int = 0) -> None:
-        """Queue ``frame``, which ``encode`` has made. ``key``: of those with the same only the newest counts when the
-        peer is slow. ``flags``: those of ``relay.core.sessions.outbox``."""
+        """Queue a frame produced by ``encode``.
+
+        Args:
+            key: Conflation key. If the peer is slow, only the newest frame with this key is sent.
+            flags: Flags from ``relay.core.sessions.outbox``.
+        """
 
     def queued_bytes() -> int:
-        """What waits to be handed to the transport."""
+        """Return the number of bytes waiting to be passed to the transport."""
 
     def unsent() -> int:
-        """Session frames certainly never handed to the transport; 0 while it is there, they may still be written."""
+        """Return the number of session frames that never reached the transport. Always 0 while it is connected."""
 
     def watch(overflowed: Callable[[], None], skip_frame: Callable[[int], Frame]) -> None:
-        """The core's part in the slow-consumer policy: ``overflowed`` is called, once, when the peer must go (in the
-        middle of a ``send``: the core closes it afterwards); ``skip_frame(n)`` makes the frame that stands for ``n``
-        frames left out."""
+        """Install the core's callbacks for the slow-consumer policy.
+
+        Args:
+            overflowed: Called once, during a ``send``, if the peer must be disconnected. The core closes it later.
+            skip_frame: Builds the frame that tells the client how many frames were dropped.
+        """
 
     def challenge(question: Any) -> Awaitable[Any]:
-        """For an authenticator whose proof takes more than the hello: asks the client, gives its answer. Raises
-        ``Unsupported`` where the dialect has no challenges."""
+        """Send an authentication challenge to the client, and return its response.
+
+        Raises ``Unsupported`` if the dialect has no challenges.
+        """
 
     def pause(why: str) -> None:
-        """Stop reading from the peer until ``resume`` was called for every ``why`` given."""
+        """Stop reading from the peer until ``resume`` has been called for every reason (``why``) given."""
 
     def resume(why: str) -> None:
-        """Take one reason for pausing back."""
+        """Remove one reason for pausing. Reading resumes when none is left."""
 
     def close(reason: int, text: str = "") -> None:
-        """Flush, then close the transport; abort it when the peer does not take what is left within a few seconds.
+        """Flush and close the transport. Abort it if the peer does not read the remaining data within a few seconds.
 
-        ``reason`` is a close reason of ``relay.wire.kinds``. The goodbye frame, where the dialect has one, was sent
-        before by the core. ``IConnection.lost`` follows, later, once.
+        ``reason`` is a close reason from ``relay.wire.kinds``. The core has already sent the goodbye frame, if the
+        dialect has one. ``IConnection.lost`` is called once, later.
         """
 
 
 class IConnection(Interface):
-    """What the transport calls, for one peer."""
+    """The core's side of one connection, to which the transport reports events."""
 
-    heard: bool = Attribute("Set to True for a sign of life that is no message; reset by the core.")
+    heard: bool = Attribute("Set by the transport on activity other than a message, and reset by the core.")
 
     def receive(message: Message) -> None:
-        """One decoded message, in the order of arrival. Never raises for what the peer did."""
+        """Handle a decoded message, in arrival order. Never raises because of the peer's input."""
 
     def failed(error: RelayError) -> None:
-        """The dialect met broken input: the core says goodbye and closes the peer."""
+        """Report invalid input. The core sends a goodbye frame and closes the connection."""
 
     def lost(text: str, clean: bool) -> None:
-        """The transport is gone. ``text`` for the log; ``clean``: the peer closed it in an orderly way."""
+        """Report that the connection closed. ``text`` is for the log; ``clean`` is True after an orderly close."""
 
 
 class IAdmission(Interface):
-    """The core's door."""
+    """Admission control: the entry point through which transports pass new connections to the core."""
 
     def admit(address: str, listener: str) -> int:
-        """Before a protocol is built: 0 when a connection from ``address`` may come in, else a close reason."""
+        """Return 0 to accept a connection from ``address``, or a close reason. Called before a protocol is built."""
 
     def connected(peer: IPeer) -> IConnection:
-        """A peer is there: everything it says goes to the returned object. The handshake time-out starts."""
+        """Register a new connection and start its handshake timeout. Return the object that receives its input."""

@@ -1,14 +1,17 @@
-"""The lane: Python decides, compiled code repeats. Optional; without it every frame goes the long way.
+"""The optional C fast path for the most common frames. Without it, Python handles every frame.
 
-===============  =======================================================================================================
-``routes.py``    what is decided once for a name, and what the compiled code asks
-``compiled.py``  the compiled functions, or None; ``check.py`` tells an operator which
-``reading.c``    the loop over the frames of a read
-``calls.c``      pulls and replies
-``tells.c``      pushes and publications
-``links.c``      pushes to and from other nodes
-``batch.c``      what they send, joined for its receivers; ``keeping.c`` keeps it for a resume
-``spread.c``     the loop of ``Hub.deliver``
-``module.c``     where the slots of the core's classes are; ``lane.h`` lists them, and has the rules of all these files
-===============  =======================================================================================================
+Python makes the routing decisions and caches them; the C code applies them to each frame.
+
+    route_cache.py   the cached decisions, and the methods that the C code calls back
+    extension.py     loads the compiled functions, if they are available
+    check.py         a command that reports whether the compiled code is in use
+    read_loop.c      the loop over the frames of one read
+    calls.c          calls and replies
+    publish.c        pushes and publications
+    links.c          pushes to and from other nodes
+    batch.c          batches outgoing frames by receiver
+    resume.c         buffers sent frames for session resumption
+    fanout.c         the delivery loop of ``Hub.deliver``
+    module.c         module setup; finds the slot offsets of the core's classes
+    lane.h           lists those slots, and the rules that all the C files follow
 """

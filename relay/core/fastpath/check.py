@@ -1,4 +1,7 @@
-"""``python -m relay.core.fastpath.check`` says whether this installation uses its compiled code; status 1 if not."""
+"""Reports whether this installation uses the C extensions.
+
+Run it as ``python -m relay.core.fastpath.check``. The exit status is 1 if they are not in use.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from relay.wire import speedups
 
 
 def main() -> None:
-    """Say it."""
+    """Print a confirmation, or exit with an explanation if the C extensions are not in use."""
     if speedups.take is None or not route_cache.COMPILED:
         raise SystemExit(
             "relay runs without compiled code: RELAY_PURE is set, or it was installed without a C compiler or Python.h"

@@ -1,4 +1,7 @@
-"""The functions of ``relay/core/fastpath/module.c``, which says what they do; None as in ``relay.wire.speedups``."""
+"""Loads the functions of the C fast path. They are None if the extension is missing or disabled.
+
+``relay/core/fastpath/module.c`` documents them.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +15,8 @@ VERSION: Final = 4
 _module: Final = compiled("relay.core.fastpath._lane", VERSION)
 prepare: Callable[[dict[str, type]], None] | None = _module and _module.prepare
 run: Callable[..., int] = _module and _module.run
-"""Only for who has a ``Lane``."""
+"""Only call this with a ``FastPath``, which exists only if the extension is loaded."""
 arrive: Callable[..., tuple[int, int]] = _module and _module.arrive
-"""Likewise."""
+"""Like ``run``, this requires a ``FastPath``."""
 spread: Callable[..., tuple[int, int]] | None = _module and _module.spread
 release: Callable[..., int] | None = _module and _module.release

@@ -1,14 +1,13 @@
-"""What the lane is told: once for each name, and where a frame is more than it does by itself.
+"""The Python side of the C fast path: cached routing decisions, and callbacks for the cases that C does not handle.
 
-    read ─▶ compiled.run ─┬─ pull, reply, push to a user, publication; no flags, receivers that take binary frames now
-                          │     ─▶ the same tables and counters ─▶ one write for each receiver
-                          └─ anything else ─▶ Connection.receive
+    read ─▶ extension.run ─┬─ call, reply, push to a user or publication, without flags, to binary receivers
+                           │     ─▶ the same tables and counters as in Python ─▶ one write per receiver
+                           └─ anything else ─▶ Connection.receive
 
-A ``CachedRoute`` holds only what follows from a name and the configuration, and for which permissions it was allowed
-last; neither of those is ever changed, they are replaced. All else is looked at as it is when the frame comes:
-sessions, registrations, members, hooks, witnesses, rates, moves, other nodes. So no part of the core has to tell the
-lane of a change. Considered and not taken: routes that remember their receivers, and are emptied by whoever changes
-something.
+A ``CachedRoute`` holds only what follows from a name and the configuration, plus the last permissions that allowed it.
+Configuration and permissions are immutable and are replaced as a whole. Everything else is read when the frame arrives:
+sessions, registrations, subscribers, hooks, observers, rate limits, migrations and other nodes. The core therefore
+never has to invalidate the cache, as it would if routes also cached their receivers.
 """
 
 from __future__ import annotations
@@ -51,14 +50,21 @@ _NO_FIELDS: Final = Message(kinds.PULL)
 
 
 class CachedRoute:
-    """Of the frames of one kind and name. ``plain``: they may take the lane; ``echo``: their sender gets them, too;
-    ``durable``: they go to a store first. ``direct`` calls the handler ``local``. ``allowed``: the last permissions
-    that allowed all of them."""
+    """The cached routing decision for one frame kind and name.
+
+    Attributes:
+        plain: Whether these frames may use the fast path.
+        echo: Whether the sender also receives its own publications.
+        durable: Whether publications must be stored before delivery.
+        local: The in-process handler for the name, if any.
+        direct: A shortcut that calls ``local``, if it has one.
+        allowed: The last permissions that allowed all frames of this route.
+    """
 
     __slots__ = ("action", "allowed", "direct", "durable", "echo", "local", "name", "plain")
 
     def __init__(self, hub: Hub, kind: int, name: str) -> None:
-        """Raises ``RelayError`` for a name that clients cannot use so."""
+        """Raises ``RelayError`` if clients cannot use ``name``."""
         rule = hub.rule(name)
         self.name = name
         self.action = ACTIONS[kind]
@@ -75,7 +81,7 @@ class CachedRoute:
             self.direct = IDirectProvider(self.local).direct(hub.config.limits.frame_bytes_max)
 
     def permits(self, permissions: Permissions, user: str) -> bool:
-        """Whether who has ``permissions`` may take it; a push to ``user``."""
+        """Return whether ``permissions`` allow this route. For a push, ``user`` is the recipient."""
         rule = permissions.rule(self.action)
         if self.action == "push" and not rule.all:
             return rule.allows_user(user)
@@ -86,8 +92,10 @@ class CachedRoute:
 
 
 class FastPath:
-    """One per node. The compiled code reads its slots and calls its methods; until ``rest``, they change nothing that
-    it has looked at."""
+    """A node's fast path state. The C code reads its slots and calls its methods.
+
+    The methods defined before ``rest`` must not change anything that the C code has already read.
+    """
 
     __slots__ = (
         "_router", "asked_bytes_max", "calls_max", "config", "held", "hub", "kept_bytes_max", "report_bytes",
@@ -104,7 +112,7 @@ class FastPath:
         self.refresh()
 
     def refresh(self) -> None:
-        """The hub has another configuration."""
+        """Drop the cached routes and reread the limits after a configuration change."""
         config = self.config = self.hub.config
         self.routes: dict[bytes, CachedRoute] = {}
         self.calls_max = config.limits.pending_pulls_max
@@ -113,7 +121,10 @@ class FastPath:
         self.report_bytes = config.timing.resume_ack_bytes
 
     def learn(self, key: bytes) -> CachedRoute | None:
-        """The route of a kind, the first byte of ``key``, and a name, the others; None: the long way refuses it."""
+        """Create and cache the route for ``key``: a kind byte followed by a name.
+
+        Returns None if the name is invalid, leaving the slow path to reject the frame.
+        """
         try:
             route = CachedRoute(self.hub, key[0], key[1:].decode())
         except (UnicodeDecodeError, errors.RelayError):
@@ -124,7 +135,7 @@ class FastPath:
         return route
 
     def members(self, session: Session, route: CachedRoute) -> Iterable[Session] | None:
-        """Who gets what ``session`` publishes now; None where somebody has to look at each publication."""
+        """Return the receivers of a publication, or None if hooks, filters or shared subscriptions need Python."""
         hub, realm = self.hub, session.realm
         if hub.grouped or hub.hooks.before_publish is not None:
             return None
@@ -135,32 +146,32 @@ class FastPath:
         return receivers(realm, route.name) or _NOBODY
 
     def is_elsewhere(self, session: Session, user: str) -> bool:
-        """Whether other nodes have to be told of a push to ``user``."""
+        """Return whether ``user`` has sessions on other nodes, to which a push must be forwarded."""
         elsewhere = self.hub.elsewhere
         return elsewhere is not None and elsewhere.find(session.realm.name, Target(USER, user)) != 0
 
     def choose(self, procedure: Procedure) -> Registration | None:
-        """Whose turn it is among several providers."""
+        """Choose one of a procedure's providers according to its policy."""
         return choose(procedure, _NO_FIELDS, self._router.procedures.random)
 
     def watch(self, pending: RoutedCall, deadline_ms: int) -> None:
-        """Put a pull on the wheel."""
+        """Start the deadline timer of a call."""
         self.hub.wheel.add(pending, self._deadline_s(deadline_ms))
 
     def rest(self, message: Message, others: dict[Session, None]) -> int:
-        """Deliver what others have got already to those who need a closer look; how many it reached."""
+        """Deliver ``message`` to the receivers that the C code skipped, and return how many it reached."""
         try:
             return self.hub.deliver_accepted(message, others, None, None)
-        except Exception:  # noqa: BLE001 - our mistake: one message fails, those behind it in the batch go on
+        except Exception:  # noqa: BLE001 - a bug in one delivery must not block the rest of the batch
             log.failure("delivering to {name} has failed", name=message.name)
             return 0
 
     def store(self, session: Session, route: CachedRoute, frames: list[bytes], seqs: list[int]) -> None:
-        """Go on with publications to a durable channel; ``frames``: their events."""
+        """Store publications to a durable channel. ``frames`` are their encoded events."""
         publish_batch.publish(self._router, session, route.name, frames, seqs)
 
     def answer(self, session: Session, seq: int, addressed: int, reached: int) -> None:
-        """The reply to a push, or with nobody ``addressed`` to a publication."""
+        """Acknowledge a push or, if ``addressed`` is 0, a publication."""
         fields = {kinds.ADDRESSED: addressed, kinds.REACHED: reached} if addressed else {kinds.REACHED: reached}
         self.hub.answer(session, seq, fields)
 
@@ -174,7 +185,7 @@ class FastPath:
         body: bytes,
         deadline_ms: int,
     ) -> None:
-        """Go on with a pull whose provider is ``chosen``, and needs a closer look."""
+        """Finish routing a call in Python after the C code has chosen its provider."""
         fields = None if deadline_ms == NO_DEADLINE else {kinds.DEADLINE_MS: deadline_ms}
         message = Message(kinds.PULL, route.name, body, codec, 0, seq, fields)
         try:
@@ -187,7 +198,7 @@ class FastPath:
         codec: int,
         body: bytes, deadline_ms: int,
     ) -> None:  # fmt: skip
-        """Go on with a pull whose handler was called; ``result``: as ``IDirectProvider.direct`` says."""
+        """Finish a call to a local handler. ``result`` is the return value of its ``direct`` shortcut."""
         answer = HandlerCall(self.hub, session, seq)
         if isinstance(result, bytes):
             answer.reply(result, kinds.RAW)
@@ -204,7 +215,7 @@ class FastPath:
 
 
 def lane_of(hub: Hub, router: Router) -> FastPath | None:
-    """The lane of a node; None without compiled code."""
+    """Create a node's ``FastPath``, or return None if the C extension is not available."""
     return FastPath(hub, router) if COMPILED else None
 
 

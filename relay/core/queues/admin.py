@@ -1,17 +1,14 @@
-"""Looking after queues: the kind ``queue``, whose body says what is wanted.
+"""Queue administration: handles frames of kind ``queue``, whose body names an operation.
 
-==========  =====================  ===================================================================================
-op          further keys           reply
-==========  =====================  ===================================================================================
-info                               numbers of the queue
-peek        after, limit           the messages that wait, by number; nothing changes for them
-dead        after, limit           the dead ones, with the reason
-requeue     offsets (none: all)    dead ones wait again, with deliveries 0
-remove      offsets (none: all)    dead ones are removed
-purge                              all that wait, delivered ones too, are removed
-pause       -                      nothing is delivered from now on, also after a restart of the node
-resume      -                      the opposite
-==========  =====================  ===================================================================================
+    op        other keys              effect
+    info                              returns the queue's statistics
+    peek      after, limit            lists waiting messages in order, without consuming them
+    dead      after, limit            lists dead letters with their reasons
+    requeue   offsets (default all)   requeues dead letters and resets their delivery counts
+    remove    offsets (default all)   deletes dead letters
+    purge                             deletes all waiting messages, including leased ones
+    pause                             stops delivery; this survives a restart
+    resume                            restarts delivery
 """
 
 from __future__ import annotations
@@ -37,14 +34,14 @@ if TYPE_CHECKING:
 
 PEEK_DEFAULT: Final = 20
 NUMBER_MAX: Final = (1 << 63) - 1
-"""A cluster cannot read a command with a larger one, and all of the node's that follow would wait behind it."""
+"""A cluster could not decode a command with a larger number, which would block all later commands from this node."""
 CHUNK: Final = 500
 CHUNK_BYTES: Final = 8_388_608
-"""Dead messages that are requeued or removed in one step, about; a step is one batch of the store."""
+"""Approximate size of the dead letters that are requeued or removed in one store batch."""
 
 
 class QueueCommand(msgspec.Struct, frozen=True):
-    """Body of the kind ``queue``. ``after``: numbers over this one."""
+    """The body of a ``queue`` frame. ``after`` is an exclusive lower bound on message numbers."""
 
     op: str
     after: int = 0
@@ -53,7 +50,7 @@ class QueueCommand(msgspec.Struct, frozen=True):
 
 
 class QueueAdmin:
-    """The router's part for looking after queues."""
+    """Runs the operations that inspect, pause and purge queues and manage dead letters."""
 
     def __init__(self, hub: Hub, desk: QueueRegistry) -> None:
         self._hub = hub
@@ -70,7 +67,7 @@ class QueueAdmin:
         }
 
     def carry_out(self, session: Session, message: Message, name: str) -> None:
-        """One command for the queue of the stored name ``name``."""
+        """Run the command in ``message`` on the queue whose stored name is ``name``."""
         command = read(message, QueueCommand)
         op = self._ops.get(command.op)
         if op is None:
@@ -93,7 +90,7 @@ class QueueAdmin:
     def _info(self, session: Session, message: Message, name: str, command: QueueCommand) -> None:
         queue = self._desk.find(session.realm.name, name)
         if queue is None:
-            # Nothing waits and nobody is interested: the same numbers as of an empty one, which is not made for this.
+            # The queue is empty and has no consumers. Use an unregistered Queue to report its statistics.
             queue = Queue(self._desk, session.realm.name, name, self._desk.rule(name))
         leased, retrying, ready = queue.numbers()
         self._reply(session, message, {
@@ -126,7 +123,7 @@ class QueueAdmin:
 
     def _purge(self, session: Session, message: Message, name: str, command: QueueCommand) -> None:
         desk = self._desk
-        desk.flush()  # what came before it is purged, too
+        desk.flush()  # so that messages enqueued before the purge are purged too
 
         def purged(count: int | errors.RelayError) -> None:
             if isinstance(count, errors.RelayError):
@@ -155,7 +152,7 @@ class QueueAdmin:
 
         self._desk.store.pause(session.realm.name, name, paused, kept)
 
-    # --- dead messages --------------------------------------------------------------------------------------------
+    # --- dead letters -------------------------------------------------------------------------------------------------
 
     def _requeue(self, session: Session, message: Message, name: str, command: QueueCommand) -> None:
         queue = self._desk.find(session.realm.name, name)
@@ -178,7 +175,7 @@ class QueueAdmin:
 
 
 class _Dead:
-    """Changes dead messages, a chunk at a time. ``changed``: how many there were."""
+    """Requeues or removes dead letters in chunks, and counts them in ``changed``."""
 
     def __init__(self, desk: QueueRegistry, queue: Queue, action: int) -> None:
         self._desk = desk
@@ -187,7 +184,7 @@ class _Dead:
         self.changed = 0
 
     def change(self, offsets: Sequence[int], finished: Callable[[errors.RelayError | None], None]) -> None:
-        """Those with these numbers; numbers that no dead message has are left out."""
+        """Apply the action to the dead letters with these numbers, ignoring numbers that do not exist."""
         queue, revive = self._queue, self._action == REVIVED
 
         def settled(batch: Sequence[QueueSettlement]) -> None:
@@ -209,7 +206,7 @@ class _Dead:
         )
 
     def change_all(self, finished: Callable[[errors.RelayError | None], None]) -> None:
-        """All that are dead now."""
+        """Apply the action to all dead letters."""
         queue = self._queue
 
         def loaded(items: Sequence[QueueItem] | errors.RelayError) -> None:
@@ -225,7 +222,7 @@ class _Dead:
             if error is not None or self.changed == before:
                 finished(error)
             else:
-                # Not from here: a store in memory would call ever deeper.
+                # Scheduled, not called directly: a memory store completes synchronously and would recurse.
                 self._desk.wheel.after(0.0, step)
 
         def step() -> None:
@@ -235,7 +232,7 @@ class _Dead:
 
 
 def _described(item: QueueItem) -> dict[str, Any]:
-    """A stored message for people and programs; the body as text, JSON or base64."""
+    """Describe a stored message as a JSON-compatible dictionary, with its body in base64."""
     found: dict[str, Any] = {
         "offset": item.number, "accepted_at": item.at_ms, "priority": item.priority, "deliveries": item.deliveries,
     }  # fmt: skip

@@ -1,8 +1,8 @@
-"""Who takes messages from a queue: a session, or a part of this node.
+"""Queue consumers: client sessions, and the node's own services.
 
-A consumer may hold ``credits`` messages unsettled. Each delivery is held until it was acknowledged or refused; what was
-held too long, and was given to somebody else, still counts until its holder speaks of it: one that hangs is not fed
-with ever more messages.
+A consumer may hold up to ``credits`` unsettled messages (its prefetch limit). A message whose lease has expired still
+counts against that limit until the consumer acks or nacks it, even if it was redelivered elsewhere. This stops a hung
+consumer from receiving more and more messages.
 """
 
 from __future__ import annotations
@@ -24,8 +24,12 @@ if TYPE_CHECKING:
 
 
 class Consumer:
-    """``held``: numbers of the messages that it holds; the entry while the lease runs, None when that is over.
-    ``held_bytes``: of those whose lease runs."""
+    """Base class for consumers. Tracks credits and held messages.
+
+    Attributes:
+        held: Maps each held message's number to its entry, or to None once its lease has expired.
+        held_bytes: The total size of the messages with active leases.
+    """
 
     __slots__ = ("claimed", "credits", "cut", "held", "held_bytes", "lease_s", "queue", "ringed", "stopped")
 
@@ -36,16 +40,16 @@ class Consumer:
         self.held: dict[int, WindowEntry | None] = {}
         self.held_bytes = 0
         self.claimed: set[int] | None = None
-        """Messages whose acknowledgement counts, whoever has them now: see ``claims``."""
+        """Messages that it may acknowledge even if another consumer now holds them. See ``cluster.claims``."""
         self.ringed = False
-        """It is in its queue's ring of those that wait for messages."""
+        """Whether it is in the queue's round-robin ring of consumers waiting for messages."""
         self.stopped = False
-        """No more messages; what it holds it may still acknowledge."""
+        """Whether it has stopped taking new messages. It may still settle those that it holds."""
         self.cut = False
-        """Its connection was closed without a goodbye, and it is not back."""
+        """Whether its connection closed without a goodbye frame and has not been resumed."""
 
     def wants(self) -> bool:
-        """Whether a message may be delivered to it now."""
+        """Return whether the consumer can take another message now."""
         return (
             len(self.held) < self.credits
             and self.held_bytes < self.queue.rule.held_bytes_max
@@ -54,18 +58,18 @@ class Consumer:
         )
 
     def hold(self, entry: WindowEntry) -> None:
-        """A message is delivered to it."""
+        """Record the delivery of a message."""
         self.held[entry.number] = entry
         self.held_bytes += entry.size
 
     def lose(self, entry: WindowEntry) -> None:
-        """A message is not its own any more, though it has not said anything; does nothing when it has."""
+        """End the lease on a message, which still uses a credit. Does nothing if the consumer has settled it."""
         if self.held.get(entry.number) is entry:
             self.held[entry.number] = None
             self.held_bytes -= entry.size
 
     def drop(self, number: int) -> bool:
-        """It speaks of a message; False when it never got it."""
+        """Release a message that the consumer has acked or nacked. Return False if it does not hold it."""
         if number not in self.held:
             return False
         entry = self.held.pop(number)
@@ -74,20 +78,20 @@ class Consumer:
         return True
 
     def forgive(self) -> None:
-        """What it held for too long counts no more."""
+        """Free the credits used by messages whose leases have expired."""
         self.held = {number: entry for number, entry in self.held.items() if entry is not None}
 
     def here(self) -> bool:
-        """Whether it can be reached."""
+        """Return whether the consumer is reachable."""
         return True
 
     def deliver(self, entry: WindowEntry) -> None:
-        """Hand a message over. Raises ``RelayError`` when it cannot ever be delivered to this one."""
+        """Deliver a message. Raises ``RelayError`` if it can never be delivered to this consumer."""
         raise NotImplementedError
 
 
 class SessionConsumer(Consumer):
-    """``name``: the queue as the session calls it."""
+    """A consumer that delivers to a client session. ``name`` is the queue name that the session uses."""
 
     __slots__ = ("name", "request", "session")
 
@@ -96,14 +100,14 @@ class SessionConsumer(Consumer):
         self.session = session
         self.name = name
         self.request: Message | None = None
-        """Its consume, while the answer waits for the messages that it has claimed."""
+        """The consume request, while its reply waits for the claimed messages to load."""
 
     def here(self) -> bool:
-        """A session that waits to be resumed gets nothing new."""
+        """Return False while the session is disconnected and waiting to be resumed."""
         return self.session.peer is not None
 
     def deliver(self, entry: WindowEntry) -> None:
-        """As a push, with what it needs to acknowledge it."""
+        """Send the message as a push, with the fields that the client needs to acknowledge it."""
         stored = decode_frame(entry.frame)
         fields = stored.fields
         if fields is None:
@@ -120,8 +124,12 @@ class SessionConsumer(Consumer):
 
 
 class Delivery(msgspec.Struct, frozen=True):
-    """One message for a part of this node. ``deliveries``: how often it was delivered, this time included; ``at_ms``:
-    when it was put."""
+    """A message delivered to a ``LocalConsumer``.
+
+    Attributes:
+        deliveries: The number of delivery attempts, including this one.
+        at_ms: When the message was enqueued.
+    """
 
     number: int
     message: Message
@@ -130,9 +138,10 @@ class Delivery(msgspec.Struct, frozen=True):
 
 
 class LocalConsumer(Consumer):
-    """A part of this node. ``take(delivery)`` is called for each message, in the reactor's thread, and returns soon.
+    """A consumer inside the node, which passes each message to ``take(delivery)``.
 
-    Every message is settled by ``ack`` or ``nack``, then or later; else its lease ends and it comes again.
+    ``take`` runs in the reactor thread and must return promptly. Settle each message with ``ack`` or ``nack``, then or
+    later. Otherwise its lease expires and it is redelivered.
     """
 
     __slots__ = ("_take",)
@@ -142,30 +151,33 @@ class LocalConsumer(Consumer):
         self._take = take
 
     def deliver(self, entry: WindowEntry) -> None:
-        """Call ``take``."""
+        """Pass the message to the ``take`` callback."""
         self._take(Delivery(entry.number, decode_frame(entry.frame), entry.deliveries, entry.at_ms))
 
     def ack(self, number: int, done: Callable[[errors.RelayError | None], None] | None = None) -> None:
-        """It is done with. ``done`` hears when the store has it. Raises ``NotFound`` when somebody else has it."""
+        """Acknowledge a message. ``done`` is called once that is stored. Raises ``NotFound`` if it is not held."""
         self.queue.desk.outcomes.ack(self, number, done)
         self.queue.run()
 
     def nack(self, number: int, delay_s: float | None = None, *, dead: bool = False, reason: str = "") -> None:
-        """Not done: again after ``delay_s`` (None: the queue's back-off), or with ``dead`` never. Raises as ``ack``."""
+        """Retry a message after ``delay_s`` (by default the queue's backoff), or dead-letter it with ``dead``.
+
+        Raises ``NotFound`` if it is not held.
+        """
         self.queue.desk.outcomes.nack(self, number, delay_s, dead, reason or "refused")
         self.queue.run()
 
     def release(self, number: int, delay_s: float = 0.0) -> None:
-        """It was not looked at: again after ``delay_s``, and this delivery does not count. Raises as ``ack``."""
+        """Requeue a message after ``delay_s`` without counting the delivery. Raises ``NotFound`` if it is not held."""
         self.queue.desk.outcomes.release(self, number, delay_s)
         self.queue.run()
 
     def credit(self, more: int) -> None:
-        """Hold so many messages more (or fewer)."""
+        """Add ``more`` credits, or remove some if it is negative."""
         self.credits += more
         self.queue.join(self)
         self.queue.run()
 
     def close(self) -> None:
-        """No more messages; those that are held go back."""
+        """Stop consuming, and requeue the held messages."""
         self.queue.leave(self, "its consumer has ended")

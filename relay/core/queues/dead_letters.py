@@ -1,4 +1,4 @@
-"""Dead letters: what is published of messages that a queue has given up, and where."""
+"""Publishes messages that could not be processed to their queue's dead-letter channel."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Publish = Callable[[str, Message], object]
 
 
 class DeadLetters:
-    """One per node. ``publish(realm, message)`` publishes on a channel."""
+    """Counts dead letters, and publishes them with ``publish(realm, message)``."""
 
     def __init__(self, hub: Hub, publish: Publish) -> None:
         self._hub = hub
@@ -34,7 +34,7 @@ class DeadLetters:
         self.publish = publish
 
     def tell(self, queue: Queue, entry: WindowEntry, reason: str) -> None:
-        """A message is dead: tell the rule's channel."""
+        """Count a dead letter, and publish it if the queue's rule names a dead-letter channel."""
         self._hub.metrics.queue_dead += 1
         queue.counts.dead += 1
         channel = queue.rule.dead_letter
@@ -45,7 +45,7 @@ class DeadLetters:
             try:
                 told = self.publish(queue.realm, self._hub.check_made(letter))
             except errors.LimitExceeded:
-                # Its own metadata leaves no room for ours.
+                # The message's own metadata plus ours exceeds the limit, so send only ours.
                 letter = dead_letter(channel, queue.name, entry, reason, own=False)
                 told = self.publish(queue.realm, self._hub.check_made(letter))
         except errors.RelayError as error:
@@ -63,8 +63,10 @@ class DeadLetters:
 
 
 def dead_letter(channel: str, queue: str, entry: WindowEntry, reason: str, own: bool = True) -> Message:
-    """What is published of a dead message: its body, and in the metadata where it was and why it died, beside its
-    ``own``."""
+    """Build the publication for a dead letter: its body, with its origin and ``reason`` as ``dead.*`` metadata.
+
+    With ``own``, the message's original metadata is included too.
+    """
     try:
         stored = decode_frame(entry.frame)
     except errors.RemoteProtocolError:

@@ -1,10 +1,10 @@
-"""Putting messages into queues: which queue a push goes to, and what is stored of it.
+"""Enqueues pushes: chooses the queue and builds the record to store.
 
-    push, target queue               ──▶ that queue
-    push, target user, level 1 or 2  ──▶ the user's inbox
-    push, target user, no level      ──▶ the inbox when the rule of the push's name says so (``pushes:``)
+    push to a queue                 ──▶ that queue
+    push to a user, level 1 or 2    ──▶ the user's inbox
+    push to a user, no level        ──▶ the inbox, if the ``pushes`` rule for the message's name requires it
 
-The answer comes when the store has it: ``offset`` is its number there.
+The reply is sent once the message is stored. Its ``offset`` is the message's number in the queue.
 """
 
 from __future__ import annotations
@@ -38,16 +38,16 @@ EXACTLY_ONCE: Final = 2
 
 TIME_MS_MAX: Final = 2**53 - 1
 PUSHES_KNOWN_MAX: Final = 10_000
-"""Names of pushes whose rule is remembered."""
+"""Maximum number of push names whose inbox policy is cached."""
 
 
 def inbox_of(user: str) -> str:
-    """The stored name of a user's inbox. The rest after the prefix is the user as it is: no two are the same."""
+    """Return the stored name of a user's inbox. The user name is appended unchanged, so names cannot collide."""
     return f"{INBOX}.{user}"
 
 
 class EnqueueHandler:
-    """The router's part for pushes that are stored. ``behind`` hears what is on its way."""
+    """Stores pushes in queues, and reports pending writes to the frame sequencer (``behind``)."""
 
     def __init__(self, hub: Hub, desk: QueueRegistry, behind: FrameSequencer) -> None:
         self._hub = hub
@@ -57,10 +57,12 @@ class EnqueueHandler:
         self._behind = behind
 
     def wanted(self, session: Session, message: Message) -> str | None:
-        """The stored name of the queue that a push belongs in, or None. Raises ``BadBody``, ``BadName``, ``Denied``,
-        ``Unsupported``."""
+        """Return the stored name of the queue for a push, or None if it should not be queued.
+
+        Raises ``BadBody``, ``BadName``, ``Denied`` or ``Unsupported``.
+        """
         fields = message.fields
-        # Fast path: no target at all, which is a procedure's name.
+        # Fast path: a push without a target goes to a procedure.
         if fields is None:
             return None
         queue = fields.get(kinds.QUEUE)
@@ -95,7 +97,7 @@ class EnqueueHandler:
         return inbox_of(user)
 
     def _by_rule(self, session: Session, name: str, user: str) -> bool:
-        """Whether the rule of a push's name asks for the inbox now."""
+        """Return whether the ``pushes`` rule for ``name`` sends this push to the user's inbox."""
         config = self._hub.config
         if config is not self._config or len(self._policies) >= PUSHES_KNOWN_MAX:
             self._config = config
@@ -112,7 +114,7 @@ class EnqueueHandler:
         return policy == "always"
 
     def put(self, session: Session, message: Message, name: str) -> None:
-        """Store a push of a session; the answer follows."""
+        """Enqueue a session's push, and reply once it is stored."""
         seq = message.seq
         hub = self._hub
 
@@ -123,7 +125,7 @@ class EnqueueHandler:
                 hub.answer(session, seq, {kinds.OFFSET: put.number, **({kinds.REPEATED: True} if put.repeated else {})})
             self._behind.end(session)
 
-        # Two users may have the same key; a user's sessions share theirs.
+        # Idempotency keys are scoped to the user, and shared by that user's sessions.
         key = message.get(kinds.IDEMPOTENCY_KEY, "")
         check_key(key)
         key = f"{session.user}\n{key}" if key else ""
@@ -135,8 +137,11 @@ class EnqueueHandler:
         done: Callable[[QueuePut], None],
         key_s: float = 0.0, by: Session | None = None,
     ) -> None:  # fmt: skip
-        """Put ``message`` into the queue of that stored name. ``done(put)`` says how it went. Raises ``BadBody``,
-        ``BadName``, ``LimitExceeded``, ``Full``, ``Unsupported``: then nothing was stored."""
+        """Store ``message`` in the queue with stored name ``name``, and call ``done(put)`` with the result.
+
+        Raises ``BadBody``, ``BadName``, ``LimitExceeded``, ``Full`` or ``Unsupported``, in which case nothing is
+        stored.
+        """
         hub = self._hub
         hub.rule(message.name)
         told = Message(

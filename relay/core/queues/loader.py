@@ -1,11 +1,11 @@
-"""How the windows of queues are filled from the store.
+"""Loads messages from the store into the queues' in-memory windows.
 
-    room in the window ──▶ load after the cursor ──▶ offered, one by one ──▶ again, until there is no room or no more
-    delayed, retrying  ──▶ a deadline on the wheel
-    passed over        ──▶ one alarm, for the first of them
+    space in the window ──▶ load after the cursor ──▶ offer each message ──▶ repeat until full or caught up
+    delayed or retrying ──▶ one timer per message
+    skipped             ──▶ one timer per queue, for the earliest
 
-One read is under way at a time. What is stored meanwhile and not taken is noticed (``QueueWindow.missed``): the end of
-the read is not the end of the queue then.
+Each queue has at most one read in progress. If a message is stored during the read but not added to the window,
+``QueueWindow.missed`` is set, so that the end of the read is not mistaken for the end of the queue.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.core.queue_reading")
 
 TIMER_S_MAX: Final = 86_400.0
-"""Deadlines further away are looked at once a day."""
+"""The longest timer. Later deadlines are rechecked once a day."""
 
 
 class QueueLoader:
-    """See the module. One for all queues of a node."""
+    """Fills the windows of all of a node's queues, and sets the timers for delayed messages."""
 
     __slots__ = ("_desk",)
 
@@ -42,7 +42,7 @@ class QueueLoader:
         self._desk = desk
 
     def offer(self, window: QueueWindow, entry: WindowEntry, now_ms: int) -> None:
-        """Put a message into the window of its queue, or pass it over."""
+        """Offer a message to its queue's window, then apply any claim on it and set its timer."""
         window.offer(entry, now_ms)
         if entry.queue.claims:
             consumer = entry.queue.claims.pop(entry.number, None)
@@ -53,11 +53,11 @@ class QueueLoader:
         self._set_alarm(entry.queue, window, now_ms)
 
     def set_timer(self, entry: WindowEntry, now_ms: int) -> None:
-        """Look at a message again when it is due."""
+        """Set a timer for when a message is due."""
         self._desk.wheel.add(entry, min(max(entry.due_ms - now_ms, 0) / 1000, TIMER_S_MAX))
 
     def _set_alarm(self, queue: Queue, window: QueueWindow, now_ms: int) -> None:
-        """Wake up for what was passed over."""
+        """Set a timer for the earliest delayed message that the window skipped."""
         due_ms = window.passed_due
         if due_ms and (queue.alarm is None or due_ms < queue.alarm_due):
             if queue.alarm is not None:
@@ -77,8 +77,10 @@ class QueueLoader:
                 self._set_alarm(queue, window, self._desk.now_ms())
 
     def clock_set(self, queue: Queue, by_ms: int) -> None:
-        """The machine's clock was set forward by ``by_ms``: a back-off lasts as long as before, ``deliver_at`` is a
-        time of the new clock."""
+        """Adjust timers after the system clock jumps by ``by_ms``.
+
+        Retry backoffs keep their duration, while ``deliver_at`` times follow the new clock.
+        """
         window = queue.window
         if window is None:
             return
@@ -92,7 +94,7 @@ class QueueLoader:
         self._set_alarm(queue, window, now_ms)
 
     def read(self, queue: Queue) -> bool:
-        """Ask the store for more when there is too little; True when it is here already."""
+        """Start loading more messages if the window needs them. Return True if the read completed synchronously."""
         window = queue.window
         if window is None or queue.reading or not queue.consumers or queue.paused:
             return False
@@ -101,7 +103,7 @@ class QueueLoader:
             return False
         limit = queue.chunk(queue.rule.window_bytes, limit)
         if self._desk.crowded(queue):
-            # One at a time, as they are done with, so that every queue goes on.
+            # Memory is short: load one message at a time, so that every queue still makes progress.
             if window.entries:
                 return False
             limit = 1
@@ -119,8 +121,8 @@ class QueueLoader:
             self._desk.wheel.after(READ_AGAIN_S, partial(_read_again, queue))
             return
         queue.reading = False
-        # When the cursor was put back meanwhile, something before these is wanted first, of the same key perhaps: they
-        # are read again behind it.
+        # If the cursor was rewound during the read, earlier messages (perhaps with the same ordering key) must come
+        # first. Discard these; they will be reloaded.
         if window is queue.window and window.cursor != after:
             window.stale.clear()
         elif window is queue.window:
@@ -139,7 +141,7 @@ class QueueLoader:
         queue.run()
 
     def _recount(self, queue: Queue, window: QueueWindow) -> None:
-        """All that waits is in memory: what has expired in the store meanwhile does not count any more."""
+        """Correct the counts for messages that expired in the store, if all waiting messages are now in memory."""
         known = len(window.entries) + len(window.gone)
         if not window.passed_from and not window.passed_keys and known < queue.waiting:
             self._desk.metrics.queue_expired += queue.waiting - known

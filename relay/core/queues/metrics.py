@@ -1,7 +1,8 @@
-"""What is counted of single queues, for ``/metrics``: of as many as ``queue_limits.metrics_max``, the others together.
+"""Per-queue counters for ``/metrics``.
 
-A queue keeps its line as long as the node runs, also when it is empty, so that a graph does not break off. Users'
-inboxes and what webhooks keep have one line each together: nobody has a graph for each user.
+Up to ``queue_limits.metrics_max`` queues have their own series, and the rest share one. A series lasts as long as the
+node runs, even if its queue is empty, so that graphs have no gaps. All user inboxes share one series, as do all webhook
+queues.
 """
 
 from __future__ import annotations
@@ -12,13 +13,13 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
 
 EVENTS: Final = ("put", "delivered", "acked", "returned", "dead", "expired")
-"""Messages that came in, deliveries, those acknowledged, those without success, given up, out of time."""
+"""The counted events: enqueued, delivered, acknowledged, returned for retry, dead-lettered and expired."""
 OTHERS: Final = "(others)"
-"""No name has a bracket at its beginning and end by chance."""
+"""The label for queues beyond the limit. The parentheses make a clash with a real name unlikely."""
 
 
 class Counts:
-    """Of one queue, or of several together."""
+    """The event counters of one queue, or of several that share a label."""
 
     __slots__ = EVENTS
 
@@ -27,14 +28,14 @@ class Counts:
 
 
 class QueueCounts:
-    """One per node. ``lines``: by realm and label."""
+    """A node's queue counters. ``lines`` maps (realm, label) to ``Counts``."""
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
         self.lines: dict[tuple[str, str], Counts] = {}
 
     def label(self, realm: str, name: str) -> tuple[str, str]:
-        """Where the queue of that stored name is counted; a further line is made while there may be one."""
+        """Return the (realm, label) under which to count the queue with this stored name."""
         if name.startswith("$"):
             name = name.partition(".")[0]
         if (realm, name) not in self.lines and len(self.lines) >= self._hub.config.queue_limits.metrics_max:
@@ -42,7 +43,7 @@ class QueueCounts:
         return realm, name
 
     def of(self, realm: str, name: str) -> Counts:
-        """The counters of that queue."""
+        """Return a queue's counters, creating them if needed."""
         label = self.label(realm, name)
         counts = self.lines.get(label)
         if counts is None:

@@ -1,4 +1,4 @@
-"""Queues that a session consumes, when it goes on at another node: it keeps what it holds."""
+"""Migrates a session's queue consumers to another node without losing their leases."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class ConsumerRecord(msgspec.Struct, frozen=True):
-    """A queue by its stored name, with the client's request and the messages that it holds."""
+    """A migrating consumer: its queue's stored name, its encoded consume request and the messages that it holds."""
 
     queue: str
     request: bytes
@@ -26,7 +26,7 @@ class ConsumerRecord(msgspec.Struct, frozen=True):
 
 
 def hand_over(clients: QueueProxy, session: Session) -> tuple[ConsumerRecord, ...]:
-    """It consumes here no more; the nodes that lead its queues hear of it from its new one."""
+    """Detach and return a session's consumers. Its new node will register them with the queues' leaders."""
     found = clients.sessions.pop(session, {}).values()
     for each in found:
         each.moved = True
@@ -37,7 +37,7 @@ def hand_over(clients: QueueProxy, session: Session) -> tuple[ConsumerRecord, ..
 
 
 def take_over(clients: QueueProxy, session: Session, consumed: Iterable[ConsumerRecord]) -> None:
-    """It consumes from here on."""
+    """Restore a migrated session's consumers, and register them with the queues' leaders."""
     for each in consumed:
         request = decode_frame(each.request)
         consuming = RemoteConsumer(session, each.queue, request)

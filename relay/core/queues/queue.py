@@ -1,14 +1,13 @@
-"""One queue: what waits in it, who takes from it, and who is next.
+"""A single work queue and its delivery loop.
 
-    stored ──▶ window ──run──▶ leased to a consumer ─┬─ ack ───────────────▶ settled, removed
-                 ▲                                   ├─ nack, lease over, ─▶ retry after a back-off
+    stored ──▶ window ──run──▶ leased to a consumer ─┬─ ack ──────────────────▶ settled and deleted
+                 ▲                                   ├─ nack, lease expired, ─▶ retried after a backoff
                  └──────────── due ──────────────────┤  consumer gone
-                                                     └─ deliveries_max ────▶ dead, with the reason
+                                                     └─ deliveries_max ───────▶ dead letter, with a reason
 
-A queue without consumers is a few numbers; its window is made when the first comes, and dropped when the last is gone
-and nothing of it is on its way to the store. What becomes of deliveries is decided by ``outcomes``, what is read of
-the store by ``reading``. ``waiting`` and ``bytes`` follow the store: messages that it holds and that are neither
-settled nor dead.
+A queue without consumers holds only counters. Its window is created for the first consumer, and dropped once the last
+has left and no store operation is pending. ``settlement`` handles the results of deliveries, and ``loader`` reads from
+the store.
 """
 
 from __future__ import annotations
@@ -34,7 +33,13 @@ log = Logger(namespace="relay.core.queue")
 
 
 class Queue:
-    """See the module. ``desk`` is what the queues of a node share: store, clock, counters, rules."""
+    """Delivers one queue's messages to its consumers in round-robin order.
+
+    Attributes:
+        desk: The ``QueueRegistry``, which provides the store, clock, counters and rules.
+        waiting: The number of stored messages that are neither settled nor dead.
+        bytes: The size of the stored messages.
+    """
 
     __slots__ = (
         "_ring", "_running", "alarm", "alarm_due", "bytes", "claims", "consumers", "counts", "dead", "desk", "name",
@@ -52,34 +57,35 @@ class Queue:
         self.bytes = 0
         self.paused = False
         self.waits = False
-        """Nothing is delivered yet: another node led it, and consumers say what they hold."""
+        """Whether delivery is suspended after a leader change, while consumers send their claims."""
         self.claims: dict[int, Consumer] | None = None
-        """Messages that are held since then and were not read yet."""
+        """Claimed messages that have not been loaded yet, by number."""
         self.putting = 0
-        """Puts on their way to the store; likewise their bytes, and settlements."""
+        """The number of puts being written to the store. ``putting_bytes`` and ``settling`` also count pending writes.
+        """
         self.putting_bytes = 0
         self.settling = 0
         self.consumers: dict[Consumer, None] | None = None
         self.window: QueueWindow | None = None
         self.reading = False
-        """The store was asked for more."""
+        """Whether a store read is in progress."""
         self.alarm: TimerCall | None = None
-        """For what was passed over in the store, at ``alarm_due``."""
+        """The timer for the earliest skipped delayed message, which is due at ``alarm_due``."""
         self.alarm_due = 0
         self._ring: deque[Consumer] | None = None
         self._running = False
 
     def chunk(self, size: int, most: int) -> int:
-        """How many messages of this queue have about ``size`` bytes, judging by their average: 1 to ``most``."""
+        """Estimate how many messages fit in ``size`` bytes, from their average size. The result is 1 to ``most``."""
         messages = self.waiting + self.dead
         if messages <= 0 or self.bytes * most <= size * messages:
             return most
         return max(1, size * messages // self.bytes)
 
-    # --- in -------------------------------------------------------------------------------------------------------
+    # --- incoming messages --------------------------------------------------------------------------------------------
 
     def check_room(self, size: int) -> None:
-        """Raises ``Full`` when a message of ``size`` bytes is too much."""
+        """Raise ``Full`` if a message of ``size`` bytes would exceed the queue's limits."""
         rule = self.rule
         if self.waiting + self.putting >= rule.messages_max:
             raise errors.Full(f"the queue holds {self.waiting} messages, its limit (messages_max in its rule)")
@@ -87,15 +93,15 @@ class Queue:
             raise errors.Full(f"the queue holds {self.bytes} bytes, its limit (bytes_max in its rule)")
 
     def stored(self, put: QueuePut) -> None:
-        """A message is in the store."""
+        """Count a newly stored message, and add it to the window if possible."""
         size = len(put.frame) + OVERHEAD_BYTES
         self.waiting += 1
         self.bytes += size
         window = self.window
         if window is None or put.number <= window.seen or put.number in window.entries:
-            return  # a read may see it before the store says that it has it
+            return  # a read may return the message before the store confirms the put
         now_ms = self.desk.now_ms()
-        # One that is urgent, and has no place in a line, need not wait for those before it to be read.
+        # A top-priority message without an ordering key need not wait for earlier messages to be loaded.
         urgent = put.priority == 0 and not put.ordering_key and put.due_ms <= now_ms
         if (window.caught_up or urgent) and window.takes(urgent) and not (window.entries and self.desk.crowded(self)):
             if window.caught_up:
@@ -110,7 +116,7 @@ class Queue:
         self.run()
 
     def revived(self, number: int) -> None:
-        """A dead message waits again."""
+        """Handle a dead letter that has been requeued."""
         self.dead -= 1
         self.waiting += 1
         if self.window is not None:
@@ -121,7 +127,7 @@ class Queue:
     # --- consumers ------------------------------------------------------------------------------------------------
 
     def join(self, consumer: Consumer) -> None:
-        """A consumer, new or known, may want messages. ``run`` follows."""
+        """Add a consumer, or recheck whether an existing one wants messages. Call ``run`` afterwards."""
         if self.consumers is None:
             self.consumers = {}
             self._ring = deque()
@@ -134,7 +140,7 @@ class Queue:
             self._ring.append(consumer)
 
     def leave(self, consumer: Consumer, why: str) -> None:
-        """A consumer is gone: what it holds goes back."""
+        """Remove a consumer, and requeue the messages that it holds."""
         consumer.stopped = True
         held, consumer.held, consumer.held_bytes = consumer.held, {}, 0
         for entry in reversed(held.values()):
@@ -143,16 +149,16 @@ class Queue:
         self.stop(consumer)
 
     def stop(self, consumer: Consumer) -> None:
-        """A consumer wants no more messages; what it holds it may still settle."""
+        """Stop delivering to a consumer. It may still settle the messages that it holds."""
         consumer.stopped = True
         if self.consumers is not None:
             self.consumers.pop(consumer, None)
         self.run()
 
-    # --- out ------------------------------------------------------------------------------------------------------
+    # --- delivery -----------------------------------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Deliver what can be delivered, read what is wanted."""
+        """Deliver as many messages as possible, loading more from the store as needed."""
         if self._running:
             return
         self._running = True
@@ -213,13 +219,13 @@ class Queue:
         except errors.RelayError as error:
             consumer.drop(entry.number)
             self.desk.outcomes.bury(entry, f"it cannot be delivered: {error}")
-        except MISTAKES:  # our mistake, or a part's: one message fails, the others go on
+        except MISTAKES:  # a bug in one delivery must not block the other messages
             log.failure("delivering from queue {queue}", queue=self.name)
             if consumer.drop(entry.number) and entry.state == LEASED:
                 self.desk.outcomes.give_back(entry, None, "delivering failed")
 
     def renew(self, consumer: Consumer) -> None:
-        """A consumer is back: its leases begin anew, also of what nobody else has got, and it gets messages again."""
+        """Resume delivery to a reconnected consumer, and restart its leases, even expired ones not yet redelivered."""
         consumer.cut = False
         for number, entry in consumer.held.items():
             if entry is None:
@@ -231,14 +237,14 @@ class Queue:
         self.run()
 
     def cut(self, consumer: Consumer) -> None:
-        """A consumer's connection was closed without a goodbye: others get what it holds, unless it is back soon."""
+        """Limit a consumer's leases to ``absence_s`` after its connection closed without a goodbye frame."""
         consumer.cut = True
         for entry in consumer.held.values():
             if entry is not None and entry.state == LEASED:
                 self.desk.wheel.add(entry, self.rule.absence_s)
 
     def emptied(self) -> None:
-        """All waiting messages were purged."""
+        """Reset the window and counts after all waiting messages were purged."""
         window = self.window
         if window is not None:
             for entry in (*window.entries.values(), *window.gone.values()):
@@ -255,21 +261,21 @@ class Queue:
         self.run()
 
     def buried_gone(self, number: int) -> None:
-        """So many dead messages were removed."""
+        """Update the counts after ``number`` dead letters were deleted."""
         number = min(number, self.dead)
-        # Their sizes are not known here; the store knows, this is for the queue's own limit.
+        # Only the store knows their exact sizes. This estimate is used only for the queue's own limit.
         self.bytes -= self.bytes * number // max(1, self.dead + self.waiting)
         self.dead -= number
         self.run()
 
     def drop_alarm(self) -> None:
-        """Nothing is waited for that was passed over."""
+        """Cancel the timer for skipped delayed messages."""
         if self.alarm is not None:
             self.alarm.cancel()
             self.alarm = None
 
     def _rest(self) -> None:
-        """Without consumers and with nothing under way: forget what is in memory."""
+        """Free the memory of a queue that has no consumers, once nothing is leased or pending."""
         window = self.window
         if window is not None and not window.counts[LEASED] and not self.settling and not self.reading:
             for entry in window.entries.values():
@@ -281,6 +287,6 @@ class Queue:
             self.desk.forget(self)
 
     def numbers(self) -> tuple[int, int, int]:
-        """Messages that are leased, that wait to be delivered again, and that are ready, as far as they are read."""
+        """Return the numbers of leased, retrying and ready messages in the window."""
         counts = self.window.counts if self.window is not None else [0] * STATES
         return counts[LEASED], counts[RETRYING], counts[READY]

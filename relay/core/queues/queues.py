@@ -1,11 +1,11 @@
-"""Queues as sessions and parts of this node use them: put, consume, acknowledge, look after.
+"""The entry point to work queues, for client sessions and for the node's own services.
 
-    push ──────▶ QueuePuts ─────┐
-    consume … ─▶ QueueSessions ─┼─▶ QueueDesk ─▶ Queue, its window and consumers ─▶ store
-    queue ─────▶ QueueAdmin ────┘
+    push ──────▶ EnqueueHandler ─┐
+    consume … ─▶ QueueSessions ──┼─▶ QueueRegistry ─▶ Queue, with its window and consumers ─▶ store
+    queue ─────▶ QueueAdmin ─────┘
 
-Names: a session calls its user's inbox ``$inbox``, which is stored as ``$inbox.`` and the user; other names that begin
-with ``$`` are those of parts of this node. While the queues are read at the start, requests wait.
+A session refers to its user's inbox as ``$inbox``, whose stored name is ``$inbox.USER``. Other names that start with
+``$`` belong to the node's services. At start-up, requests are buffered until the list of queues has been loaded.
 """
 
 from __future__ import annotations
@@ -38,12 +38,16 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.core.queues")
 
 OPEN_AGAIN_S: Final = 1.0
-"""Wait before the store is asked again what it holds."""
+"""Seconds before retrying a failed attempt to list the store's queues."""
 
 
 class Queues:
-    """One per node; ``open`` gives it its store. ``publish`` is for dead letters; ``behind`` hears what is on its
-    way to the store."""
+    """Dispatches queue frames, and offers the queue API to the node's services. Call ``open`` to attach a store.
+
+    Args:
+        publish: Publishes dead letters.
+        behind: The frame sequencer, which is notified of pending writes to the store.
+    """
 
     def __init__(self, hub: Hub, publish: Publish, behind: FrameSequencer) -> None:
         self._hub = hub
@@ -51,15 +55,15 @@ class Queues:
         self.puts = EnqueueHandler(hub, self.desk, behind)
         self.admin = QueueAdmin(hub, self.desk)
         hosted = self.hosted = QueueSessions(hub, self.desk)
-        """Who consumes the queues that this node leads: all of them, where there are no others."""
+        """The consumers of the queues that this node leads. On a standalone node, that is all queues."""
         self.sessions: QueueSessions | QueueProxy = hosted
-        """What becomes of sessions is told to this one."""
+        """The object to notify of session lifecycle events."""
         self.schedules = Scheduler(hub, self.put)
         self._early: deque[tuple[Session, Message]] | None = None
         self._early_bytes = 0
         self._behind = behind
         self.clients: QueueProxy | None = None
-        """In a cluster, where other nodes may lead the queues."""
+        """Forwards requests to the queues' leaders. None on a standalone node."""
         self.table: dict[int, Callable[[Session, Message], None]] = {
             kinds.CONSUME: hosted.consume,
             kinds.UNCONSUME: hosted.unconsume,
@@ -70,14 +74,14 @@ class Queues:
             kinds.QUEUE_KIND: self._manage,
         }
 
-    # --- life -----------------------------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------------------------------
 
     def join(self, clients: QueueProxy) -> None:
-        """There are other nodes, which may lead queues; before the first session begins."""
+        """Switch to cluster mode, in which other nodes may lead queues. Call it before the first session starts."""
         self.clients = self.sessions = clients
 
     def open(self, store: IQueueStore, opened: Callable[[], None] | None = None) -> None:
-        """Read which queues the store holds; requests wait until then. ``opened`` is called when it is done."""
+        """Load the list of queues from ``store``, then call ``opened``. Requests are buffered until then."""
         if self._early is None:
             self._early = deque()
 
@@ -96,7 +100,7 @@ class Queues:
         store.states(read_all)
 
     def _take_up(self, session: Session, message: Message) -> None:
-        """A request that had to wait for the start."""
+        """Handle a request that was buffered during start-up."""
         if session.ended:
             return
         try:
@@ -111,7 +115,7 @@ class Queues:
                 self._behind.end(session)
 
     def handle(self, session: Session, message: Message) -> None:
-        """A frame of one of the kinds in ``table``."""
+        """Handle a frame of one of the kinds in ``table``."""
         if self.clients is not None:
             self.clients.handle(session, message)
         elif self._early is None:
@@ -130,7 +134,7 @@ class Queues:
         early.append((session, message))
 
     def push(self, session: Session, message: Message) -> bool:
-        """Store a push that belongs in a queue; False when it does not."""
+        """Enqueue a push if it belongs in a queue. Return False if it does not."""
         name = self.puts.wanted(session, message)
         if name is None:
             return False
@@ -143,24 +147,30 @@ class Queues:
             self.puts.put(session, message, name)
         return True
 
-    # --- parts of this node ---------------------------------------------------------------------------------------
+    # --- API for the node's services ----------------------------------------------------------------------------------
 
     @property
     def opened(self) -> bool:
-        """Whether it is known what the store holds."""
+        """Whether the list of queues has been loaded."""
         return self._early is None
 
     def leads(self, realm: str, name: str) -> bool:
-        """Whether parts of this node can ``consume`` the queue now."""
+        """Return whether the node's services can ``consume`` this queue now."""
         return self.opened and (self.clients is None or self.clients.leads(realm, name))
 
     def put(
         self, realm: str, name: str, message: Message, done: Callable[[QueuePut], None] | None = None, key: str = "",
         key_s: float = 0.0,
     ) -> None:  # fmt: skip
-        """Put ``message`` into the queue ``name``, for instance one of a part of this node, whose name begins with
-        ``$``. ``key``: for idempotency, remembered for ``key_s`` where that is longer than the queue's rule says.
-        ``done(put)`` hears of ``number`` or ``error``. Raises as ``EnqueueHandler.store``."""
+        """Enqueue ``message`` in the queue ``name``, which may be an internal ``$`` queue.
+
+        Raises the same errors as ``EnqueueHandler.store``.
+
+        Args:
+            done: Called with the ``QueuePut``, which has either ``number`` or ``error`` set.
+            key: An idempotency key.
+            key_s: Seconds to remember the key, if longer than the queue's ``idempotency_s``.
+        """
         if self.clients is not None:
             self.clients.put(realm, name, message, done or (lambda put: None), key, key_s)
         else:
@@ -169,14 +179,19 @@ class Queues:
     def put_for(
         self, realm: str, user: str, message: Message, done: Callable[[QueuePut], None] | None = None, key: str = ""
     ) -> None:
-        """Put ``message`` into a user's inbox; as ``put``."""
+        """Enqueue ``message`` in a user's inbox. See ``put`` for the arguments."""
         self.put(realm, inbox_of(user), message, done, key)
 
     def consume(
         self, realm: str, name: str, take: Callable[[Delivery], None], credits: int, lease_s: float | None = None
     ) -> LocalConsumer:
-        """Take messages from the queue ``name``: ``take(delivery)`` for each, at most ``credits`` unsettled at a time.
-        ``lease_s`` None: the queue's. Raises ``LimitExceeded``, ``Unsupported``."""
+        """Start consuming the queue ``name``. Raises ``LimitExceeded`` or ``Unsupported``.
+
+        Args:
+            take: Called with each ``Delivery``.
+            credits: Maximum number of unsettled messages.
+            lease_s: The acknowledgement timeout, or None for the queue's default.
+        """
         queue = self.desk.get(realm, name)
         consumer = LocalConsumer(queue, take, credits, queue.rule.lease_s if lease_s is None else lease_s)
         queue.join(consumer)

@@ -1,7 +1,7 @@
-"""Counts what a queue holds once more, when it seems to be full.
+"""Recounts the messages in a queue that appears to be full.
 
-The store drops what has expired without saying so; a queue that nobody consumes would stay full for ever. It is read
-through, a chunk at a time, and what it holds less than was thought is room again. At most once in ``PERIOD_S``.
+The store deletes expired messages silently, so a queue without consumers could otherwise appear full forever. The
+recount reads the queue in chunks and lowers its counters. It runs at most once per ``PERIOD_S`` for each queue.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ CHUNK_BYTES: Final = 8_388_608
 
 
 class Recount:
-    """One reading of one queue. ``soon(f)`` calls ``f`` in a later turn; ``done`` is called at the end."""
+    """One recount of one queue. ``soon(f)`` must call ``f`` in a later reactor iteration; ``done`` runs at the end."""
 
     def __init__(
         self, queue: Queue, store: IQueueStore, soon: Callable[[Callable[[], None]], object], done: Callable[[], None]
@@ -57,7 +57,7 @@ class Recount:
             self._soon(self.step)
             return
         queue = self._queue
-        # What came and went meanwhile is in the difference; what was read twice over makes the count too high at most.
+        # The difference covers changes during the recount. A message counted twice can only make the count too high.
         queue.waiting = max(0, min(queue.waiting, self._found + max(0, queue.waiting - self._waiting)))
         if not queue.dead:
             queue.bytes = max(0, min(queue.bytes, self._size + max(0, queue.bytes - self._bytes)))

@@ -1,9 +1,9 @@
-"""What the queues of a node share: the store, and what is on its way to it.
+"""The registry of a node's queues, which also batches their writes to the store.
 
-    put, settle ──▶ the lists of this turn ──end of the turn──▶ one batch each ──▶ store ──▶ done, once per batch
+    put, settle ──▶ buffered ──next reactor iteration──▶ one batch of each ──▶ store ──▶ done, once per batch
 
-One batch a turn, however many messages came in it; the store commits what came while it was committing in one go. Both
-ways are bounded: puts over ``pending_max`` are refused, and with as many settlements under way nothing is delivered.
+The store in turn groups the batches that arrive during a commit. Pending writes are bounded by ``pending_max``: further
+puts are rejected, and delivery pauses while that many settlements are pending.
 """
 
 from __future__ import annotations
@@ -35,24 +35,28 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.core.queue_store")
 
 INBOX: Final = "$inbox"
-"""A user's own queue, as the user and the rules call it."""
+"""The name by which clients and queue rules refer to a user's inbox."""
 WEBHOOKS: Final = "$webhook."
-"""Begins the names of queues that webhooks keep by themselves: what is known of them here would not stay true."""
+"""The prefix of webhook queues. Webhooks access the store directly, so counters kept here would go stale."""
 SINKS: Final = "$bridge."
-"""The same of the outboxes of bridges."""
+"""The prefix of bridge outboxes, which also access the store directly."""
 
 NO_RULE: Final = QueueRule(pattern="**")
 
 SETTLE_AGAIN_S: Final = 1.0
-"""Wait before a settlement that the store could not take for now is tried again."""
+"""Seconds before retrying a settlement after a temporary store error."""
 LOOK_S: Final = 0.1
-"""How often queues that wait for memory look whether there is some."""
+"""Poll interval for queues that are waiting for memory."""
 
 Stored = Callable[[QueuePut], None]
 
 
 class QueueRegistry:
-    """One per node. ``queues`` by realm and name; ``store`` is None until ``open``. ``publish`` is for dead letters."""
+    """Holds a node's active queues and the resources that they share.
+
+    Attributes:
+        queues: The queues that have messages or consumers, by (realm, stored name).
+    """
 
     def __init__(self, hub: Hub, publish: Publish) -> None:
         self._hub = hub
@@ -87,11 +91,11 @@ class QueueRegistry:
 
     @property
     def is_open(self) -> bool:
-        """Whether there is a store."""
+        """Whether a store is attached."""
         return self._store is not None
 
     def open(self, store: IQueueStore, states: Sequence[QueueState]) -> None:
-        """Begin with what the store holds."""
+        """Attach the store, and register the queues that it contains."""
         self._store = store
         self.take_over(states)
 
@@ -111,7 +115,7 @@ class QueueRegistry:
         return taken
 
     def now_ms(self) -> int:
-        """Unix time in ms."""
+        """Return the current Unix time in milliseconds."""
         return int(self._hub.clock_watch.now() * 1000)
 
     def _clock_set(self, by_s: float) -> None:
@@ -121,20 +125,20 @@ class QueueRegistry:
     # --- queues ---------------------------------------------------------------------------------------------------
 
     def rule(self, name: str) -> QueueRule:
-        """The rule of a queue, by its stored name."""
+        """Return the rule for the queue with this stored name."""
         return rule_of(self._hub.config.queues, name)
 
     def reconfigure(self) -> None:
-        """The rules have changed."""
+        """Apply changed rules to all queues."""
         for queue in self.queues.values():
             queue.rule = self.rule(queue.name)
 
     def find(self, realm: str, name: str) -> Queue | None:
-        """The queue of that stored name, if it holds anything or is consumed."""
+        """Return the queue with this stored name, or None if it has neither messages nor consumers."""
         return self.queues.get((realm, name))
 
     def get(self, realm: str, name: str) -> Queue:
-        """The queue of that stored name, also a new one. Raises ``LimitExceeded``, ``Unsupported``."""
+        """Return the queue with this stored name, creating it if needed. Raises ``LimitExceeded``, ``Unsupported``."""
         queue = self.queues.get((realm, name))
         if queue is None:
             _ = self.store
@@ -147,19 +151,19 @@ class QueueRegistry:
         return queue
 
     def forget(self, queue: Queue) -> None:
-        """It holds nothing and nobody is interested."""
+        """Unregister a queue that has neither messages nor consumers."""
         if self.queues.get((queue.realm, queue.name)) is queue:
             del self.queues[queue.realm, queue.name]
 
-    # --- to the store ---------------------------------------------------------------------------------------------
+    # --- store writes -------------------------------------------------------------------------------------------------
 
     def put(self, queue: Queue, put: QueuePut, done: Stored) -> None:
-        """Store a message at the end of this turn. Raises ``Full``."""
+        """Add a message to the next batch for the store. Raises ``Full``."""
         size = len(put.frame) + OVERHEAD_BYTES
         limits = self._hub.config.queue_limits
         if self.putting >= limits.pending_max or self.putting_bytes + size > limits.pending_bytes_max:
             queue.run()
-            raise errors.Full("too many messages wait for the store (queue_limits.pending_max); try again")
+            raise errors.Full("too many messages are waiting to be stored (queue_limits.pending_max); try again later")
         try:
             queue.check_room(size)
         except errors.Full:
@@ -176,7 +180,7 @@ class QueueRegistry:
             self._schedule()
 
     def _recount(self, queue: Queue) -> None:
-        """It seems to be full; perhaps what has expired is counted still."""
+        """Recount a queue that appears to be full, in case its counters include expired messages."""
         if queue in self._recounts:
             return
 
@@ -188,21 +192,21 @@ class QueueRegistry:
         recount.step()
 
     def settle(self, settle: QueueSettlement) -> None:
-        """Tell the store at the end of this turn. The context is the entry, and who hears of it."""
+        """Add a settlement to the next batch. Its ``context`` must be (entry, done callback)."""
         self.settling += 1
         self._settles.append(settle)
         if not self._scheduled:
             self._schedule()
 
     def busy(self, queue: Queue) -> bool:
-        """Whether too many settlements are under way to deliver more; ``queue`` runs again when there are fewer."""
+        """Return whether pending settlements block delivery. If so, ``queue`` is run again once they drop."""
         if self.settling < self._hub.config.queue_limits.pending_max:
             return False
         self._stalled[queue] = None
         return True
 
     def crowded(self, queue: Queue) -> bool:
-        """Whether the messages in memory are as many bytes as may be; ``queue`` runs again when they are fewer."""
+        """Return whether the memory limit for queues is reached. If so, ``queue`` is run again shortly."""
         if self.memory.bytes < self._hub.config.queue_limits.memory_bytes_max:
             return False
         self._crowd[queue] = None
@@ -211,7 +215,7 @@ class QueueRegistry:
         return True
 
     def _look(self) -> None:
-        """Go on where memory was wanting."""
+        """Run the queues that were waiting for memory."""
         self._looking = None
         crowd, self._crowd = self._crowd, {}
         for queue in crowd:
@@ -222,7 +226,7 @@ class QueueRegistry:
         self._hub.clock.callLater(0, self.flush)
 
     def flush(self) -> None:
-        """Submit what this turn has brought."""
+        """Submit the buffered puts and settlements to the store."""
         self._scheduled = False
         puts, settles = self._puts, self._settles
         if puts:
@@ -241,11 +245,11 @@ class QueueRegistry:
             self.putting_bytes -= size
             queue.putting -= 1
             queue.putting_bytes -= size
-            # Delivered first: later frames of who put it may go on with ``done``.
+            # Deliver before calling ``done``, which may release the sender's later frames.
             if put.error is None and not put.repeated:
                 metrics.queue_put += 1
                 queue.counts.put += 1
-                # Not ``queue``, if this node has handed it over and leads it again.
+                # Look the queue up again: it is a new object if this node lost and regained leadership.
                 self.queues.get((put.realm, put.queue), queue).stored(put)
             elif not queue.waiting:
                 queue.run()
@@ -260,13 +264,13 @@ class QueueRegistry:
             if error is not None and not isinstance(error, errors.NotFound):
                 _report(self._seldom, queue, error)
                 if error.temporary and done is None and settle.action != RETRY:
-                    # Nobody hears that it could not be stored, so it is for us to try again.
+                    # No caller will see the failure, so retry it here.
                     self.settling += 1
                     self.wheel.after(SETTLE_AGAIN_S, partial(self._settle_again, settle))
                     continue
             self.outcomes.settled(settle, entry)
             if done is not None:
-                # What the store has no more was settled in another way: expired, or purged.
+                # NotFound counts as success: the message has expired or was purged.
                 done(None if isinstance(error, errors.NotFound) else error)
             if not queue.settling:
                 queue.run()
@@ -283,7 +287,7 @@ class QueueRegistry:
 
 
 def rule_of(rules: Sequence[QueueRule], name: str) -> QueueRule:
-    """The first rule that matches the stored name of a queue."""
+    """Return the first rule that matches a queue's stored name, or the default rule."""
     if name.startswith("$"):
         wanted = INBOX if name.startswith(f"{INBOX}.") else name
         rules = [each for each in rules if each.pattern.startswith("$")]
@@ -293,7 +297,7 @@ def rule_of(rules: Sequence[QueueRule], name: str) -> QueueRule:
 
 
 def _report(seldom: LogThrottle, queue: Queue, error: errors.RelayError) -> None:
-    """A settlement that the store could not take."""
+    """Log a failed settlement, with rate limiting."""
     others = seldom.due("settle")
     if others is not None:
         log.error("queue {queue}: {error} ({others} more suppressed)",

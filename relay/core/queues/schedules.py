@@ -1,14 +1,14 @@
-"""Recurring jobs: at the times that a cron expression names the node puts a message into a queue.
+"""Recurring (cron) jobs, which enqueue a message at the times given by a cron expression.
 
 ::
 
-    look ─▶ the last time that has come ─▶ new? put it, with an idempotency key ─▶ wait for the next
-      ▲                                                                                 │
-      └───────── timer · the machine's clock was set · no room in the queue ────────────┘
+    check ─▶ latest due time ─▶ if new, enqueue with an idempotency key ─▶ wait for the next time
+      ▲                                                                              │
+      └───────── timer, system clock change, or retry after a full queue ────────────┘
 
-The key is the schedule's name and the time. The store remembers it for longer than ``missed_s``, so whoever starts
-again and looks back that far does nothing twice. A clock that is set back does not either: ``_done_s`` only grows,
-but where it was hours ahead and wrong.
+The idempotency key consists of the schedule's name and the due time. The store keeps it for longer than ``missed_s``,
+so catching up after a restart never runs a job twice. Setting the clock back does not repeat a job either, because
+``_done_s`` only decreases after a correction larger than ``CORRECTED_S``.
 """
 
 from __future__ import annotations
@@ -32,14 +32,15 @@ if TYPE_CHECKING:
     from relay.util.timer_wheel import TimerCall
 
 LATE_S: Final = 60.0
-"""So late a time is done all the same, whatever ``missed_s`` says: the node was busy, or the machine suspended."""
+"""A job this late still runs, regardless of ``missed_s``: the node may have been busy or the host suspended."""
 CORRECTED_S: Final = 3 * 3600.0
-"""A clock that is set back by more was wrong, and what it has shown counts no more; cron has the same limit. Else jobs
-would wait until a time that some machines show when they start, years ahead."""
+"""A larger backward jump means that the clock was wrong, so its earlier readings are discarded, as cron does. Otherwise
+a host that boots with its clock years ahead would block jobs until that date.
+"""
 LOOK_S_MAX: Final = 3600.0
-"""The next look is no later than this."""
+"""The longest interval between checks."""
 AGAIN_S: Final = 10.0
-"""After this a message for which there was no room is put again."""
+"""Seconds before retrying after a temporary error, such as a full queue."""
 MACROS: Final = {
     "@hourly": "0 * * * *", "@daily": "0 0 * * *", "@midnight": "0 0 * * *", "@weekly": "0 0 * * 0",
     "@monthly": "0 0 1 * *", "@yearly": "0 0 1 1 *", "@annually": "0 0 1 1 *",
@@ -49,7 +50,7 @@ log = Logger()
 
 
 class Enqueuer(Protocol):
-    """As ``Queues.put``."""
+    """The signature of ``Queues.put``."""
 
     def __call__(
         self, realm: str, name: str, message: Message, done: Callable[[QueuePut], None], key: str, key_s: float
@@ -57,16 +58,16 @@ class Enqueuer(Protocol):
 
 
 class CronTimes:
-    """The times of a cron expression in a time zone, as Unix seconds. Raises ``ConfigError``."""
+    """Computes the Unix times that a cron expression matches in a time zone. Raises ``ConfigError`` if invalid."""
 
     def __init__(self, cron: str, zone: str) -> None:
-        from cronsim import CronSim, CronSimError  # for nodes that have a schedule
+        from cronsim import CronSim, CronSimError  # imported lazily: most nodes have no schedules
 
         self._cron = MACROS.get(cron.strip().lower(), cron)
         self._make = CronSim
         try:
             self._zone: Any = UTC if zone == "UTC" else ZoneInfo(zone)
-        except (ValueError, OSError):  # OSError: the name of a directory; KeyError of ZoneInfo is neither
+        except (ValueError, OSError):  # OSError: the name is that of a directory
             raise ConfigError(f"timezone: there is no {zone!r}") from None
         except KeyError:
             raise ConfigError(
@@ -78,12 +79,12 @@ class CronTimes:
             raise ConfigError(f"cron: {cron!r}: {error}") from None
 
     def last(self, now_s: float) -> float:
-        """The last one up to ``now_s``; 0 when there was none for long."""
-        # Backwards it begins before the time that it is given.
+        """Return the latest time at or before ``now_s``, or 0 if none is found."""
+        # A backward search excludes its starting time.
         return self._first(now_s + 1, backwards=True) or 0.0
 
     def next(self, now_s: float) -> float | None:
-        """The first one after ``now_s``; None when there is none for long."""
+        """Return the first time after ``now_s``, or None if none is found."""
         return self._first(now_s, backwards=False)
 
     def _first(self, from_s: float, *, backwards: bool) -> float | None:
@@ -93,7 +94,7 @@ class CronTimes:
 
 
 class RecurringJob:
-    """One schedule. ``done_s``: what was due until then is not its business."""
+    """Runs one schedule. Due times up to ``done_s`` are treated as already handled."""
 
     def __init__(self, config: Schedule, hub: Hub, put: Enqueuer, done_s: float) -> None:
         self.config = config
@@ -107,7 +108,7 @@ class RecurringJob:
         self._message = Message(kinds.PUSH, config.queue, body, codec)
 
     def look(self) -> None:
-        """Put what is due, and wait for the next."""
+        """Enqueue the message if it is due, and set the timer for the next check."""
         now_s = self._hub.clock_watch.now()
         last_s = self._times.last(now_s)
         if last_s > self._done_s:
@@ -115,18 +116,18 @@ class RecurringJob:
             if now_s - last_s <= max(self.config.missed_s, LATE_S):
                 self._run(last_s)
         if self._done_s < last_s:
-            return  # there was no room, and it waits for some
+            return  # enqueuing failed, and a retry is already scheduled
         next_s = self._times.next(max(now_s, self._done_s))
         self._wait(LOOK_S_MAX if next_s is None else min(LOOK_S_MAX, next_s - now_s))
 
     def clock_set(self, by_s: float) -> None:
-        """The machine's clock was set."""
+        """Recheck the schedule after the system clock jumped by ``by_s``."""
         if by_s < -CORRECTED_S:
             self._done_s = min(self._done_s, self._hub.clock_watch.now())
         self.look()
 
     def stop(self) -> None:
-        """Do nothing more."""
+        """Stop the job and cancel its timer."""
         self._stopped = True
         if self._timer is not None:
             self._timer.cancel()
@@ -140,11 +141,11 @@ class RecurringJob:
         config = self.config
 
         def done(put: QueuePut) -> None:
-            # A conflict: it was done before a restart, with another value.
+            # A conflict means that the job already ran before a restart, with a different value.
             if put.error is not None and not isinstance(put.error, Conflict):
                 self._failed(at_s, put.error)
 
-        # No user's name has a line's end, so no user can have this key.
+        # User names cannot contain newlines, so this cannot collide with a user's key.
         key = f"$schedule\n{config.name}\n{int(at_s)}"
         try:
             self._put(config.realm, config.queue, self._message, done, key, config.missed_s + LATE_S)
@@ -157,12 +158,12 @@ class RecurringJob:
             name=self.config.name, queue=self.config.queue, error=str(error),
         )  # fmt: skip
         if error.temporary and not self._stopped and self._done_s == at_s:
-            self._done_s = at_s - 1  # it is due again, while that is not longer ago than ``missed_s``
+            self._done_s = at_s - 1  # make it due again, until ``missed_s`` has passed
             self._wait(AGAIN_S)
 
 
 class Scheduler:
-    """All of a node's."""
+    """Runs all of a node's configured schedules."""
 
     def __init__(self, hub: Hub, put: Enqueuer) -> None:
         self._hub = hub
@@ -172,13 +173,13 @@ class Scheduler:
         hub.clock_watch.tell.append(self._clock_set)
 
     def start(self) -> None:
-        """The queues can be used: begin, and make up for what was missed shortly before."""
+        """Start the jobs, catching up on any missed within ``missed_s``. Call it once the queues are usable."""
         if not self._started:
             self._started = True
             self._use(self._hub.config.schedules, late=True)
 
     def reconfigure(self) -> None:
-        """The configuration has changed. What is new begins with its next time."""
+        """Apply a new configuration. New and changed schedules first run at their next due time."""
         if self._started:
             self._use(self._hub.config.schedules, late=False)
 

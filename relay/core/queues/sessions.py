@@ -1,4 +1,4 @@
-"""Sessions as consumers of queues: consume, credit, ack and nack, and what their life means for what they hold."""
+"""Handles the queue frames of client sessions (consume, credit, ack, nack, renew) and session lifecycle events."""
 
 from __future__ import annotations
 
@@ -26,15 +26,20 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 INBOXES: Final = inbox_of("")
-"""What the stored names of inboxes begin with."""
+"""The prefix of the stored names of inboxes."""
 CREDITS_DEFAULT: Final = 1
-"""Of a consumer that does not say: one message after the other."""
+"""By default, a consumer receives one message at a time."""
 
 
 class Settlement(msgspec.Struct, frozen=True):
-    """Body of ack, nack and renew. ``offsets`` beside the field ``offset``; the rest is nack's. ``delay_ms`` None: the
-    queue's back-off; ``dead``: never again; ``released``: this delivery does not count, and without ``delay_ms`` the
-    message goes to the next at once."""
+    """The body of an ack, nack or renew frame. All fields except ``offsets`` apply only to nack.
+
+    Attributes:
+        offsets: Message numbers, in addition to the frame's ``offset`` field.
+        delay_ms: The delay before redelivery, or None for the queue's backoff.
+        dead: Dead-letter the messages instead of retrying them.
+        released: Do not count this delivery. Without ``delay_ms``, redeliver immediately.
+    """
 
     offsets: tuple[int, ...] = ()
     delay_ms: int | None = None
@@ -47,40 +52,40 @@ _NONE: Final[dict[str, SessionConsumer]] = {}
 
 
 class QueueSessions:
-    """One per node: the queues that each session consumes."""
+    """Tracks which queues each session consumes, and handles its queue frames."""
 
     def __init__(self, hub: Hub, desk: QueueRegistry) -> None:
         self._hub = hub
         self._desk = desk
         self.sessions: dict[Session, dict[str, SessionConsumer]] = {}
-        """By the name that the session has for the queue."""
+        """Each session's consumers, by the queue name that the session uses."""
 
-    # --- the life of sessions -------------------------------------------------------------------------------------
+    # --- session lifecycle --------------------------------------------------------------------------------------------
 
     def away(self, session: Session) -> None:
-        """It waits to be resumed: its consumers see that by themselves."""
+        """Do nothing: consumers check for themselves whether their session is disconnected."""
 
     def resumed(self, session: Session) -> None:
-        """Its leases begin anew."""
+        """Restart the leases of a resumed session."""
         for consumer in list(self.sessions.get(session, {}).values()):
             consumer.queue.renew(consumer)
 
     def cut(self, session: Session) -> None:
-        """Its connection was closed without a goodbye: it comes back soon, or not at all."""
+        """Shorten the leases of a session whose connection closed without a goodbye frame."""
         for consumer in self.sessions.get(session, _NONE).values():
             consumer.queue.cut(consumer)
 
     def ended(self, session: Session) -> None:
-        """What it held goes back."""
+        """Remove an ended session's consumers, and requeue their messages."""
         for consumer in self.sessions.pop(session, {}).values():
             consumer.queue.leave(consumer, "its consumer has left")
 
     def rebound(self, session: Session) -> None:
-        """It speaks for another user: the inbox was the other's."""
+        """Stop consuming the previous user's inbox after a session is bound to another user."""
         self.left(session, INBOX, "its consumer is bound to another user")
 
     def left(self, session: Session, name: str, why: str) -> None:
-        """It has nothing to do with a queue any more: what it held goes back."""
+        """Remove a session's consumer of one queue, and requeue its messages."""
         consumer = self.sessions.get(session, _NONE).get(name)
         if consumer is not None:
             self._drop(session, consumer)
@@ -89,13 +94,13 @@ class QueueSessions:
     # --- frames ---------------------------------------------------------------------------------------------------
 
     def stored_name(self, session: Session, name: str, action: Action) -> str:
-        """The stored name of what a session calls ``name``, if it may."""
+        """Check the session's permission for ``action`` on queue ``name``, and return the queue's stored name."""
         if name == INBOX:
             if not session.user:
                 raise errors.Denied("this session has no inbox: it has no user")
             return inbox_of(session.user)
         names.check_name(name)
-        # Operators look after the inbox of anybody, and ask by an agent.
+        # Operators, who act through an InternalSession, may manage any user's inbox.
         if not (action == "manage" and name.startswith(INBOXES) and isinstance(session, InternalSession)):
             names.refuse_own(name)
         if not session.identity.permissions.allows(action, name):
@@ -109,15 +114,18 @@ class QueueSessions:
         return consumer
 
     def consume(self, session: Session, message: Message) -> None:
-        """Take messages from a queue; again: with other credits and lease."""
+        """Start consuming a queue, or update the credits and lease of an existing consumer."""
         _begin(self._hub, self._enter(session, message), message.seq)
 
     def consume_anew(
         self, session: Session, message: Message, held: Sequence[int], refuse: Callable[[errors.RelayError], object]
     ) -> None:
-        """As ``consume``, for a session of the cluster that holds just ``held``, from here or from another leader. The
-        answer waits until these are leased to it, since its next word may be about them. Its node passes nothing on
-        before the answer: what else is leased to it then has not reached its client, and goes back."""
+        """Register a cluster session's consumer, which claims exactly the messages in ``held``.
+
+        The reply is delayed until those messages are leased to it, because its next frame may settle them. Its node
+        forwards no deliveries before the reply, so any other message leased to it has not reached the client and is
+        requeued.
+        """
         consumer = self._enter(session, message)
         queue = consumer.queue
         credits, consumer.credits = consumer.credits, 0
@@ -151,7 +159,7 @@ class QueueSessions:
         consumers = self.sessions.setdefault(session, {})
         consumer = consumers.get(name)
         if consumer is not None and consumer.queue is not queue:
-            consumer = None  # it had stopped, and its queue was empty and forgotten meanwhile
+            consumer = None  # it had stopped, and its empty queue has since been unregistered
         try:
             if name not in consumers and len(consumers) >= limits.consumers_max:
                 raise errors.LimitExceeded(
@@ -174,7 +182,7 @@ class QueueSessions:
         return consumer
 
     def unconsume(self, session: Session, message: Message) -> None:
-        """Take no more."""
+        """Stop new deliveries. The session may still settle the messages that it holds."""
         consumer = self._consumer(session, message.name)
         if consumer.stopped:
             raise errors.NotFound(f"this session does not consume queue {message.name}")
@@ -184,11 +192,11 @@ class QueueSessions:
             self._drop(session, consumer)
 
     def consumes(self, session: Session) -> bool:
-        """Whether it takes from a queue, or holds something."""
+        """Return whether a session consumes any queue or holds any message."""
         return session in self.sessions
 
     def forget(self, queue: Queue) -> list[SessionConsumer]:
-        """It is another node's: whoever consumed it here does so there."""
+        """Remove and return the consumers of a queue that another node now leads."""
         gone = [each for held in self.sessions.values() for each in held.values() if each.queue is queue]
         for consumer in gone:
             self._drop(consumer.session, consumer)
@@ -201,7 +209,7 @@ class QueueSessions:
             del self.sessions[session]
 
     def credit(self, session: Session, message: Message) -> None:
-        """Hold more."""
+        """Add credits to a consumer, so that it can hold more messages."""
         consumer = self._consumer(session, message.name)
         more = message.get(kinds.CREDITS, 0)
         consumer.credits = min(consumer.credits + more, self._hub.config.queue_limits.credits_max)
@@ -211,11 +219,11 @@ class QueueSessions:
             consumer.queue.run()
 
     def settle(self, session: Session, message: Message) -> None:
-        """An ack or nack."""
+        """Handle an ack or nack frame."""
         consumer = self._consumer(session, message.name)
         queue = consumer.queue
         offset = message.get(kinds.OFFSET)
-        # Fast path: one message, acknowledged without a wish for an answer or anything else.
+        # Fast path: a plain ack of one message that needs no reply.
         if offset is not None and message.kind == kinds.ACK and not message.body and not message.seq:
             self._desk.outcomes.ack(consumer, offset, None)
         else:
@@ -225,7 +233,7 @@ class QueueSessions:
             self._drop(session, consumer)
 
     def renew(self, session: Session, message: Message) -> None:
-        """It is still at work on these."""
+        """Extend the leases on messages that the session is still processing."""
         offsets = _offsets(self._hub, message, read(message, Settlement))
         consumer = self.sessions.get(session, _NONE).get(message.name)
         missing = [each for each in offsets if consumer is None or not self._desk.outcomes.extend(consumer, each)]
@@ -254,7 +262,7 @@ class QueueSessions:
 
 
 class _Answer:
-    """The answer to an ack or nack, once the store has all of it."""
+    """Replies to an ack or nack once all of its settlements are stored."""
 
     __slots__ = ("_error", "_hub", "_left", "_message", "_session", "_size", "missing")
 
@@ -268,7 +276,7 @@ class _Answer:
         self.missing: list[int] = []
 
     def settled(self, error: errors.RelayError | None) -> None:
-        """One acknowledgement is in the store, or failed."""
+        """Record the result of one settlement, and reply after the last."""
         if error is not None and (self._error is None or isinstance(self._error, errors.NotFound)):
             self._error = error
         self._left -= 1
@@ -282,7 +290,7 @@ class _Answer:
 
 
 def _answer(hub: Hub, session: Session, seq: int, missing: list[int]) -> None:
-    """The reply to ack, nack and renew; ``missing``: what is not held by the session any more."""
+    """Reply to an ack, nack or renew. ``missing`` lists the messages that the session no longer holds."""
     if missing:
         session.send(write(kinds.REPLY, {"missing": missing}, seq))
     else:
@@ -290,14 +298,14 @@ def _answer(hub: Hub, session: Session, seq: int, missing: list[int]) -> None:
 
 
 def _begin(hub: Hub, consumer: SessionConsumer, seq: int) -> None:
-    consumer.queue.join(consumer)  # first: a node's own sessions speak again within the answer
+    consumer.queue.join(consumer)  # before the reply, to which an in-process session may react synchronously
     fields = {kinds.CREDITS: consumer.credits, kinds.LEASE_MS: int(consumer.lease_s * 1000)}
     hub.answer(consumer.session, seq, fields)
     consumer.queue.run()
 
 
 def _offsets(hub: Hub, message: Message, wanted: Settlement) -> dict[int, None]:
-    """The messages that a frame speaks of, each once."""
+    """Return the distinct message numbers in a frame, in order."""
     offset = message.get(kinds.OFFSET)
     offsets = dict.fromkeys(wanted.offsets if offset is None else (offset, *wanted.offsets))
     if not offsets:

@@ -1,10 +1,10 @@
-"""What becomes of the deliveries of queues.
+"""Handles the results of queue deliveries: acknowledgements, retries, lease expiry and dead letters.
 
-    leased ─┬─ ack ──────────────────────────────▶ settling ─▶ the store has it: gone
-            ├─ nack, lease over, consumer gone ──▶ retrying, until its back-off is over
-            └─ the last delivery, nack with dead ▶ settling ─▶ dead, told on the dead-letter channel
+    leased ─┬─ ack ────────────────────────────────▶ settling ─▶ deleted from the store
+            ├─ nack, lease expired, consumer gone ─▶ retrying, until its backoff ends
+            └─ final attempt, or nack with dead ───▶ settling ─▶ dead, published on the dead-letter channel
 
-A settlement that the store could not take is as none: the message is delivered again.
+If a settlement cannot be stored, the message is delivered again.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ Done = Callable[[errors.RelayError | None], None]
 
 
 class SettlementHandler:
-    """See the module. One for all queues of a node."""
+    """Settles the messages of all of a node's queues."""
 
     __slots__ = ("_also", "_desk")
 
     def __init__(self, desk: QueueRegistry) -> None:
         self._desk = desk
         self._also: dict[WindowEntry, list[Done]] = {}
-        """Who has acknowledged a claimed message whose settlement was on its way."""
+        """The callbacks of further acks for claimed messages that are already being settled."""
 
-    # --- what consumers say ---------------------------------------------------------------------------------------
+    # --- requests from consumers --------------------------------------------------------------------------------------
 
     def ack(self, consumer: Consumer, number: int, done: Done | None = None) -> None:
-        """A consumer has done it. Raises ``NotFound`` when it is not this one's (any more). ``run`` follows."""
+        """Acknowledge a message. Raises ``NotFound`` if the consumer does not hold it. Call ``Queue.run`` next."""
         if consumer.claimed and number in consumer.claimed and self._settled_before(consumer, number, done):
             return
         entry = self._held(consumer, number)
@@ -51,17 +51,20 @@ class SettlementHandler:
     def nack(
         self, consumer: Consumer, number: int, delay_s: float | None, dead: bool, why: str, done: Done | None = None
     ) -> None:
-        """A consumer has not done it; raises as ``ack``. ``delay_s`` None: the back-off. ``run`` follows."""
+        """Retry a message after ``delay_s`` (None for the queue's backoff), or dead-letter it with ``dead``.
+
+        Raises ``NotFound`` if the consumer does not hold it. Call ``Queue.run`` next.
+        """
         entry = self._held(consumer, number)
         if dead:
             self.bury(entry, why, done)
         elif entry.state == LEASED:
             self.give_back(entry, delay_s, why, done)
         elif done is not None:
-            done(None)  # its lease was over: it is on its way to another delivery already
+            done(None)  # the lease had expired, so the message is already awaiting redelivery
 
     def release(self, consumer: Consumer, number: int, delay_s: float = 0.0, done: Done | None = None) -> None:
-        """A consumer gives it back as it was: again after ``delay_s``, and it does not count. Raises as ``ack``."""
+        """Requeue a message after ``delay_s`` without counting the delivery. Raises ``NotFound`` if it is not held."""
         entry = self._held(consumer, number)
         if entry.state == LEASED:
             entry.deliveries -= 1
@@ -70,8 +73,10 @@ class SettlementHandler:
             done(None)
 
     def extend(self, consumer: Consumer, number: int) -> bool:
-        """A consumer is still at work on a message: its lease begins anew. One that was over is as if it had not been,
-        while nobody else has got the message. False: it is not this one's any more."""
+        """Restart a message's lease. Return False if the consumer no longer holds it.
+
+        An expired lease is restored, provided that no other consumer has received the message.
+        """
         window = consumer.queue.window
         entry = window.entries.get(number) if window is not None else None
         if entry is None or entry.consumer is not consumer or number not in consumer.held:
@@ -86,7 +91,7 @@ class SettlementHandler:
         return True
 
     def _settled_before(self, consumer: Consumer, number: int, done: Done | None) -> bool:
-        """Whether a claimed message needs no acknowledgement any more; then ``done`` hears when that is stored."""
+        """Return whether a claimed message is already settled. If so, call ``done`` once that is stored."""
         window = consumer.queue.window
         if window is not None and number in window.entries:
             prevails(window.entries[number], consumer)
@@ -114,10 +119,10 @@ class SettlementHandler:
             raise errors.NotFound(f"message {number} of the queue is not held here (any more)")
         return entry
 
-    # --- what happens without them --------------------------------------------------------------------------------
+    # --- timeouts and retries -----------------------------------------------------------------------------------------
 
     def due(self, entry: WindowEntry) -> None:
-        """The deadline of a message: its lease is over, or it is to be delivered."""
+        """Handle a message's timer: its lease has expired, or its delay has ended."""
         queue, desk = entry.queue, self._desk
         window = queue.window
         if window is None:
@@ -129,7 +134,7 @@ class SettlementHandler:
                 consumer.lose(entry)
                 self.give_back(entry, 0.0, "its consumer's connection was lost")
             elif not consumer.here():
-                # Nobody else gets it while its session may come back; when that ends it goes back.
+                # Keep the lease while the session may still resume. The message is requeued if the session ends.
                 desk.wheel.add(entry, consumer.lease_s)
                 return
             else:
@@ -144,7 +149,7 @@ class SettlementHandler:
         queue.run()
 
     def give_back(self, entry: WindowEntry, delay_s: float | None, why: str, done: Done | None = None) -> None:
-        """A delivery did not work out."""
+        """Schedule a retry after a failed delivery, or dead-letter the message after ``deliveries_max`` attempts."""
         queue = entry.queue
         rule = queue.rule
         if entry.deliveries >= rule.deliveries_max:
@@ -169,13 +174,13 @@ class SettlementHandler:
         )
 
     def bury(self, entry: WindowEntry, why: str, done: Done | None = None) -> None:
-        """It is delivered no more."""
+        """Move a message to the dead letters."""
         self.settle(entry, DEAD, done, why[:REASON_CHARS_MAX])
 
     # --- the store ------------------------------------------------------------------------------------------------
 
     def settle(self, entry: WindowEntry, action: int, done: Done | None = None, reason: str = "") -> None:
-        """It is done, or dead."""
+        """Settle a message permanently, as ``ACKED`` or ``DEAD``."""
         queue = entry.queue
         assert queue.window is not None
         queue.window.settle(entry)
@@ -189,10 +194,10 @@ class SettlementHandler:
         self._desk.settle(settle)
 
     def settled(self, settle: QueueSettlement, entry: WindowEntry) -> None:
-        """The store has a settlement, or could not take it."""
+        """Update the queue after the store has completed or failed a settlement."""
         queue, desk, error = entry.queue, self._desk, settle.error
         queue.settling -= 1
-        window = queue.window  # None: another node leads the queue by now
+        window = queue.window  # None if another node now leads the queue
         if settle.action != RETRY and entry.state == SETTLING and window is not None:
             if error is None or isinstance(error, errors.NotFound):
                 window.settled(entry, queue.reading)
@@ -204,7 +209,7 @@ class SettlementHandler:
                 else:
                     queue.bytes = max(0, queue.bytes - entry.size)
             else:
-                # It is still in the store: it is delivered again, as after a restart.
+                # The message is still in the store, so redeliver it as after a restart.
                 window.settled(entry, False)
                 now_ms = desk.now_ms()
                 entry.due_ms = now_ms + int(queue.rule.backoff_s_min * 1000) + 1

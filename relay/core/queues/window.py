@@ -1,22 +1,24 @@
-"""The part of a queue that is in memory: which messages may be delivered, and which of them is next.
+"""The in-memory window of a queue, which decides which message is delivered next.
 
-    store ──load / put──▶ offer ─┬─▶ ready (3 levels) ──next──▶ leased ──▶ settling ──▶ out
-                                 ├─▶ delayed     not due yet              │ retry
-                                 ├─▶ blocked     behind its key           ▼
-                                 └─▶ passed over (not kept)             retrying
+    store ──load / put──▶ offer ─┬─▶ ready (3 priorities) ──next──▶ leased ──▶ settling ──▶ out
+                                 ├─▶ delayed     not due yet                  │ retry
+                                 ├─▶ blocked     by its ordering key          ▼
+                                 └─▶ skipped     left in the store         retrying
 
-Messages come in the order of their numbers, from ``cursor`` on. Of those that may not be delivered yet only a part is
-kept: of the delayed ones those that are due soonest, of those behind a key the first. The others are *passed over*:
-what is remembered of them is a number from which to read again, and when: at ``passed_due`` for the delayed, when the
-line of the key is empty for the others. So memory is bounded whatever waits in the store; a queue that holds many
-more scheduled messages than the window is read once for about half a window of them. What is read again for a key ends
-when there is something of the key: the rest, up to ``high``, is as it was (``leap``).
+Messages are loaded in number order, starting after ``cursor``. Only some of those that cannot be delivered yet stay in
+memory: the delayed messages that are due soonest, and the first blocked ones. The rest are skipped ("passed over"). The
+window remembers only the number from which to reload them. It reloads delayed messages at ``passed_due``, and blocked
+ones when no message with their key is left in memory.
 
-Order per key: the first of a key's line is ready, leased or retrying, and no other is delivered meanwhile. A message
-that is not due yet, and never was delivered, holds nobody back.
+Memory use is therefore bounded however large the queue is. A queue with far more scheduled messages than fit is
+rescanned once per half window of them. A rescan for a key stops at the first message with that key, then jumps forward
+to ``high`` (see ``leap``).
 
-Invariants: a number is in ``entries``, or in ``gone`` (settled, the store has not said so yet), or in neither, never in
-both; a later message of a key is never in memory while an earlier one of the same key was passed over for its key.
+For each ordering key, only the first message is ready, leased or retrying; the others are blocked. A message that is
+not due and has never been delivered does not block its key.
+
+Invariants: a number is never in both ``entries`` and ``gone`` (settled, awaiting the store's confirmation). A message
+is never in memory while an earlier one with the same key has been skipped because of that key.
 """
 
 from __future__ import annotations
@@ -43,11 +45,14 @@ OUT: Final = 6
 STATES: Final = 7
 
 OVERHEAD_BYTES: Final = 128
-"""What a message counts beside its frame, as in the stores."""
+"""Per-message overhead added to the frame size, matching the stores' accounting."""
 
 
 class WindowEntry(TimerEntry):
-    """One message in memory. ``consumer``: who has it, or had it last. Its deadline is that of the state it is in."""
+    """A queue message in memory. It is also the timer for its lease, delay or retry, depending on ``state``.
+
+    ``consumer`` is the current or most recent holder.
+    """
 
     __slots__ = (
         "at_ms", "consumer", "deliveries", "due_ms", "expires_ms", "frame", "key", "number", "priority", "queue",
@@ -74,7 +79,7 @@ class WindowEntry(TimerEntry):
 
     @classmethod
     def of(cls, queue: Queue, item: QueueItem) -> WindowEntry:
-        """As it was read from the store."""
+        """Create an entry from a message loaded from the store."""
         return cls(
             queue, item.number, item.at_ms, item.due_ms, item.expires_ms, item.priority, item.deliveries,
             item.ordering_key, item.frame,
@@ -84,12 +89,12 @@ class WindowEntry(TimerEntry):
         return self.number < other.number
 
     def expire(self) -> None:
-        """The lease is over, or it is due."""
+        """Handle the timer: the lease has expired or the message is due."""
         self.queue.desk.outcomes.due(self)
 
 
 class OrderingKeyQueue:
-    """Messages of one ordering key: the ``first`` may be delivered, ``others`` (a heap) wait for it."""
+    """The messages with one ordering key. Only ``first`` may be delivered; ``others`` is a heap of those it blocks."""
 
     __slots__ = ("first", "others")
 
@@ -99,8 +104,7 @@ class OrderingKeyQueue:
 
 
 class MemoryUsage:
-    """The bytes of all messages that are in the memory of one node, shared by its windows; one that is dropped takes
-    its ``total`` away."""
+    """The total size of the messages in all of a node's windows. Subtract a window's ``total`` when dropping it."""
 
     __slots__ = ("bytes",)
 
@@ -109,8 +113,13 @@ class MemoryUsage:
 
 
 class QueueWindow:
-    """``size``: messages that are ready, and half as many of each kind that are not; ``bytes_max``: of the ready.
-    ``total`` is the bytes of all that are here, settling ones too, as it is counted in ``memory``."""
+    """Holds the in-memory messages of one queue, and tracks their states.
+
+    Attributes:
+        size: Maximum number of ready messages. Delayed and blocked messages are each limited to half of this.
+        bytes_max: Maximum total size of the ready messages.
+        total: The size of all messages, including settling ones, as counted in ``memory``.
+    """
 
     __slots__ = (
         "again", "bytes", "bytes_max", "caught_up", "counts", "cursor", "delayed", "entries", "gone", "high", "lines",
@@ -130,48 +139,48 @@ class QueueWindow:
         self.lines: dict[str, OrderingKeyQueue] = {}
         self.gone: dict[int, WindowEntry] = {}
         self.stale: set[int] = set()
-        """Numbers whose settlement was reported while a read was under way, which may not have seen it."""
+        """Numbers that were settled during a read, which may therefore still return them."""
         self.cursor = 0
         self.seen = 0
-        """The highest number that a read has brought."""
+        """The highest number that a read has returned."""
         self.caught_up = False
-        """All that is stored is in memory or was passed over."""
+        """Whether every stored message is in memory or has been skipped."""
         self.missed = False
-        """A message was stored and not taken since the read under way began."""
+        """Whether a message was stored but not added to the window since the current read began."""
         self.passed_due = 0
         self.passed_from = 0
         self.passed_keys: dict[str, int] = {}
         self.again: dict[str, None] = {}
-        """Keys for which it is read again …"""
+        """The ordering keys that the current rescan is looking for."""
         self.high = 0
-        """… up to this number, which had been reached before; 0: it is not."""
+        """The cursor position from before the rescan, or 0 if there is no rescan."""
 
-    # --- in -------------------------------------------------------------------------------------------------------
+    # --- loading ------------------------------------------------------------------------------------------------------
 
     def knows(self, number: int) -> bool:
-        """Whether a message is here, or was and is settled."""
+        """Return whether a message is in the window or has just been settled."""
         return number in self.entries or number in self.gone or number in self.stale
 
     def room(self) -> int:
-        """How many more messages to read; 0 when enough are ready or there are no others."""
+        """Return how many messages to load: 0 if enough are ready or the store has no more."""
         ready = self.counts[READY]
         if self.caught_up or ready * 2 >= self.size or (ready and self.bytes >= self.bytes_max):
             return 0
         return self.size - ready
 
     def takes(self, urgent: bool) -> bool:
-        """Whether a message that has just been stored may come in; for an ``urgent`` one there is twice the room."""
+        """Return whether a newly stored message fits. The limits are doubled for an ``urgent`` one."""
         more = 1 + urgent
         return self.counts[READY] < self.size * more and (self.bytes < self.bytes_max * more or not self.counts[READY])
 
     def offer(self, entry: WindowEntry, now_ms: int) -> bool:
-        """A message from the store; False when it was passed over."""
+        """Add a stored message to the window. Return False if it was skipped."""
         if entry.due_ms > now_ms:
             return self._offer_now(entry, RETRYING) if entry.deliveries else self._offer_delayed(entry)
         return self._offer_now(entry, READY)
 
     def _offer_now(self, entry: WindowEntry, state: int) -> bool:
-        """One that is due, or was delivered before (as found after a start; it holds back its key)."""
+        """Add a message that is due, or one awaiting a retry after a restart (which blocks its key)."""
         key = entry.key
         if key and not self._in_line(entry):
             return False
@@ -198,7 +207,7 @@ class QueueWindow:
         return True
 
     def _in_line(self, entry: WindowEntry) -> bool:
-        """Put it into the line of its key; False when it was passed over."""
+        """Add a message to the queue for its ordering key. Return False if it was skipped."""
         key = entry.key
         passed = self.passed_keys.get(key)
         line = self.lines.get(key)
@@ -212,13 +221,13 @@ class QueueWindow:
         else:
             heapq.heappush(line.others, entry)
         if passed == entry.number:
-            del self.passed_keys[key]  # the reading that met it again goes on to those behind it
+            del self.passed_keys[key]  # the rescan that found it will continue with the later messages
         return True
 
     # --- states ---------------------------------------------------------------------------------------------------
 
     def move(self, entry: WindowEntry, state: int) -> None:
-        """Count it in another state."""
+        """Change a message's state, and update the counts and sizes."""
         counts = self.counts
         old = entry.state
         counts[old] -= 1
@@ -240,7 +249,7 @@ class QueueWindow:
         entry.state = state
 
     def make_ready(self, entry: WindowEntry, first: bool = False) -> None:
-        """It may be delivered (``first``: before the others of its level); no other of its key is before it."""
+        """Make an unblocked message deliverable. With ``first``, put it ahead of others of the same priority."""
         self.move(entry, READY)
         level = self.ready[entry.priority]
         if first:
@@ -249,7 +258,7 @@ class QueueWindow:
             level.append(entry)
 
     def come_due(self, entry: WindowEntry) -> None:
-        """A delayed or retrying message is due."""
+        """Handle a delayed or retrying message that has become due."""
         if entry.state == DELAYED:
             self.forget(entry)
             self._offer_now(entry, READY)
@@ -257,24 +266,24 @@ class QueueWindow:
             self.make_ready(entry)
 
     def next(self) -> WindowEntry | None:
-        """The message to deliver, still counted as ready; call ``take`` or ``settle`` for it."""
+        """Return the next message to deliver. It stays ready until you call ``take`` or ``settle``."""
         for level in self.ready:
             while level:
                 entry = level[0]
                 if entry.state == READY:
                     return entry
-                level.popleft()  # it was settled by who had it before
+                level.popleft()  # its previous holder settled or renewed it
         return None
 
     def take(self, entry: WindowEntry) -> None:
-        """What ``next`` gave is delivered."""
+        """Mark the message returned by ``next`` as leased."""
         self.ready[entry.priority].popleft()
         self.move(entry, LEASED)
 
     def settle(self, entry: WindowEntry) -> WindowEntry | None:
-        """It is done with, whatever its state; the next of its key, which is ready now, or None.
+        """Start settling a message in any state. It stays in ``gone`` until the store confirms.
 
-        It stays in ``gone`` until the store has said so.
+        Returns the next message with the same ordering key if this unblocked one, otherwise None.
         """
         entry.cancel()
         number = entry.number
@@ -284,30 +293,30 @@ class QueueWindow:
         return self._leave_line(entry) if entry.key else None
 
     def settled(self, entry: WindowEntry, reading: bool) -> None:
-        """The store has said so. ``reading``: a read is under way that may not have seen it."""
+        """Drop a message whose settlement the store confirmed. ``reading``: whether a read is in progress."""
         if self.gone.pop(entry.number, None) is not None:
             self.move(entry, OUT)
             if reading:
                 self.stale.add(entry.number)
 
     def forget(self, entry: WindowEntry) -> None:
-        """It is not in memory any more; nothing else changes."""
+        """Remove a message from memory without settling it."""
         del self.entries[entry.number]
         self.move(entry, OUT)
 
     def rescan(self, number: int) -> None:
-        """Read again from ``number`` on, to the end."""
+        """Reload the queue from message ``number`` to the end."""
         self.again.clear()
         self.high = 0
         self.cursor = min(self.cursor, number - 1)
         self.caught_up = False
 
     def leap(self) -> None:
-        """A read has come as far as ``cursor``: go on behind what had been read before, if nothing of it is wanted."""
+        """After a read, jump back to ``high`` if the rescan has found a message for each of its keys."""
         if self.high and not self.caught_up and self.cursor < self.high:
             if any(key not in self.lines for key in self.again):
                 return
-            # What there may be more of these keys is passed over; every line of them is read on when it is empty.
+            # Treat any further messages with these keys as skipped, to be loaded when their key's queue empties.
             for key in self.again:
                 self.passed_keys.setdefault(key, self.cursor + 1)
             self.cursor = self.high
@@ -315,7 +324,7 @@ class QueueWindow:
         self.high = 0
 
     def come_round(self) -> None:
-        """The first of the delayed messages that were passed over is due."""
+        """Reload the skipped delayed messages, now that the earliest is due."""
         number = self.passed_from
         self.passed_due = self.passed_from = 0
         if number:
@@ -339,7 +348,7 @@ class QueueWindow:
         del self.lines[key]
         number = self.passed_keys.pop(key, 0)
         if number:
-            # Read again from there on until there is something of the key.
+            # Rescan from the first skipped message until one with this key is found.
             self.again[key] = None
             self.high = max(self.high, self.cursor)
             self.cursor = min(self.cursor, number - 1)
@@ -348,6 +357,6 @@ class QueueWindow:
 
 
 def _pass_over(window: QueueWindow, entry: WindowEntry) -> None:
-    """A delayed message is not kept: it is read again when the first of those is due."""
+    """Record a skipped delayed message, to be reloaded when the earliest skipped message is due."""
     window.passed_due = min(window.passed_due or entry.due_ms, entry.due_ms)
     window.passed_from = min(window.passed_from or entry.number, entry.number)

@@ -1,9 +1,11 @@
-"""Messages that consumers hold since another node of the cluster led the queue: nobody else gets them.
+"""Restores leases after a queue's leader changes, so that messages in progress are not delivered twice.
 
-    claim ─▶ in memory, or read for it (``read_claimed``) ─▶ leased to the consumer
-                │ it is done, or a late claim finds it with another consumer
+Each consumer sends the new leader a claim for every message that it holds.
+
+    claim ─▶ found in memory, or loaded by ``read_claimed`` ─▶ leased to the consumer
+                │ already settled, or delivered to another consumer before the claim arrived
                 ▼
-             the consumer's acknowledgement counts all the same, and so does the other's (``prevails``)
+             an acknowledgement from either consumer is accepted (``prevails``)
 """
 
 from __future__ import annotations
@@ -26,11 +28,11 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.core.queue_reading")
 
 READ_AGAIN_S: Final = 1.0
-"""Wait after a read of the store failed."""
+"""Seconds to wait before retrying a failed store read."""
 
 
 def claim(queue: Queue, consumer: Consumer, number: int) -> None:
-    """``consumer``, which has joined ``queue``, says that it holds a message. ``read_claimed`` follows."""
+    """Record that ``consumer``, which has joined ``queue``, holds a message. Call ``read_claimed`` afterwards."""
     if number in consumer.held:
         return
     _counts(consumer, number)
@@ -45,7 +47,7 @@ def claim(queue: Queue, consumer: Consumer, number: int) -> None:
 
 
 def claimed(entry: WindowEntry, consumer: Consumer) -> None:
-    """The message is in memory now: it is as if it had been delivered to ``consumer`` here."""
+    """Lease a claimed message that is now in memory to ``consumer``, as if this node had delivered it."""
     if entry.state in (READY, RETRYING) and entry.number in consumer.held:
         entry.consumer = consumer
         entry.deliveries += 1
@@ -53,8 +55,10 @@ def claimed(entry: WindowEntry, consumer: Consumer) -> None:
 
 
 def read_claimed(queue: Queue, then: Callable[[], object]) -> None:
-    """Read the claimed messages that are not in memory, however far behind the window they are. ``then``: all that the
-    store has are leased, or the queue has no consumers here any more."""
+    """Load the claimed messages that are not in memory, however far beyond the window they are.
+
+    Calls ``then`` once all those that still exist are leased, or the queue has no consumers on this node.
+    """
     window, claims = queue.window, queue.claims
     if window is None or not claims:
         queue.claims = None
@@ -82,7 +86,7 @@ def read_claimed(queue: Queue, then: Callable[[], object]) -> None:
 
 
 def prevails(entry: WindowEntry, consumer: Consumer) -> None:
-    """``consumer`` is about to acknowledge what it has claimed, whoever has got it since."""
+    """Reassign a claimed message to ``consumer`` so that it can acknowledge it, even if it was redelivered."""
     other = entry.consumer
     if other is not None and other is not consumer and entry.number in other.held:
         other.lose(entry)

@@ -1,4 +1,4 @@
-"""What becomes of queues when another node of the cluster begins to lead them, or this one does."""
+"""Takes over and hands over queues when their leader node changes."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ if TYPE_CHECKING:
     from relay.core.queues.queues import Queues
 
 CLAIMS_S: Final = 0.5
-"""So long a new leader waits for what consumers hold, before it delivers anything of these queues."""
+"""Seconds that a new leader waits for consumers' claims before it starts delivering."""
 STEP_S: Final = 0.1
-"""That time passes in steps: a stall of this node, in which it has heard nobody, counts as two at most."""
+"""The wait is counted in steps of this length. A stall, during which no claims can arrive, counts as at most two."""
 
 
 class QueueFailover:
-    """One per node of a cluster: for ``relay.cluster.slots.queue_leadership``."""
+    """Applies leadership changes from ``relay.cluster.slots.queue_leadership`` to this node's queues."""
 
     def __init__(self, queues: Queues, clients: QueueProxy, host: QueueLeader) -> None:
         self._queues = queues
@@ -31,7 +31,7 @@ class QueueFailover:
         self.look = clients.look
 
     def take_over(self, states: Sequence[QueueState]) -> None:
-        """They are this node's from now on."""
+        """Start leading the queues in ``states``. Delivery starts after ``CLAIMS_S``."""
         taken = self._queues.desk.take_over(states)
         for queue in taken:
             queue.waits = True
@@ -50,7 +50,7 @@ class QueueFailover:
             _go_on(queues)
 
     def hand_over(self, theirs: Callable[[str, str], bool]) -> None:
-        """They are not, any more: whoever consumes them hears so."""
+        """Stop leading the queues for which ``theirs(realm, name)`` is true, and notify their consumers."""
         known = self._queues.desk.queues
         for queue in [queue for key, queue in known.items() if theirs(*key)]:
             del known[queue.realm, queue.name]
@@ -60,17 +60,17 @@ class QueueFailover:
         self._host.handed_over()
 
     def came(self, put: QueuePut) -> None:
-        """A message that the leader before had on its way is stored."""
+        """Handle a message that the previous leader proposed and that has only now been stored."""
         self._queues.desk.get(put.realm, put.queue).stored(put)
 
     def paused(self, realm: str, queue: str, paused: bool) -> None:
-        """The same of a pause, or its end."""
+        """Handle a pause or resume that the previous leader proposed."""
         found = self._queues.desk.get(realm, queue)
         found.paused = paused
         found.run()
 
     def gone(self, settle: QueueSettlement) -> None:
-        """The same of a settlement: the message is not delivered again."""
+        """Handle a settlement that the previous leader proposed, so that the message is not redelivered."""
         queue = self._queues.desk.find(settle.realm, settle.queue)
         if queue is None or settle.action not in (ACKED, DEAD):
             return
@@ -92,14 +92,14 @@ class QueueFailover:
 
 
 def _go_on(queues: Sequence[Queue]) -> None:
-    """Whoever holds something has said so."""
+    """Start delivering, now that consumers have had time to send their claims."""
     for queue in queues:
         queue.waits = False
         queue.run()
 
 
 def _give_up(queue: Queue) -> None:
-    """Nothing of it is delivered, or taken back, here."""
+    """Drop a queue's window and timers, so that this node no longer delivers or expires its messages."""
     window, queue.window = queue.window, None
     queue.drop_alarm()
     if window is not None:

@@ -1,12 +1,13 @@
-"""Queues that this node leads, for the sessions of all nodes of the cluster: each has a ``RemoteSessionProxy`` here.
+"""Serves the queues that this node leads to sessions on all nodes of the cluster.
 
 ::
 
-    another node ── request ─▶ ``asked`` ─▶ StandIn ─▶ the same queues as on one node
-         ◀── answers, messages ── ``tell`` ◀── send ──╯
+    any node ── request ─▶ QueueLeader ─▶ RemoteSessionProxy ─▶ the same code as on a standalone node
+         ◀── replies, deliveries ── ``tell`` ◀── send ──╯
 
-What a session of another node holds goes back when that node says so, or is gone for longer than the queue's rule says
-(``absence_s``). After a change of leader the nodes say what their sessions hold, before anybody gets anything.
+A remote session's messages are requeued when its node reports that it has ended, or when that node is unreachable for
+longer than the queue's ``absence_s``. After a leader change, nodes report which messages their sessions hold before
+delivery resumes.
 """
 
 from __future__ import annotations
@@ -30,18 +31,18 @@ if TYPE_CHECKING:
     from relay.util.timer_wheel import TimerEntry
 
 GONE_S: Final = 30.0
-"""So long after its node is gone a session's stand-in ends."""
+"""Seconds after the loss of a node at which the proxies of its sessions are ended."""
 
 
 class _All:
-    """Whatever is asked was allowed where the session is; and filters are undone there."""
+    """Allows every action and filter. The session's own node checks permissions and removes filters."""
 
     def allows(self, action: str, name: str) -> bool:
-        """Yes."""
+        """Allow the action."""
         return True
 
     def issuperset(self, others: object) -> bool:
-        """Yes."""
+        """Accept all filters."""
         return True
 
 
@@ -54,7 +55,7 @@ class _Realm(msgspec.Struct, frozen=True):
 
 
 class _Peer(msgspec.Struct, frozen=True):
-    """Its connection is another node's."""
+    """A placeholder for a connection on another node."""
 
     address: str = ""
     listener: str = ""
@@ -64,7 +65,7 @@ CONNECTED: Final = _Peer()
 
 
 class RemoteSessionProxy:
-    """A session of some node, as queues see it."""
+    """Represents a session on any node, with the subset of ``Session`` that the queue code uses."""
 
     __slots__ = (
         "ended", "ending", "filters", "hub", "id", "identity", "node", "nodes", "peer", "realm", "sender", "user",
@@ -74,7 +75,7 @@ class RemoteSessionProxy:
         self.hub = hub
         self.nodes = nodes
         self.node = node
-        # None: an operator, or a handler of that node.
+        # The sender is None for requests from an operator or a handler.
         self.id = "" if sender is None else sender.session
         self.user = "" if sender is None else sender.user
         self.sender = sender
@@ -86,28 +87,28 @@ class RemoteSessionProxy:
         self.ending: TimerEntry | None = None
 
     def send(self, message: Message, ahead: bool = False) -> None:
-        """To the session, wherever it is."""
+        """Send ``message`` to the real session, through its node."""
         self.nodes.tell(self.node, self.id, message)
 
 
 class QueueLeader:
-    """One per node. ``queues`` are those that it leads."""
+    """Handles the requests that nodes forward for the queues that this node leads."""
 
     def __init__(self, hub: Hub, nodes: IQueueRouting, queues: Queues) -> None:
         self._hub = hub
         self._nodes = nodes
         self._queues = queues
         self._stand_ins: dict[str, RemoteSessionProxy] = {}
-        """By the ids of their sessions."""
+        """Proxies by session ID."""
 
     def asked(self, node: int, realm: str, ask: QueueRequest, message: Message) -> None:
-        """``node`` has something of one of its sessions, or of its own."""
+        """Handle a queue request or session state change that ``node`` has forwarded."""
         sender = message.sender
         session = "" if sender is None else sender.session
         if ask.what != internode.FRAME:
             known = self._stand_ins.get(session)
             if known is not None and known.node != node:
-                return  # it has moved from there
+                return  # the session has migrated away from that node
             if known is not None and ask.what == internode.LEFT:
                 self._queues.hosted.left(_session(known), message.name, "its consumer has left")
                 self._release(known)
@@ -139,18 +140,19 @@ class QueueLeader:
     def _consume(self, session: Any, node: int, ask: QueueRequest, message: Message) -> None:
         session.peer = None if ask.away else CONNECTED
         if session.node != node:
-            # It has moved. If this is a late word of the node that it has left, the other one consumes again.
+            # The session has migrated. If this is a delayed request from its old node, UNCONSUME makes the new node
+            # consume again.
             for name in list(self._queues.hosted.sessions.get(session, ())):
                 session.send(Message(kinds.UNCONSUME, name))
             session.node = node
-        if ask.anew or ask.held:  # an earlier version does not say ``anew``
+        if ask.anew or ask.held:  # older versions do not send ``anew``
             refuse = partial(self._refuse, node, session.id, message.seq)
             self._queues.hosted.consume_anew(session, message, ask.held, refuse)
         else:
             self._queues.hosted.consume(session, message)
 
     def handed_over(self) -> None:
-        """Queues are another node's: who consumed nothing else here has no stand-in any more."""
+        """Drop the proxies that no longer consume anything here, after queues were handed over."""
         for each in list(self._stand_ins.values()):
             self._release(_session(each))
 
@@ -161,7 +163,7 @@ class QueueLeader:
             self._stand_ins.pop(session.id, None)
 
     def lost(self, node: int) -> None:
-        """A node is gone, or its link: its sessions may be back soon."""
+        """Handle the loss of a node or its link. Its sessions have ``GONE_S`` to come back."""
         for each in list(self._stand_ins.values()):
             if each.node == node and each.ending is None:
                 each.peer = None
@@ -176,7 +178,7 @@ class QueueLeader:
             found.ending.cancel()
             found.ending = None
             self._becomes(found, internode.BACK)
-        found.user, found.sender = sender.user, sender  # it may speak for somebody else now
+        found.user, found.sender = sender.user, sender  # the session may have been bound to another user
         return found
 
     def _becomes(self, session: Any, what: int) -> None:

@@ -1,9 +1,9 @@
-"""Queues of a cluster, for the clients of this node: what they ask goes to the node that leads the queue (``asked``).
+"""Forwards the queue requests of this node's clients to each queue's leader.
 
-    another leader ─▶ every consumer consumes again there, and says what it holds ─▶ what waited for it follows
+    leader change ─▶ each consumer registers again and claims its messages ─▶ its buffered requests are sent
 
-A consumer gets messages only from the node that has answered its consume. So what it says it holds is all that it
-holds: the leader delivers again what was lost on the way, or came from the leader before.
+A consumer accepts deliveries only from the node that confirmed its consume request. Its claims are therefore complete,
+and the leader redelivers anything that was lost in transit or came from the previous leader.
 """
 
 from __future__ import annotations
@@ -33,11 +33,16 @@ if TYPE_CHECKING:
     from relay.interfaces import IQueueRouting
 
 LOOK_S: Final = 1.0
-"""Between two attempts for a consumer whose queue nobody leads."""
+"""Seconds between attempts to register a consumer whose queue has no leader."""
 
 
 class QueueProxy:
-    """One per node. ``names`` knows what a session may call a queue; ``life``: a name of this life of the node."""
+    """Tracks the consumers of local sessions, and forwards their requests to the queues' leaders.
+
+    Args:
+        names: Resolves and authorizes the queue names that sessions use.
+        life: A unique ID for this incarnation of the node.
+    """
 
     def __init__(self, hub: Hub, nodes: IQueueRouting, names: QueueSessions, behind: FrameSequencer, life: str) -> None:
         self._hub = hub
@@ -46,49 +51,49 @@ class QueueProxy:
         self._behind = behind
         self.requests = LeaderRequests(hub, nodes, life, self._joined)
         self.sessions: dict[Session, dict[str, RemoteConsumer]] = {}
-        """By the name that the session has for the queue."""
+        """Each session's consumers, by the queue name that the session uses."""
         self._looks = False
 
-    # --- the life of sessions -------------------------------------------------------------------------------------
+    # --- session lifecycle --------------------------------------------------------------------------------------------
 
     def away(self, session: Session) -> None:
-        """It waits to be resumed, and gets nothing new."""
+        """Suspend deliveries to a session that is waiting to be resumed."""
         self._tell(session, internode.AWAY)
 
     def resumed(self, session: Session) -> None:
-        """Its leases begin anew."""
+        """Restart the leases of a resumed session."""
         self._tell(session, internode.BACK)
 
     def cut(self, session: Session) -> None:
-        """Its connection was closed without a goodbye."""
+        """Report that a session's connection closed without a goodbye frame."""
         self._tell(session, internode.CUT)
 
     def ended(self, session: Session) -> None:
-        """What it held goes back."""
+        """Requeue the messages that an ended session held."""
         self._tell(session, internode.ENDED)
         for consuming in list(self.sessions.get(session, {}).values()):
             self._forget(consuming)
 
     def rebound(self, session: Session) -> None:
-        """It speaks for another user: the inbox was the other's."""
+        """Stop consuming the previous user's inbox after a session is bound to another user."""
         consuming = self.sessions.get(session, {}).get(INBOX)
         if consuming is not None:
             self._forget(consuming)
             _left(self._nodes, consuming, consuming.node)
 
     def _tell(self, session: Session, what: int) -> None:
-        """The nodes where it consumes hear what becomes of it."""
+        """Report a change in the session's state to the leaders of the queues that it consumes."""
         for node in {each.node for each in self.sessions.get(session, {}).values() if each.node}:
             self._nodes.ask(node, session.realm.name, QueueRequest(what), Message(0, sender=session.sender))
 
     def leads(self, realm: str, queue: str) -> bool:
-        """Whether the queue of that stored name is this node's."""
+        """Return whether this node leads the queue with this stored name."""
         return self._nodes.leads(realm, queue)
 
-    # --- what sessions ask ----------------------------------------------------------------------------------------
+    # --- requests from sessions ---------------------------------------------------------------------------------------
 
     def handle(self, session: Session, message: Message) -> None:
-        """A frame about queues, but for puts."""
+        """Forward any queue frame other than a push to the queue's leader."""
         kind, name = message.kind, message.name
         answered: Answered = partial(self._answer, session, message)
         found = self.sessions.get(session, {}).get(name)
@@ -103,7 +108,7 @@ class QueueProxy:
         elif kind == kinds.QUEUE_KIND:
             stored, found = self._names.stored_name(session, name, "manage"), None
         elif found is None and kind == kinds.RENEW:
-            self._names.renew(session, message)  # it holds nothing, and hears so
+            self._names.renew(session, message)  # replies that the session holds none of the messages
             return
         elif found is None or (kind == kinds.UNCONSUME and found.stopped):
             raise errors.NotFound(f"this session does not consume queue {name}")
@@ -112,7 +117,7 @@ class QueueProxy:
         if found is not None and kind in (kinds.ACK, kinds.NACK):
             offset = message.get(kinds.OFFSET)
             others = read(message, Settlement).offsets if message.body else ()
-            # What is refused may be delivered again before the answer.
+            # A nacked message may be redelivered before the reply to the nack arrives.
             until = found.deliveries if kind == kinds.NACK else None
             answered = partial(self._settled, found, others if offset is None else (offset, *others), until, answered)
         elif found is not None and kind == kinds.CREDIT:
@@ -128,8 +133,10 @@ class QueueProxy:
     def _settled(
         self, consuming: RemoteConsumer, offsets: Sequence[int], until: int | None, answered: Answered, answer: Message
     ) -> None:
-        """It has spoken of messages, as delivered ``until`` then, and holds them no more; until now it would have told
-        the next leader that it does."""
+        """Stop claiming messages once the leader has answered their ack or nack.
+
+        If ``until`` is not None, messages redelivered after that delivery count are still held.
+        """
         for each in offsets:
             if until is None or consuming.held.get(each, 0) <= until:
                 consuming.held.pop(each, None)
@@ -147,7 +154,7 @@ class QueueProxy:
         self.requests.send_waiting(consuming)
 
     def push(self, session: Session, message: Message, queue: str) -> None:
-        """Store a push in the queue of that stored name; the answer follows."""
+        """Enqueue a push in the queue with this stored name. The session is answered later."""
         key = message.get(kinds.IDEMPOTENCY_KEY, "")
         check_key(key)
 
@@ -155,7 +162,7 @@ class QueueProxy:
             self._answer(session, message, answer)
             self._behind.end(session)
 
-        # Two users may have the same key; a user's sessions share theirs.
+        # Idempotency keys are scoped to the user, and shared by that user's sessions.
         ask = QueueRequest(queue=queue, key=self.requests.key(f"{session.user}\n{key}" if key else ""))
         copy = msgspec.structs.replace(message, sender=session.sender)
         self._behind.begin(session, QUEUE)
@@ -168,7 +175,7 @@ class QueueProxy:
     def put(
         self, realm: str, queue: str, message: Message, done: Callable[[QueuePut], None], key: str, key_s: float
     ) -> None:
-        """Put a message of this node's own; as ``Queues.put``."""
+        """Enqueue a message from one of the node's own services. See ``Queues.put``."""
 
         def answered(answer: Message) -> None:
             put = QueuePut(realm, queue, b"", 0, number=answer.get(kinds.OFFSET, 0))
@@ -181,7 +188,7 @@ class QueueProxy:
         self.requests.begin(realm, copy, ask, None, answered)
 
     def _answer(self, session: Session, message: Message, answer: Message) -> None:
-        """To the client, under its own number."""
+        """Pass the leader's response to the client, with the ``seq`` of the client's request."""
         if answer.kind == kinds.ERROR:
             self._hub.refuse(session, Message(message.kind, message.name, seq=message.seq), error_of(answer))
         elif message.seq:
@@ -191,12 +198,12 @@ class QueueProxy:
     # --- consumers ------------------------------------------------------------------------------------------------
 
     def join(self, consuming: RemoteConsumer, answered: Answered = unheard) -> None:
-        """Consume at the node that leads the queue, and say what is held already."""
+        """Register a consumer with the queue's leader, claiming the messages that it already holds."""
         session = consuming.session
         ask = QueueRequest(queue=consuming.queue, held=tuple(consuming.held), away=session.peer is None, anew=True)
         consuming.joining, consuming.away = True, ask.away
         copy = msgspec.structs.replace(consuming.consume, sender=session.sender)
-        if consuming.stopped:  # only to settle what it holds
+        if consuming.stopped:  # it registers only to settle the messages that it holds
             copy.fields = {**(copy.fields or {}), kinds.CREDITS: 0}
         self.requests.begin(session.realm.name, copy, ask, consuming, answered)
 
@@ -205,24 +212,24 @@ class QueueProxy:
         session, name = consuming.session, consuming.consume.name
         present = self.sessions.get(session, {}).get(name)
         if present is not consuming:
-            if present is None and answer.kind != kinds.ERROR:  # it has gone meanwhile
+            if present is None and answer.kind != kinds.ERROR:  # the consumer ended in the meantime
                 _left(self._nodes, consuming, node)
             return
         if answer.kind != kinds.ERROR:
             consuming.node, consuming.known = node, True
-            if consuming.away and session.peer is not None:  # its client came back before that node could be told
+            if consuming.away and session.peer is not None:  # the client reconnected while the request was in flight
                 self._nodes.ask(
                     node, session.realm.name, QueueRequest(internode.BACK), Message(0, sender=session.sender)
                 )
         elif consuming.known:
-            self._hub.wheel.after(LOOK_S, self.look)  # it goes on as soon as somebody leads
+            self._hub.wheel.after(LOOK_S, self.look)  # retry until the queue has a leader
             return
         else:
             self._forget(consuming)
         self.requests.send_waiting(consuming)
 
     def told(self, node: int, session_id: str, message: Message) -> None:
-        """``node``, which leads queues, has an answer, or a message for a consumer."""
+        """Handle a response or a delivery from the leader ``node``."""
         if message.kind not in (kinds.PUSH, kinds.UNCONSUME):
             self.requests.take(message)
             return
@@ -230,10 +237,10 @@ class QueueProxy:
         name = message.get(kinds.QUEUE, message.name)
         consuming = None if session is None else self.sessions.get(session, {}).get(name)
         if session is None or consuming is None:
-            return  # that node is about to hear that it has ended
+            return  # the leader is about to learn that the consumer has ended
         if node != consuming.node:
-            return  # see the module
-        if message.kind == kinds.UNCONSUME:  # it leads the queue no more, or does so again
+            return  # only the confirmed leader may deliver; see the module docstring
+        if message.kind == kinds.UNCONSUME:  # the node lost leadership, and may have regained it
             consuming.node = 0
             self.requests.moved(consuming)
             self.look()
@@ -242,10 +249,10 @@ class QueueProxy:
             consuming.held[message.get(kinds.OFFSET, 0)] = consuming.deliveries
             session.send(self._hub.fit(message, session))
 
-    # --- nodes that come and go -----------------------------------------------------------------------------------
+    # --- cluster changes ----------------------------------------------------------------------------------------------
 
     def lost(self, node: int) -> None:
-        """A node is gone."""
+        """Handle the loss of a node, moving its consumers to the new leaders."""
         for consumers in self.sessions.values():
             for each in consumers.values():
                 if each.node == node:
@@ -254,13 +261,13 @@ class QueueProxy:
         self.look()
 
     def look(self) -> None:
-        """Queues may have another leader."""
+        """Schedule a check for leader changes."""
         if not self._looks:
             self._looks = True
             self._hub.clock.callLater(0, self._look)
 
     def _look(self) -> None:
-        """Whoever consumes at a node that does not lead consumes where it is led now."""
+        """Register consumers again wherever the leader has changed."""
         self._looks = False
         moving = [
             each for session, consumers in self.sessions.items() for each in consumers.values()
@@ -275,14 +282,14 @@ class QueueProxy:
 
 
 def _credited(consuming: RemoteConsumer, consume: Message, answered: Answered, answer: Message) -> None:
-    """The next leader is asked for as many credits as it has now, unless it has consumed anew since ``consume``."""
+    """Remember the consumer's new credits for the next leader, unless a newer request has replaced ``consume``."""
     if answer.kind != kinds.ERROR and consuming.consume is consume:
         consume.fields = {**(consume.fields or {}), kinds.CREDITS: answer.get(kinds.CREDITS, 0)}
     answered(answer)
 
 
 def _left(nodes: IQueueRouting, consuming: RemoteConsumer, node: int) -> None:
-    """``node`` need keep nothing of the consumer, unless that goes on at another node."""
+    """Tell ``node`` to drop the consumer, unless its session has migrated to another node."""
     session, left = consuming.session, QueueRequest(internode.LEFT, consuming.queue)
     if node and not consuming.moved:
         nodes.ask(node, session.realm.name, left, Message(0, consuming.consume.name, sender=session.sender))

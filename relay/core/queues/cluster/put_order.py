@@ -1,8 +1,8 @@
-"""This node's puts into one queue of the cluster reach it in the order in which they came, whoever leads.
+"""Keeps this node's puts to a cluster queue in order, even when the leader changes.
 
-    flowing: sent at once ── another leader, or one comes back unanswered ─▶ new ones wait, until none is under way
-       ▲                                                                          │
-       └────────── it is answered: the others follow ◀── the oldest is sent alone ◀╯
+    pipelined: sent immediately ── leader change or failed put ─▶ new puts wait until none is in flight
+       ▲                                                                       │
+       └────────── on its response, the rest follow ◀── the oldest is sent alone ◀╯
 """
 
 from __future__ import annotations
@@ -16,8 +16,12 @@ if TYPE_CHECKING:
 
 
 class PutOrder:
-    """Of one queue, while it has unanswered puts. ``send(asked)`` sends one to the leader; ``flows_to``: a node that is
-    known to take them, or 0."""
+    """Orders the unanswered puts to one queue.
+
+    Args:
+        send: Sends one put to the leader.
+        flows_to: A node that is known to accept puts, so that they can be pipelined, or 0.
+    """
 
     __slots__ = ("_going_on", "_send", "flows_to", "resting", "under_way", "waiting")
 
@@ -26,23 +30,23 @@ class PutOrder:
         self._going_on = False
         self.flows_to = flows_to
         self.resting = False
-        """One has come back a moment ago: nothing is sent."""
+        """True during the pause after a failed put, when nothing is sent."""
         self.under_way = 0
         self.waiting: list[tuple[int, PendingRequest]] = []
-        """A heap, by ``PendingRequest.serial``."""
+        """A heap ordered by ``PendingRequest.serial``."""
 
     def wait(self, asked: PendingRequest) -> None:
-        """A new one, or one that has come back."""
+        """Add a new or failed put to the waiting ones."""
         heapq.heappush(self.waiting, (asked.serial, asked))
 
     def take(self) -> PendingRequest:
-        """The oldest that waits."""
+        """Remove and return the oldest waiting put."""
         return heapq.heappop(self.waiting)[1]
 
     def go_on(self, leader: int) -> None:
-        """Send what may be sent."""
+        """Send as many waiting puts as ordering allows."""
         if self._going_on:
-            return  # this node leads, and has answered at once
+            return  # re-entered because this node is the leader and responded synchronously
         self._going_on = True
         try:
             while self.waiting and not self.resting and (not self.under_way or 0 != leader == self.flows_to):

@@ -1,12 +1,12 @@
-"""Requests for queues that some node of the cluster leads, until they are answered.
+"""Tracks requests that were forwarded to queue leaders, and retries them.
 
-    begin ─▶ sent to the node that leads ── answer ─▶ ``answered``
-               │ it is gone, does not lead, or nobody does
+    begin ─▶ sent to the leader ── response ─▶ ``answered`` callback
+               │ the node is lost or is not the leader, or there is no leader
                ▼
-             again after ``AGAIN_S``, until ``ASK_S`` are over: then it fails
+             retried every ``AGAIN_S``; fails after ``ASK_S``
 
-A put carries an idempotency key, the client's or one of its own: it is done once, however often it was asked for,
-and in its turn (``put_order``). An acknowledgement that was asked for again, and meets nothing, was done before.
+Every put has an idempotency key, the client's or a generated one, so retries store it only once. ``put_order`` keeps
+puts in order. If a retried acknowledgement finds no message, the earlier attempt is taken to have succeeded.
 """
 
 from __future__ import annotations
@@ -33,25 +33,31 @@ if TYPE_CHECKING:
     from relay.interfaces import IQueueRouting
 
 AGAIN_S: Final = 0.05
-"""Before a request that found no leader is sent again."""
+"""Seconds before a request that found no leader is retried."""
 DEPOSED_S: Final = 0.25
-"""So long a node that leads no more may answer a put, as one that hands over in order does."""
+"""Seconds for which a former leader may still answer a put, as it does in an orderly handover."""
 ASK_S: Final = 10.0
-"""A request that no leader takes for so long fails."""
+"""A request fails if no leader accepts it within this time."""
 ANSWER_S: Final = 20.0
-"""So does one that a leader has not answered: longer than its store waits for a majority."""
+"""A request fails if the leader does not respond in this time. It exceeds the store's timeout for a quorum."""
 SWEEP_S: Final = 1.0
-"""Between two looks for both."""
+"""Seconds between checks for those two timeouts."""
 OWN_KEY: Final = "\x01"
-"""Begins the keys of puts that have none of their client's."""
+"""The prefix of generated idempotency keys."""
 NO_LEADER: Final = "no node of the cluster leads the queue now"
 
 Answered = Callable[[Message], object]
 
 
 class RemoteConsumer:
-    """A session takes messages from a queue, at ``node``; 0: nowhere now, and ``held`` stays as it is. ``known``: it
-    did before. ``waiting``: what it asked for meanwhile. ``held``: by number, which of its ``deliveries`` each was."""
+    """A local session's consumer of a cluster queue.
+
+    Attributes:
+        node: The leader it is registered with. While this is 0, it receives no deliveries.
+        known: Whether it has ever been registered with a leader.
+        waiting: Requests buffered until it is registered again.
+        held: Maps the number of each held message to the value of ``deliveries`` when it arrived.
+    """
 
     __slots__ = (
         "away", "consume", "deliveries", "ended", "held", "joining", "known", "moved", "node", "queue", "session",
@@ -68,20 +74,20 @@ class RemoteConsumer:
         self.node = 0
         self.joining = False
         self.away = False
-        """Its client was, when that began."""
+        """Whether the client was disconnected when the registration was sent."""
         self.known = False
         self.moved = False
-        """It goes on at another node: this one says nothing of it any more."""
+        """Whether the session has migrated, so that this node must send nothing more about the consumer."""
         self.stopped = False
         self.waiting: list[PendingRequest] = []
 
 
 def unheard(answer: Message) -> None:
-    """For a request that no client has made."""
+    """Discard the response to a request that no client is waiting for."""
 
 
 class PendingRequest(TrackedRequest):
-    """A request on its way. ``again``: it was sent before, and may have been done."""
+    """A request awaiting a leader's response. ``again`` is True if an earlier attempt may have taken effect."""
 
     __slots__ = ("again", "answered", "ask", "consuming", "deadline", "message", "node", "realm", "serial", "since_s")
 
@@ -99,12 +105,17 @@ class PendingRequest(TrackedRequest):
         self.node = 0
         self.again = False
         self.serial = 0
-        """Of a put: its place among this node's."""
+        """For a put, its position among this node's puts; otherwise 0."""
 
 
 class LeaderRequests:
-    """One per node. ``joined(consuming, node, answer)`` hears first what became of a consume; ``life`` is a name of
-    this life of the node."""
+    """Sends this node's queue requests to the leaders, matches the responses, and retries failures.
+
+    Args:
+        life: A unique ID for this incarnation of the node.
+        joined: Called as ``joined(consuming, node, answer)`` with the response to a consumer's registration, before the
+            request's own callback.
+    """
 
     def __init__(
         self, hub: Hub, nodes: IQueueRouting, life: str, joined: Callable[[RemoteConsumer, int, Message], object]
@@ -118,30 +129,30 @@ class LeaderRequests:
         self._bytes = 0
         self._asking: Counter[Session] = Counter()
         self._parked: dict[RemoteConsumer, None] = {}
-        """Those that have something ``waiting``."""
+        """The consumers that have buffered requests."""
         self._sweeps = TimerCall(self._sweep)
         # A late answer meant for another node, or an earlier incarnation of this one, must not match a request.
         self._asked: RequestTable[PendingRequest] = RequestTable(crc32(life.encode()))
         self._orders: dict[tuple[str, str], PutOrder] = {}
         self._serial = 0
         self._settled_s = 0.0
-        """Until then a leader may be new, and begin to take puts between two of them."""
+        """Until this time, a new leader might reject one put and accept the next, so pipelining starts disabled."""
 
     def __len__(self) -> int:
         return self._open
 
     def moved(self, consuming: RemoteConsumer) -> None:
-        """The node where it has consumed leads the queue no more, and may have forgotten what it was asked."""
+        """Retry a consumer's pending requests, because its node lost leadership and may have dropped them."""
         for number, asked in list(self._asked.items()):
             if asked.consuming is consuming and not asked.ask.anew:
                 self._deposed(number)
 
     def asks(self, session: Session) -> bool:
-        """Whether something that ``session`` asked about its messages is not answered."""
+        """Return whether any of the session's consumers has an unanswered request."""
         return session in self._asking
 
     def key(self, key: str) -> str:
-        """``key``, or one that no other put has."""
+        """Return ``key``, or generate a unique idempotency key if it is empty."""
         if key:
             return key
         self._puts += 1
@@ -150,13 +161,16 @@ class LeaderRequests:
     def begin(
         self, realm: str, message: Message, ask: QueueRequest, consuming: RemoteConsumer | None, answered: Answered
     ) -> None:
-        """Ask. ``answered`` gets the reply or an error, with a ``seq`` of ours. Raises ``Full``, but not for a
-        consumer that has to go on at another leader: each has one such request at most."""
+        """Send a request to the leader. ``answered`` receives the reply or error, with an internal ``seq``.
+
+        Raises ``Full`` if too many requests are pending. Consumer registrations are exempt, since each consumer has at
+        most one.
+        """
         limits, size = self._hub.config.queue_limits, len(message.body)
         if not ask.anew and self._open >= limits.pending_max:
-            raise errors.Full("too many requests wait for the cluster's queues (queue_limits.pending_max); try again")
+            raise errors.Full("too many queue requests are pending (queue_limits.pending_max); try again later")
         if consuming is None and self._bytes + size > limits.pending_bytes_max:
-            raise errors.Full("too much waits for the cluster's queues (queue_limits.pending_bytes_max); try again")
+            raise errors.Full("too much queue data is pending (queue_limits.pending_bytes_max); try again later")
         self._open += 1
         self._bytes += size
         if consuming is not None and answered is not unheard:
@@ -176,7 +190,7 @@ class LeaderRequests:
         order.go_on(leader)
 
     def send(self, asked: PendingRequest) -> None:
-        """Send it where it belongs now."""
+        """Send a request to the right node, or buffer it if its consumer is not registered yet."""
         consuming, joins = asked.consuming, asked.ask.anew
         if consuming is not None and (consuming.moved or (not joins and consuming.ended)):
             gone = errors.NotFound(f"this session does not consume queue {consuming.consume.name}")
@@ -186,7 +200,7 @@ class LeaderRequests:
             consuming.waiting.append(asked)
             self._parked[consuming] = None
             return
-        # What a consumer says goes where it has its messages from.
+        # A consumer's requests go to the node that delivered its messages.
         node = self._nodes.leader(asked.realm, asked.ask.queue) if consuming is None or joins else consuming.node
         number = self._asked.next_number()
         asked.node, asked.message.seq = node, number
@@ -195,21 +209,21 @@ class LeaderRequests:
             self._failed(number, errors.Unavailable(NO_LEADER))
 
     def send_waiting(self, consuming: RemoteConsumer) -> None:
-        """It consumes somewhere again, or has ended."""
+        """Send or fail a consumer's buffered requests, after it has registered again or ended."""
         waiting, consuming.waiting = consuming.waiting, []
         self._parked.pop(consuming, None)
         for each in waiting:
             self.send(each)
 
     def take(self, answer: Message) -> None:
-        """A node that leads queues has an answer."""
+        """Handle a response from a leader."""
         number = answer.seq
         asked = self._asked.get(number)
         if asked is None:
             return
         if answer.kind == kinds.ERROR:
             error = error_of(answer)
-            # That there is no room now does not say whether it was stored before.
+            # If a retry finds the queue full, the earlier attempt may still have been stored.
             if isinstance(error, errors.Unavailable) or (asked.again and isinstance(error, errors.Full)):
                 self._failed(number, error)
                 return
@@ -233,7 +247,7 @@ class LeaderRequests:
             del self._orders[realm, queue]
 
     def end(self, asked: PendingRequest, answer: Message) -> None:
-        """That is its answer."""
+        """Complete a request with ``answer``."""
         self._open -= 1
         if not self._open:
             self._sweeps.cancel()
@@ -244,18 +258,18 @@ class LeaderRequests:
             if not self._asking[session]:
                 del self._asking[session]
         if answer.fields is not None and asked.ask.key.startswith(OWN_KEY):
-            answer.fields.pop(kinds.REPEATED, None)  # by ourselves, not by the client
+            answer.fields.pop(kinds.REPEATED, None)  # the duplicate was our retry, not the client's
         if asked.consuming is not None and asked.ask.anew:
             self._joined(asked.consuming, asked.node, answer)
         asked.answered(answer)
 
     def lost(self, node: int) -> None:
-        """A node is gone: what it was asked may have been done."""
+        """Retry the requests sent to a lost node. They may already have taken effect."""
         for asked in self._asked.pop_lost(node):
             self._retry(asked, errors.Unavailable(f"node {node} of the cluster is gone", outcome="unknown"))
 
     def look(self) -> None:
-        """Nothing waits for a node that its consumer has left, or that leads no more: it may never answer."""
+        """Retry requests sent to a former leader, or to a node their consumer has left, as it may never respond."""
         self._settled_s = self._hub.clock.seconds() + ASK_S
         for number, asked in list(self._asked.items()):
             consuming = asked.consuming
@@ -266,7 +280,7 @@ class LeaderRequests:
                 self._deposed(number)
 
     def _sweep(self) -> None:
-        """What has waited for too long fails."""
+        """Fail the requests that have timed out."""
         self._hub.wheel.add(self._sweeps, SWEEP_S)
         for asked in self._asked.pop_expired(self._hub.clock.seconds()):
             self._retry(asked, errors.Unavailable("the node that leads the queue does not answer", outcome="unknown"))
