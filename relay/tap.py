@@ -34,20 +34,20 @@ class Options(usage.Options):
 
     synopsis = "[--config=relay.yaml]"
     optParameters = [["config", "c", "", "configuration file (YAML, JSON or TOML); without one: the defaults"]]
-    optFlags = [["banner", "b", "print where to go, once the node runs"]]
+    optFlags = [["banner", "b", "print the node's URLs once it is running"]]
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]  # twisted's is untyped
         self.ports: list[str] = []
 
     def opt_port(self, port: str) -> None:
-        """another port for the page than the configuration's, or NAME=PORT for the listener NAME; may be repeated"""
+        """override the HTTP listener's port, or use NAME=PORT for the listener NAME; may be repeated"""
         self.ports.append(port)
 
     def parseArgs(self, *words: str) -> None:  # noqa: N802 - twisted's name
         """Reject positional arguments."""
         if words:
-            raise usage.UsageError(f"{words[0]}: an option is expected; a configuration is --config={words[0]}")
+            raise usage.UsageError(f"{words[0]}: expected an option; for a configuration file, use --config={words[0]}")
 
     def parseOptions(self, options: Sequence[str] | None = None) -> None:  # noqa: N802 - twisted's name
         """Parse the command line. On an error, exit with a one-line message instead of twistd's full help."""
@@ -71,7 +71,7 @@ class Options(usage.Options):
                 )
 
                 if why := fetch_at_start(*centre, self._load):
-                    print(f"relay: starting with the configuration of last time: {why}", file=sys.stderr)
+                    print(f"relay: starting with the last fetched configuration: {why}", file=sys.stderr)
             self._load()
             if self.parent is not None:
                 self._try_out(self.parent)

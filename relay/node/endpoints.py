@@ -63,7 +63,7 @@ def endpoint(address: str) -> Endpoint:
         name, equals, value = word.partition("=")
         if not equals:
             if index >= len(names) or kind == "systemd":
-                raise ConfigError(f"{address}: {word!r} is one part too many; write options as name=value")
+                raise ConfigError(f"{address}: {word!r} is an extra argument; write options as name=value")
             name, value = names[index], word
         elif name not in names:
             raise ConfigError(f"{address}: {kind} has no option {name!r}{nearest(name, names)}")
@@ -92,7 +92,7 @@ def _check_options(kind: str, options: dict[str, str], address: str) -> None:
     elif kind == "unix" and not options.get("address"):
         raise ConfigError(f"{address}: expected a path after unix:")
     elif kind == "unix" and options["address"][0] in "~$":
-        raise ConfigError(f"{address}: ~ and $ are not replaced in an address; write the whole path")
+        raise ConfigError(f"{address}: ~ and $ are not expanded in an address; write the full path")
     elif kind == "systemd" and not ("domain" in options and ("index" in options) != ("name" in options)):
         raise ConfigError(f"{address}: systemd needs domain, and one of index and name")
     backlog = options.get("backlog", "1")

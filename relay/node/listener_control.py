@@ -114,9 +114,9 @@ class ListenerControl:
             if there is None and listener.label not in switched.started:
                 there = switched.stopped.get(listener.label)
             if there is not None and there != listener:
-                raise Conflict(f"there is a listener {listener.label} already; choose another name")
+                raise Conflict(f"a listener {listener.label} already exists; choose another name")
             if len({*switched.started, listener.label}) > STARTED_MAX:
-                raise LimitExceeded(f"{STARTED_MAX} listeners were started while the node runs, the limit")
+                raise LimitExceeded(f"at most {STARTED_MAX} listeners can be started at run time")
         label = listener.label
         if label in self._listeners.listening:
             return self._state(label, listener)

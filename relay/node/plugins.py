@@ -87,7 +87,7 @@ def _named(reference: str) -> Any:
     try:
         return found()
     except MISTAKES as error:
-        log.failure("making {reference} failed", reference=reference)
+        log.failure("creating {reference} failed", reference=reference)
         raise ConfigError(f"handlers.plugins, {reference!r}: {type(error).__name__}: {error}") from error
 
 
@@ -99,7 +99,7 @@ def _check(plugin: Any) -> None:
     tick_s = getattr(plugin, "tick_s", TICK_S_MIN)
     if not isinstance(tick_s, int | float) or not TICK_S_MIN <= tick_s <= TICK_S_MAX:
         raise ConfigError(
-            f"the plugin {name}: tick_s is how many seconds pass between two ticks, {TICK_S_MIN} to {TICK_S_MAX}, "
+            f"the plugin {name}: tick_s must be the seconds between ticks, {TICK_S_MIN} to {TICK_S_MAX}, "
             f"not {tick_s!r}"
         )
     for attribute in dir(plugin):

@@ -67,7 +67,7 @@ class RoomCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         rooms = GaugeMetricFamily("relay_rooms", "Rooms on this node.", labels=["pattern"])
-        members = GaugeMetricFamily("relay_room_members", "Players and spectators in them.", labels=["pattern"])
+        members = GaugeMetricFamily("relay_room_members", "Players and spectators in rooms.", labels=["pattern"])
         counted: Counter[str] = Counter()
         seated: Counter[str] = Counter()
         for stage in self._host.stages.values():
@@ -77,4 +77,4 @@ class RoomCollector(Collector):
             rooms.add_metric([pattern], counted[pattern])
             members.add_metric([pattern], seated[pattern])
         yield from (rooms, members)
-        yield CounterMetricFamily("relay_rooms_moved", "Rooms that have gone to another node.", value=self._host.moved)
+        yield CounterMetricFamily("relay_rooms_moved", "Rooms migrated to another node.", value=self._host.moved)

@@ -32,13 +32,13 @@ from relay.wire.contracts import BINARY_STREAM, BoundedDialect
 
 log = Logger(namespace="relay.protocols.greeting")
 
-FULL: Final = "the node has as many connections as it may (limits.connections_max)"
-CROWDED: Final = "this address has as many connections as one may have (limits.connections_per_address_max)"
+FULL: Final = "the node has reached its connection limit (limits.connections_max)"
+CROWDED: Final = "this address has reached its connection limit (limits.connections_per_address_max)"
 POLITELY: Final = (FULL, CROWDED)
 """The rejections that are explained to the client. For all others, closing at once is cheapest."""
 REFUSED: Final = {
     kinds.UNAUTHORIZED: "this address may not connect (allow and deny of the listener)",
-    kinds.LIMIT: "the node, or this address, has as many connections as it may (limits.connections_max, "
+    kinds.LIMIT: "the node or this address has reached its connection limit (limits.connections_max, "
     "limits.connections_per_address_max)",
 }
 """The message for each result of admission control."""
@@ -186,7 +186,7 @@ class ProtocolDetectorFactory:
         try:
             reason = entrance.gate.admit(host, entrance.name)
         except Exception:  # noqa: BLE001 - a bug in relay or a plugin must not reach the reactor
-            log.failure("the gate met an error")
+            log.failure("unexpected error in admission control")
             return kinds.INTERNAL, ""
         return (reason, REFUSED.get(reason, "")) if reason else None
 

@@ -378,5 +378,5 @@ def _sentence(listener: Listener, error: BaseException | None) -> BaseException 
     if isinstance(error, OSError):
         return ConfigError(f"cannot listen on {listener.address}: {why_not(error)}")
     if isinstance(error, ValueError | TypeError | KeyError | IndexError | OverflowError):
-        return ConfigError(f"{listener.address} is no endpoint that Twisted knows: {error}")
+        return ConfigError(f"{listener.address} is not a valid Twisted endpoint: {error}")
     return error

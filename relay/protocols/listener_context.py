@@ -374,7 +374,7 @@ class SetupProtocol:
         try:
             self.step()
         except Exception:  # noqa: BLE001 - a bug must not reach the reactor
-            log.failure("a new connection of listener {listener} met an error", listener=self.arrival.entrance.name)
+            log.failure("unexpected error in a new connection on {listener}", listener=self.arrival.entrance.name)
             self.transport.abortConnection()
 
     def connectionLost(self, reason: Failure) -> None:

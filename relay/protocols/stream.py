@@ -70,7 +70,7 @@ class StreamProtocol:
     def broken(self) -> None:
         """Log the unexpected exception that is being handled, and close this connection."""
         log.failure(
-            "a connection of listener {listener} from {address!r} met an error",
+            "unexpected error in a connection from {address!r} on listener {listener}",
             listener=self.peer.listener,
             address=self.peer.address,
         )
@@ -147,7 +147,7 @@ class StreamProtocol:
             try:
                 connection.lost(text, clean)
             except Exception:  # noqa: BLE001 - a bug must not reach the reactor
-                log.failure("the end of a connection met an error")
+                log.failure("unexpected error while closing a connection")
 
     def _helped(self, data: bytes) -> bool:
         """Send a help line and return True if ``data`` is text typed on a JSON connection, which then stays open."""

@@ -75,7 +75,7 @@ def context_of(options: config.Tls, grpc: bool = False) -> SSL.Context:
         required = SSL.VERIFY_FAIL_IF_NO_PEER_CERT if options.client_required else 0
         context.set_verify(SSL.VERIFY_PEER | required, _verified)
     elif options.client_required:
-        raise ConfigError("tls.client_required needs tls.client_ca: a file with the authorities of client certificates")
+        raise ConfigError("tls.client_required needs tls.client_ca: a file of CA certificates for verifying clients")
     return context
 
 

@@ -104,8 +104,8 @@ class MuxProtocol(protocol.Protocol):
             try:
                 carrier.receive(data)
             except Exception:  # noqa: BLE001 - the session has lost its position in the stream
-                log.failure("the carrier of a tunnel met an error")
-                carrier.close("the node met an error")
+                log.failure("unexpected error in a tunnel's connection")
+                carrier.close("internal error on the node")
 
     # --- IProtocol --------------------------------------------------------------------------------------------------
 

@@ -27,7 +27,7 @@ from relay.node.service import NodeService, NodeServices
 
 log = Logger(namespace="relay.registry")
 
-LOOKING: Final = "following the configuration in the registry"
+LOOKING: Final = "polling the registry for configuration"
 
 
 class RegistryService(NodeService):
@@ -44,7 +44,7 @@ class RegistryService(NodeService):
         for service in section.services:
             provider = ServiceProvider(service, section, catalog, calls_for(service, reactor), reactor)
             for name in (each.name for each in service.procedures if each.name in hub.local):
-                raise ConfigError(f"registry.services: {name} is provided already, by a handler or another service")
+                raise ConfigError(f"registry.services: {name} is already provided by a handler or another service")
             hub.provide({each.name: provider for each in service.procedures})
             self._providers.append(provider)
         self.collectors = (ServiceCollector(self._providers),)
@@ -82,7 +82,7 @@ class RegistryService(NodeService):
         try:
             await self._catalog.withdraw()
         except Unavailable as error:
-            log.warn("this node stays in the registry for registry.ttl_s: {error}", error=str(error))
+            log.warn("deregistering failed; the entry expires after registry.ttl_s: {error}", error=str(error))
         await self._catalog.close()
 
 

@@ -31,12 +31,12 @@ def problems(config: Config) -> Iterator[str]:
         yield from _broker("bus", config.bus)
         for other in ("cluster", "mesh", "redis"):
             if getattr(config, other) is not None:
-                yield f"bus: does not go with the section {other}; nodes exchange messages in one way"
+                yield f"bus: cannot be combined with the {other} section; remove one of them"
     names: dict[str, str] = {}
     for number, bridge in enumerate(config.bridges):
         yield from _broker(f"bridges[{number}]", bridge)
         if not bridge.sources and not bridge.sinks:
-            yield f"bridges[{number}]: without sources or sinks it has no use"
+            yield f"bridges[{number}]: needs at least one source or sink"
         routes: dict[str, Route] = {f"sources[{at}]": each for at, each in enumerate(bridge.sources)}
         routes |= {f"sinks[{at}]": each for at, each in enumerate(bridge.sinks)}
         for place, route in routes.items():
@@ -73,7 +73,7 @@ def _of_others(path: str, section: Broker | Route, kind: str) -> Iterator[str]:
     for field in msgspec.structs.fields(section):
         value = getattr(section, field.name)
         if kind not in ONLY.get(field.name, (kind,)) and value not in (field.default, {}):
-            yield f"{path}.{field.name}: is for {' and '.join(ONLY[field.name])}, not for {kind}"
+            yield f"{path}.{field.name}: applies only to {' and '.join(ONLY[field.name])}, not to {kind}"
 
 
 def _route(path: str, route: Route, kind: str) -> Iterator[str]:
@@ -86,16 +86,16 @@ def _route(path: str, route: Route, kind: str) -> Iterator[str]:
         checks |= dict.fromkeys(("channel", "queue", "route"), lambda text: _name(_example(text, IN_SOURCES)))
         checks["user"] = lambda text: _example(text, IN_SOURCES)
         if route.dead_topic == route.topic:
-            yield f"{path}.dead_topic: is the topic that it reads"
+            yield f"{path}.dead_topic: must differ from the source's topic"
         if kind == "nats" and (" " in route.topic or not route.topic.isprintable()):
-            yield f"{path}.topic: a subject has no white space"
+            yield f"{path}.topic: a NATS subject cannot contain whitespace"
     else:
         assert isinstance(route, Sink)
         ends = ("channel", "queue", "events")
         checks |= {"channel": check_pattern, "queue": _name}
         checks |= dict.fromkeys(("topic", "key"), lambda text: _example(text, IN_SINKS))
         for event in route.events.keys() - set(OCCURRENCES):
-            yield f"{path}.events: {event!r} is none of {', '.join(OCCURRENCES)}"
+            yield f"{path}.events: {event!r} is not one of {', '.join(OCCURRENCES)}"
     if sum(bool(getattr(route, each)) for each in ends) != 1:
         yield f"{path}: give exactly one of {', '.join(ends)}"
     for setting, check in checks.items():

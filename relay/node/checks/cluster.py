@@ -45,8 +45,8 @@ def check_cluster(config: Config) -> Iterator[str]:
         )
     elif isinstance(cluster.secret, str) and 0 < len(cluster.secret.encode()) < SECRET_BYTES_MIN:
         yield (
-            f"cluster.secret: expected at least {SECRET_BYTES_MIN} bytes, at random: "
-            "whoever sees nodes shake hands can try out what could be guessed"
+            f"cluster.secret: expected at least {SECRET_BYTES_MIN} bytes of random data; "
+            "a weak secret can be guessed from a captured handshake"
         )
     yield from _member(cluster) if cluster.is_member else _peers(cluster)
     yield from _find("cluster", cluster, config)
@@ -55,13 +55,13 @@ def check_cluster(config: Config) -> Iterator[str]:
 def _peers(cluster: Cluster) -> Iterator[str]:
     nodes = [peer.node for peer in cluster.peers]
     if not cluster.node:
-        yield "cluster.node: missing: which of cluster.peers this node is"
+        yield "cluster.node: missing: set it to this node's number in cluster.peers"
     elif cluster.node not in nodes:
         yield f"cluster.peers: this node, {cluster.node}, is missing"
     if not cluster.listen:
-        yield "cluster.listen: missing: where this node accepts the others, such as tcp:7400"
+        yield "cluster.listen: missing: set the address on which to accept other nodes, such as tcp:7400"
     if cluster.token:
-        yield "cluster.token: it is for members, which have no cluster.peers; this node needs cluster.secret"
+        yield "cluster.token: only for non-voting members; a node with cluster.peers needs cluster.secret"
     if not any(peer.voter for peer in cluster.peers):
         yield "cluster.peers: at least one voter is needed"
     for index, peer in enumerate(cluster.peers):
@@ -69,7 +69,7 @@ def _peers(cluster: Cluster) -> Iterator[str]:
         if first != index:
             yield f"cluster.peers[{index}].node: {peer.node} is the node of cluster.peers[{first}] too"
         if peer.node in MEMBERS:
-            yield f"cluster.peers[{index}].node: {MEMBERS[0]} to {MEMBERS[-1]} are the numbers that members draw"
+            yield f"cluster.peers[{index}].node: {MEMBERS[0]} to {MEMBERS[-1]} are reserved for non-voting members"
         try:
             clientFromString(cast(Any, None), peer.address)  # only parses it, so no reactor is needed
         except (ValueError, TypeError, KeyError, IndexError, OSError) as error:
@@ -85,7 +85,7 @@ def _member(cluster: Cluster) -> Iterator[str]:
     if cluster.token and cluster.secret:
         yield "cluster.token: give a token or cluster.secret, not both"
     if cluster.token and MULTICAST in cluster.find:
-        yield "cluster.find: announcements by multicast are checked with the secret; with a token name HOST:PORT"
+        yield "cluster.find: multicast discovery needs cluster.secret; with a token, use HOST:PORT"
     if isinstance(cluster.token, str) and cluster.token:
         from relay.cluster.membership.join_tokens import read_token  # imported lazily: it loads the links
 
@@ -104,8 +104,8 @@ def check_mesh(config: Config) -> Iterator[str]:
         yield "mesh: this node is a member of a cluster (section cluster); remove one of the two sections"
     if isinstance(mesh.secret, str) and len(mesh.secret.encode()) < SECRET_BYTES_MIN:
         yield (
-            f"mesh.secret: expected at least {SECRET_BYTES_MIN} bytes, at random, the same on all nodes; "
-            "`openssl rand -hex 32` prints some"
+            f"mesh.secret: expected at least {SECRET_BYTES_MIN} bytes of random data, the same on all nodes; "
+            "generate one with `openssl rand -hex 32`"
         )
     if mesh.listen:
         try:
@@ -122,7 +122,7 @@ def _find(key: str, section: Mesh | Cluster, config: Config) -> Iterator[str]:
     if REGISTRY in section.find and config.registry is None:
         yield f"{key}.find: `registry` needs the section registry"
     elif REGISTRY in section.find and not re.match(SERVICE_PATTERN, section.name):
-        yield f"{key}.name: it is the nodes' name in the registry: use letters, digits, and . _ -"
+        yield f"{key}.name: a name in the registry may contain only letters, digits, and . _ -"
     for name, text, parse in wanted:
         try:
             parse(text)
@@ -148,7 +148,7 @@ def check_registry(config: Config) -> Iterator[str]:
     if registry.username and not registry.password:
         yield "registry.password: registry.username needs a password"
     if isinstance(registry.token, str) and not re.fullmatch(r"[!-~]*", registry.token):
-        yield "registry.token: expected one word of ASCII"
+        yield "registry.token: expected printable ASCII without spaces"
     if not re.fullmatch(r"[A-Za-z0-9._:-]*", registry.host):
         yield "registry.host: expected an address or a name, without a port"
     if registry.config_key and registry.kind not in ("etcd", "consul"):
@@ -169,4 +169,4 @@ def _services(registry: Registry) -> Iterator[str]:
             except BadName as error:
                 yield f"{key}.procedures[{number}].name: {error}"
             if procedure.name.startswith("$"):
-                yield f"{key}.procedures[{number}].name: names that begin with $ are the server's own"
+                yield f"{key}.procedures[{number}].name: names that begin with $ are reserved for the server"

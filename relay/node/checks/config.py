@@ -64,7 +64,7 @@ def _workers(config: Config) -> Iterator[str]:
 
         yield from place.problems(config)
         if config.files is not None:
-            yield "files: the store of files belongs to one process; use workers: 1, or a node of its own for files"
+            yield "files: the file store needs a single process; use workers: 1, or a separate node for files"
 
 
 def _proxy(config: Config) -> Iterator[str]:

@@ -109,11 +109,11 @@ def _covered(path: str, address: str, mine: Place, places: dict[Place, int]) -> 
             continue
         if (other == "tcp6" and not its_interface) or (kind == "tcp6" and not interface):
             yield (
-                f"{path}.address: {address} and listeners[{index}] are one port: tcp6:{port} also takes connections "
-                "of IPv4. Keep that one, with the protocols of both"
+                f"{path}.address: {address} and listeners[{index}] conflict: tcp6:{port} also accepts IPv4 "
+                "connections. Keep that listener, with the protocols of both"
             )
         elif kind == other and not (its_interface and interface):
-            yield f"{path}.address: {address} and listeners[{index}] are one port: one of them is on all addresses"
+            yield f"{path}.address: {address} and listeners[{index}] conflict: one of them binds all interfaces"
 
 
 def _shared(config: Config, index: int, first: int) -> Iterator[str]:
@@ -142,7 +142,7 @@ def _spoken(listener: Listener, path: str) -> Iterator[str]:
         for name in sorted({row.protocol for row in on_websocket(listener.protocols)} - on_stream - {RELAY}):
             yield f"{path}.protocols: {name} needs WebSocket: add websocket"
     for one, other in conflicts(listener.protocols):
-        yield (f"{path}.protocols: relay cannot tell {one} from {other}; each of them needs a listener of its own")
+        yield (f"{path}.protocols: relay cannot distinguish {one} from {other}; use a separate listener for each")
     if listener.websocket != WebSocket() and "websocket" not in listener.protocols:
         yield f"{path}.websocket: has no effect without websocket in {path}.protocols"
     if GRPC in listener.protocols and not GRPC_INSTALLED:
@@ -237,9 +237,9 @@ def _carried(listener: Listener, path: str) -> Iterator[str]:
 
 def _kcp(listener: Listener, path: str) -> Iterator[str]:
     if listener.secure is not None:
-        yield f"{path}.secure: kcp has ciphers of its own"
+        yield f"{path}.secure: kcp has its own encryption; use kcp.cipher instead"
     if listener.kcp is None:
-        yield f"{path}.kcp: transport kcp needs this section, with a key or a cipher that has none"
+        yield f"{path}.kcp: transport kcp needs this section, with a key or a keyless cipher"
     else:
         yield from errors_from(f"{path}.kcp", options_of, listener.kcp)
         yield from errors_from(f"{path}.kcp", cipher_for, listener.kcp)

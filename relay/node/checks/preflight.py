@@ -42,7 +42,7 @@ def moved(config: Config, ports: Iterable[str]) -> Config:
         index = _called(config, name)
         if index is None:
             names = ", ".join(listener.label for listener in listeners if _port(listener))
-            raise ConfigError(f"--port {each}: there is no such listener with a port; there are {names or 'none'}")
+            raise ConfigError(f"--port {each}: no such listener has a port; choose from: {names or 'none'}")
         address = _with_port(listeners[index].address, text)
         listeners[index] = msgspec.structs.replace(listeners[index], address=address)
     return msgspec.structs.replace(config, listeners=tuple(listeners))
@@ -136,6 +136,6 @@ def folders(config: Config) -> Iterator[tuple[str, bool]]:
         while setting == "data" and not os.path.lexists(there):
             there = there.parent  # the node creates missing data directories
         if not there.is_dir():
-            yield f"{setting}: {there} is {'no folder' if there.exists() else 'not there'}", True
+            yield f"{setting}: {there} is {'not a directory' if there.exists() else 'missing'}", True
         elif not os.access(there, os.W_OK | os.X_OK):
             yield f"{setting}: this user may not write to {there}", False

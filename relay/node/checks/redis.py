@@ -23,8 +23,8 @@ def check_redis(config: Config) -> Iterator[str]:
         return
     if linked is not None and redis.users is None:
         yield (
-            "redis: with the section cluster or mesh, nodes exchange messages by links of their own; "
-            "without redis.users it has no use"
+            "redis: in a cluster or mesh, nodes exchange messages over their own links; "
+            "remove this section or set redis.users"
         )
     if find_spec("txredisapi") is None or find_spec("hiredis") is None:
         yield "redis: txredisapi and hiredis are not installed: pip install 'relay-messaging[redis]'"

@@ -17,4 +17,4 @@ def check_tracing(config: Config) -> Iterator[str]:
     if not HTTP_URL.fullmatch(tracing.url):
         yield f"tracing.url: {bad_url(tracing.url)}"
     if find_spec("opentelemetry") is None or find_spec("opentelemetry.exporter.otlp.proto.http") is None:
-        yield "tracing: the SDK of OpenTelemetry is not installed: pip install 'relay-messaging[otel]'"
+        yield "tracing: the OpenTelemetry SDK is not installed: pip install 'relay-messaging[otel]'"

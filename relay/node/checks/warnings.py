@@ -39,9 +39,9 @@ def _refused(config: Config) -> Iterator[str]:
     if IF_ALONE in auth.order and auth.anonymous.enabled and not asks_anonymous(auth, not elsewhere(config)):
         order = ", ".join(KINDS)
         yield (
-            f"anonymous sessions are refused, because {_proofs(config)[0]} is configured. To let them in, write in "
-            f"the section auth: `order: [{order}]`; without the word anonymous they stay out and this line is not "
-            "printed"
+            f"anonymous sessions are refused, because {_proofs(config)[0]} is configured. To allow them, set "
+            f"`order: [{order}]` in the auth section. To keep refusing them and silence this warning, set the order "
+            "without anonymous"
         )
 
 
@@ -55,10 +55,10 @@ def _proxies(config: Config, anonymous: bool) -> Iterator[str]:
     exposed = [each.label for each in config.listeners if _may_be_proxied(each, anonymous)]
     if _proofs(config) and exposed:
         yield (
-            f"listener {', '.join(exposed)} is reached from this machine only. If a proxy forwards to it, everybody "
-            "counts as on this machine, unless the proxy sends Host and X-Forwarded-For, or the PROXY header: "
-            "docs/proxies.md. Name the proxy in proxies.trusted of the listener, or set its proxy_protocol, and this "
-            "line is not printed"
+            f"listener {', '.join(exposed)} is reachable from this machine only. If a proxy forwards to it, all "
+            "clients count as local, unless the proxy sends Host and X-Forwarded-For, or the PROXY header: "
+            "docs/proxies.md. To silence this message, add the proxy to the listener's proxies.trusted, or set "
+            "its proxy_protocol"
         )
 
 

@@ -65,14 +65,14 @@ def stored(text: str, form: Format) -> bytes:
 
 def _yaml(text: str) -> object:
     if any(isinstance(each, yaml.AliasEvent) for each in yaml.parse(text, yaml.SafeLoader)):
-        raise ValueError("aliases are not taken, as a few of them make a value of any size")
+        raise ValueError("aliases are not allowed, because they can expand to any size")
     return parse_yaml(text)
 
 
 class _NoTypes(ElementTree.TreeBuilder):
     def doctype(self, name: str, pubid: str | None, system: str | None) -> None:
         """Reject DOCTYPE declarations, because they can define entities."""
-        raise ValueError("a DOCTYPE is not taken")
+        raise ValueError("a DOCTYPE is not allowed")
 
 
 def _xml(text: str) -> object:

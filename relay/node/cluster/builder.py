@@ -136,7 +136,7 @@ def open_kept(config: Cluster, directory: Path, incarnation: bytes, reactor: Any
         pool.start()
         threads.start()
         marks.start()
-        ageing.start(CACHED_S).addErrback(lambda failure: log.failure("ageing the log's cache", failure))
+        ageing.start(CACHED_S).addErrback(lambda failure: log.failure("expiring the log cache failed", failure))
 
     def stop(stopped: Callable[[], object]) -> None:
         def end() -> None:

@@ -68,7 +68,7 @@ class DataImport:
                 self.happened(buried)
         taken(self._directory)
         if count:
-            log.info("the cluster has what this node had before: {count} parts of histories and messages", count=count)
+            log.info("imported this node's data into the cluster: {count} history batches and messages", count=count)
 
     async def _until_done(self, ask: Callable[[Done], object]) -> None:
         """Retry a write until it succeeds or fails permanently."""
@@ -81,7 +81,7 @@ class DataImport:
                 error = refused
             if error is None:
                 return
-            log.info("handing over what this node had before: {error}", error=str(error))
+            log.info("importing this node's data into the cluster failed: {error}", error=str(error))
             if not error.temporary:
                 return
             await deferLater(self._clock, AGAIN_S)
@@ -102,4 +102,4 @@ def _nothing(what: object) -> None:
 
 def _not_done(failure: Failure) -> None:
     if not failure.check(CancelledError):
-        log.failure("handing over what this node had before", failure=failure)
+        log.failure("importing this node's data into the cluster failed", failure=failure)

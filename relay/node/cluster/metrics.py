@@ -38,8 +38,8 @@ GROUP_GAUGES: Final[tuple[tuple[str, str, Callable[[Replica], int]], ...]] = (
     ("commit_index", "Index of the last committed entry.", lambda each: each.raw.raft.log.committed),
     ("applied_index", "Index of the last entry applied here.", lambda each: each.applier.index),
     ("last_index", "Index of the last entry in the log here.", lambda each: each.raw.raft.log.last_index),
-    ("proposals_waiting", "Proposals of this node that wait.", lambda each: each.proposals.count),
-    ("reads_waiting", "Reads of this node that wait.", lambda each: each.reads.count),
+    ("proposals_waiting", "Pending proposals of this node.", lambda each: each.proposals.count),
+    ("reads_waiting", "Pending reads of this node.", lambda each: each.reads.count),
 )
 """Gauges for each Raft group: the name after ``relay_cluster_group_``, the help text and a getter."""
 
@@ -102,15 +102,15 @@ class ClusterCollector(Collector):
         )
         yield GaugeMetricFamily(
             "relay_cluster_proposals_waiting",
-            "Proposals of this node that wait for their outcome.",
+            "Pending proposals of this node.",
             value=proposals_waiting,
         )
         yield GaugeMetricFamily(
-            "relay_cluster_reads_waiting", "Reads of this node that wait for their outcome.", value=reads_waiting
+            "relay_cluster_reads_waiting", "Pending reads of this node.", value=reads_waiting
         )
         yield _gauges(
             "relay_cluster_member_behind_entries",
-            "Entries that a member lacks, in the group where it lacks most; for groups that this node leads.",
+            "A member's largest lag in log entries, over the Raft groups that this node leads.",
             "member",
             {str(node): entries for node, entries in sorted(behind.items())},
         )
@@ -121,7 +121,7 @@ class ClusterCollector(Collector):
         counters = groups.turn.counters
         for name, text, value in (
             ("relay_cluster_elections", "Elections that this node started.", counters.elections),
-            ("relay_cluster_leader_changes", "How often a group got a leader.", counters.leader_changes),
+            ("relay_cluster_leader_changes", "Leader changes in this node's Raft groups.", counters.leader_changes),
             ("relay_cluster_unknown_groups", "Frames for groups that this node lacks.", groups.inbound.unknown),
         ):
             yield CounterMetricFamily(name, text, value=value)
@@ -157,7 +157,7 @@ class ClusterCollector(Collector):
             yield family
         family = GaugeMetricFamily(
             "relay_cluster_group_behind_entries",
-            "Entries of a group that a member lacks; only the leader reports them.",
+            "A member's lag in log entries; reported by the group's leader only.",
             labels=["group", "member"],
         )
         for group, replica in shown:
@@ -179,7 +179,7 @@ class ClusterCollector(Collector):
         )
         made = CounterMetricFamily("relay_cluster_links_made", "Links to a peer that were set up.", labels=["peer"])
         waiting = GaugeMetricFamily(
-            "relay_cluster_link_waiting_bytes", "Bytes that wait for the link to a peer.", labels=["peer", "lane"]
+            "relay_cluster_link_waiting_bytes", "Bytes queued for the link to a peer.", labels=["peer", "lane"]
         )
         silent = GaugeMetricFamily(
             "relay_cluster_link_silent_seconds", "Time since the last data from a connected peer.", labels=["peer"]
@@ -210,9 +210,9 @@ class ClusterCollector(Collector):
         segment_bytes = options.segment_bytes
         for name, text, value in (
             ("segments", "Files of the log, including spare ones.", counters.segments),
-            ("bytes", "Size of these files.", counters.segments * segment_bytes),
-            ("room_bytes", "Room for more of them.", (options.segments_max - counters.segments) * segment_bytes),
-            ("waiting_bytes", "Bytes that wait for the next sync.", log.queue.pending_bytes),
+            ("bytes", "Size of the log's files.", counters.segments * segment_bytes),
+            ("room_bytes", "Free space in the log.", (options.segments_max - counters.segments) * segment_bytes),
+            ("waiting_bytes", "Bytes waiting for the next sync.", log.queue.pending_bytes),
             ("full", "1 while the log cannot grow.", log.no_room is not None),
         ):
             yield GaugeMetricFamily(f"relay_cluster_log_{name}", text, value=value)
@@ -243,7 +243,7 @@ class MessageCollector(Collector):
             "relay_cluster_messages_up", "1 while messages pass to and from a peer.", labels=["peer"]
         )
         waiting = GaugeMetricFamily(
-            "relay_cluster_messages_waiting_bytes", "Bytes that wait for the link to a peer.", labels=["peer"]
+            "relay_cluster_messages_waiting_bytes", "Bytes queued for the link to a peer.", labels=["peer"]
         )
         peers: dict[str, list[PeerNode]] = {}  # a node's workers are reported as one peer
         for each in sorted(neighbours.all, key=lambda each: each.node):
@@ -263,14 +263,14 @@ class MessageCollector(Collector):
             "relay_cluster_messages_unanswered", "Messages whose receivers are being counted.", value=len(queries)
         )
         for name, text, count in (
-            ("unsure", "Answers that other nodes did not give in time.", queries.unsure),
+            ("unsure", "Responses from other nodes that timed out.", queries.unsure),
             ("paced", "How often a full link paused reading from a client.", exchange.delivery.crowding.paced),
             ("failed", "Messages of other nodes that could not be delivered.", arrivals.failed),
         ):
             yield CounterMetricFamily(f"relay_cluster_messages_{name}", text, value=count)
         if self._moves is not None:
             moved = CounterMetricFamily(
-                "relay_cluster_sessions_moved", "Sessions that came from another node, or went there.", labels=["way"]
+                "relay_cluster_sessions_moved", "Sessions migrated to or from this node.", labels=["way"]
             )
             moved.add_metric(["in"], self._moves.came)
             moved.add_metric(["out"], self._moves.went)
@@ -297,10 +297,10 @@ class RouteCollector(Collector):
                 trips.add_metric([str(node)], cost_us / 1e6)
         yield trips
         yield GaugeMetricFamily(
-            "relay_cluster_messages_detours", "Peers reached through others, as their link is lost.", value=detours
+            "relay_cluster_messages_detours", "Peers reached indirectly because their link is down.", value=detours
         )
         passed = CounterMetricFamily(
-            "relay_cluster_messages_passed", "Frames of other nodes that came to be passed on.", labels=["outcome"]
+            "relay_cluster_messages_passed", "Frames received from other nodes for forwarding.", labels=["outcome"]
         )
         passed.add_metric(["passed"], routes.passed)
         passed.add_metric(["dropped"], routes.not_passed)
@@ -325,7 +325,7 @@ def _members(groups: MultiRaft) -> Iterator[Metric]:
     )
     yield GaugeMetricFamily(
         "relay_cluster_members",
-        "Nodes that have joined by themselves.",
+        "Non-voting members that joined dynamically.",
         value=sum(node in MEMBERS for each in configurations[:1] for node in each.learners),
     )
 

@@ -46,7 +46,7 @@ class SharedTableSync:
             elif before is not None:
                 memberships.part(*_MEMBERSHIP.decode(before)[:3])
         except RelayError as error:
-            log.warn("taking over a membership from another node failed: {error}", error=error)
+            log.warn("applying a membership from another node failed: {error}", error=error)
 
     def _revoked(self, value: bytes | None, before: bytes | None) -> None:
         """Record the revocation of a token or a user, and close the sessions that it affects."""
@@ -74,4 +74,4 @@ class SharedTableSync:
 
 
 def _not_kept(failure: Failure) -> None:
-    log.warn("taking over a revocation from another node failed: {error}", error=failure.getErrorMessage())
+    log.warn("applying a revocation from another node failed: {error}", error=failure.getErrorMessage())

@@ -77,7 +77,7 @@ class MeshStatus:
 
     def change(self, change: Change, node: int) -> Deferred[MembersChanged]:
         """Fail with ``Unsupported``, because there is no fixed membership."""
-        return fail(Unsupported("these nodes come and go by themselves: only a cluster has members"))
+        return fail(Unsupported("these nodes join and leave automatically: only a cluster has members"))
 
 
 def cluster_seen(
@@ -156,4 +156,4 @@ class LeaderlessStatus:
 
     def change(self, change: Change, node: int) -> Deferred[MembersChanged]:
         """Fail with ``Unsupported``, because there is no fixed membership."""
-        return fail(Unsupported(f"nodes that {self.together} come and go by themselves: only a cluster has members"))
+        return fail(Unsupported(f"nodes that {self.together} join and leave automatically: only a cluster has members"))

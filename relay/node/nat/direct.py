@@ -148,9 +148,9 @@ class DirectCollector(Collector):
         self._experience = experience
 
     def collect(self) -> Iterator[Metric]:
-        yield GaugeMetricFamily("relay_direct_calls", "Calls between clients that ring or stand.", len(self._calls))
+        yield GaugeMetricFamily("relay_direct_calls", "Ringing or established calls between clients.", len(self._calls))
         attempts = CounterMetricFamily(
-            "relay_direct_attempts", "Attempts at a direct path that callers have reported, by their kinds of NAT.",
+            "relay_direct_attempts", "Direct path attempts reported by callers, by NAT type.",
             labels=["caller", "callee", "method", "result"],
         )  # fmt: skip
         for key, tried in self._experience.tried.items():
@@ -163,11 +163,11 @@ class DirectCollector(Collector):
         traffic = turn.traffic
         yield GaugeMetricFamily("relay_turn_allocations", "Relayed ports in use.", len(traffic.by_relayed))
         yield CounterMetricFamily("relay_turn_packets", "Datagrams relayed, in both directions.", traffic.packets)
-        yield CounterMetricFamily("relay_turn_bytes", "Their bytes, without headers.", traffic.bytes)
+        yield CounterMetricFamily("relay_turn_bytes", "Bytes relayed, excluding headers.", traffic.bytes)
         dropped = CounterMetricFamily("relay_turn_dropped", "Datagrams not relayed.", labels=["reason"])
         dropped.add_metric(["quota"], turn.accounts.over_quota)
         dropped.add_metric(["no_way"], traffic.dropped)
-        refused = CounterMetricFamily("relay_turn_refused", "Requests answered by an error.", labels=["code"])
+        refused = CounterMetricFamily("relay_turn_refused", "Requests rejected, by error code.", labels=["code"])
         for code, count in turn.refused.items():
             refused.add_metric([str(code)], count)
         yield from (dropped, refused)

@@ -35,7 +35,7 @@ log = Logger(namespace="relay.files")
 FOLDER: Final = "files"
 """The store's subdirectory of the data directory."""
 THREADS_MAX: Final = 4
-OFF: Final = "this node stores no files; `files: {}` in its configuration, and a restart, switch that on"
+OFF: Final = "this node stores no files; `files: {}` in its configuration, and a restart, enable the file store"
 
 
 class FileService(NodeService):
@@ -125,5 +125,5 @@ class FileCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         sizes = [each.record.size for each in self._shelf.files.values()]
-        yield GaugeMetricFamily("relay_files_stored", "Files in the store, unfinished ones too.", value=len(sizes))
-        yield GaugeMetricFamily("relay_files_stored_bytes", "Their size, as it counts for quotas.", value=sum(sizes))
+        yield GaugeMetricFamily("relay_files_stored", "Stored files, including partial ones.", value=len(sizes))
+        yield GaugeMetricFamily("relay_files_stored_bytes", "Stored bytes, as charged to quotas.", value=sum(sizes))

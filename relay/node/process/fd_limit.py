@@ -22,7 +22,7 @@ def take_all(connections_max: int) -> None:
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     if 0 <= hard < connections_max:
-        log.info("the system lets this process have {hard} files and connections, less than "
+        log.info("this process is limited to {hard} files and connections, fewer than "
                  "limits.connections_max; {cure}", hard=hard, cure=CURE)  # fmt: skip
 
 

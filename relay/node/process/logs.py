@@ -1,6 +1,6 @@
 """Log output: ``twisted.logger`` observers for text and JSON, and log levels that can change at run time.
 
-    text   2025-01-02T03:04:05.678Z info  relay.core.sessions.manager: session s1 begins
+    text   2025-01-02T03:04:05.678Z info  relay.core.sessions: session s1 begins
     json   {"time":"2025-…","level":"info","logger":"relay.core.sessions","message":"…","fields":{"session":"s1"}}
 
 Each event is one line. To prevent log injection, control characters are escaped and traceback lines are indented. In

@@ -163,7 +163,7 @@ class RemoteClusterBackend:
 
     def seen(self) -> ClusterShown:
         """Raise ``Unavailable``, because only worker 0 can describe the cluster."""
-        raise Unavailable("the node's first worker knows the cluster")
+        raise Unavailable("only the node's primary worker can describe the cluster")
 
     def hand_over(self, *asked: object) -> Deferred[Any]:
         """Fail with ``Unavailable``. A request is handled here only if there is no leader to forward it to."""

@@ -62,4 +62,4 @@ def problems(config: Config) -> Iterator[str]:
         yield "workers: this system does not spread the connections of a port over processes (Linux does); set it to 1"
     for name in ("mesh", "redis", "bus"):
         if getattr(config, name) is not None and count_of(config) > 1:
-            yield f"workers: does not go with the section {name}; run a node of its own for each core"
+            yield f"workers: cannot be combined with the {name} section; run a separate node on each core"

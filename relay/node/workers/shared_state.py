@@ -146,7 +146,7 @@ class SharedStateService(NodeService):
             own.serve("durable", work)
 
             def told(worker: int, _: None, answer: Answer) -> None:
-                stores.catch_up(lambda done: answer(None, None if done else Unavailable("no majority answers")))
+                stores.catch_up(lambda done: answer(None, None if done else Unavailable("no quorum")))
 
             work.take("told", None, told)
 
@@ -252,7 +252,7 @@ class SharedStateService(NodeService):
             for realm in list(hub.realms.values()):
                 kept = [each for each in realm.channels.values() if not each.pattern and histories.plan(each.name)]
                 for session in dict.fromkeys(session for each in kept for session in each.members):
-                    session.close(kinds.UNAVAILABLE, "this worker did not answer for a while; come back")
+                    session.close(kinds.UNAVAILABLE, "this worker was unresponsive and missed messages; reconnect")
 
         work.take("stored", list[Told], stored)
         work.take("missed", None, missed)

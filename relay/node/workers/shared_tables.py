@@ -120,4 +120,4 @@ class WorkerTables:
 
 def _done(found: object, error: RelayError | None) -> None:
     if error is not None:
-        log.warn("telling all workers: {error}", error=str(error))
+        log.warn("updating a table on all workers failed: {error}", error=str(error))

@@ -55,7 +55,7 @@ class Worker:
         except OSError as error:
             wait_s = self._backoff.next_s()
             log.error(
-                "worker {number} cannot be started; tried again in {wait_s:g} s: {error}",
+                "worker {number} cannot be started; retrying in {wait_s:g} s: {error}",
                 number=self.number, wait_s=wait_s, error=str(error),
             )  # fmt: skip
             self._call = self._crew.reactor.callLater(wait_s, self.start)

@@ -205,7 +205,7 @@ class DatagramSocket(DatagramSender):
             try:
                 self._receive(batch)
             except Exception:  # noqa: BLE001 - otherwise the reactor would close the socket that all clients share
-                log.failure("datagrams met an error")
+                log.failure("unexpected error while handling datagrams")
 
     def connectionLost(self, reason: Any) -> None:
         """Close the socket when the reactor stops."""

@@ -97,6 +97,6 @@ class DeadlineHeap(Generic[D]):
             try:
                 self._expire(entry)
             except Exception:  # noqa: BLE001 - a bug in one connection must not affect the others
-                (log_of_rounded if self._grain else log).failure("a deadline of a connection failed")
+                (log_of_rounded if self._grain else log).failure("unexpected error in a connection's timer")
         if times and self._call is None:
             self._set()

@@ -116,20 +116,20 @@ def wish_of(request: Request, channels_max: int, wait_s_max: float) -> EventStre
     for name in said:
         if name not in FIELDS:
             close = difflib.get_close_matches(name, FIELDS, 1)
-            raise _mistake(f"{name} is not known here; " + (f"did you mean {close[0]}?" if close else _fields()))
+            raise _mistake(f"{name} is not a known parameter; " + (f"did you mean {close[0]}?" if close else _fields()))
     if len(said) < len(others):
         raise _mistake("only channel may be given more than once")
     if not channels:
-        raise _mistake("which channel? /events?channel=news, or a pattern: /events?channel=room.*")
+        raise _mistake("channel is required: /events?channel=news, or a pattern: /events?channel=room.*")
     if len(channels) > channels_max:
         raise _mistake(f"at most {channels_max} channels in one request (http.event_channels_max)")
     form = said.get("format") or (LINES if NDJSON in request.all(b"accept") else EVENTS)
     if form not in (EVENTS, LINES, POLL):
-        raise _mistake(f"format is events, lines or poll, not {form!r}")
+        raise _mistake(f"format must be events, lines or poll, not {form!r}")
     last_id = request.all(LAST_ID).decode("latin-1") or said.get("since", "")
     retained = said.get("retained", "0").lower()
     if retained not in (*TRUE, *FALSE):
-        raise _mistake(f"retained is true or false, not {retained!r}")
+        raise _mistake(f"retained must be true or false, not {retained!r}")
     return EventStreamRequest(
         channels=channels, since=places(last_id, len(channels)), last=int(_number("last", said.get("last", "0"))),
         retained=retained in TRUE, format=form,
@@ -147,9 +147,9 @@ def places(last_id: str, count: int) -> tuple[Position | None, ...]:
         elif offset.isdecimal() and dash and len(offset) < 17 and int(offset) <= WHOLE_MAX and len(epoch) <= EPOCH_MAX:
             found.append(Position(int(offset), epoch))
         else:
-            raise _mistake(f"{word!r} is no id of an event here: they look like 17-9f3a; leave it out to begin anew")
+            raise _mistake(f"{word!r} is not a valid event id, such as 17-9f3a; omit it to start afresh")
     if len(found) > count:
-        raise _mistake("the id of the last event has more channels than the request: ask for the same ones again")
+        raise _mistake("the id of the last event has more channels than the request: request the same channels")
     return (*found, *[None] * (count - len(found)))
 
 
@@ -159,12 +159,12 @@ def _number(name: str, text: str) -> float:
     except ValueError:
         number = -1.0
     if not 0 <= number <= WHOLE_MAX:
-        raise _mistake(f"{name} is a number from 0 on, not {text!r}")
+        raise _mistake(f"{name} must be a non-negative number, not {text!r}")
     return number
 
 
 def _fields() -> str:
-    return f"there are {', '.join(FIELDS)}"
+    return f"expected one of {', '.join(FIELDS)}"
 
 
 def _mistake(sentence: str) -> HttpError:

@@ -231,7 +231,7 @@ async def gathered(request: Request, machine: HttpStreamProtocol, wait_s: float)
     """
     client, caller, entrance = request.client, request.caller, arrival_of(request).entrance
     if caller.address != arrival_of(request).host and entrance.crowded(caller.address):
-        sentence = f"{caller.address} has as many connections as it may (limits.connections_per_address_max)"
+        sentence = f"{caller.address} has reached its connection limit (limits.connections_per_address_max)"
         raise HttpError(HTTPStatus.TOO_MANY_REQUESTS, sentence)
     # Track this request separately, because a proxy may reuse the connection for another client.
     arrival = PendingConnection(

@@ -48,9 +48,9 @@ REPLACE_SILENCE_MS: Final = 5000
 silence. Otherwise anyone who can spoof a client's address could end its session."""
 SMUX_VERSIONS: Final = (1, 2)
 
-TIMED_OUT: Final = Failure(error.TimeoutError("nothing came for the idle time-out"))
-DEAD: Final = Failure(error.ConnectionLost("a segment was sent in vain again and again"))
-REPLACED: Final = Failure(error.ConnectionLost("the peer began anew"))
+TIMED_OUT: Final = Failure(error.TimeoutError("nothing was received within the idle timeout"))
+DEAD: Final = Failure(error.ConnectionLost("too many retransmissions"))
+REPLACED: Final = Failure(error.ConnectionLost("the peer started a new session"))
 
 
 class KcpPort(ConnectionPort[KcpTransport]):
@@ -233,7 +233,7 @@ class KcpPort(ConnectionPort[KcpTransport]):
             self.transmit(transport)
             transport.settle()
         except Exception:  # noqa: BLE001 - A bug in one session must not affect the others.
-            log.failure("a KCP session met an error")
+            log.failure("unexpected error in a KCP session")
             transport.abortConnection()
 
     _expired = _service  # Flushing a session also retransmits whatever is overdue.

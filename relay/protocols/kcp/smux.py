@@ -212,7 +212,7 @@ class SmuxTransport:
                 producer.stopProducing()
             protocol.connectionLost(reason)
         except Exception:  # noqa: BLE001 - a bug in one stream must not affect the others
-            log.failure("the end of a smux stream met an error")
+            log.failure("unexpected error while closing a smux stream")
         carrier.held()  # this stream's buffer may have paused the session
 
     def _pause(self, why: str, yes: bool) -> None:

@@ -59,7 +59,7 @@ class KcpTransport(DatagramTransport):
         try:
             self.protocol.dataReceived(data)
         except Exception:  # noqa: BLE001 - A bug in one session must not affect the others.
-            log.failure("a KCP session met an error")
+            log.failure("unexpected error in a KCP session")
             self.abortConnection()
 
     def settle(self) -> None:

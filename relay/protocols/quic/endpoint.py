@@ -130,5 +130,5 @@ def key_log(path: str) -> TextIO | None:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     except OSError as error:
         raise ConfigError(f"quic.key_log: {path}: {error.strerror}") from None
-    log.warn("the node writes the keys of all QUIC connections to {path}: who has it can read them", path=path)
+    log.warn("the node writes the keys of all QUIC connections to {path}: it can be used to decrypt them", path=path)
     return os.fdopen(descriptor, "a", buffering=1)

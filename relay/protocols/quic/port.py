@@ -114,7 +114,7 @@ class QuicPort(ConnectionPort[QuicTransport]):
         try:
             connection.receive_datagram(datagram, place, now)
         except Exception:  # noqa: BLE001 - Input that makes aioquic fail must close only that connection.
-            log.failure("a datagram met an error")
+            log.failure("unexpected error while handling a datagram")
             transport.lost(ABORTED)
             return False
         if place != before and before is not None and connection.get_peer_address() == place:
@@ -125,7 +125,7 @@ class QuicPort(ConnectionPort[QuicTransport]):
         try:
             transport.link.take()
         except Exception:  # noqa: BLE001 - A bug in one connection must not affect the others.
-            log.failure("a QUIC connection met an error")
+            log.failure("unexpected error in a QUIC connection")
             transport.lost(ABORTED)
 
     # --- for transports ---------------------------------------------------------------------------------------------

@@ -124,7 +124,7 @@ class RelayPortPool:
                 six = batch and len(batch[0][1]) > 2
                 allocation.from_peers([(data, place[:2]) for data, place in batch] if six else batch)
         except Exception:  # noqa: BLE001 - otherwise the reactor would stop reading all ports
-            log.failure("relayed datagrams met an error")
+            log.failure("unexpected error while relaying datagrams")
 
     def connectionLost(self, reason: Any) -> None:
         """Do nothing when the reactor stops."""

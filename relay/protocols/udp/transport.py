@@ -126,7 +126,7 @@ class UdpTransport(DatagramTransport):
             return
         for frame, reliable in self.link.receive(content, now):
             if not reliable and not is_loose_frame(frame):
-                raise RemoteProtocolError("a frame that has to be counted was sent as one that may be lost")
+                raise RemoteProtocolError("a frame that requires reliable delivery was sent unreliably")
             if self._paused is not None:
                 self._paused.append(frame)
                 self._paused_bytes += len(frame)

@@ -103,7 +103,7 @@ class CableApi:
             after = page.next
             if not after:
                 return found
-        raise errors.LimitExceeded(f"more than {USERS_MAX} users; user.list of relay's own API has pages")
+        raise errors.LimitExceeded(f"more than {USERS_MAX} users; use relay's paginated user.list instead")
 
     async def inspect(self) -> Reply:
         """Return the node's status, in relay's format rather than Cable's."""
@@ -197,7 +197,7 @@ async def _serve(desk: AdminDispatcher, keys: ApiKeyAuthenticator, request: Requ
     found = keys.of_back_end(request)
     caller = traced(found if isinstance(found, Caller) else await found, request)
     if caller.source == THIS_MACHINE and not browser_would_tell(request):
-        raise HttpError(HTTPStatus.UNAUTHORIZED, "without an API key, ask for localhost or 127.0.0.1", CHALLENGE)
+        raise HttpError(HTTPStatus.UNAUTHORIZED, "without an API key, use localhost or 127.0.0.1", CHALLENGE)
     try:
         said = await _answer(CableApi(desk, caller), request, data)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:

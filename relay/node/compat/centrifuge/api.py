@@ -249,7 +249,7 @@ class CentrifugoMethods:
         for command in wanted.commands:
             method, data = next(iter(command.items()), ("", Raw(b"")))
             if method not in METHODS or method == "batch" or len(command) != 1:
-                replies.append({"error": codes.error(codes.BAD_REQUEST, f"a batch has no method {method!r}")})
+                replies.append({"error": codes.error(codes.BAD_REQUEST, f"{method!r} is not allowed in a batch")})
                 continue
             said = await self.carry_out(method, bytes(data), caller)
             replies.append(said if "error" in said else {method: said["result"]})
@@ -294,7 +294,7 @@ class CentrifugoApi:
         try:
             msgspec.json.decode(data or b"{}", type=dict[str, Raw])
         except MISTAKES as error:
-            raise HttpError(HTTPStatus.BAD_REQUEST, f"the body is no JSON object: {error}") from None
+            raise HttpError(HTTPStatus.BAD_REQUEST, f"the body is not a JSON object: {error}") from None
         said = await self._methods.carry_out(method, data, caller)
         fault = said.get("error")
         status = 200

@@ -16,7 +16,7 @@ def problems(config: Config, section: DueCluster) -> Iterator[str]:
     if config.workers != 1:
         yield ": a gate or node of due is one process; use workers: 1"
     if not section.peers and (config.registry is None or config.registry.kind != "etcd"):
-        yield ".peers: name some, or give the section registry with kind: etcd"
+        yield ".peers: list the peers, or configure the registry section with kind: etcd"
     if len({each.id for each in section.peers}) < len(section.peers):
         yield ".peers: an id is given twice"
     if section.role == "gate":
@@ -35,9 +35,9 @@ def _addresses(section: DueCluster) -> Iterator[str]:
     try:
         own = ip_address(host_and_port(section.address)[0])
         if own.is_unspecified:
-            yield ".address: others are told this address; give the one by which they reach this machine"
+            yield ".address: this address is advertised to peers; use one at which they can reach this machine"
         elif not (own.is_loopback or section.allow):
-            yield ".allow: whoever connects can act for any user; name the networks of your gates and nodes"
+            yield ".allow: any peer that connects can act as any user; list the networks of your gates and nodes"
     except ValueError as error:
         yield f".address: {error}"
     others = [(f"peers[{index}].address", host_and_port, each.address) for index, each in enumerate(section.peers)]

@@ -213,12 +213,12 @@ class GateRequestHandler:
         """Run a node's request and reply with the result or an error code."""
         try:
             if request.route not in self._table:
-                raise errors.Unsupported("a gate has no such route")
+                raise errors.Unsupported("a gate does not support this route")
             result = self._table[request.route](request)
         except errors.NoReceiver:
             source.answer(request, link.NOT_FOUND)
         except errors.RelayError as error:
-            self._links.warn(f"route {request.route}", f"route {request.route} fails for {source.id!r}: {error}")
+            self._links.warn(f"route {request.route}", f"route {request.route} failed for {source.id!r}: {error}")
             source.answer(request, link.FAILED)
         else:
             if isinstance(result, bytes):
@@ -231,7 +231,7 @@ class GateRequestHandler:
 
     def _bind(self, request: Request) -> Deferred[bool]:
         if request.uid <= 0:
-            raise errors.BadBody("a uid is positive")
+            raise errors.BadBody("a uid must be positive")
         return self._gate.bind(self._one(link.CONNECTION, request.target), request.uid)
 
     def _unbind(self, request: Request) -> Deferred[bool]:

@@ -292,7 +292,7 @@ class _Asking(_Link):
 
     def take(self, frame: bytes) -> None:
         if self.greeted.called or frame != link.reply(self._links.own, link.OK):
-            raise RemoteProtocolError("the answer is not that of a gate or node of due")
+            raise RemoteProtocolError("the peer did not respond as a due gate or node")
         self.greeted.callback(self)
 
     def _beat(self) -> None:
@@ -316,4 +316,4 @@ class _Asking(_Link):
 def _check_room(links: DueLinkFactory, name: str, waiting_bytes: int) -> None:
     most = links.section.waiting_bytes_max
     if waiting_bytes > most:
-        raise Full(f"more than {most} bytes wait for {name} (due_cluster.waiting_bytes_max)")
+        raise Full(f"more than {most} bytes are queued for {name} (due_cluster.waiting_bytes_max)")

@@ -96,7 +96,7 @@ class Locator:
 
     def _done(self, asked: Deferred[Any]) -> Deferred[bool]:
         def failed(failure: Any) -> bool:
-            self._warn("locator", f"the locator fails: {failure.getErrorMessage()}")
+            self._warn("locator", f"the locator failed: {failure.getErrorMessage()}")
             return False
 
         return asked.addCallbacks(lambda _: True, failed)

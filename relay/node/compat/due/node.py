@@ -67,7 +67,7 @@ class RemoteClients:
         try:
             self._serve(source, request)
         except errors.RelayError as error:
-            self._peers.links.warn(error.label, f"route {request.route} fails for {source.id!r}: {error}")
+            self._peers.links.warn(error.label, f"route {request.route} failed for {source.id!r}: {error}")
             source.answer(request, link.FAILED)
         else:
             source.answer(request, link.OK)
@@ -79,7 +79,7 @@ class RemoteClients:
 
     def _serve(self, source: IncomingLink, request: Request) -> None:
         if source.kind != link.GATE or request.route not in (link.TRIGGER, link.DELIVER):
-            raise errors.Unsupported("as a node, relay takes the events and frames of gates only")
+            raise errors.Unsupported("as a node, relay accepts only events and frames from gates")
         key = (source.id, request.target)
         if request.route == link.TRIGGER and request.kind in (link.CONNECTED, link.DISCONNECTED):
             # A restarted gate reuses connection IDs, possibly before its old links are detected as dead.

@@ -89,7 +89,7 @@ class SharedFolder:
         if mode not in ("r", "w"):
             raise errors.BadBody("mode must be r or w")
         if mode == "w" and not self._options.write:
-            raise errors.Denied("this node takes no files (majula.files.write)")
+            raise errors.Denied("this node does not accept files (majula.files.write)")
         end = _File(mode == "w")
         stub = end.stub = self._streams.accept(node, peer, end)
         try:
@@ -107,7 +107,7 @@ class SharedFolder:
         name = filename.removeprefix(f"{self._path}/")
         check_file_name(name)
         if writing and not self._options.write:
-            raise errors.Denied("this node takes no files (majula.files.write)")
+            raise errors.Denied("this node does not accept files (majula.files.write)")
         path, end = self._path / name, _File(writing)
         try:
             await self._in_thread(self._look if writing else _readable, path)
@@ -162,7 +162,7 @@ class SharedFolder:
     def _look(self, path: Path) -> int:
         """Return the total size of the directory's files. Raise ``Conflict`` if ``path`` exists."""
         if os.path.lexists(path):
-            raise errors.Conflict(f"{path.name} exists, and no file is replaced")
+            raise errors.Conflict(f"{path.name} already exists and will not be replaced")
         # Partial files may disappear during the scan. They are counted as they are written instead.
         return sum(BLOCK_BYTES + each.lstat().st_size for each in self._path.iterdir() if not each.match(PARTS))
 

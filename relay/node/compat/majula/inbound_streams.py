@@ -92,6 +92,6 @@ class InboundStreams:
         elif function == CONNECT_TO:
             await self._targets.open(node, wanted.stub_id, wanted.tcp_target, "", made)
         elif self._folder is None:
-            raise errors.Denied("this node has no files (majula.files)")
+            raise errors.Denied("this node does not share files (majula.files)")
         else:
             await self._folder.carry(node, wanted.stub_id, wanted.filename, wanted.mode, made)

@@ -86,13 +86,13 @@ class OutboundStreams:
     def _check_room(self, count: int) -> None:
         limit = self._home.network.options.started_max
         if count >= limit:
-            raise errors.LimitExceeded(f"at most {limit} tunnels by the API (majula.started_max)")
+            raise errors.LimitExceeded(f"the API can start at most {limit} tunnels (majula.started_max)")
 
     async def _transfer(self, node: str, local: str, remote: str, mode: str) -> None:
         """Start a transfer and return once the local file is open. Later failures are logged."""
         folder, network = self._home.folder, self._home.network
         if folder is None:
-            raise errors.Denied("this node has no files (majula.files)")
+            raise errors.Denied("this node does not share files (majula.files)")
         if node not in network.members:
             raise errors.Unavailable(f"there is no route to the node {node}")
         begun: Deferred[None] = Deferred()

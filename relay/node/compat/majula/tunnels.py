@@ -172,7 +172,7 @@ class PortForwarder(protocol.ServerFactory):
         try:
             return StreamSocket(self._network, self._wheel, self._connect, lambda stub: None)
         except errors.Full as error:
-            self._network.home.setting.warn("majula full", f"majula: a visitor is refused: {error}")
+            self._network.home.setting.warn("majula full", f"majula: refused a forwarded connection: {error}")
             return None
 
     def _connect(self, end: StreamSocket) -> Stub:

@@ -75,7 +75,7 @@ class ProxyOperations:
             raise errors.Conflict("table: expected routes and pools only; other settings belong in the configuration")
         newest = running.versions.newest
         if wanted.if_version not in (0, newest.number):
-            raise errors.Conflict(f"version {newest.number} of the table is in force, not {wanted.if_version}")
+            raise errors.Conflict(f"version {newest.number} of the table is active, not {wanted.if_version}")
         if wanted.check:
             running.check(found)
             return _shown(newest)

@@ -142,7 +142,7 @@ class ProxyRuntime:
         if self.driver is not None:
             await self.driver.settled()
             if self.driver.error:
-                raise errors.Unavailable(f"version {version.number} is kept, but not in use yet: {self.driver.error}")
+                raise errors.Unavailable(f"version {version.number} was saved but is not active: {self.driver.error}")
         return version
 
     def tick(self, now_s: float) -> None:
@@ -178,7 +178,7 @@ class ProxyRuntime:
         if table == self.versions.kept.configured:
             if self.versions.newest.table != table and not self.proxy.pools:
                 number = self.versions.newest.number
-                log.info("the proxy goes by version {number} of its table, not by the configuration's", number=number)
+                log.info("the proxy uses version {number} of its table, not the configured one", number=number)
             return
         try:
             for problem in () if self.driver is None else self.driver.problems(table):

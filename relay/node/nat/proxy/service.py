@@ -89,8 +89,8 @@ class ProxyCollector(Collector):
         if self._capability.made is None:
             return
         proxy = self._capability.made.proxy
-        answers = CounterMetricFamily("relay_proxy_answers", "Answers by class of status.", labels=["pool", "status"])
-        active = GaugeMetricFamily("relay_proxy_requests_active", "Requests and WebSockets under way.", labels=["pool"])
+        answers = CounterMetricFamily("relay_proxy_answers", "Responses by status class.", labels=["pool", "status"])
+        active = GaugeMetricFamily("relay_proxy_requests_active", "Active requests and WebSockets.", labels=["pool"])
         states = GaugeMetricFamily("relay_proxy_backends", "Backends by their state.", labels=["pool", "state"])
         for pool in proxy.pools.values():
             for kind, count in enumerate(pool.answers):
@@ -101,4 +101,4 @@ class ProxyCollector(Collector):
             for state in sorted({"up", *found}):
                 states.add_metric([pool.name, state], found.count(state))
         yield from (answers, active, states)
-        yield CounterMetricFamily("relay_proxy_refused", "Requests that no route has taken.", value=proxy.refused)
+        yield CounterMetricFamily("relay_proxy_refused", "Requests that matched no route.", value=proxy.refused)

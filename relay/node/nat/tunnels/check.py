@@ -15,7 +15,7 @@ from relay.wire.names import check_pattern
 def problems(config: Config, tunnels: Tunnels) -> Iterator[str]:
     """Yield a message for each problem."""
     if config.workers != 1:
-        yield "tunnels: a tunnel lives in one process; use workers: 1, or a node of its own for tunnels"
+        yield "tunnels: tunnels need a single process; use workers: 1, or a separate node for tunnels"
     try:
         ipaddress.ip_address(tunnels.interface)
     except ValueError:
@@ -28,7 +28,7 @@ def problems(config: Config, tunnels: Tunnels) -> Iterator[str]:
                 yield f"{path}.ports: expected ports from 1 to {PORT_MAX}, the lower one first, got {ports}"
     for path, each in own.items():
         if not each.users and not each.tokens:
-            yield f"{path}: is for nobody; give users or tokens"
+            yield f"{path}: matches no client; set users or tokens"
         for user in each.users:
             try:
                 check_pattern(user)

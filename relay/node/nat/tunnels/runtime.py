@@ -68,7 +68,7 @@ class TunnelRuntime:
         await self._core.access.pull_session(found[-1], message, None)
         name = self.registry.names.get(wanted.tunnel)
         if name is None:
-            raise errors.Refused("the client has agreed, but opened no such tunnel")
+            raise errors.Refused("the client accepted the request but did not open the tunnel")
         return name.door.url
 
     async def drain(self) -> None:

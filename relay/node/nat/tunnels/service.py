@@ -50,7 +50,7 @@ class TunnelService(NodeService):
         self._on = config.tunnels is not None
         if config.tunnels is None:
             if self.made is not None:
-                self.made.end("the node has no tunnels any more")
+                self.made.end("tunnels were disabled on the node")
         elif self.made is None:
             from relay.node.nat.tunnels.runtime import TunnelRuntime
 
@@ -111,11 +111,11 @@ class TunnelCollector(Collector):
             by_name.setdefault(each.tunnel, []).append(each)
         if not by_name:
             return
-        clients = GaugeMetricFamily("relay_tunnel_clients", "Clients behind a name.", labels=["tunnel", "state"])
+        clients = GaugeMetricFamily("relay_tunnel_clients", "Clients serving a tunnel.", labels=["tunnel", "state"])
         streams = GaugeMetricFamily("relay_tunnel_streams", "Open connections.", labels=["tunnel"])
         opened = CounterMetricFamily("relay_tunnel_opened", "Connections and flows.", labels=["tunnel"])
-        refused = CounterMetricFamily("relay_tunnel_refused", "Connections and datagrams kept out.", labels=["tunnel"])
-        size = CounterMetricFamily("relay_tunnel_bytes", "Bytes from and to visitors.", labels=["tunnel", "direction"])
+        refused = CounterMetricFamily("relay_tunnel_refused", "Rejected connections and datagrams.", labels=["tunnel"])
+        size = CounterMetricFamily("relay_tunnel_bytes", "Bytes through the tunnel.", labels=["tunnel", "direction"])
         for name, rows in by_name.items():
             for state in ("up", "down", "away"):
                 clients.add_metric([name, state], sum(each.state == state for each in rows))

@@ -193,7 +193,7 @@ class IngressConnection(TimerEntry, protocol.Protocol):
             self._door.addresses.leave(self._from[0])
         passage, self._passage = self._passage, None
         if passage is not None:
-            passage.reset("the visitor has gone")
+            passage.reset("the external client disconnected")
 
     # --- IPushProducer ----------------------------------------------------------------------------------------------
 

@@ -138,8 +138,8 @@ class Door(SynchronousTestCase):
             ({"find": ("n1:1",)}, "cluster.secret: other machines"),
             ({"find": ("n1",), "secret": secret}, "cluster.find: expected HOST:PORT"),
             ({"find": ("n1:1",), "token": secret}, "cluster.token: expected what"),
-            ({"find": ("multicast",), "token": TOKEN}, "with a token name HOST:PORT"),
-            ({"node": 1, "peers": PEERS, "listen": "tcp:1", "token": TOKEN}, "it is for members"),
+            ({"find": ("multicast",), "token": TOKEN}, "with a token, use HOST:PORT"),
+            ({"node": 1, "peers": PEERS, "listen": "tcp:1", "token": TOKEN}, "only for non-voting members"),
         ):
             (found,) = check_cluster(Config(cluster=Cluster(**settings)))
             self.assertIn(part, found)

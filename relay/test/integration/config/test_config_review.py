@@ -145,7 +145,7 @@ class AllAtOnceTests(ReviewCase):
 
     def test_folders_and_ports(self) -> None:
         """A folder that cannot be is a mistake; a port that somebody has now is a note."""
-        self.assertIn("data: /dev/null is no folder", " ".join(self.told("data: /dev/null/x")))
+        self.assertIn("data: /dev/null is not a directory", " ".join(self.told("data: /dev/null/x")))
         with socket.socket() as taken:
             taken.bind(("127.0.0.1", 0))
             taken.listen()
@@ -164,7 +164,7 @@ class PortTests(ConfigCase):
         config = moved(Config(), ["8081", "stream=8001"])
         addresses = ["tcp:8081:interface=127.0.0.1", "tcp:8001:interface=127.0.0.1"]
         self.assertEqual([each.address for each in config.listeners], addresses)
-        for wrong, words in (("x", "expected a port"), ("wbe=1", "there are web, stream"), ("70000", "65535")):
+        for wrong, words in (("x", "expected a port"), ("wbe=1", "from: web, stream"), ("70000", "65535")):
             self.assertIn(words, str(self.assertRaises(ConfigError, moved, Config(), [wrong])))
 
     def test_free_ones(self) -> None:
@@ -184,7 +184,7 @@ class PortTests(ConfigCase):
         port = free_port()
         text = f"listeners: [{{address: 'tcp:{port}'}}, {{address: 'tcp6:{port}'}}]\nauth: {{allow_anonymous: true}}"
         sentences, _ = examine(self.file(text), {})
-        self.assertIn("are one port", " ".join(sentences))
+        self.assertIn("] conflict: ", " ".join(sentences))
 
 
 class PathTests(ConfigCase):

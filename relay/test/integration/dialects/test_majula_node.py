@@ -145,7 +145,7 @@ class ThreeNodes(TestCase):
         for query, words in (
             ("upload?local_path=none&remote_path=x", "No such file"), ("upload?local_path=../x&remote_path=x", " 400 "),
             ("frp?local_addr=a..b:1&remote_addr=x", "an IP address"),
-            ("download?local_path=one&remote_path=two", "no file is replaced"),
+            ("download?local_path=one&remote_path=two", "will not be replaced"),
             (f"frp?local_addr=127.0.0.1:{web}&remote_addr={target}", "in use"),
             *[(f"frp?local_addr=127.0.0.1:{port}&remote_addr={target}", "Dynamic FRP listener started")] * 2,
             (f"frp?local_addr=127.0.0.1:{other}&remote_addr={target}", "majula.started_max"),

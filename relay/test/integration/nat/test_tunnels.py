@@ -461,7 +461,8 @@ class Settings(SynchronousTestCase):
         """Each has its sentence."""
         tunnels = {"interface": "here", "quota": {"ports": ["9-1"]}, "quotas": [{"ports": [22]}]}
         found = "\n".join(problems(msgspec.convert({"tunnels": tunnels, "workers": 2}, Config)))
-        for words in ("use workers: 1", "tunnels.interface", "tunnels.quota.ports", "tunnels.quotas[0]: is for nobody"):
+        expected = "use workers: 1", "tunnels.interface", "tunnels.quota.ports", "tunnels.quotas[0]: matches no client"
+        for words in expected:
             self.assertIn(words, found)
 
     def test_of_the_client(self) -> None:

@@ -235,7 +235,7 @@ class NodeTests(SynchronousTestCase):
 
         self.assertIn("did you mean web", self.refused(404, "listener.stop", {"listener": "wep"}))
         taken = {"address": f"tcp:{self.node.web}", "protocols": ["relay"]}
-        self.assertIn("are one port", self.refused(409, "listener.start", {"listener": "x", "settings": taken}))
+        self.assertIn("] conflict: ", self.refused(409, "listener.start", {"listener": "x", "settings": taken}))
         with socket.create_server(("127.0.0.1", free_port())) as other:
             port = other.getsockname()[1]
             taken = {"address": f"tcp:{port}:interface=127.0.0.1"}

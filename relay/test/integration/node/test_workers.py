@@ -590,4 +590,4 @@ class ConfigTests(SynchronousTestCase):
     def test_nodes(self):
         """Several nodes have one process each."""
         (problem,) = problems(Config(workers=2, mesh=Mesh(secret="s" * 16)))
-        self.assertIn("does not go with the section mesh", problem)
+        self.assertIn("cannot be combined with the mesh section", problem)

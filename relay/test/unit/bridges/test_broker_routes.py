@@ -342,19 +342,19 @@ class CheckTests(SynchronousTestCase):
         kafka = {"kind": "kafka", "servers": ["127.0.0.1:1"]}
         source, sink = {"name": "a", "topic": "t", "queue": "q"}, {"name": "a", "queue": "q"}
         for more, said in (
-            ({}, "without sources or sinks"),
+            ({}, "at least one source or sink"),
             ({"sources": [source], "sinks": [sink]}, "sinks[0].name: 'a' is the name of bridges[0].sources[0] too"),
             ({"sources": [source | {"user": "u"}]}, "exactly one of channel, queue, user"),
             ({"sources": [source | {"queue": "{kye}"}]}, "queue: {kye} is none of {topic}, {key}"),
             ({"sources": [source | {"queue": "{key"}]}, "has no partner"),
             ({"sources": [source | {"queue": "$inbox.{key}"}]}, "reserved"),
-            ({"sources": [source | {"dead_topic": "t"}]}, "the topic that it reads"),
-            ({"sinks": [sink | {"exchange": "x"}]}, "exchange: is for rabbitmq, not for kafka"),
-            ({"sinks": [{"name": "a", "events": {"born": "t"}}]}, "'born' is none of"),
+            ({"sources": [source | {"dead_topic": "t"}]}, "must differ from the source's topic"),
+            ({"sinks": [sink | {"exchange": "x"}]}, "exchange: applies only to rabbitmq, not to kafka"),
+            ({"sinks": [{"name": "a", "events": {"born": "t"}}]}, "'born' is not one of"),
             ({"sinks": [sink], "servers": ["nowhere"]}, "servers[0]: expected HOST:PORT"),
             ({"sinks": [sink], "options": {"ackz": "1"}}, "No such configuration property"),
             ({"sinks": [sink], "tls": {"ca": "/none/ca.pem"}}, "tls.ca: /none/ca.pem cannot be read"),
         ):
             found = problems(msgspec.convert({"bridges": [kafka | more]}, Config))
             self.assertEqual([said in each for each in found], [True], found)
-        self.assertIn("bus: does not go with", problems(msgspec.convert({"bus": kafka, "redis": {}}, Config))[0])
+        self.assertIn("bus: cannot be combined", problems(msgspec.convert({"bus": kafka, "redis": {}}, Config))[0])

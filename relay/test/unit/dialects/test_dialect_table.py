@@ -143,7 +143,7 @@ class Asked(SynchronousTestCase):
         ):  # fmt: skip
             listener = Listener(name="l", address="tcp:0:interface=127.0.0.1", protocols=protocols)
             found = [each for each in problems(Config(listeners=(listener,))) if "protocols" in each]
-            wanted = f"listeners[0].protocols: relay cannot tell {names[0]} from {names[1]}" if names else ""
+            wanted = f"listeners[0].protocols: relay cannot distinguish {names[0]} from {names[1]}" if names else ""
             self.assertEqual([each[: len(wanted)] for each in found], [wanted] if names else [], protocols)
 
     def test_only_on_websocket(self) -> None:

@@ -110,12 +110,12 @@ class EndpointTests(SynchronousTestCase):
             ("tcp:80:interfce=::1", "tcp has no option 'interfce'; did you mean interface?"),
             ("tcp:80:interface=example.org", "expected an IP address as interface, got 'example.org'"),
             ("tcp6:80:interface=127.0.0.1", "127.0.0.1 is an IPv4 address; use tcp:"),
-            ("tcp:80:127.0.0.1:50:1", "'1' is one part too many; write options as name=value"),
+            ("tcp:80:127.0.0.1:50:1", "'1' is an extra argument; write options as name=value"),
             ("tcp:80:port=90", "port is given twice"),
             ("tcp:80:backlog=many", "expected a number as backlog, got 'many'"),
             ("unix:", "expected a path after unix:"),
             ("systemd:domain=INET", "systemd needs domain, and one of index and name"),
-            ("systemd:0", "'0' is one part too many; write options as name=value"),
+            ("systemd:0", "'0' is an extra argument; write options as name=value"),
         ):
             self.assertEqual(
                 problems(listening(Listener(address=address))), [f"listeners[0].address: {address}: {expected}"]
@@ -196,7 +196,7 @@ class ListenerTests(SynchronousTestCase):
         where = "listeners[0]"
         self.assertEqual(self.one(address=place, transport="kcp", kcp=kcp), [])
         for options, expected in (
-            ({"kcp": None}, f"{where}.kcp: transport kcp needs this section, with a key or a cipher that has none"),
+            ({"kcp": None}, f"{where}.kcp: transport kcp needs this section, with a key or a keyless cipher"),
             ({"kcp": Kcp()}, f"{where}.kcp: key: the cipher aes-256-gcm needs a key"),
             ({"kcp": Kcp(key="hex:12")}, f"{where}.kcp: a key after hex: has 64 hexadecimal digits"),
             ({"kcp": Kcp(key="a", error_correction="200/99")}, f"{where}.kcp: a group has at most 256 shards"),

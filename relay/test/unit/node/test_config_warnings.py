@@ -59,7 +59,7 @@ class AdviceTests(SynchronousTestCase):
         """A listener that a proxy on this machine may be in front of, until the proxy has a name."""
         auth = Auth(jwt=TOKENS, order=("jwt",))
         (line,) = self.said(auth=auth)
-        self.assertIn("listener web is reached from this machine only", line)
+        self.assertIn("listener web is reachable from this machine only", line)
         self.assertEqual(self.levels, [LogLevel.info])
         (line,) = self.said(auth=Auth(jwt=TOKENS, order=("jwt", "anonymous")))
         self.assertIn("listener web, stream is", line)  # who comes without proof may do it over TCP, too

@@ -81,7 +81,7 @@ class TextTests(SynchronousTestCase):
     def test_line(self):
         """Time in UTC, level, name and message are one line."""
         line = logs.text_line(event(log_format="session {session} begins", session="s1"))
-        self.assertEqual(line, f"{MOMENT} info  relay.core.sessions.manager: session s1 begins\n")
+        self.assertEqual(line, f"{MOMENT} info  relay.core.sessions: session s1 begins\n")
 
     def test_traceback_is_indented(self):
         """The lines of a traceback follow, indented, so that they are none of their own."""
@@ -189,7 +189,7 @@ class WriterTests(SynchronousTestCase):
         verifyObject(ILogObserver, observer)
         observer(event(log_format="not this"))
         observer(event(log_format="but this", log_level=LogLevel.error))
-        self.assertEqual(path.read_text(), f"{MOMENT} error relay.core.sessions.manager: but this\n")
+        self.assertEqual(path.read_text(), f"{MOMENT} error relay.core.sessions: but this\n")
 
     def test_default_file(self):
         """A default file (a daemon has no standard output) counts where the configuration names none."""

@@ -192,7 +192,7 @@ class SessionTests(SynchronousTestCase):
         world.gate.last.peer.send(reply(publication()))
         world.pass_time(120, 0.02)
         self.assertEqual(len(world.port.sessions), 0)
-        self.assertIn("in vain", world.gate.last.ends[0][0])
+        self.assertIn("too many retransmissions", world.gate.last.ends[0][0])
 
     def test_pause(self):
         """What comes for a paused peer stays with KCP, whose window closes; all of it comes after the pause."""

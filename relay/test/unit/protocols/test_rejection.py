@@ -55,7 +55,7 @@ class LimitTests(LogCase):
         self.assertTrue(said[1].startswith(b"HTTP/1.1 503 "))
         self.assertEqual((door.entrance.open, door.entrance.told), (1, 0))
         (line,) = self.warnings
-        self.assertIn("the node has as many connections as it may (limits.connections_max)", line)
+        self.assertIn("the node has reached its connection limit (limits.connections_max)", line)
         door.clock.advance(1)
         door.attempt()
         self.assertIn("(and 1 more since the last such line)", self.warnings[1])

@@ -220,14 +220,14 @@ class Files(StreamCase):
         self.assertEqual(self.names(), ["there"])
 
     def test_refused(self) -> None:
-        """Nothing outside of the folder, no link or pipe, and no file is replaced."""
+        """Nothing outside of the folder, no link or pipe, and will not be replaced."""
         outside = self.folder.parent / "outside"
         outside.write_bytes(b"secret")
         (self.folder / "link").symlink_to(outside)
         os.mkfifo(self.folder / "pipe")
         for name in ("../outside", str(outside), f"{self.folder}/../outside", "link", "pipe", ".hidden", "a\0"):
             self.assertEqual([list(self.open(name, mode)) for mode in "rw"], [["error"]] * 2, name)
-        self.assertIn("no file is replaced", self.open("there", "w")["error"])
+        self.assertIn("will not be replaced", self.open("there", "w")["error"])
         self.assertIn("No such file", self.open("missing", "r")["error"])
         self.assertEqual((self.relay.network.streams.stubs, self.names()), ({}, ["link", "pipe", "there"]))
         self.use(files=MajulaFiles(folder=str(self.folder)))
