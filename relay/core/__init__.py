@@ -1,21 +1,29 @@
-"""Sessions, users, channels, procedures and queues, and the router between them; no transports.
+"""The transport-independent messaging core: sessions, channels, RPC, queues and the router that connects them.
 
-    a peer (protocols) ─▶ gate ─▶ connection ─▶ session ─▶ router ─┬─▶ channels ─▶ histories ─▶ the store
-                                      ▲                            ├─▶ procedures, pending
-                                      └───────── outbox ◀──────────┴─▶ queues ─▶ the store
+    transport ─▶ admission ─▶ connection ─▶ session ─▶ router ─┬─▶ channels ─▶ histories ─▶ store
+                                  ▲                            ├─▶ rpc
+                                  └───────── outbox ◀──────────┴─▶ queues ─▶ store
 
-======================================  ================================================================================
-gate, connection, frame_order, outbox   one peer: admission, handshake, the order of its frames, what waits to be sent
-locality, origin, limits, pace          where a client is, which pages may come, how many and how fast
-session, sessions, users, wills         lives of sessions, resumes, whether a user is here, what a lost one has left
-auth, identity, permissions             who a hello speaks for, and what that one may do; ``passwords``, ``fetch``
-proofs, expiry                          tokens that sessions were let in with, and their end
-hub, realm, router, occurrences         what all parts share; one tenant's names; from a kind to its rules
-channels, queues                        publications and who is there; work that waits until somebody has done it
-procedures, pending, own_procedures     calls and their answers; the server's own procedures
-remote, here, far_pulls                 what this node asks of others, and the other way round
-node_access, agent, operations          what plugins and other code of this node may do, and what that costs
-wheel, clock_watch, times, turn_end     deadlines, times of day, the end of a turn
-idempotency, log_limit, coroutines      helpers; ``metrics``: what a node counts
-======================================  ================================================================================
+Packages:
+
+    auth        authenticators, tokens and revocations
+    sessions    connections, the session lifecycle, resumption and migration between nodes
+    channels    publish/subscribe, history, last values (retained messages) and presence
+    rpc         procedure registration, load balancing and pending calls
+    queues      work queues
+    rooms       game rooms
+    internode   messages to and from other nodes
+    wamp        WAMP's meta API
+    fastpath    optional C implementations of the hottest code paths
+
+Modules:
+
+    hub, collaborators            state shared by the whole core, and message delivery
+    realm                         one tenant's users, channels and procedures
+    router, frame_order           dispatch of incoming frames, in order
+    identity, permissions         who a session is and what it may do
+    node_api                      the API for handlers and plugins
+    observers, lifecycle_events   hooks for tracing and webhooks
+    metrics, system_topics        counters, and MQTT's ``$SYS`` topics
+    idempotency, timestamps       validation helpers
 """

@@ -1,14 +1,16 @@
-"""The order of one session's frames while some of them wait for a store.
+"""Preserves the order of a session's frames while some of them are being written to a store.
 
-    stored ──▶ stored ──▶ …        what the same store takes goes on, one behind the other
+    write ──▶ write ──▶ …        writes to the same store are pipelined
        │
        ▼
-    a frame of another kind ──▶ waits, and all behind it ──(the stores are done)──▶ in order
+    any other frame ──▶ waits, with all later frames ──(the writes finish)──▶ handled in order
 
-What others see of a session they see in the order in which it sent it: a push behind a durable publication, or behind
-a message for a queue, arrives behind it. Histories, queues and last values are three stores here: what goes to one
-waits for the others. The waiting frames are bounded by ``held_frames_max``; the peer is read no further while there are
-any, or while ``history.under_way_max`` stores are under way.
+Receivers see a session's messages in the order in which it sent them. For example, a push sent after a durable
+publication or a queue message arrives after it. Histories, queues and last values count as three separate stores, so a
+write to one waits for writes to the others.
+
+At most ``held_frames_max`` frames can wait. The connection is paused while any frame is waiting, or while
+``history.under_way_max`` writes are in flight.
 """
 
 from __future__ import annotations
@@ -33,18 +35,23 @@ log = Logger(namespace="relay.core.behind")
 
 PAUSE: Final = "store"
 HISTORY: Final = "history"
-"""Stores that frames go to: of publications …"""
+"""The store for durable publications."""
 QUEUE: Final = "queue"
-"""… of messages for queues …"""
+"""The store for queue messages."""
 LAST_VALUES: Final = "last values"
-"""… and of last values whose publishers wait for it."""
+"""The store for last values whose publishers wait for confirmation."""
 NOTHING: Final = Message(0)
-"""Stands where something waits that is no frame."""
+"""A placeholder for backlog entries that are callbacks rather than frames."""
 
 
 class SessionBacklog:
-    """One session's: ``under_way`` to the store ``where`` ('': to both), and the frames behind them with what is to be
-    done with each."""
+    """One session's in-flight writes and the frames waiting for them.
+
+    Attributes:
+        under_way: The number of writes in flight.
+        where: The store they go to, or "" if they go to more than one.
+        waiting: The waiting frames, each with its handler.
+    """
 
     __slots__ = ("paused", "under_way", "waiting", "where")
 
@@ -56,8 +63,12 @@ class SessionBacklog:
 
 
 class FrameSequencer:
-    """One per node. ``goes_to(session, message)``: the store that the frame goes to, '' when it goes to none.
-    ``held``: the sessions whose frames wait behind a hook; they take up again with ``drain``."""
+    """Delays each session's frames until its earlier writes have finished. There is one per node.
+
+    Args:
+        goes_to: Returns the store that a frame is written to, or "" if there is none.
+        held: The sessions that are waiting for a hook. Call ``drain`` when the hook finishes.
+    """
 
     def __init__(self, hub: Hub, goes_to: Callable[[Session, Message], str], held: Container[Session]) -> None:
         self._hub = hub
@@ -66,7 +77,7 @@ class FrameSequencer:
         self.lines: dict[Session, SessionBacklog] = {}
 
     def begin(self, session: Session, where: str, count: int = 1) -> None:
-        """So much of ``session`` is under way to the store ``where``; ``end`` follows, also when it failed."""
+        """Record ``count`` new writes to the store ``where``. Call ``end`` for them later, even if they fail."""
         if session.ended:
             return
         line = self.lines.get(session)
@@ -78,7 +89,7 @@ class FrameSequencer:
             self._pace(session, line)
 
     def end(self, session: Session, count: int = 1) -> None:
-        """So many frames are done: their events and their answers have been sent."""
+        """Record that ``count`` writes have finished and that their events and replies have been sent."""
         line = self.lines.get(session)
         if line is None:
             return  # the session has ended meanwhile
@@ -89,12 +100,12 @@ class FrameSequencer:
             self._pace(session, line)
 
     def waits(self, session: Session, message: Message) -> bool:
-        """Whether the turn of ``message`` has not come yet: ``order`` would have it wait."""
+        """Return whether ``order`` would delay ``message``."""
         line = self.lines.get(session)
         return line is not None and (bool(line.waiting) or not self._goes_on(line, session, message))
 
     def order(self, session: Session, message: Message, then: Routed) -> None:
-        """``then(session, message)`` now, or when its turn comes. ``then`` answers for its own errors."""
+        """Call ``then(session, message)`` once earlier frames allow it. ``then`` must handle its own errors."""
         if not self.waits(session, message):
             then(session, message)
             return
@@ -109,8 +120,10 @@ class FrameSequencer:
         self._pace(session, line)
 
     def first(self, session: Session, message: Message, then: Routed) -> None:
-        """As ``order``, for a frame whose turn has come and that a hook has made into another: it is before all that
-        wait, and where it may not be begun yet it stays there."""
+        """Like ``order``, but put the frame at the front of the backlog if it has to wait.
+
+        This is for a frame that was already next in order when a hook rewrote it.
+        """
         line = self.lines.get(session)
         if line is None or self._goes_on(line, session, message):
             then(session, message)
@@ -119,7 +132,7 @@ class FrameSequencer:
             self._pace(session, line)
 
     def after(self, session: Session, function: Callable[[], None]) -> None:
-        """``function()`` behind the frames that wait; at once when there are none."""
+        """Call ``function`` after the waiting frames have been handled, or immediately if there are none."""
         line = self.lines.get(session)
         if line is None or not line.waiting:
             function()
@@ -127,7 +140,7 @@ class FrameSequencer:
             line.waiting.append((NOTHING, lambda session, message: function()))
 
     def drain(self, session: Session) -> None:
-        """Do what may be done now, in order."""
+        """Handle waiting frames in order until one of them has to wait again."""
         line = self.lines.get(session)
         if line is None:
             return
@@ -139,7 +152,7 @@ class FrameSequencer:
             waiting.popleft()
             try:
                 then(session, message)
-            except Exception:  # noqa: BLE001 - our mistake: one message fails, those behind it go on
+            except Exception:  # noqa: BLE001 - a bug in one handler must not block the frames after it
                 log.failure("routing {kind} of {session!r}", kind=kinds.KINDS.get(message.kind), session=session)
                 self._hub.refuse(session, message, errors.InternalError())
         if not waiting and not line.under_way:
@@ -147,21 +160,22 @@ class FrameSequencer:
         self._pace(session, line)
 
     def attached(self, session: Session) -> None:
-        """The session has a new peer."""
+        """Pause the session's new connection if its previous one was paused."""
         line = self.lines.get(session)
         if line is not None and line.paused and session.peer is not None:
             session.peer.pause(PAUSE)
 
     def forget(self, session: Session) -> None:
-        """The session has ended: what waits is not carried out."""
+        """Discard the waiting frames of a session that has ended."""
         self.lines.pop(session, None)
 
     def _goes_on(self, line: SessionBacklog, session: Session, message: Message) -> bool:
-        """Whether a frame may be begun now: nothing is under way, or it follows to the same store."""
+        """Return whether a frame can start now: no write is in flight, or it goes to the same store as those that are.
+        """
         return not line.under_way or (line.where != "" and self._goes_to(session, message) == line.where)
 
     def _pace(self, session: Session, line: SessionBacklog) -> None:
-        """Read on, or not: anew only when half of what is under way is done."""
+        """Pause or resume the connection. It resumes only once in-flight writes have fallen to half the limit."""
         most = self._hub.config.history.under_way_max
         wanted = bool(line.waiting) or line.under_way >= most or (line.paused and line.under_way * 2 > most)
         if wanted != line.paused:

@@ -1,14 +1,14 @@
-"""The state that every part of the core shares, and the one path by which messages leave it.
+"""The hub: state shared by the whole core, and delivery of outgoing messages.
 
-    accepted ─▶ (a part of the router) ─▶ deliver(message, receivers) ─▶ session ─▶ peer
-                                     └─▶ answer / refuse ─▶ the session that asked
+    incoming frame ─▶ router ─▶ deliver(message, receivers) ─▶ session ─▶ peer
+                             └─▶ answer / refuse ─▶ the requesting session
 
 Every outgoing message goes through ``Hub.deliver`` (many receivers) or ``Session.send`` (one). It is encoded once per
 encoding, and all receivers of that encoding get the same bytes.
 
-The ``on_…`` attributes are observers, which come and go while the node runs and are None when there is none.
-``MessageObservers`` sets ``on_accepted``, ``on_stored``, ``on_delivered`` and ``on_sent`` for tracing; ``on_refused``
-feeds the rejection log, and ``on_occurrence`` the webhooks.
+The ``on_…`` attributes are observer callbacks. They can change while the node runs and are empty when there is no
+observer. ``MessageObservers`` sets ``on_accepted``, ``on_stored``, ``on_delivered`` and ``on_sent`` for tracing;
+``on_refused`` feeds the rejection log, and ``on_occurrence`` the webhooks.
 """
 
 from __future__ import annotations
@@ -51,10 +51,10 @@ if TYPE_CHECKING:
     from relay.hooks import Hooks
 
 NAMES_KNOWN_MAX: Final = 10_000
-"""Names whose grammar and rule are remembered; the memory is emptied when it is full."""
+"""The size of the cache of validated names and their channel rules. The cache is cleared when it is full."""
 
 SPREAD_MIN: Final = 3
-"""For fewer receivers the compiled loop costs more than it saves."""
+"""The minimum number of receivers for which the C fan-out loop is faster than Python."""
 
 FORWARDED: Final = frozenset(
     (
@@ -68,7 +68,7 @@ FORWARDED_IN_REPLIES: Final = FORWARDED - {kinds.AUDIENCE, kinds.FOLLOWED} | {
     kinds.ERROR_CODE, kinds.ERROR_NAME, kinds.TEMPORARY, kinds.OUTCOME,
 }  # fmt: skip
 APART: Final = kinds.UNRELIABLE | kinds.INDEPENDENT
-"""A transport may carry messages with these apart from the session's frames (``IPeer.apart``)."""
+"""Flags that allow a transport to send a message out of band, outside the session's ordered stream."""
 FORWARDED_FLAGS: Final = kinds.UNORDERED | kinds.UNRELIABLE | kinds.LATEST | kinds.INDEPENDENT
 
 NO_RULE: Final = ChannelRule(pattern="**")
@@ -86,7 +86,7 @@ class Hub:
             called by ``start``; until then, reading one of the attributes that it fills raises ``AttributeError``.
     """
 
-    # More attributes than the interpreter keeps fast in a dict, and each message looks at some.
+    # Slots, because there are too many attributes for CPython's fast instance dicts and every message reads some.
     __slots__ = (
         "__weakref__",
         "_collaborators",
@@ -143,33 +143,33 @@ class Hub:
         self.realms: dict[str, Realm] = {}
         self.sessions: dict[str, Session] = {}
         self.local: dict[str, ILocalProvider] = {}
-        """Procedures that are code in this node, in every realm."""
+        """Procedures implemented inside this node, available in every realm."""
         self.doors: dict[str, Callable[[Session, str], None]] = {}
-        """By the first segment of names that begin with $: who may call those procedures; raises ``Denied``."""
+        """Access checks for ``$`` procedures, by the first segment of the name. Each raises ``Denied`` to reject."""
         self.inlets: dict[str, Callable[[Session, Message], None]] = {}
-        """By their whole name, which begins with $: who takes pushes to the server; raises ``RelayError``."""
+        """Handlers for pushes to the server, by full ``$`` name. They may raise ``RelayError``."""
         self.local_unknown: ILocalProvider | None = None
         self.witnesses = MessageObservers(self)
         self.on_accepted: Accepted | None = None
-        """Told of what a session sends, and carries it out …"""
+        """Wraps the handling of each incoming message. It must call the handler that it is given."""
         self.wanted: Callable[[Message], bool] | None = None
-        """… if this says so, or is None."""
+        """Selects the messages that need ``on_accepted``. None selects all of them."""
         self.on_stored: Callable[[Message], None] | None = None
-        """Told of events that a history has, before they are delivered."""
+        """Called with each event after it is added to a history and before it is delivered."""
         self.on_delivered: Callable[[Message, Iterable[Session], int], None] | None = None
-        """Told who was to get a message, and how many it reached."""
+        """Called with a message, its intended receivers and the number reached."""
         self.on_sent: tuple[Callable[[Session, Message], None], ...] = ()
-        """Told of what goes to one session alone, before it is written: answers, calls, messages of queues."""
+        """Called before a message is written to a single session, such as a reply, a call or a queue delivery."""
         self.on_refused: Callable[[Session, Message, errors.RelayError], None] | None = None
         self.on_occurrence: Callable[[LifecycleEvent], None] | None = None
         self.watch: IRealmObserver | None = None
-        """Told of what comes and goes in the realms, while clients want to hear of it."""
+        """Observes sessions, subscriptions and registrations while clients subscribe to WAMP meta events."""
         self.topics: dict[str, Callable[[Session, bool], None]] = {}
-        """The node's own channels, whose names begin with $: who subscribes (True) or not; raises ``Denied``."""
+        """Handlers that subscribe (True) or unsubscribe a session to a built-in ``$`` channel. May raise ``Denied``."""
         self.apart = False
-        """Some transport here has carried messages apart (``IPeer.apart``)."""
+        """Whether any connection so far has supported out-of-band delivery (``IPeer.apart``)."""
         self.grouped = False
-        """There may be groups: each publication goes to them, too."""
+        """Whether shared subscriptions may exist, in which case every publication is also offered to them."""
         self._rules: dict[str, ChannelRule] = {}
 
     def start(self) -> None:
@@ -191,19 +191,20 @@ class Hub:
         self.grouped |= found.remote_nodes is not None
 
     def reconfigure(self, config: Config) -> None:
-        """Use other limits and rules from now on."""
+        """Apply a new configuration's limits and channel rules."""
         self.config = config
         self._rules.clear()
 
     def provide(self, local: Mapping[str, ILocalProvider], unknown: ILocalProvider | None = None) -> None:
-        """Have these procedures, too; ``unknown`` takes the names that nobody provides."""
+        """Register procedures implemented in this node. ``unknown`` handles names that have no provider."""
         self.local.update(local)
         self.local_unknown = unknown or self.local_unknown
 
     # --- names ----------------------------------------------------------------------------------------------------
 
     def rule(self, name: str) -> ChannelRule:
-        """The rule of the channel ``name``. Raises ``BadName`` when that is no name."""
+        """Return the configured rule for a channel. Raises ``BadName`` for an invalid name, ``Denied`` for a ``$`` one.
+        """
         rule = self._rules.get(name)
         if rule is None:
             names.check_name(name)
@@ -217,19 +218,26 @@ class Hub:
     def forwarded(
         self, fields: Fields | None, which: frozenset[int] = FORWARDED, by: Session | None = None
     ) -> Fields | None:
-        """What of a client's fields goes on to the receiver. ``by``: its session, whose role nobody else can say.
-        Raises ``BadBody`` for metadata it may not send."""
-        # Fast path: nothing of it goes on; mostly the target of a push alone.
+        """Select the fields of a client's message that are forwarded to receivers.
+
+        Args:
+            by: The sending session. Its real role overwrites any disclosed role, so that it cannot be forged.
+
+        Raises:
+            BadBody: If the metadata uses reserved keys.
+            LimitExceeded: If the fields are too large.
+        """
+        # Fast path: nothing to forward. Usually the only field is the target of a push.
         if fields is None or which.isdisjoint(fields):
             return None
-        # Fast path: a deadline alone, as the calls of other protocols have it.
+        # Fast path: only a deadline, as is usual for calls from other protocols.
         if len(fields) == 1 and kinds.DEADLINE_MS in fields:
             return fields
         metadata = fields.get(kinds.METADATA)
         if metadata is not None and any(key.startswith("relay.") for key in metadata):
             raise errors.BadBody("metadata keys that begin with relay. are reserved for the server")
         if by is not None and metadata is not None and DISCLOSE in metadata:
-            # In the message itself: it goes to other nodes and into histories, too.
+            # Modify the original, because it is also sent to other nodes and stored in histories.
             fields[kinds.METADATA] = metadata = {**metadata, DISCLOSE: by.identity.known_as}
         kept = {number: value for number, value in fields.items() if number in which}
         if sum(map(_field_bytes, kept.values())) > self.config.limits.metadata_bytes_max:
@@ -244,15 +252,18 @@ class Hub:
     def deliver(
         self, message: Message, receivers: Iterable[Session], skip: Session | None = None, policy: str | None = None
     ) -> int:
-        """Send ``message`` to each of ``receivers`` but ``skip``; returns how many sessions it reached.
+        """Send ``message`` to all ``receivers`` except ``skip``, and return the number of sessions reached.
 
-        ``policy``: for slow receivers, instead of the listener's. Links call this too, for what came from other nodes.
+        Messages from other nodes are delivered through this method too.
+
+        Args:
+            policy: A slow-consumer policy that overrides the listener's.
         """
         loosely = reached = bytes_out = 0
         frames: dict[int, Frame] = {}
         key, flags = None, DROPPABLE | (message.flags & kinds.UNRELIABLE) << LOOSE_SHIFT
         fields: Any = message.fields
-        # Fast path: no fields, or only the place in a history.
+        # Fast path: no fields, or only a history position.
         special = fields is not None and (len(fields) != 2 or kinds.OFFSET not in fields)
         if special and kinds.FILTERS in fields and (parts := self._parts(message, receivers := list(receivers))):
             return sum(self.deliver(*each, skip, policy) for each in parts)
@@ -260,7 +271,7 @@ class Hub:
             receivers, key, flags = self._worth(message, receivers, policy)
         if message.flags & APART and self.apart and not message.seq:
             loosely, receivers = self._loosely(message, receivers, skip)
-        # Neighbours mostly share an encoding: the dict is asked only where it changes.
+        # Consecutive receivers usually share an encoding, so the dict is consulted only when it changes.
         encoding, size = -1, 0
         frame: Frame = None
         unable: errors.RelayError | None = None
@@ -281,7 +292,7 @@ class Hub:
                 frame = frames.get(peer.encoding) if frames else None
                 if frame is None:
                     try:
-                        frame = peer.encode(message)  # before anything is counted: what fails must not be
+                        frame = peer.encode(message)  # first, so that a failure is not counted as sent
                     except errors.RelayError as error:
                         unable = error
                         break
@@ -305,8 +316,10 @@ class Hub:
         self, unable: Session, message: Message, left: Iterable[Session], skip: Session | None, policy: str | None,
         reached: int, error: errors.RelayError,
     ) -> int:  # fmt: skip
-        """``deliver`` goes on, without those who speak as ``unable`` does, for which ``message`` has no form: it costs
-        the others nothing. Raises ``error`` when there are none."""
+        """Continue ``deliver`` after an encoding error, skipping receivers with the same encoding as ``unable``.
+
+        Raises ``error`` only if no receiver was reached at all.
+        """
         assert unable.peer is not None
         encoding = unable.peer.encoding
         others = [each for each in left if each.peer is None or each.peer.encoding != encoding]
@@ -320,7 +333,8 @@ class Hub:
     def deliver_accepted(
         self, message: Message, receivers: Iterable[Session], skip: Session | None, policy: str | None
     ) -> int:
-        """``deliver`` for what was accepted before, as a history has it: there is nobody to refuse it to."""
+        """Deliver a message that was already accepted, such as a stored one. Errors are ignored: no sender is waiting.
+        """
         try:
             return self.deliver(message, receivers, skip, policy)
         except errors.RelayError:
@@ -329,7 +343,7 @@ class Hub:
     def _worth(
         self, message: Message, receivers: Iterable[Session], policy: str | None
     ) -> tuple[Iterable[Session], str | None, int]:
-        """Whom of ``receivers`` it is for; key and flags for their outboxes: when it may be left out, having waited."""
+        """Return the receivers in the message's audience, and the outbox key and flags that control dropping it."""
         fields = message.fields or {}
         if kinds.AUDIENCE in fields:
             receivers = list(filter(fields[kinds.AUDIENCE], receivers))
@@ -338,7 +352,7 @@ class Hub:
             flags |= POLICIES[policy]
         key = None
         if kinds.TTL_MS in fields:
-            # Only once: what waited for its turn in a subscription with ``max_rate`` has grown older there.
+            # Set only once, so that time spent waiting in a ``max_rate`` subscription counts against the TTL.
             until_s = fields.setdefault(kinds.WORTH_UNTIL, self.clock.seconds() + fields[kinds.TTL_MS] / 1000)
             flags |= int(until_s * 1000) << UNTIL_SHIFT
         if not message.seq and (kinds.CONFLATION_KEY in fields or message.flags & kinds.LATEST):
@@ -352,9 +366,12 @@ class Hub:
     def _loosely(
         self, message: Message, receivers: Iterable[Session], skip: Session | None
     ) -> tuple[int, list[Session]]:
-        """Send it to those of ``receivers`` whose transport carries it apart; how many, and who is left.
+        """Send ``message`` out of band to the receivers whose transport supports it.
 
-        Such transports speak one form alone.
+        All such transports use the same encoding.
+
+        Returns:
+            The number of sessions reached, and the receivers that still need normal delivery.
         """
         left: list[Session] = []
         lossy: list[Session] = []
@@ -365,7 +382,7 @@ class Hub:
             elif session is not skip:
                 lossy.append(session)
         able, unable = self._by_filters(message, lossy) if message.get(kinds.FILTERS) else (lossy, [])
-        plain = self.plain(message) if unable else message  # before anybody gets anything: it may be refused
+        plain = self.plain(message) if unable else message  # may raise, so do it before sending anything
         metrics = self.metrics
         key = latest_key(message)
         for version, sessions in ((message, able), (plain, unable)):
@@ -375,7 +392,7 @@ class Hub:
                 assert peer is not None and peer.loose is not None
                 frame = frame or peer.encode(version)
                 if peer.loose(frame, key) is False:
-                    large.append(session)  # as one that counts: then the client is told of a gap
+                    large.append(session)  # sent as a counted frame, so that the client can detect a gap
             metrics.bytes_out[message.kind] += len(frame) * len(sessions)
         carried = len(lossy) - len(large)
         metrics.delivered += carried
@@ -383,13 +400,15 @@ class Hub:
         return carried, left + large
 
     def _parts(self, message: Message, receivers: list[Session]) -> list[tuple[Message, list[Session]]]:
-        """It for those who undo its filters, and without them for the others; nothing where there are no others.
-        Raises ``FilterError``, before anybody gets it."""
+        """Pair the filtered and the plain form of ``message`` with the receivers that need each.
+
+        Returns an empty list if every receiver supports the filters. Raises ``FilterError`` before anything is sent.
+        """
         able, unable = self._by_filters(message, receivers)
         return [(message, able), (self.plain(message), unable)] if unable else []
 
     def _by_filters(self, message: Message, receivers: Iterable[Session]) -> tuple[list[Session], list[Session]]:
-        """Who can undo the filters on ``message`` itself, and who cannot."""
+        """Split ``receivers`` into those that support the message's transfer filters and those that do not."""
         wrapped = set(message.get(kinds.FILTERS))
         able: list[Session] = []
         unable: list[Session] = []
@@ -398,7 +417,7 @@ class Hub:
         return able, unable
 
     def plain(self, message: Message) -> Message:
-        """``message`` with its transfer filters undone. Raises ``FilterError``."""
+        """Return ``message`` with its transfer filters, such as compression, undone. Raises ``FilterError``."""
         assert message.fields is not None
         fields = dict(message.fields)
         limits = self.config.limits
@@ -406,31 +425,31 @@ class Hub:
         return msgspec.structs.replace(message, body=body, fields=fields or None)
 
     def fit(self, message: Message, session: Session) -> Message:
-        """``message`` as ``session`` can read it: unwrapped when it did not negotiate the filters."""
+        """Return ``message`` in a form that ``session`` can read, undoing filters that it did not negotiate."""
         if message.fields is None or kinds.FILTERS not in message.fields:
             return message
         return message if session.filters.issuperset(message.fields[kinds.FILTERS]) else self.plain(message)
 
     def check_made(self, message: Message) -> Message:
-        """``message``, made by code in this node. Raises ``LimitExceeded`` when it is larger than a client's may be."""
+        """Return a server-generated message, or raise ``LimitExceeded`` if it exceeds the frame size limit."""
         if len(message.body) > self.config.limits.frame_bytes_max:
             raise too_large(message.body, self.config.limits.frame_bytes_max)
         return message
 
     def for_handler(self, message: Message) -> Message:
-        """``message`` as a handler in this node gets it: unwrapped. Raises ``FilterError`` and as ``forwarded``."""
+        """Validate and unwrap ``message`` for a handler in this node. Raises what ``forwarded`` and ``plain`` raise."""
         if message.fields is None:
             return message
         self.forwarded(message.fields)
         return self.plain(message) if kinds.FILTERS in message.fields else message
 
     def answer(self, session: Session, seq: int, fields: Fields | None = None) -> None:
-        """The reply to a request; none when it has no ``seq``."""
+        """Send a success reply, unless ``seq`` is 0."""
         if seq:
             session.send(Message(kinds.REPLY, seq=seq, fields=fields))
 
     def refuse(self, session: Session, message: Message, error: errors.RelayError) -> None:
-        """The error reply to a request, also to one without ``seq``: denied is never silence."""
+        """Send an error reply. This happens even if the request has no ``seq``, so that rejections are never silent."""
         self.metrics.errors[error.label] += 1
         if self.on_refused is not None:
             self.on_refused(session, message, error)
@@ -438,7 +457,7 @@ class Hub:
 
 
 def _freshen(receivers: Iterable[Session]) -> None:
-    """Something is sent to them that may be left out when it is not taken at once."""
+    """Prepare the receivers' connections for messages that may be dropped if they cannot be sent promptly."""
     for session in receivers:
         peer: Any = session.peer
         if not getattr(peer, "fresh", True):
@@ -446,14 +465,14 @@ def _freshen(receivers: Iterable[Session]) -> None:
 
 
 def too_large(body: bytes, frame_bytes_max: int, outcome: errors.Outcome = "not_done") -> errors.LimitExceeded:
-    """The error for a body that no client can be expected to take."""
+    """Build the error for a body that exceeds the frame size limit."""
     size = len(body)
     text = f"the body has {size} bytes; at most {frame_bytes_max} are allowed (limits.frame_bytes_max)"
     return errors.LimitExceeded(text, outcome=outcome)
 
 
 def error_message(error: errors.RelayError, seq: int, name: str = "") -> Message:
-    """``error`` as a frame."""
+    """Convert ``error`` to an error frame."""
     fields: Fields = {kinds.ERROR_CODE: errors.number_of(error), kinds.ERROR_NAME: error.label}
     if error.temporary:
         fields[kinds.TEMPORARY] = True
@@ -467,7 +486,8 @@ def error_message(error: errors.RelayError, seq: int, name: str = "") -> Message
 
 
 def _field_bytes(value: object) -> int:
-    """About what a field takes on the wire, never less: with the server's own fields it must fit into a frame's."""
+    """Return an upper estimate of a field's encoded size, so that the frame still fits with the server's fields added.
+    """
     if isinstance(value, str):
         return len(value.encode()) + 3
     if isinstance(value, dict):

@@ -1,7 +1,7 @@
-"""Idempotency keys: how long they may be, and what is the same message under one.
+"""Validates idempotency keys and computes the digest that detects a key reused for a different message.
 
-The same are name, codec and body. What a sender may draw anew for another attempt (metadata, trace, ttl) does not
-count, nor does how the body travelled: filters, and white space between the tokens of JSON, which line streams lose.
+Two messages are the same if their name, codec and body match. Fields that can change on a retry (metadata, trace, TTL)
+are ignored. So are transfer filters and JSON whitespace, which line-based transports do not preserve.
 """
 
 from __future__ import annotations
@@ -20,25 +20,25 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
 
 KEY_BYTES_MAX: Final = 255
-"""Room for any identifier that somebody draws at random."""
+"""Long enough for any randomly generated identifier."""
 DIGEST_BYTES: Final = 8
-"""Against mistakes, not against malice: a key is its owner's."""
+"""Enough to catch accidental reuse. Deliberate collisions do not matter, because keys are scoped to their owner."""
 
 
 def check_key(key: str) -> None:
-    """Raises ``BadBody``."""
+    """Raise ``BadBody`` if the key is too long."""
     if len(key.encode()) > KEY_BYTES_MAX:
         raise errors.BadBody(f"idempotency_key may have at most {KEY_BYTES_MAX} bytes")
 
 
 def digest_of(hub: Hub, message: Message) -> int:
-    """A number of 63 bits for the content of ``message``, never 0."""
+    """Return a non-zero 63-bit digest of the message's content."""
     body = message.body
     if message.fields is not None and kinds.FILTERS in message.fields:
-        with suppress(errors.FilterError):  # a receiver hears of it; here it is bytes like others
+        with suppress(errors.FilterError):  # reported on delivery; here the raw bytes will do
             body = hub.plain(message).body
     if message.codec == kinds.JSON:
-        with suppress(msgspec.DecodeError):  # as above
+        with suppress(msgspec.DecodeError):  # invalid JSON is hashed as it is
             body = msgspec.json.format(body, indent=-1)
     head = f"{message.name}\n{message.codec}\n".encode()
     return int.from_bytes(blake2b(head + body, digest_size=DIGEST_BYTES).digest()) >> 1 or 1

@@ -1,4 +1,4 @@
-"""Who a session speaks for, as an authenticator found it out."""
+"""The authenticated identity of a session."""
 
 from __future__ import annotations
 
@@ -12,15 +12,19 @@ if TYPE_CHECKING:
 
 @attrs.frozen(eq=False)
 class Identity:
-    """What an authenticator found out.
+    """The result of authentication: a user, a realm and permissions.
 
-    ``user``: "" while unbound. ``expires_at``: Unix seconds, None: never. ``token_id``: for revocation, "" when the
-    method has none. ``subscriptions``: channels that the server subscribes for the session. ``method``: the
-    authenticator's name. ``expires_in``: the proof lasts for a time, of which ``expires_at`` is the end by the clock of
-    now; when the machine's clock is set, it moves along. ``issued_at``: of a token, Unix seconds, 0 when it does not
-    say; None for other proofs. ``role``: what a token may do over the HTTP API, as its issuer says it; "": nothing.
-    ``authrole``: how clients of WAMP name what it may; "": by whether it has a user. ``extra``: what such a client is
-    told beside.
+    Attributes:
+        user: The user name, or "" if the session is not bound to a user.
+        method: The name of the authenticator.
+        subscriptions: Channels that the server subscribes the session to.
+        expires_at: The expiry in Unix seconds, or None for never.
+        token_id: The ID used for revocation, or "" if the method has none.
+        expires_in: Whether the expiry was given as a duration. If so, it shifts when the system clock is changed.
+        issued_at: A token's issue time in Unix seconds, 0 if the token has none, or None for other credentials.
+        role: The HTTP API role granted by the token's issuer, or "" for no access.
+        authrole: The WAMP role, or "" to derive it from whether there is a user.
+        extra: Additional data returned to a WAMP client.
     """
 
     user: str
@@ -39,5 +43,5 @@ class Identity:
 
     @property
     def known_as(self) -> str:
-        """Its role, for clients of WAMP."""
+        """The role shown to WAMP clients."""
         return self.authrole or ("user" if self.user else "anonymous")

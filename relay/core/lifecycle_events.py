@@ -1,6 +1,6 @@
-"""What happens in a node that others may want to hear of outside it: sessions, members of channels, users.
+"""Lifecycle events about sessions, channel members and users, for external consumers such as webhooks.
 
-``Hub.on_occurrence`` gets each, in the order in which they happen; it is None while nobody listens.
+``Hub.on_occurrence`` receives the events in order. It is None when there is no consumer.
 """
 
 from __future__ import annotations
@@ -13,9 +13,15 @@ from relay.core.observers import CURRENT
 
 
 class LifecycleEvent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """``event``: one of ``relay.config.webhooks.OCCURRENCES``. ``at``, ``since``: Unix time in
-    ms. ``member``: the member's id where that is not its session. ``reason``: why a session ended.
-    ``traceparent``: the trace of what caused it, while traces are recorded."""
+    """A change to a session, a channel's membership or a user's presence.
+
+    Attributes:
+        event: One of ``relay.config.webhooks.OCCURRENCES``.
+        at: When the event happened, in Unix milliseconds (the unit of ``since`` too).
+        member: The member's ID, if it differs from the session ID.
+        reason: Why the session ended.
+        traceparent: The trace that caused the event, if tracing is enabled.
+    """
 
     event: str
     realm: str
@@ -33,6 +39,6 @@ class LifecycleEvent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 def in_trace(occurrence: LifecycleEvent) -> LifecycleEvent:
-    """``occurrence``, which happens now, with the trace that it is a part of, if any."""
+    """Return the event with the current trace attached, if there is one."""
     trace = CURRENT.get()
     return msgspec.structs.replace(occurrence, traceparent=trace) if trace else occurrence

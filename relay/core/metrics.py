@@ -1,7 +1,7 @@
-"""What a node counts: plain integers, read by a collector when somebody looks.
+"""The node's counters: plain numbers that a collector reads when metrics are scraped.
 
-Rows of ``frames_in`` and the like are indexed by the frame's kind (0-255). ``bytes_in`` counts bodies as they were
-decoded, ``bytes_out`` whole encoded frames.
+The ``frames_…`` and ``bytes_…`` lists are indexed by frame kind (0-255). ``bytes_in`` counts decoded bodies, while
+``bytes_out`` counts whole encoded frames.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ KIND_ROWS: Final = 256
 
 
 class DeliveryCounts:
-    """Of a webhook or a bridge's route: events delivered, attempts that failed, events waiting, dropped by reason."""
+    """Counts the delivered, waiting and dropped events and the failed attempts of one webhook or bridge route."""
 
     __slots__ = ("delivered", "dropped", "failed", "waiting")
 
@@ -25,7 +25,8 @@ class DeliveryCounts:
 
 
 class Metrics:
-    """The counters of one node; never reset. ``hook_seconds`` and ``hook_errors``: where hooks count."""
+    """The counters of one node, which are never reset. ``hook_seconds`` and ``hook_errors`` are shared with ``Hooks``.
+    """
 
     __slots__ = (
         "accepted", "bytes_in", "bytes_out", "closes", "deadlines", "delivered", "drops", "errors", "frames_in",
@@ -49,31 +50,31 @@ class Metrics:
         self.closes: defaultdict[str, int] = defaultdict(int)
         """Connections ended, by reason."""
         self.errors: defaultdict[str, int] = defaultdict(int)
-        """Requests answered with an error, by its name."""
+        """Error replies, by error name."""
         self.drops = 0
-        """Frames left out for slow consumers."""
+        """Frames dropped because of slow consumers."""
         self.delivered = 0
         """Copies handed to sessions by ``deliver``."""
         self.unwritten = 0
-        """Messages that some of their receivers were not sent, as their protocol has no form for them."""
+        """Messages that some receivers did not get because their protocol cannot encode them."""
         self.sessions_started = 0
         self.sessions_ended = 0
         self.resumed = 0
         self.recovered: defaultdict[str, int] = defaultdict(int)
-        """Subscribes to channels with history: ``yes`` and ``no``, or ``none`` where nothing was asked for."""
+        """Subscriptions to channels with history, by recovery result: ``yes``, ``no``, or ``none`` if not requested."""
         self.deadlines = 0
-        """Pulls that ran out of time."""
+        """Calls that timed out."""
         self.orphans = 0
-        """Replies that nobody waited for."""
+        """Replies that matched no pending call."""
         self.queue_put = 0
-        """Messages that queues took; likewise delivered to consumers, acknowledged, returned without success …"""
+        """Messages accepted by queues. The other ``queue_…`` counters track what happened to them."""
         self.queue_delivered = 0
         self.queue_acked = 0
         self.queue_returned = 0
         self.queue_dead = 0
         self.queue_expired = 0
         self.held = 0
-        """Frames that waited behind a hook or a store."""
+        """Frames that had to wait for a hook or a store."""
         self.goodbyes = 0
         self.handler_calls: defaultdict[str, int] = defaultdict(int)
         self.handler_seconds: defaultdict[str, float] = defaultdict(float)

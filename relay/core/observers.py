@@ -1,10 +1,9 @@
-"""Who sees messages on their way through the node: the console's live traces, and the spans of OpenTelemetry.
+"""Observers that follow messages through the node, for the console's live traces and OpenTelemetry spans.
 
     accepted ─▶ hooked ─▶ stored ─▶ passed (to other nodes) ─▶ delivered, sent
 
-The seams of the hub are set while there is a witness, and None otherwise: then a message costs nothing more. While a
-message that was accepted is carried out, ``CURRENT`` is the trace that it belongs to: for log lines, and for what
-follows from it.
+The hub's callbacks are set only while an observer is registered, so tracing costs nothing when it is off. While a
+message is being handled, ``CURRENT`` holds its trace, for use by log lines and by any messages it causes.
 """
 
 from __future__ import annotations
@@ -24,11 +23,11 @@ if TYPE_CHECKING:
     from relay.wire.message import Message
 
 CURRENT: Final[ContextVar[str]] = ContextVar("traceparent", default="")
-"""The ``traceparent`` of what is carried out now; '' outside a trace. A witness sets it in ``accepted``."""
+"""The ``traceparent`` of the message being handled, or "" outside a trace. Observers set it in ``accepted``."""
 
 
 def within(traceparent: str, function: Callable[..., object], *args: object) -> None:
-    """Call ``function`` as a part of that trace."""
+    """Call ``function`` with ``traceparent`` as the current trace."""
     before = CURRENT.get()
     CURRENT.set(traceparent)
     try:
@@ -38,45 +37,45 @@ def within(traceparent: str, function: Callable[..., object], *args: object) -> 
 
 
 class MessageObserver:
-    """What each method is told of has just happened."""
+    """Base class for observers. Each method is called just after the step that it is named for."""
 
     def wants(self, message: Message) -> bool:
-        """Whether it is to be told that ``message`` is accepted. Not asked where it has to be told of others anyway."""
+        """Return whether ``accepted`` is needed for ``message``. This is only a hint; it may be called regardless."""
         return True
 
     def accepted(self, session: Session, message: Message) -> None:
-        """``session`` sent it; nothing has looked at it yet. Its fields may be replaced."""
+        """Observe a message from ``session`` before it is processed. The observer may replace its fields."""
 
     def hooked(self, label: str, args: tuple[Any, ...], result: object, seconds: float) -> None:
-        """The hook ``label`` was called with ``args``, and took so long."""
+        """Observe a call to the hook ``label``, with its arguments, result and duration."""
 
     def stored(self, event: Message) -> None:
-        """A history has it."""
+        """Observe an event that was added to a history."""
 
     def passed(self, message: Message, nodes: int) -> None:
-        """So many other nodes get it."""
+        """Observe a message that was forwarded to ``nodes`` other nodes."""
 
     def delivered(self, message: Message, receivers: Iterable[Session], reached: int) -> None:
-        """It was for these sessions, and reached so many."""
+        """Observe a delivery, with its intended receivers and the number reached."""
 
     def sent(self, session: Session, message: Message) -> None:
-        """It goes to one session alone: an answer, a call, a message of a queue."""
+        """Observe a message to a single session, such as a reply, a call or a queue delivery."""
 
 
 class MessageObservers:
-    """Of one hub."""
+    """Manages a hub's message observers and installs their callbacks."""
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
         self._all: tuple[MessageObserver, ...] = ()
 
     def add(self, witness: MessageObserver) -> None:
-        """Tell it from now on."""
+        """Register an observer."""
         self._set((*self._all, witness))
         self._hub.on_sent += (witness.sent,)
 
     def remove(self, witness: MessageObserver) -> None:
-        """The opposite."""
+        """Unregister an observer."""
         self._set(tuple(each for each in self._all if each is not witness))
         self._hub.on_sent = tuple(told for told in self._hub.on_sent if told != witness.sent)
 
@@ -96,7 +95,7 @@ class MessageObservers:
 
 
 def _accepting(witnesses: tuple[MessageObserver, ...]) -> Accepted | None:
-    """What tells them of a message before it is carried out; None for none."""
+    """Build the ``Hub.on_accepted`` callback, or return None if there are no observers."""
     if not witnesses:
         return None
 
@@ -113,7 +112,7 @@ def _accepting(witnesses: tuple[MessageObserver, ...]) -> Accepted | None:
 
 
 def _all(functions: list[Callable[..., None]]) -> Callable[..., None] | None:
-    """One that calls all of them; None for none."""
+    """Combine ``functions`` into one that calls them all, or return None if there are none."""
     if len(functions) < 2:
         return functions[0] if functions else None
 
@@ -125,7 +124,7 @@ def _all(functions: list[Callable[..., None]]) -> Callable[..., None] | None:
 
 
 class ObservedRemoteNodes:
-    """The other nodes (``IElsewhere``), with a word about each message that they get."""
+    """Wraps ``IRemoteNodes`` to report each message sent to other nodes."""
 
     def __init__(self, watched: Any, passed: Callable[[Message, int], None]) -> None:
         self.watched = watched
@@ -135,25 +134,25 @@ class ObservedRemoteNodes:
         return getattr(self.watched, name)
 
     def publish(self, realm: str, event: Message, *more: Any) -> int:
-        """As ``IElsewhere.publish``."""
+        """Forward a publication with its trace ID, and report it."""
         nodes: int = self.watched.publish(realm, event, *more, _mark(event))
         self._passed(event, nodes)
         return nodes
 
     def tell(self, realm: str, target: Any, message: Message, *more: Any) -> int:
-        """As ``IElsewhere.tell``."""
+        """Forward a push with its trace ID, and report it."""
         nodes: int = self.watched.tell(realm, _marked(target, message), message, *more)
         self._passed(message, nodes)
         return nodes
 
     def pull(self, node: int, realm: str, target: Any, message: Message, *more: Any) -> Any:
-        """As ``IElsewhere.pull``."""
+        """Forward a call with its trace ID, and report it."""
         self._passed(message, 1)
         return self.watched.pull(node, realm, _marked(target, message), message, *more)
 
 
 def _mark(message: Message) -> str:
-    """By what other nodes know that somebody follows a message."""
+    """Return the trace ID that lets other nodes follow ``message``, or "" if it is not being traced."""
     followed = message.get(kinds.FOLLOWED)
     return "" if followed is None else str(followed)
 

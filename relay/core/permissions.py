@@ -1,22 +1,22 @@
-"""What a session may do: patterns of names per action, compiled for one user.
+"""Authorization: the name patterns that a session may use for each action, compiled for one user.
 
-    Permit (configuration, token, call-out)  +  user name  ──▶  Permissions  ──▶  allows(action, name)
+    Permit (configuration, token, auth webhook)  +  user name  ──▶  Permissions  ──▶  allows(action, name)
 
-A permission allows a wanted name, or a wanted *pattern*, when it covers it: when every name that the wanted one stands
-for is also one that the permission stands for. For a literal name that is plain matching; a subscription to ``room.*``
-needs ``room.*``, ``room.**`` or ``**``, and ``room.1`` is not enough.
+A permission allows a requested name or *pattern* if it covers it, meaning that it matches every name the request
+matches. For a literal name this is ordinary matching. Subscribing to ``room.*`` requires ``room.*``, ``room.**`` or
+``**``; ``room.1`` is not enough.
 
-``{user}`` in a pattern stands for the session's own name, inside one segment and never as a wildcard: it is written as
-all dialects write a text that becomes a name (``relay.wire.names``), ``%``, ``.`` and ``*`` as ``%25``, ``%2E`` and
-``%2A``, and ``$`` as ``%24`` where it would begin the pattern. So users called ``ann.admin``, ``**`` or ``$sys`` reach
-nothing that a user called ``ann`` could not. While a session is unbound, patterns with ``{user}`` allow nothing.
+``{user}`` in a pattern expands to the session's user name, within one segment and never as a wildcard. The name is
+escaped in the same way as in every client protocol (``relay.wire.names``): ``%``, ``.`` and ``*`` become ``%25``,
+``%2E`` and ``%2A``, and a ``$`` at the start of the pattern becomes ``%24``. Users named ``ann.admin``, ``**`` or
+``$sys`` therefore gain no extra access. Patterns containing ``{user}`` allow nothing while the session has no user.
 
-``{room}`` stands for the name of each room that the session is in (``relay.rooms``), in the actions ``IN_ROOMS``.
+``{room}`` expands to each room that the session is in (``relay.rooms``), for the actions in ``IN_ROOMS``.
 
-Users are named as they are, not escaped: :meth:`Permissions.allows_user` takes the permission's patterns over the
-segments of the user's name, and the pattern ``{user}`` alone is the session's own user.
+When the target is a user, its name is not escaped: :meth:`Permissions.allows_user` matches the patterns against the
+segments of the raw name, and the bare pattern ``{user}`` matches the session's own user.
 
-Reference for the grammar: ``docs/protocol.md`` section 4.
+The grammar is specified in ``docs/protocol.md`` section 4.
 """
 
 from __future__ import annotations
@@ -34,39 +34,39 @@ Action = Literal[
 ]  # fmt: skip
 ACTIONS: Final[tuple[Action, ...]] = get_args(Action)
 
-# Verdicts kept per action. A session seldom uses more names than this; when it does, the table starts again.
+# Results cached per action. A session rarely uses more names than this; if it does, the cache is cleared.
 VERDICTS_MAX: Final = 512
 SHOWN_MAX: Final = 10
-"""Patterns that a refusal names."""
-# Compiled permits that name no user are shared by all sessions that have them.
+"""The maximum number of patterns listed in a permission error."""
+# Compiled permissions that do not contain {user} are shared between sessions.
 SHARED_MAX: Final = 1024
 OWN_NAME: Final = "{user}"
 OWN_ROOM: Final = "{room}"
 IN_ROOMS: Final = ("publish", "subscribe", "presence", "push", "call")
-"""The others would leave something behind that outlasts the seat."""
+"""The actions that support ``{room}``. The others have effects that would outlast the session's stay in the room."""
 
 
 def user_segment(user: str) -> str:
-    """``user`` as one literal segment of a name, but not as its first; two users never have the same one."""
+    """Escape ``user`` as a literal name segment other than the first. Different users give different segments."""
     return to_segment(user)
 
 
 def own_pattern(pattern: str, user: str) -> str:
-    """``pattern`` with ``user`` for ``{user}``, as a literal part of a segment."""
+    """Replace ``{user}`` in ``pattern`` with the escaped user name."""
     own = pattern.replace(OWN_NAME, user_segment(user))
     return f"%24{own[1:]}" if own.startswith("$") and pattern.startswith(OWN_NAME) else own
 
 
 def covers(permission_pattern: str, wanted_pattern: str) -> bool:
-    """True when every name that ``wanted_pattern`` stands for is one that ``permission_pattern`` stands for.
+    """Return whether ``permission_pattern`` matches every name that ``wanted_pattern`` matches.
 
-    Both are well-formed patterns or literal names (``**`` last only).
+    Both must be valid patterns or literal names, with ``**`` only as the last segment.
     """
     return _covers(tuple(permission_pattern.split(".")), wanted_pattern.split("."))
 
 
 def _covers(permission: tuple[str, ...], wanted: list[str], literal: bool = False) -> bool:
-    """As ``covers``, over segments; with ``literal`` the wanted segments are text even where they look like ``*``."""
+    """Implement ``covers`` on segments. If ``literal`` is true, wildcards in ``wanted`` are treated as plain text."""
     last = len(wanted) - 1
     for index, segment in enumerate(permission):
         if index > last:
@@ -75,7 +75,7 @@ def _covers(permission: tuple[str, ...], wanted: list[str], literal: bool = Fals
             return True
         found = wanted[index]
         if found == "**" and not literal:
-            return False  # any number of segments, and only a ``**`` takes them
+            return False  # only ``**`` covers an arbitrary number of segments
         if segment == "*":
             continue
         if segment != found or (found == "*" and not literal):
@@ -84,7 +84,8 @@ def _covers(permission: tuple[str, ...], wanted: list[str], literal: bool = Fals
 
 
 class Rule:
-    """The patterns of one action. ``all`` and ``none`` are the answers that need no look at the name."""
+    """The compiled patterns for one action. ``all`` and ``none`` are set when the result does not depend on the name.
+    """
 
     __slots__ = ("_own_user", "_patterns", "_users", "_verdicts", "all", "none")
 
@@ -94,14 +95,14 @@ class Rule:
         segment = own_pattern(OWN_NAME, user)
         usable = [own_pattern(each, user) for each in patterns if user or OWN_NAME not in each]
         self._patterns = [tuple(each.split(".")) for each in dict.fromkeys(usable)]
-        # ``{user}`` alone is the session's own user as it is written, not somebody whose name looks like the escape.
+        # A bare {user} must match only the session's user, not another user whose name equals the escaped form.
         escape = segment if self._own_user and segment not in patterns else None
         self._users = [each for each in self._patterns if each != (escape,)]
         self.none = not self._patterns
         self._verdicts: dict[str, bool] = {}
 
     def allows(self, name: str) -> bool:
-        """Whether a name, or all that a pattern stands for, is allowed."""
+        """Return whether the name, or every name that the pattern matches, is allowed."""
         if self.all:
             return True
         verdict = self._verdicts.get(name)
@@ -114,12 +115,12 @@ class Rule:
         return verdict
 
     def __str__(self) -> str:
-        """The patterns, for who asked for something else."""
+        """List the allowed patterns, for use in error messages."""
         shown = [".".join(each) for each in self._patterns[:SHOWN_MAX]]
         return ", ".join(shown + ["…"] * (len(self._patterns) > SHOWN_MAX)) or "nothing"
 
     def allows_user(self, user: str) -> bool:
-        """Whether that user is allowed; not kept, users are asked about less often than names."""
+        """Return whether ``user`` is an allowed target. Not cached, because users are checked less often than names."""
         if self.all or (self._own_user and user == self._own_user):
             return True
         wanted = user.split(".")
@@ -127,7 +128,7 @@ class Rule:
 
 
 class Permissions:
-    """A ``Permit`` for one user. Made once per identity; sessions with the same permit may share one object."""
+    """A ``Permit`` compiled for one user. Sessions with the same permit may share an instance."""
 
     __slots__ = ("_rules", "permit", "rooms", "user")
 
@@ -141,28 +142,28 @@ class Permissions:
         }
 
     def allows(self, action: Action, name: str) -> bool:
-        """Whether ``action`` on ``name`` is allowed. For ``subscribe`` and ``register``, ``name`` may be a pattern."""
+        """Return whether ``action`` is allowed on ``name``, which may be a pattern for subscribe and register."""
         rule = self._rules[action]
         return rule.all or rule.allows(name)
 
     def allows_user(self, action: Action, user: str) -> bool:
-        """Whether ``action`` (push, call, presence, bind) is allowed on that user."""
+        """Return whether ``action`` (push, call, presence or bind) is allowed on ``user``."""
         return self._rules[action].allows_user(user)
 
     def denied(self, action: Action, what: str) -> Denied:
-        """The error for ``what``, which needs ``action`` on another name than those that are allowed."""
+        """Build a ``Denied`` error from the message ``what`` and the patterns allowed for ``action``."""
         return Denied(f"{what}; allowed: {self._rules[action]}")
 
     def rule(self, action: Action) -> Rule:
-        """The rule of one action, for who asks it very often."""
+        """Return the rule for one action, so that frequent callers can skip the lookup."""
         return self._rules[action]
 
     def bound_to(self, user: str) -> Permissions:
-        """The same permit for another user: what a session has after ``bind``."""
+        """Return these permissions compiled for another user, as needed after ``bind``."""
         return permissions_for(self.permit, user)
 
     def in_rooms(self, rooms: tuple[str, ...]) -> Permissions:
-        """The same for a session that is in ``rooms``; this very one where that changes nothing."""
+        """Return these permissions with ``{room}`` expanded to ``rooms``, or ``self`` if that changes nothing."""
         if rooms == self.rooms:
             return self
         if any(OWN_ROOM in pattern for action in IN_ROOMS for pattern in getattr(self.permit, action)):
@@ -185,5 +186,5 @@ def _names_user(permit: Permit) -> bool:
 
 
 def permissions_for(permit: Permit, user: str) -> Permissions:
-    """``permit`` compiled for ``user``; one shared object for all users when it does not mention ``{user}``."""
+    """Compile ``permit`` for ``user``. If it does not contain ``{user}``, all users share one instance."""
     return Permissions(permit, user) if _names_user(permit) else _shared(permit)

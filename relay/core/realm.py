@@ -1,6 +1,6 @@
-"""A closed name space: the users, channels and procedures of one tenant; nothing crosses.
+"""Realms: isolated namespaces that each hold one tenant's users, channels and procedures.
 
-This is what there is. What becomes of it is decided elsewhere, by ``channels`` and ``procedures`` first of all.
+This module has only the data structures. The behaviour is mostly in ``relay.core.channels`` and ``relay.core.rpc``.
 """
 
 from __future__ import annotations
@@ -24,32 +24,39 @@ ALL: Final = ("",)
 
 
 class RecoveryState(Protocol):
-    """What sends a subscription the events that it missed (``relay.core.channels.recovery``)."""
+    """Replays missed events to a subscription. Implemented in ``relay.core.channels.recovery``."""
 
     def offer(self, event: Message, offset: int) -> None:
-        """An event came live."""
+        """Handle a live event that arrived during recovery."""
 
     def cancel(self) -> None:
-        """The subscription ends, or begins anew."""
+        """Stop recovering, because the subscription ended or was restarted."""
 
 
 class SubscriptionFilter(Protocol):
-    """What a subscription takes of the live events (``relay.core.channels.event_filters``)."""
+    """Selects the live events that a subscription receives. Implemented in ``relay.core.channels.event_filters``."""
 
     def takes(self, event: Message, policy: str | None) -> bool:
-        """Whether it gets ``event`` now."""
+        """Return whether to deliver ``event`` now."""
 
     def flush(self) -> None:
-        """What waits for its turn goes now."""
+        """Send any events that are waiting for the rate limit."""
 
     def stop(self) -> None:
-        """The subscription ends, or takes something else."""
+        """Stop the filter, because the subscription ended or its options changed."""
 
 
 class Subscription:
-    """A session's membership in a channel. ``since``: Unix time in ms. ``id``: the member's, mostly its session's. The
-    others make it selective, see ``selection``; ``behind``: events up to that offset have been sent. ``prefixes``: how
-    the names begin that the client wants of a pattern; it sorts them out itself."""
+    """A session's subscription to a channel.
+
+    Attributes:
+        id: The member ID shown in presence, usually the session ID.
+        since: When the subscription started, in Unix milliseconds.
+        prefixes: For a pattern, the name prefixes that the client wants. The client does the filtering.
+        recovery: The replay of missed events, while one is in progress.
+        behind: The offset up to which events have already been sent.
+        selector: The filter for live events, if any.
+    """
 
     __slots__ = ("behind", "channel", "id", "options", "prefixes", "recovery", "selector", "since")
 
@@ -65,8 +72,13 @@ class Subscription:
 
 
 class Channel:
-    """``watchers``: the members that want to be told of joins and leaves (None: nobody). ``selective``: those that do
-    not take every event (None: nobody). ``asleep``: how many of the members are so."""
+    """A channel name or pattern and its subscribers.
+
+    Attributes:
+        watchers: The subscribers that receive join and leave events, or None if there are none.
+        selective: The subscribers that do not receive every event, or None if there are none.
+        asleep: The number of subscribers that are offline past the resume window.
+    """
 
     __slots__ = ("asleep", "members", "name", "pattern", "selective", "watchers")
 
@@ -80,10 +92,16 @@ class Channel:
 
 
 class Registration:
-    """A session's offer to answer. ``pending``: pulls that it has not answered yet. ``current``: for ``weighted``.
-    ``since_ms``: for ``first`` and ``last`` among several nodes. ``pending_max``: with so
-    many it gets no further one. ``labels``, ``keys`` (with since when, in ms): as in
-    ``relay.core.rpc.sticky_routes``."""
+    """A session's registration as a provider of a procedure.
+
+    Attributes:
+        pending: The number of calls that it has not answered yet.
+        pending_max: The number of pending calls at which it receives no more.
+        current: The running weight used by the ``weighted`` policy.
+        since_ms: The registration time, which orders providers across nodes for ``first`` and ``last``.
+        labels: Its labels for sticky routing (``relay.core.rpc.sticky_routes``).
+        keys: The sticky routing keys bound to it, each with the time of binding in milliseconds.
+    """
 
     __slots__ = ("current", "keys", "labels", "pending", "pending_max", "procedure", "session", "since_ms", "weight")
 
@@ -103,8 +121,13 @@ class Registration:
 
 
 class Procedure:
-    """A name with one or more providers and the policy of the first of them. ``prefix``: of the names that its pattern
-    stands for only those that begin so; ``key``: what it is found by in the tables of realm and session."""
+    """A procedure name or pattern and its providers.
+
+    Attributes:
+        policy: The load-balancing policy, set by the first provider.
+        prefix: Restricts a pattern to the names that start with this prefix.
+        key: The key in the realm's and sessions' procedure tables.
+    """
 
     __slots__ = ("bound", "cursor", "key", "name", "pattern", "policy", "prefix", "providers")
 
@@ -120,20 +143,23 @@ class Procedure:
 
 
 class IRealmObserver(Protocol):
-    """What hears of all that comes and goes (``relay.core.wamp.meta_events``)."""
+    """Observes sessions, subscriptions and registrations. Implemented in ``relay.core.wamp.meta_events``."""
 
     def session(self, session: Session, begins: bool) -> None:
-        """A session begins, or ends."""
+        """Observe a session starting or ending."""
 
     def interest(self, session: Session, what: Channel | Procedure, prefix: str, begins: bool) -> None:
-        """So does a subscription or a registration; ``prefix``: how the names begin that it is about, '' for any."""
+        """Observe a subscription or registration starting or ending. A non-empty ``prefix`` restricts its names."""
 
 
 class Realm:
-    """``users``: the sessions of each user, oldest first. ``channels``: literal names and patterns with members.
+    """One tenant's sessions, users, channels and procedures. Entries are removed as soon as they become empty.
 
-    ``patterns`` and ``procedure_patterns`` find the patterns among them that match a name. Empty ones are dropped at
-    once, so that a realm holds what is in use and nothing else.
+    Attributes:
+        users: Each user's sessions, oldest first.
+        channels: The channel names and patterns that have subscribers.
+        patterns: Finds the channel patterns that match a name.
+        procedure_patterns: Finds the procedure patterns that match a name.
     """
 
     __slots__ = (
@@ -150,12 +176,12 @@ class Realm:
         self.channels: dict[str, Channel] = {}
         self.patterns: PatternTable[Channel] = PatternTable()
         self.selective = 0
-        """Subscriptions that do not take every event (``relay.core.channels.event_filters``)."""
+        """The number of subscriptions that do not receive every event (``relay.core.channels.event_filters``)."""
         self.procedures: dict[str, Procedure] = {}
         self.procedure_patterns: PatternTable[Procedure] = PatternTable()
 
     def enter(self, session: Session) -> bool:
-        """A session speaks for its user from now on; True when it is the user's first that is awake."""
+        """Add a session. Return True if it is its user's only online session."""
         self.sessions[session] = None
         user = session.user
         if session.device and (user or session.placed):
@@ -170,8 +196,7 @@ class Realm:
         return not session.asleep and (len(sessions) == 1 or self.awake(user) == 1)
 
     def leave(self, session: Session) -> bool:
-        """A session speaks for its user no longer, True when it was the last that is awake; it enters again when it was
-        bound to another."""
+        """Remove a session, because it ended or is being rebound. Return True if it was its user's last online one."""
         self.sessions.pop(session, None)
         user = session.user
         sessions = self.users.get(user)
@@ -185,24 +210,24 @@ class Realm:
         return user != "" and not session.asleep and (user not in self.users or not self.awake(user))
 
     def awake(self, user: str) -> int:
-        """How many sessions of ``user`` are here in the eyes of others."""
+        """Count the user's sessions that appear online to others."""
         return sum(not each.asleep for each in self.users.get(user, ()))
 
 
 @implementer(IDirectory)
 class LocalDirectory:
-    """``IDirectory`` of a node on its own: nobody is to be told."""
+    """The ``IDirectory`` of a standalone node. It ignores all changes, since there are no other nodes to notify."""
 
     def channel_interest(self, realm: str, name: str, interested: bool) -> None:
-        """Nobody to tell."""
+        """Ignore a change in channel subscriptions."""
 
     def user_interest(self, realm: str, user: str, interested: bool) -> None:
-        """Nobody to tell."""
+        """Ignore a user arriving or leaving."""
 
     def providers_changed(self, realm: str, procedure: str, providers: int, policy: str) -> None:
-        """Nobody to tell."""
+        """Ignore a change in a procedure's providers."""
 
 
 def key_of(name: str, prefix: str) -> str:
-    """What a procedure is found by; no name has a line break."""
+    """Return the table key for a procedure. It is unambiguous because names cannot contain a newline."""
     return f"{name}\n{prefix}" if prefix else name

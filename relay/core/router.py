@@ -1,11 +1,11 @@
-"""The router: one table from kind to what is done, and the order of frames.
+"""The router, which runs hooks on each incoming frame and dispatches it by kind.
 
     frame ─▶ counted ─▶ before_message ─▶ table[kind] ─▶ after_message
                              │ suspends
                              ▼
-                       later frames of the session wait (``Line.held``), the others go on
+                       the session's later frames wait in ``Router.held``; other sessions continue
 
-A ``RelayError`` that any of it raises becomes the error reply of that one frame.
+A ``RelayError`` raised at any step becomes the error reply to that frame.
 """
 
 from __future__ import annotations
@@ -44,13 +44,17 @@ if TYPE_CHECKING:
 
 log = Logger()
 
-# What follows a suspended hook: the message to route (None: it was refused).
+# A handler that continues routing a message, for example after a suspended hook.
 Routed = Callable[["Session", Message], None]
 
 
 class Router:
-    """Routes the session frames of all sessions. ``route`` never raises for what a client sent. ``histories`` makes
-    them, with the order of the sessions' frames; ``seen``: where it is kept when users were last here."""
+    """Routes the frames of all sessions. ``route`` never raises an exception because of client input.
+
+    Args:
+        histories: Creates the history manager, given the frame sequencer.
+        seen: Stores users' last-seen times.
+    """
 
     def __init__(
         self,
@@ -61,7 +65,7 @@ class Router:
     ) -> None:
         self._hub = hub
         self.held: dict[Session, deque[Message]] = {}
-        """Sessions with a suspended hook, and their frames that wait behind it."""
+        """The sessions with a suspended hook, and the frames waiting for it."""
         self.behind = FrameSequencer(hub, self._goes_to, self.held)
         self.histories = histories(self.behind)
         self.presence = Presence(hub, seen)
@@ -72,7 +76,7 @@ class Router:
         self.queues = Queues(hub, self.channels.send, self.behind)
         self._storing = self.behind.lines
         self.with_token: Callable[[Session, Message, str], None] | None = None
-        """Proves a token that came with a request; the gate puts it here."""
+        """Handles a subscribe request that carries its own token. Set by admission control."""
         self.table: dict[int, Callable[[Session, Message], Any]] = {
             kinds.PUBLISH: self._publish,
             kinds.PUSH: self.push,
@@ -91,10 +95,10 @@ class Router:
         }
 
     def route(self, session: Session, message: Message, asked: bool = False) -> None:
-        """One counted session frame of ``session``. ``asked``: its turn has come, and no hook has to look at it."""
+        """Route one frame. ``asked`` means that it has already passed ordering and the ``before_message`` hook."""
         hub = self._hub
         hooks = hub.hooks
-        # Fast path: nothing is held or waits behind a store, no hook looks at every message. All in one, as a call more
+        # Fast path: no frames are waiting and no hook inspects every message. This is inlined because each extra call
         # costs 60 ns.
         if not asked and (
             self.held or hooks.before_message is not None
@@ -104,7 +108,7 @@ class Router:
             self._queue(session, message)
             return
         if session.ended:
-            return  # a hook closed it: nothing may enter the tables for it any more
+            return  # a hook closed the session, so nothing may be added to the tables for it
         try:
             if message.fields is not None and kinds.REFUSE in message.fields:
                 raise errors.Unsupported(message.fields[kinds.REFUSE])
@@ -115,7 +119,7 @@ class Router:
             handle(session, message)
         except errors.RelayError as error:
             hub.refuse(session, message, error)
-        except Exception:  # noqa: BLE001 - our mistake: one message fails, the node goes on
+        except Exception:  # noqa: BLE001 - a bug in one handler must fail only that message
             log.failure("routing {kind} of {session!r}", kind=kinds.KINDS.get(message.kind), session=session)
             hub.refuse(session, message, errors.InternalError())
         after = hooks.after_message
@@ -123,7 +127,7 @@ class Router:
             after(session, message)
 
     def _queue(self, session: Session, message: Message) -> None:
-        """Behind the frames of the session that are held, or to the hooks."""
+        """Queue the frame if a hook is suspended for the session; otherwise pass it to the sequencer and the hooks."""
         waiting = self.held.get(session)
         if waiting is not None:
             if len(waiting) >= self._hub.config.limits.held_frames_max:
@@ -137,7 +141,7 @@ class Router:
         self.behind.order(session, message, self._accept)
 
     def _goes_to(self, session: Session, message: Message) -> str:
-        """The store that a frame goes to, '' when it goes to none."""
+        """Return the store that a frame is written to, or "" if there is none."""
         try:
             if message.kind == kinds.PUBLISH:
                 plan = self.histories.plan(message.name)
@@ -148,7 +152,7 @@ class Router:
             if message.kind == kinds.PUSH and self.queues.puts.wanted(session, message) is not None:
                 return QUEUE
         except errors.RelayError:
-            pass  # it is refused in its turn
+            pass  # the error is reported when the frame is routed
         return ""
 
     def _accept(self, session: Session, message: Message) -> None:
@@ -173,7 +177,7 @@ class Router:
             self.suspend(session, message, result, self._rewritten)
 
     def _rewritten(self, session: Session, message: Message) -> None:
-        """What a hook has made of a frame may have to wait where that frame had not."""
+        """Route a hook's result. A rewritten frame may have to wait for a store even though the original did not."""
         try:
             self._hub.check_made(message)
         except errors.RelayError as error:
@@ -185,7 +189,7 @@ class Router:
         self.route(session, message, True)
 
     def _unknown(self, message: Message) -> None:
-        """A kind that nobody handles: an error when an answer is expected, else nothing."""
+        """Handle an unsupported frame kind: raise an error if the client expects a reply, and otherwise ignore it."""
         if message.seq:
             known = kinds.KINDS.get(message.kind)
             raise errors.Unsupported(f"{known} is not supported here" if known else f"kind {message.kind} is unknown")
@@ -193,9 +197,9 @@ class Router:
     # --- hooks that suspend ---------------------------------------------------------------------------------------
 
     def suspend(self, session: Session, message: Message, result: Awaitable[Any], then: Routed) -> None:
-        """Go on with ``then`` when ``result`` is there; until then the session's later frames wait.
+        """Hold the session's later frames until the hook's ``result`` is ready, then continue with ``then``.
 
-        Any: what the hook's coroutine gives: a ``Message``, or None for "as it was".
+        ``result`` resolves to a replacement ``Message``, or to None to keep the original.
         """
         self.held.setdefault(session, deque())
         if session.peer is not None:
@@ -204,7 +208,7 @@ class Router:
         async def wait() -> Any:
             return await result
 
-        # In the context of the message, not in that of whatever the hook waited for.
+        # Resume in the message's context, not in the context of whatever the hook awaited.
         context = copy_context()
         Deferred.fromCoroutine(wait()).addBoth(
             lambda result: context.run(self._resumed, result, session, message, then)
@@ -221,11 +225,11 @@ class Router:
         elif not session.ended:
             try:
                 then(session, result if isinstance(result, Message) else message)
-            except Exception:  # noqa: BLE001 - our mistake: one message fails, those behind it go on
+            except Exception:  # noqa: BLE001 - a bug in one handler must not block the frames after it
                 log.failure("routing {kind} of {session!r}", kind=kinds.KINDS.get(message.kind), session=session)
                 self._hub.refuse(session, message, errors.InternalError())
         self.behind.drain(session)
-        # The frames that waited, in order; one of them may suspend again, then the rest waits on.
+        # Route the held frames in order. If one of them suspends, the rest are held again.
         while waiting and not session.ended:
             if session in self.held:
                 self.held[session].extend(waiting)
@@ -250,7 +254,7 @@ class Router:
             self.suspend(session, message, result, partial(self.behind.first, then=publish))
 
     def _publish_made(self, session: Session, message: Message) -> None:
-        """Publish what a hook has looked at, and perhaps made into another."""
+        """Publish a message that a hook has approved and possibly rewritten."""
         self.channels.publish(session, self._hub.check_made(message))
 
     def _subscribe(self, session: Session, message: Message) -> None:
@@ -271,7 +275,7 @@ class Router:
             self.channels.subscribe(session, message.name, options, message.seq, prefix=prefix)
 
     def guarded(self, handle: Routed) -> Routed:
-        """``handle`` as it is called outside ``route``: its errors become the reply."""
+        """Wrap ``handle`` for use outside ``route``, so that errors become replies and ``after_message`` still runs."""
 
         def guarded(session: Session, message: Message) -> None:
             try:
@@ -287,19 +291,19 @@ class Router:
     # --- push -----------------------------------------------------------------------------------------------------
 
     def push(self, session: Session, message: Message) -> None:
-        """Tell a user, a session, all, a queue, or a procedure."""
+        """Route a push to a user, a session, the whole realm, a queue or a procedure."""
         hub = self._hub
         try:
             hub.rule(message.name)
         except errors.Denied:
-            # The server's own names are looked for here, where it costs the others nothing.
+            # Look up the server's $ names only here, so that ordinary pushes do not pay for it.
             if message.name not in hub.inlets:
                 raise
             hub.inlets[message.name](session, hub.for_handler(message))
             hub.answer(session, message.seq, {kinds.ADDRESSED: 1, kinds.REACHED: 1})
             return
         fields = message.fields
-        # Most pushes have nothing to do with queues: three looks say so.
+        # Most pushes do not involve a queue, and three cheap checks rule that out.
         if (
             fields is not None
             and (kinds.QUEUE in fields or kinds.LEVEL in fields or hub.config.pushes)
@@ -313,7 +317,7 @@ class Router:
         )  # fmt: skip
         skip = session if message.flags & kinds.NO_ECHO else None
         if fields is not None and (kinds.USER in fields or kinds.SESSION in fields):
-            # All in one, as this is the way of most pushes: a call more costs 60 ns.
+            # Inlined because most pushes take this path and each extra call costs 60 ns.
             if hub.elsewhere is not None and self._push_elsewhere(session, message, told, skip):
                 return
             addressed = targets(session, fields, "push")
@@ -332,7 +336,7 @@ class Router:
             self._push_procedure(session, message, told)
 
     def _push_elsewhere(self, session: Session, message: Message, told: Message, skip: Session | None) -> bool:
-        """A push to a user or session of whom other nodes know; False: it concerns this node alone."""
+        """Push to a user or session on other nodes. Return False if only this node is involved."""
         hub = self._hub
         elsewhere = hub.elsewhere
         fields = message.fields
@@ -341,7 +345,7 @@ class Router:
             return False
         target = target_of(session, message, "push")
         if target.what == internode.SESSION:
-            # Whose it is, and so whether this sender may push to it, only its node knows.
+            # Only the session's node knows its user, so that node checks the sender's permission.
             return bool(elsewhere.tell(session.realm.name, target, told, session, answer_with(session, message, 0, 0)))
         if not elsewhere.find(session.realm.name, target):
             return False
@@ -352,7 +356,8 @@ class Router:
     def _answer(
         self, session: Session, message: Message, told: Message, target: Target, addressed: int, reached: int
     ) -> None:
-        """Tell the other nodes, too, and answer when they have counted, if that is wanted."""
+        """Forward the push to other nodes. If the sender wants a reply, send it once they have reported their counts.
+        """
         elsewhere = self._hub.elsewhere
         answer = answer_with(session, message, addressed, reached)
         if elsewhere is None or not elsewhere.tell(

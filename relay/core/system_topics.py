@@ -1,9 +1,10 @@
-"""``$SYS``: what MQTT's dashboards and exporters read about a broker, made of the node's metrics.
+"""The ``$SYS`` topics, which publish the node's metrics for MQTT dashboards and exporters.
 
-    subscribe $SYS ─▶ all values at once, then every 10 s       events named $SYS.broker.uptime and so on, decimal text
+A subscriber receives all values immediately and then every 10 seconds, as decimal text in events such as
+``$SYS.broker.uptime``. Nothing is computed or sent while there are no subscribers.
 
-Nothing is counted or sent while nobody is subscribed. Clients on this machine may subscribe, as they may read /metrics;
-others need a permission whose pattern begins with ``$SYS``.
+Local clients may always subscribe, just as they may read /metrics. Remote clients need a subscribe permission whose
+pattern starts with ``$SYS``.
 """
 
 from __future__ import annotations
@@ -30,12 +31,16 @@ LOADS: Final = {
     "publish/sent": "publish/messages/sent", "publish/dropped": "publish/messages/dropped",
     "bytes/received": "bytes/received", "bytes/sent": "bytes/sent",
 }  # fmt: skip
-"""What is also told per minute, and the counter behind it."""
+"""Maps each per-minute load average to the counter it is computed from."""
 HIDDEN: Final = "connections/total"
 
 
 class SystemTopics:
-    """One per node; ``Hub.topics`` has its ``subscribe``. ``others``: figures from outside of the hub, by topic."""
+    """Publishes the ``$SYS`` topics. Its ``subscribe`` method is registered in ``Hub.topics``.
+
+    Args:
+        others: Functions that return statistics from outside the hub, by topic.
+    """
 
     def __init__(self, hub: Hub, version: Callable[[], str], others: Mapping[str, Callable[[], int]]) -> None:
         self._hub = hub
@@ -49,7 +54,7 @@ class SystemTopics:
         self._most = 0
 
     def subscribe(self, session: Session, wanted: bool) -> None:
-        """``session`` wants them, or no longer. Raises ``Denied``."""
+        """Subscribe ``session``, or unsubscribe it if ``wanted`` is false. Raises ``Denied`` if it lacks permission."""
         if not wanted:
             self._sessions.pop(session, None)
             return
@@ -61,11 +66,11 @@ class SystemTopics:
         if self._timer is None:
             self._before = self.counters()
             self._timer = self._hub.wheel.after(EVERY_S, self._tick)
-        # Behind the answer to this request.
+        # Deferred so that the values arrive after the reply to the subscribe request.
         self._hub.clock.callLater(0, self._send, (session,), True)
 
     def counters(self) -> dict[str, int]:
-        """Totals since the start."""
+        """Return the totals since start-up."""
         metrics = self._hub.metrics
         return {
             "messages/received": sum(metrics.frames_in),
@@ -81,7 +86,7 @@ class SystemTopics:
         }
 
     def gauges(self) -> dict[str, int]:
-        """What there is now."""
+        """Return the current numbers of clients, subscriptions and stored messages."""
         sessions = self._hub.sessions.values()
         connected = sum(each.peer is not None for each in sessions)
         self._most = max(self._most, connected)
@@ -98,7 +103,7 @@ class SystemTopics:
         }  # fmt: skip
 
     def values(self) -> Iterator[tuple[str, str]]:
-        """All of them as text, by what follows ``$SYS/broker/``."""
+        """Yield each topic, relative to ``$SYS/broker/``, with its value as text."""
         yield "version", f"relay version {self._version()}"
         yield "uptime", f"{int(self._hub.clock.seconds() - self._started_s)} seconds"
         for name, value in (self.gauges() | self.counters()).items():
@@ -125,7 +130,7 @@ class SystemTopics:
         self._send(self._sessions, False)
 
     def _send(self, sessions: Iterable[Session], first: bool) -> None:
-        """To those that are connected."""
+        """Send all values to those of ``sessions`` that are connected."""
         receivers = [each for each in sessions if each.peer is not None]
         flags = kinds.UNRELIABLE | (kinds.RETAINED if first else 0)
         for name, value in self.values() if receivers else ():

@@ -1,4 +1,4 @@
-"""Times of day that clients say: Unix time in ms, which is easily mistaken for seconds."""
+"""Validates client-supplied timestamps, which must be in Unix milliseconds but are easily sent in seconds."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from relay.errors import BadBody
 
 SECONDS_MIN: Final = 1_000_000_000
 SECONDS_MAX: Final = 100_000_000_000
-"""In seconds this is September 2001 to the year 5138, in ms some days of the seventies: seconds are meant."""
+"""Values in this range are taken to be seconds (September 2001 to the year 5138), not milliseconds (early 1970s)."""
 
 
 def check_ms(name: str, value: int) -> int:
-    """``value``, a time in ms. Raises ``BadBody`` for one in seconds."""
+    """Return ``value``, or raise ``BadBody`` if it appears to be in seconds rather than milliseconds."""
     if SECONDS_MIN <= value < SECONDS_MAX:
         raise BadBody(f"{name} must be Unix time in ms; {value} is in seconds")
     return value

@@ -1,10 +1,15 @@
-"""Who a hello speaks for: authenticators, asked in order.
+"""Authentication: determines a client's identity from its hello frame.
 
-    authentication   asks plugins and authenticators in turn; what the core calls
-    anonymous        nobody in particular, where that is allowed
-    static           users of the configuration, passwords hashed with scrypt
-    tokens, keys     JSON Web Tokens, and the keys that verify them (a secret, a file, a URL)
-    callout          a URL that gets the hello and decides
-    grant            what an issuer may say about a session, checked
-    fetch            one bounded HTTP request
+    chain                   tries plugins and authenticators in order; the entry point
+    anonymous               clients without credentials
+    static, passwords       configured users with scrypt password hashes
+    public_key              users identified by their secure-channel key
+    jwt, jwt_keys, hs256    JSON Web Tokens and their verification keys
+    callout                 an HTTP webhook that authenticates clients
+    wamp                    challenge-response logins for WAMP and MQTT
+    dynamic                 Crossbar.io-style dynamic authenticators and authorizers
+    janus                   tokens issued by the Janus account service
+    grant                   validates an issuer's claims and builds an ``Identity``
+    revocations             the persistent list of revoked tokens
+    token_issuer            creates tokens from a configured secret
 """

@@ -1,4 +1,4 @@
-"""Sessions without proof: for clients on this machine, for others only where the configuration says so."""
+"""Anonymous authentication: allowed for local clients, and for remote ones only if configured."""
 
 from __future__ import annotations
 
@@ -19,10 +19,14 @@ NAME: Final = "anonymous"
 
 @implementer(IAuthenticator)
 class AnonymousAuthenticator:
-    """Takes a hello that brings neither token nor password.
+    """Accepts clients that present neither a token nor a password.
 
-    A hello with a proof that nobody could check is not let in as anonymous: its sender believes to be somebody.
-    ``public``: also for peers that are not local. ``reserved``: users who have a password, and so never come without.
+    A client whose credentials could not be verified is never downgraded to anonymous, because it expects to be logged
+    in.
+
+    Args:
+        public: Whether to accept remote clients as well as local ones.
+        reserved: User names that have credentials and so cannot be claimed anonymously.
     """
 
     name = NAME
@@ -34,7 +38,7 @@ class AnonymousAuthenticator:
         self._reserved = reserved
 
     def authenticate(self, hello: Hello, peer: IPeer) -> Identity | None:
-        """The identity, in the realm that hello names, else in the listener's."""
+        """Return an anonymous identity in the realm named by ``hello``, or by default in the listener's realm."""
         if hello.token or hello.password:
             return None
         if not self._public and not peer.local:

@@ -1,11 +1,11 @@
-"""A URL that gets the hello and decides.
+"""The authentication webhook: posts the client's hello to a URL, which accepts or rejects it.
 
-POST url   {version, realm, user, device, token, password, client, info,
-            address, transport, dialect, listener, certificate}
+    POST url   {version, realm, user, device, token, password, client, info,
+                address, transport, dialect, listener, certificate}
+    200        accepted: {user, realm?, device?, permissions?, subscriptions?, expires_in_s?, token_id?}
+    401, 403   rejected: a text body, or JSON {message}, is passed on to the client
 
-200        {user, realm?, device?, permissions?, subscriptions?, expires_in_s?, token_id?}     the session is that
-401, 403   refused; a body in text, or JSON {message}, is told to the client
-other, no answer within timeout_s, too large, not understood                                  auth_unavailable
+Any other status, a timeout, or an oversized or malformed response results in ``auth_unavailable``.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ log = Logger()
 
 
 class CallOutRequest(msgspec.Struct, frozen=True):
-    """The body of the request. The secret of a session to be resumed is not in it."""
+    """The webhook's request body. It never includes the session's resume secret."""
 
     version: str
     realm: str
@@ -59,7 +59,7 @@ class _Refusal(msgspec.Struct):
 
 @implementer(IAuthenticator)
 class CallOutAuthenticator:
-    """One entry of ``auth.http``. ``unix_time`` gives Unix seconds."""
+    """Authenticates clients through one webhook configured in ``auth.http``."""
 
     def __init__(self, config: CallOut, *, agent: IAgent, clock: IReactorTime, unix_time: Callable[[], float]) -> None:
         where = f"auth.http {config.name!r}"
@@ -79,7 +79,7 @@ class CallOutAuthenticator:
         self.failures = 0
 
     def authenticate(self, hello: Hello, peer: IPeer) -> Awaitable[Identity]:
-        """Takes every hello."""
+        """Send ``hello`` to the webhook. This authenticator handles every hello."""
         if self.pending >= self._config.pending_max:
             raise AuthUnavailable("too many logins at once (auth.pending_max); try again")
         return self._ask(
@@ -145,7 +145,7 @@ class CallOutAuthenticator:
 
 
 def _reason(body: bytes) -> str:
-    """What a refusal says, for the client: a short line of text."""
+    """Extract a short, printable reason for the client from the body of a rejection."""
     try:
         text = msgspec.json.decode(body, type=_Refusal).message
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):

@@ -1,15 +1,16 @@
-"""Asks who a hello speaks for: plugins first, then the authenticators in the configured order.
+"""The authenticator chain: tries plugins first, then the authenticators in their configured order.
 
-    each authenticator ──▶ Identity                       the session is that; nobody else is asked
-                        ├─▶ None, or raises Declined      ask the next
-                        ├─▶ raises Unauthenticated, …     refused for good
-                        └─▶ Awaitable                     of one of the above
+    each authenticator ──▶ Identity                       accepted; the rest are skipped
+                        ├─▶ None, or raises Declined      try the next one
+                        ├─▶ raises Unauthenticated, …     rejected; the rest are skipped
+                        └─▶ Awaitable                     resolves to one of the above
 
-Where nobody waits (anonymous, a token whose key is known) the answer is an ``Identity`` at once, without a Deferred or
-a coroutine. Nobody let the session in: ``Unauthenticated``, with the first reason that an authenticator gave.
+If no authenticator has to wait (an anonymous client, or a token with a cached key), the ``Identity`` is returned
+synchronously, without a Deferred or coroutine. If none accepts the client, the chain raises ``Unauthenticated`` with
+the first reason given.
 
-The realm of a session is the one that its proof names, else the listener's. A hello may name it too, but only an
-anonymous session gets another realm by asking.
+A session's realm comes from its credentials, or else from the listener. The hello may also name a realm, but only
+anonymous clients can choose a different one that way.
 """
 
 from __future__ import annotations
@@ -56,20 +57,23 @@ PROOFS: Final = {
     "http": "what its back end knows (auth.http)",
     "procedures": "what a procedure says (auth.procedures)",
 }
-"""What each setting lets in by, for who came without."""
+"""Describes the credentials that each setting accepts, for the error sent to a client that presented none."""
 
 log = Logger(namespace="relay.core.auth.authentication")
 
 
 class Reactor(IReactorTime, IReactorFromThreads):
-    """What of the reactor is used."""
+    """The reactor interfaces that authentication needs."""
 
 
 def asks_anonymous(config: Auth, alone: bool = True) -> bool:
-    """Whether sessions without proof of identity may come in at all. ``alone``: users are known by ``config`` only.
+    """Return whether anonymous sessions are allowed at all.
 
-    Who configures how users prove themselves does not mean to let others in without: ``order`` or ``allow_anonymous``
-    then has to say so.
+    Configuring any kind of credentials disables anonymous access, unless ``order`` or ``allow_anonymous`` explicitly
+    enables it.
+
+    Args:
+        alone: False if authentication is also configured outside ``config``.
     """
     if not config.anonymous.enabled:
         return False
@@ -78,23 +82,30 @@ def asks_anonymous(config: Auth, alone: bool = True) -> bool:
 
 
 def proofs(config: Auth) -> tuple[str, ...]:
-    """The settings of ``auth`` by which users prove who they are."""
+    """Return the names of the ``auth`` settings that configure credentials."""
     asks = config.procedures is not None and config.procedures.authenticator
     return tuple(name for name in PROOFS if (asks if name == "procedures" else getattr(config, name)))
 
 
 def elsewhere(config: Config) -> str:
-    """The setting outside of ``auth`` by which users prove who they are; '' for none."""
+    """Return the name of the setting outside ``auth`` that configures credentials, or "" if there is none."""
     users = None if config.redis is None else config.redis.users
     return "redis.users.auth_prefix" if users is not None and users.auth_prefix else ""
 
 
 class AuthenticatorChain:
-    """What the core calls. ``unix_time`` gives Unix seconds; ``agent`` may be None without URLs in ``config``.
-    ``alone``: as for ``asks_anonymous``. ``asking``: for procedures that decide.
+    """Authenticates clients by trying each configured authenticator in turn.
 
-    ``plugins``: the plugins of the node; those with an attribute ``authenticate`` are asked. ``check`` raises
-    ``Unauthenticated`` for an identity that was revoked. Raises ``ConfigError``.
+    Args:
+        agent: The HTTP client. May be None if ``config`` contains no URLs.
+        plugins: The node's plugins. Those with an ``authenticate`` attribute are tried first.
+        unix_time: Returns Unix time in seconds.
+        check: Raises ``Unauthenticated`` if an identity has been revoked.
+        alone: False if authentication is also configured outside ``config``.
+        asking: Calls dynamic authenticator procedures.
+
+    Raises:
+        ConfigError: If the configuration is invalid.
     """
 
     def __init__(
@@ -137,19 +148,22 @@ class AuthenticatorChain:
 
     @property
     def methods(self) -> tuple[str, ...]:
-        """The names of those who are asked, in order."""
+        """The authenticators' names, in the order in which they are tried."""
         return tuple(each.name for each in self._asked)
 
     def identify(self, hello: Hello, peer: IPeer, realm: str = "default") -> Identity | Awaitable[Identity]:
-        """Who ``hello`` speaks for; ``realm`` is the listener's.
+        """Authenticate ``hello``, using ``realm`` (the listener's) if the credentials name none.
 
-        Raises ``Unauthenticated``, ``Expired`` or ``AuthUnavailable``; so does the awaitable. Cancelling what waits
-        for it takes back what is under way.
+        Returns:
+            The identity, or an awaitable for it. Cancelling the wait cancels any request in flight.
+
+        Raises:
+            Unauthenticated, Expired, AuthUnavailable: Either directly or from the awaitable.
         """
         return self._ask(hello, peer, realm, 0, None)
 
     async def of_token(self, token: str) -> Identity:
-        """Who a JSON Web Token speaks for, when no client brings it: only issuers are asked. Raises as ``identify``."""
+        """Authenticate a bare token using only the JWT authenticators. Raises the same errors as ``identify``."""
         hello = Hello(token=token)
         why: Declined | None = None
         for each in self._asked:
@@ -165,7 +179,7 @@ class AuthenticatorChain:
         raise Unauthenticated("no issuer of tokens is configured (auth.jwt)" if why is None else str(why))
 
     def refresh(self, token: str, identity: Identity, peer: IPeer) -> Identity | Awaitable[Identity]:
-        """A new identity of the same user and realm from a new token. Raises as ``identify``."""
+        """Renew ``identity`` with a token for the same user and realm. Raises the same errors as ``identify``."""
         if not token:
             raise Unauthenticated("a new token is needed")
         hello = Hello(token=token, realm=identity.realm, device=identity.device)
@@ -173,7 +187,7 @@ class AuthenticatorChain:
         return _same(found, identity) if isinstance(found, Identity) else self._refreshed(found, identity)
 
     def stop(self) -> None:
-        """End requests that are under way."""
+        """Cancel key set requests that are in flight."""
         for each in self._asked:
             if isinstance(each, JwtAuthenticator):
                 each.stop()
@@ -184,7 +198,7 @@ class AuthenticatorChain:
     def _ask(
         self, hello: Hello, peer: IPeer, realm: str, first: int, why: Declined | None
     ) -> Identity | Awaitable[Identity]:
-        """Ask from number ``first`` on; ``why``: what the first who declined said."""
+        """Try the authenticators from index ``first`` onwards. ``why`` is the first ``Declined`` error so far."""
         for index in range(first, len(self._asked)):
             try:
                 found = self._asked[index].authenticate(hello, peer)
@@ -205,7 +219,7 @@ class AuthenticatorChain:
         self, found: Awaitable[Identity | None], hello: Hello, peer: IPeer, realm: str, index: int, why: Declined | None
     ) -> Awaitable[Identity]:
         if self.pending >= self._pending_max:
-            for give_up in ("close", "cancel"):  # of a coroutine, of a Deferred
+            for give_up in ("close", "cancel"):  # a coroutine has close(), a Deferred has cancel()
                 if hasattr(found, give_up):
                     getattr(found, give_up)()
                     break
@@ -233,7 +247,8 @@ class AuthenticatorChain:
         return rest if isinstance(rest, Identity) else await rest
 
     def _settled(self, identity: Identity, hello: Hello, realm: str) -> Identity:
-        """``identity`` with its realm. Raises ``Unauthenticated`` when hello asked for another, or it was revoked."""
+        """Fill in the identity's realm. Raises ``Unauthenticated`` if it is revoked or ``hello`` names another realm.
+        """
         found = identity.realm or realm
         if hello.realm and hello.realm != found:
             raise Unauthenticated("the credentials are not valid for this realm")
@@ -242,7 +257,7 @@ class AuthenticatorChain:
         return settled
 
     def _failed(self, index: int) -> AuthUnavailable:
-        """An authenticator (a plugin's) has a mistake; called while its exception is handled."""
+        """Log an authenticator's unexpected exception. Must be called while that exception is being handled."""
         self.failures += 1
         name = self._asked[index].name
         others = self._seldom.due(name)
@@ -255,8 +270,11 @@ def _authenticators(
     config: Auth, reactor: Reactor, agent: IAgent | None, threads: ThreadPool, unix_time: Callable[[], float],
     reserved: frozenset[str], alone: bool,
 ) -> dict[str, list[IAuthenticator]]:
-    """All that are configured, by kind; entries of jwt and http by their own name too. ``reserved``: users who never
-    come without a proof."""
+    """Build the configured authenticators, keyed by kind. JWT and HTTP entries are also keyed by name.
+
+    Args:
+        reserved: User names that cannot be claimed anonymously.
+    """
     static = StaticAuthenticator(config.static, PasswordCheckPool(reactor, threads, config.scrypt_threads_max))
     known: dict[str, list[IAuthenticator]] = {kind: [] for kind in KINDS}
     keyed = KeyAuthenticator(config.keys)

@@ -1,10 +1,10 @@
-"""Procedures of clients that decide about others, as they are written for Crossbar.io.
+"""Dynamic authentication and authorization by client-provided procedures, compatible with Crossbar.io.
 
     login ─▶ authenticator(realm, authid, details) ─▶ role, or {role, authid, realm, extra, secret | ticket | …}
     publish, subscribe, call, register ─▶ authorizer(session, uri, action, options) ─▶ bool, or {allow, disclose, cache}
 
-Who provides them logs in by something else that the configuration knows. Without an answer nobody comes in, and nothing
-is allowed.
+The client that provides these procedures must log in by another configured method. If a procedure does not respond, the
+login or request is rejected.
 """
 
 from __future__ import annotations
@@ -47,11 +47,11 @@ ACTIONS: Final = {
     kinds.LAST_VALUES: "subscribe", kinds.PRESENCE: "subscribe", kinds.REGISTER: "register", kinds.PULL: "call",
     kinds.PUSH: "call",
 }  # fmt: skip
-"""WAMP's words for what is asked about; who may subscribe may read what was published, too."""
+"""The WAMP action for each frame kind. Permission to subscribe also covers history, last values and presence."""
 
 
 class Principal(msgspec.Struct):
-    """The answer of an authenticator; one with only a role is a text."""
+    """The result of an authenticator procedure. A procedure may instead return just the role as a string."""
 
     role: str = ""
     authid: str | None = None
@@ -66,7 +66,7 @@ class Principal(msgspec.Struct):
 
 
 class AuthorizerResult(msgspec.Struct):
-    """That of an authorizer; one without anything beside is a boolean."""
+    """The result of an authorizer procedure. A procedure may instead return just ``allow`` as a boolean."""
 
     allow: bool = False
     disclose: bool = False
@@ -74,15 +74,19 @@ class AuthorizerResult(msgspec.Struct):
 
 
 class ProcedureCaller:
-    """Calls procedures in the name of the node."""
+    """Calls authenticator and authorizer procedures on behalf of the node."""
 
     def __init__(self, hub: Hub, router: Router) -> None:
         self._hub = hub
         self._router = router
 
     async def ask(self, settings: Procedures, procedure: str, args: list[Any], type_: Any) -> Any:
-        """The answer, a ``type_``. Any: JSON. Raises ``ApplicationError`` as the procedure does, and
-        ``AuthUnavailable``."""
+        """Call ``procedure`` with JSON arguments and convert its result to ``type_``.
+
+        Raises:
+            ApplicationError: If the procedure raised it.
+            AuthUnavailable: If the call failed for another reason or the result is invalid.
+        """
         body = b'{"args":%b,"kwargs":{}}' % msgspec.json.encode(args)
         asked = Message(
             kinds.PULL, name_of(procedure), body, kinds.WAMP, 0, SEQ,
@@ -102,7 +106,7 @@ class ProcedureCaller:
 
 @implementer(IAuthenticator)
 class ProcedureAuthenticator:
-    """Takes a login with a ticket or a password, or one that is to be signed."""
+    """Authenticates ticket, password and challenge-response logins by calling a procedure."""
 
     name = NAME
 
@@ -115,7 +119,7 @@ class ProcedureAuthenticator:
         self._signatures = WampAuthenticator((), unix_time)
 
     def authenticate(self, hello: Hello, peer: IPeer) -> Awaitable[Identity] | None:
-        """As ``IAuthenticator``."""
+        """Authenticate ``hello``, or return None if it has neither a challenge method nor a user and ticket."""
         signed = signing(hello)
         if signed is not None:
             return self._signed(hello, peer, *signed)
@@ -129,7 +133,7 @@ class ProcedureAuthenticator:
             salted = SaltedPassword(found.iterations, found.keylen, found.salt, found.secret)
         keys = found.authorized_keys
         if keys is None and method == CRYPTOSIGN:
-            keys = (key_of(extra),)  # the procedure has looked at it
+            keys = (key_of(extra),)  # the procedure has already approved this key
         known = WampCredentials(
             identity, found.secret or "", salted, None, frozenset(each.lower() for each in keys or ())
         )
@@ -144,7 +148,7 @@ class ProcedureAuthenticator:
     async def _principal(
         self, hello: Hello, peer: IPeer, details: dict[str, Any]
     ) -> tuple[Principal, Identity]:
-        """Who the login is for, as the procedure says."""
+        """Call the authenticator procedure and build an identity from its result."""
         details["transport"] = {"type": peer.transport, "peer": peer.address}
         settings = self._settings
         args = [hello.realm or settings.realm, hello.user, details]
@@ -165,7 +169,7 @@ class ProcedureAuthenticator:
 
 
 class ProcedureAuthorizer:
-    """A plugin of the node's own: each request that its sessions send waits for the answer."""
+    """A built-in plugin that holds each request until the authorizer procedure has approved it."""
 
     name = "authorizer"
 
@@ -175,7 +179,7 @@ class ProcedureAuthorizer:
         self._known: WeakKeyDictionary[Session, dict[tuple[str, str, str], AuthorizerResult]] = WeakKeyDictionary()
 
     def before_message(self, session: Session, message: Message) -> Message | Awaitable[Message] | None:
-        """As ``relay.hooks`` has it."""
+        """Authorize ``message`` if the session's role is in ``authorized_roles``. This is a plugin hook."""
         settings = self._hub.config.auth.procedures
         action = ACTIONS.get(message.kind)
         if settings is None or not settings.authorizer or action is None:
@@ -183,8 +187,8 @@ class ProcedureAuthorizer:
         if session.identity.known_as not in settings.authorized_roles:
             return None
         if message.kind == kinds.PULL and message.seq in session.calls:
-            return None  # a further part of one that was allowed
-        beginning = message.get(kinds.BEYOND, "")  # or True, with a token of Centrifuge's
+            return None  # a later chunk of a call that was already authorized
+        beginning = message.get(kinds.BEYOND, "")  # may be True for a Centrifuge token
         prefix = beginning if isinstance(beginning, str) else ""
         match, uri = uri_and_match(_wanted(message).removeprefix("$"), prefix)
         verdict = self._known.get(session, {}).get((action, match, uri))
@@ -212,7 +216,7 @@ class ProcedureAuthorizer:
 
 
 def _wanted(message: Message) -> str:
-    """The name that ``message`` is about: a call or push may name its procedure apart, if it is for no user."""
+    """Return the name to authorize: the ``procedure`` field of a call or push to a procedure, else the message name."""
     fields = message.fields
     if message.kind not in (kinds.PULL, kinds.PUSH) or fields is None or kinds.PROCEDURE not in fields:
         return message.name
@@ -220,7 +224,7 @@ def _wanted(message: Message) -> str:
 
 
 def _allowed(verdict: AuthorizerResult, session: Session, message: Message, uri: str) -> Message:
-    """``message`` as it goes on. Raises ``Denied``."""
+    """Apply the authorizer's result and return the message to route. Raises ``Denied`` if it is not allowed."""
     if not verdict.allow:
         raise errors.Denied(f"the authorizer does not allow {ACTIONS[message.kind]} of {uri}")
     if verdict.disclose and message.kind in (kinds.PUBLISH, kinds.PULL):

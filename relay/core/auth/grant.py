@@ -1,7 +1,7 @@
-"""What an issuer says about a session (a token's claims, a call-out's answer), checked and made an ``Identity``.
+"""Validates a token's claims or an auth webhook's response, and builds an ``Identity`` from them.
 
-The issuer is trusted to decide, not to be without mistakes: names outside the grammar or too many of them refuse the
-session, so that nothing malformed gets into the core's tables.
+The issuer is trusted to make the decision, but its output is still checked. Malformed names, or too many of them,
+reject the session so that they never reach the core's tables.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ _CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f]")
 
 
 class Declined(Unauthenticated):
-    """Not this authenticator's to decide; the sentence is for when no other takes it either."""
+    """Passes the client on to the next authenticator. The message is reported only if none accepts it."""
 
 
 class Grant(msgspec.Struct, frozen=True):
-    """The answer of a call-out. ``user`` "" leaves the session unbound; ``realm`` "" is the listener's."""
+    """An issuer's description of a session. An empty ``user`` leaves it unbound; an empty ``realm`` is the default."""
 
     user: str | int
     realm: str = ""
@@ -44,7 +44,7 @@ class Grant(msgspec.Struct, frozen=True):
 
 
 def check_user(text: str, what: str = "user") -> None:
-    """Raises ``BadName`` unless ``text`` is 1-255 bytes of UTF-8 without control characters."""
+    """Raise ``BadName`` unless ``text`` is 1-255 bytes of UTF-8 without control characters."""
     try:
         size = len(text.encode())
     except UnicodeEncodeError:
@@ -61,10 +61,15 @@ def identity_of(
     expires_at: float | None = None,
     issued_at: float | None = None,
 ) -> Identity:
-    """``grant`` as an identity; ``permit`` holds where it names no permissions.
+    """Validate ``grant`` and convert it to an identity.
 
-    ``expires_at`` and ``issued_at`` are Unix time in seconds. Raises ``BadName`` or ``BadBody`` when the grant cannot
-    be used.
+    Args:
+        permit: The permissions to use if the grant specifies none.
+        expires_at: Unix time in seconds.
+        issued_at: Unix time in seconds.
+
+    Raises:
+        BadName, BadBody: If the grant is invalid.
     """
     user = str(grant.user)
     for text, what in ((user, "user"), (grant.realm, "realm"), (grant.device, "device")):
@@ -96,7 +101,7 @@ def _check_patterns(patterns: tuple[str, ...], count_max: int) -> None:
 
 
 def converted(value: Any, type_: Any, what: str) -> Any:
-    """``value`` as ``type_``. Raises ``BadBody`` that names ``what``."""
+    """Convert ``value`` to ``type_``, or raise a ``BadBody`` error that mentions ``what``."""
     try:
         return msgspec.convert(value, type_)
     except msgspec.ValidationError as error:
@@ -104,25 +109,25 @@ def converted(value: Any, type_: Any, what: str) -> Any:
 
 
 def refused(error: RelayError, what: str) -> Unauthenticated:
-    """``error`` of :func:`identity_of` as a refusal of the session."""
+    """Convert an error from :func:`identity_of` into an authentication failure."""
     return Unauthenticated(f"{what}: {error}")
 
 
 def secret_text(secret: Secret | None, what: str) -> str:
-    """A secret whose reference was followed when the configuration was read. Raises ``ConfigError``."""
+    """Return a secret's text. Raises ``ConfigError`` if it is empty or its reference was never resolved."""
     if not isinstance(secret, str) or not secret:
         raise ConfigError(f"{what}: the secret is missing or was not read from its file or variable")
     return secret
 
 
 def check_permit(permit: Permit, what: str) -> None:
-    """Raises ``ConfigError`` for a pattern outside the grammar."""
+    """Raise ``ConfigError`` if any permission pattern is malformed."""
     for action in ACTIONS:
         check_configured(getattr(permit, action), f"{what}.{action}")
 
 
 def check_configured(patterns: Iterable[str], what: str) -> None:
-    """Raises ``ConfigError`` for a pattern of the configuration outside the grammar."""
+    """Raise ``ConfigError`` if any of the configured patterns is malformed."""
     for pattern in patterns:
         try:
             check_pattern(pattern)

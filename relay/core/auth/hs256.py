@@ -1,7 +1,7 @@
-"""HS256 signatures (RFC 7515, RFC 7518 section 3.2) of tokens as issuers write them: no padding, canonical base64.
+"""Fast verification of HS256 tokens (RFC 7515, RFC 7518 section 3.2) in canonical, unpadded base64.
 
-PyJWT looks at each part character by character, twice, and at the key each time: 35 us for what takes 4. What has any
-other form, or is not signed by the secret, is left to it; a property test compares both.
+PyJWT scans each part twice, character by character, and rechecks the key every time. It takes 35 us, where this module
+takes 4. Tokens in any other form, or with a wrong signature, fall back to PyJWT. A property test compares the two.
 """
 
 from __future__ import annotations
@@ -12,19 +12,19 @@ from base64 import urlsafe_b64decode, urlsafe_b64encode
 from typing import Final
 
 MAC_LETTERS: Final = 43
-"""SHA-256's 32 bytes in base64, without the padding."""
+"""The length of a SHA-256 digest in unpadded base64."""
 
 _FORM: Final = re.compile(r"([\w-]+)\.([\w-]+)\.[\w-]{43}", re.ASCII)
 
 
 def header_of(token: str) -> str | None:
-    """The first part of ``token``, still encoded; None when it has another form."""
+    """Return the token's header, still encoded, or None if the token is not in the usual HS256 form."""
     match = _FORM.fullmatch(token)
     return None if match is None else match[1]
 
 
 def payload_of(token: str, secret: bytes) -> bytes | None:
-    """The payload that ``secret`` signed; None when ``token`` has another form or another signature."""
+    """Return the verified payload, or None if the token is not in the usual form or the signature is wrong."""
     match = _FORM.fullmatch(token)
     if match is None:
         return None
@@ -36,5 +36,5 @@ def payload_of(token: str, secret: bytes) -> bytes | None:
     if len(part) % 4 == 1:
         return None
     payload = urlsafe_b64decode(part + b"==")
-    # Bits that mean nothing must be 0: one payload has one text.
+    # Unused trailing bits must be zero, so that each payload has exactly one encoding.
     return payload if urlsafe_b64encode(payload).rstrip(b"=") == part else None

@@ -1,6 +1,7 @@
-"""The tokens that the account service of Janus issues: protobuf, sealed by AES-GCM, in base64 for URLs.
+"""Authenticates tokens issued by the Janus account service.
 
-Its field 3 is the account, which is the user here, and 5 the Unix time until which it lets somebody in.
+A token is a protobuf message, encrypted with AES-GCM and encoded in URL-safe base64. Field 3 is the account, which
+becomes the user name. Field 5 is the expiry in Unix time.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ TIMEOUT: Final = 5
 
 @implementer(IAuthenticator)
 class JanusAuthenticator:
-    """Takes the tokens of clients of Janus. Raises ``ConfigError``."""
+    """Authenticates Janus clients by their token. Raises ``ConfigError`` if the configuration is invalid."""
 
     name = NAME
 
@@ -43,7 +44,7 @@ class JanusAuthenticator:
         self._unix_time = unix_time
 
     def authenticate(self, hello: Hello, peer: IPeer) -> Identity | None:
-        """The token's account; any other token is for the next."""
+        """Return the identity of the token's account. Other tokens are left to the next authenticator."""
         if peer.dialect != NAME or not hello.token:
             return None
         try:

@@ -1,9 +1,13 @@
-"""JSON Web Tokens (RFC 7519) in compact form (RFC 7515): claims become an identity.
+"""Authenticates JSON Web Tokens (RFC 7519) in compact form (RFC 7515).
 
-What is checked, in this order: size, form, algorithm (one of the configured, and the one of the key: a token's header
-chooses among keys, never how a key is used; ``none`` does not exist here), no critical extensions, signature, then
-issuer, audience, ``exp`` and ``nbf`` with ``leeway_s``. Until the signature is right the token may be another issuer's
-and is left to the next authenticator; after that it is this one's, and accepted or refused for good.
+The checks run in this order: size, format, algorithm, absence of critical extensions, signature, issuer, ``exp`` and
+``nbf`` (with ``leeway_s``), and audience. The algorithm must be both configured and the key's own: a token's header can
+select a key but never change how it is used. ``none`` is not supported.
+
+Until the signature and issuer are verified, the token may belong to another issuer, so a failure passes it to the next
+authenticator. After that, a failure is final.
+
+Claims map to the identity as follows:
 
     sub (user_claim) → user · realm → realm · permissions → permissions · subscriptions → subscriptions
     exp + leeway → expires_at · jti → token_id · device → device
@@ -43,16 +47,16 @@ from relay.errors import BadBody, BadName, ConfigError, Expired, Unauthenticated
 from relay.interfaces import IAuthenticator, IPeer
 from relay.wire.handshake import Hello
 
-# Keys of one algorithm that are tried for a token without key id: all that a set may have.
+# How many keys to try for a token without a key ID. This covers the largest allowed key set.
 TRIED_MAX: Final = KEYS_MAX
-# Headers that are remembered with what they say: an issuer writes one for each of its keys.
+# Size of the parsed-header cache. An issuer normally uses one header per key.
 HEADERS_MAX: Final = 64
 HEADER_LETTERS_MAX: Final = 512
 SECONDS_LATEST: Final = 253_402_300_799
-"""The end of the year 9999 in Unix seconds; as milliseconds it is in 1978."""
+"""The end of the year 9999 in Unix seconds. Read as milliseconds, it falls in 1978."""
 
 EXPIRE_AT: Final = "expire_at"
-"""For clients whose machine has ``ends_apart``."""
+"""The claim that overrides the session's expiry, for protocols that set ``ends_apart``."""
 
 log = Logger(namespace="relay.core.auth.tokens")
 
@@ -63,7 +67,7 @@ _Found = Identity | Awaitable[Identity] | None
 
 @implementer(IAuthenticator)
 class JwtAuthenticator:
-    """``unix_time`` gives Unix seconds."""
+    """Authenticates the tokens of one issuer configured in ``auth.jwt``."""
 
     def __init__(self, config: Jwt, keys: KeySource, unix_time: Callable[[], float]) -> None:
         check_permit(config.permissions, f"auth.jwt {config.name!r}")
@@ -80,16 +84,20 @@ class JwtAuthenticator:
         self._headers: dict[str, tuple[str, str]] = {}
 
     def stop(self) -> None:
-        """End requests that are under way."""
+        """Cancel any key set request that is in flight."""
         self._keys.stop()
 
     def authenticate(self, hello: Hello, peer: IPeer) -> _Found:
-        """Takes a hello with a token; awaits only while keys are fetched."""
+        """Authenticate the hello's token, if it has one. The result is an awaitable only if keys must be fetched."""
         return self.identify(hello, peer.machine is not None and peer.machine.ends_apart)
 
     def identify(self, hello: Hello, apart: bool = False) -> _Found:
-        """The same, whoever brings it. ``apart``: the claim ``expire_at`` says when a connection ends, or a
-        subscription, where that is not when the token does; 0: never."""
+        """Authenticate the hello's token without needing a peer.
+
+        Args:
+            apart: Whether to honour the ``expire_at`` claim, which lets a connection or subscription expire at a
+                different time from the token. A claim of 0 means never.
+        """
         token = hello.token
         if not token:
             return None
@@ -103,11 +111,11 @@ class JwtAuthenticator:
         return self._identify(token, await keys, hello, apart)
 
     def _header(self, token: str) -> tuple[str, str]:
-        """Algorithm and key id that the token names."""
+        """Return the algorithm and key ID from the token's header."""
         if len(token) > self._config.token_bytes_max:
             most = self._config.token_bytes_max
             raise Declined(f"the token has more than {most} bytes (token_bytes_max of auth.jwt)")
-        # Fast path: the header of another token of the same issuer.
+        # Fast path: an earlier token had the same header.
         header_text = hs256.header_of(token)
         if header_text is not None:
             known = self._headers.get(header_text)
@@ -123,7 +131,7 @@ class JwtAuthenticator:
         algorithm = OTHER_NAMES.get(named, named)
         if algorithm not in self._algorithms:
             raise Declined("the token's algorithm is not accepted (algorithms of auth.jwt)")
-        # RFC 7515 section 4.1.11: who does not understand an extension that is critical refuses the token.
+        # RFC 7515 section 4.1.11: a token with an unsupported critical extension must be rejected.
         if "crit" in header or "b64" in header:
             raise Declined("the token has extensions that relay does not support")
         found = algorithm, kid
@@ -149,10 +157,10 @@ class JwtAuthenticator:
         return identity
 
     def _verified(self, token: str, keys: Sequence[VerifyKey]) -> Claims:
-        """The claims, when one of ``keys`` signed them."""
+        """Verify the signature against ``keys`` and return the claims."""
         for key in keys[:TRIED_MAX]:
             try:
-                # Fast path: a shared secret, and the usual form.
+                # Fast path: an HS256 token in the usual form.
                 payload = hs256.payload_of(token, key.key) if key.algorithm == "HS256" else None
                 if payload is None:
                     names = [key.algorithm, *(name for name, same in OTHER_NAMES.items() if same == key.algorithm)]
@@ -168,7 +176,7 @@ class JwtAuthenticator:
         raise Declined("the token's signature is wrong" if keys else "the token was signed with an unknown key")
 
     def _check_times(self, claims: Claims, apart: bool) -> tuple[float | None, float]:
-        """When what the token allows ends, and when it was issued (0: it does not say), with the leeway."""
+        """Validate the time claims. Return the expiry and the issue time (0 if absent), both with leeway added."""
         now, leeway_s, age_s_max = self._unix_time(), self._config.leeway_s, self._config.age_s_max
         not_before, expires, issued = (_time(claims, name) for name in ("nbf", "exp", "iat"))
         if not_before is not None and now < not_before - leeway_s:
@@ -191,7 +199,7 @@ class JwtAuthenticator:
         return None if expires is None else expires + leeway_s, 0.0 if issued is None else issued + leeway_s
 
     def _check_audience(self, claims: Claims) -> None:
-        """RFC 7519 section 4.1.3: who is not among those that a token is for has to refuse it."""
+        """Reject a token whose audience does not include this server (RFC 7519 section 4.1.3)."""
         audience = claims.get("aud")
         wanted = self._config.audience
         given = audience if isinstance(audience, list) else [audience] if audience else []
@@ -228,8 +236,8 @@ class JwtAuthenticator:
 
 
 def _time(claims: Claims, name: str) -> float | None:
-    """The claim as Unix seconds; some issuers write milliseconds, which would never come. Raises ``BadBody``."""
-    # Fast path: a number of this century.
+    """Return a time claim in Unix seconds, converting milliseconds, which some issuers use. Raises ``BadBody``."""
+    # Fast path: absent, or an integer number of seconds.
     found = claims.get(name)
     if found is None or (type(found) is int and 0 <= found <= SECONDS_LATEST):
         return found
@@ -242,20 +250,20 @@ def _time(claims: Claims, name: str) -> float | None:
 
 
 def _claim(claims: Claims, name: str, type_: Any, default: Any) -> Any:
-    """The claim as ``type_``, ``default`` when there is none. Raises ``BadBody``."""
+    """Return a claim as ``type_``, or ``default`` if it is absent. Raises ``BadBody`` if it has the wrong type."""
     # Fast path: most tokens have few claims.
     return converted(claims[name], type_, name) if name in claims else default
 
 
 def accepted(config: Jwt) -> tuple[str, ...]:
-    """The algorithms of the configuration, by the names that keys have for them."""
+    """Return the configured algorithms under their canonical names."""
     return tuple(OTHER_NAMES.get(name, name) for name in config.algorithms)
 
 
 def jwt_authenticator(
     config: Jwt, *, agent: IAgent | None, clock: IReactorTime, unix_time: Callable[[], float]
 ) -> JwtAuthenticator:
-    """The authenticator for one entry of ``auth.jwt``. Raises ``ConfigError``; reads the key's file."""
+    """Create the authenticator for one ``auth.jwt`` entry, reading its key file if any. Raises ``ConfigError``."""
     where = f"auth.jwt {config.name!r}"
     if sum((config.secret is not None, bool(config.public_key_file), bool(config.jwks_url))) != 1:
         raise ConfigError(f"{where}: exactly one of secret, public_key_file and jwks_url is needed")

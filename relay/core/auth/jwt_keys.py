@@ -1,15 +1,16 @@
-"""The keys that verify tokens: a shared secret, a file, or a JSON Web Key Set (RFC 7517) behind a URL.
+"""JWT verification keys, from a shared secret, a PEM file or a JSON Web Key Set URL (RFC 7517).
 
-Each key has exactly one algorithm, which follows from the key and never from the token:
+Each key has exactly one algorithm, determined by the key and never by the token:
 
     secret             HS256        RSA, 2048-8192 bits    RS256
     EC on P-256        ES256        Ed25519                EdDSA, also called Ed25519 (RFC 9864)
 
-A set behind a URL is fetched when it is first needed and again when it is older than ``cache_s``. There is one
-request at a time, whoever waits for it. A token with an unknown key id asks once more, but not within
-``REFETCH_S_MIN`` of the last request, so that made-up ids cost nothing. When a request fails, the last set stays good
-for ``STALE_S_MAX``; without one nothing can be decided (``AuthUnavailable``). A set without a usable key is an answer:
-the issuer has withdrawn its keys, and the last ones are good no longer.
+A key set is fetched on first use and again once it is older than ``cache_s``. Concurrent logins share one request. An
+unknown key ID triggers a refetch, but at most once every ``REFETCH_S_MIN`` seconds, so that invented IDs are cheap.
+
+If a request fails, the previous set remains valid for ``STALE_S_MAX`` seconds. Without one, logins fail with
+``AuthUnavailable``. A set with no usable keys means that the issuer has withdrawn them, so it invalidates the previous
+set.
 """
 
 from __future__ import annotations
@@ -37,23 +38,23 @@ from relay.util.http_fetch import FetchFailed, fetch
 
 SECRET_BYTES_MIN: Final = 32  # RFC 7518 section 3.2: a key of at least the size of the hash
 RSA_BITS_MIN: Final = 2048  # RFC 7518 section 3.3
-RSA_BITS_MAX: Final = 8192  # verifying takes milliseconds from here on
+RSA_BITS_MAX: Final = 8192  # larger keys take milliseconds to verify
 KEYS_MAX: Final = 64
 SET_BYTES_MAX: Final = 262_144
 REFETCH_S_MIN: Final = 5.0
 RETRY_AFTER_S_MAX: Final = 300.0
-"""For so long the server of a key set may ask to be left alone."""
+"""The longest ``Retry-After`` delay that is honoured from a key set server."""
 STALE_S_MAX: Final = 86_400.0
 
 OTHER_NAMES: Final = {"Ed25519": "EdDSA"}
-"""Names that tokens and keys may have for an algorithm, and ours."""
+"""Maps alternative algorithm names to the canonical ones."""
 
 log = Logger(namespace="relay.core.auth.keys")
 
 
 @attrs.frozen
 class VerifyKey:
-    """``algorithm``: the only one that the key is used with. ``kid`` "": any key id."""
+    """A verification key and the only algorithm it may be used with. An empty ``kid`` matches any key ID."""
 
     algorithm: str
     key: Any = attrs.field(repr=False)
@@ -61,36 +62,36 @@ class VerifyKey:
 
 
 class KeySource(Protocol):
-    """Where the keys of one issuer come from."""
+    """Provides the verification keys of one issuer."""
 
     def find(self, kid: str, algorithm: str) -> Sequence[VerifyKey] | Awaitable[Sequence[VerifyKey]]:
-        """The keys that may verify a token with that key id ("": none given) and algorithm; none: not known."""
+        """Return the candidate keys, possibly none, for a key ID ("" if the token has none) and algorithm."""
 
     def stop(self) -> None:
-        """End what is under way."""
+        """Cancel any request in flight."""
 
 
 def suitable(keys: Sequence[VerifyKey], kid: str, algorithm: str) -> list[VerifyKey]:
-    """The keys among ``keys`` for that algorithm; with ``kid`` only those of that id or of none."""
+    """Select the keys that match ``algorithm`` and ``kid``. An empty ID on either side matches any ID."""
     return [key for key in keys if key.algorithm == algorithm and (not kid or key.kid in ("", kid))]
 
 
 class FixedKeys:
-    """Keys that are there from the beginning."""
+    """A key source with a fixed list of keys."""
 
     def __init__(self, keys: Sequence[VerifyKey]) -> None:
         self._keys = tuple(keys)
 
     def find(self, kid: str, algorithm: str) -> Sequence[VerifyKey]:
-        """As ``KeySource``."""
+        """Return the keys that match the key ID and algorithm."""
         return suitable(self._keys, kid, algorithm)
 
     def stop(self) -> None:
-        """Nothing is under way."""
+        """Do nothing, since this source makes no requests."""
 
 
 def secret_key(secret: str, where: str) -> VerifyKey:
-    """A shared secret. Raises ``ConfigError`` when it is too short, or looks like a key that is public."""
+    """Create an HS256 key. Raises ``ConfigError`` if the secret is too short or looks like a public key."""
     key = secret.encode()
     if len(key) < SECRET_BYTES_MIN:
         raise ConfigError(f"{where}: the secret has {len(key)} bytes, at least {SECRET_BYTES_MIN} are needed")
@@ -100,7 +101,7 @@ def secret_key(secret: str, where: str) -> VerifyKey:
 
 
 def pem_key(pem: bytes, where: str) -> VerifyKey:
-    """A public key, or the one of a certificate. Raises ``ConfigError``."""
+    """Load a PEM public key or certificate. Raises ``ConfigError`` if it is invalid or unsupported."""
     if b"PRIVATE KEY" in pem:
         raise ConfigError(f"{where}: the file has a private key; relay needs only the public one")
     try:
@@ -117,7 +118,7 @@ def pem_key(pem: bytes, where: str) -> VerifyKey:
 
 
 def algorithm_of(key: object) -> str | None:
-    """The one algorithm of a public key; None for a key that is not used here."""
+    """Return the algorithm for a public key, or None if the key's type or size is unsupported."""
     if isinstance(key, RSAPublicKey) and RSA_BITS_MIN <= key.key_size <= RSA_BITS_MAX:
         return "RS256"
     if isinstance(key, EllipticCurvePublicKey) and isinstance(key.curve, SECP256R1):
@@ -132,9 +133,10 @@ class _Set(msgspec.Struct):
 
 
 def parse_set(data: bytes) -> list[VerifyKey]:
-    """The usable keys of a JSON Web Key Set; others (encryption, unknown kinds, secrets) are left out.
+    """Parse a JSON Web Key Set, skipping encryption keys, secrets and unknown key types.
 
-    Raises ``ValueError`` when it is no such set.
+    Raises:
+        ValueError: If ``data`` is not a key set.
     """
     try:
         found = msgspec.json.decode(data, type=_Set).keys
@@ -144,7 +146,7 @@ def parse_set(data: bytes) -> list[VerifyKey]:
 
 
 def _parse_jwk(jwk: dict[str, Any]) -> VerifyKey | None:
-    # A shared secret that anybody can fetch is none.
+    # Skip symmetric keys: a secret that anyone can fetch is not secret.
     if jwk.get("kty") not in ("RSA", "EC", "OKP") or jwk.get("use", "sig") != "sig":
         return None
     operations = jwk.get("key_ops", ["verify"])
@@ -163,7 +165,7 @@ def _parse_jwk(jwk: dict[str, Any]) -> VerifyKey | None:
 
 
 class RemoteKeys:
-    """A key set behind a URL. ``clock`` gives seconds that only grow, ``unix_time`` those since 1970."""
+    """A key source that fetches and caches a JSON Web Key Set. ``clock`` must be monotonic."""
 
     def __init__(
         self, url: str, *, agent: IAgent, clock: IReactorTime, cache_s: float, timeout_s: float,
@@ -185,7 +187,7 @@ class RemoteKeys:
         self.failures = 0
 
     def find(self, kid: str, algorithm: str) -> Sequence[VerifyKey] | Awaitable[Sequence[VerifyKey]]:
-        """As ``KeySource``; raises ``AuthUnavailable`` when there is no set and it is too early to ask again."""
+        """Return matching keys, fetching if needed. Raises ``AuthUnavailable`` if no valid set can be obtained."""
         now = self._clock.seconds()
         if self._keys is not None and now - self._fetched_at < self._cache_s:
             keys = suitable(self._keys, kid, algorithm)
@@ -196,7 +198,7 @@ class RemoteKeys:
         return self._ask(kid, algorithm)
 
     def stop(self) -> None:
-        """Cancel a request that is under way; who waits for it gets ``AuthUnavailable``."""
+        """Cancel the request in flight. Its waiters are treated as if it had failed."""
         if self._flight is not None:
             self._flight.cancel()
 
@@ -204,7 +206,7 @@ class RemoteKeys:
         return self._asked_at is not None and now - self._asked_at < self._pause_s
 
     def _known(self, kid: str, algorithm: str) -> list[VerifyKey]:
-        """What the last set that came says, while it is not too old."""
+        """Return matching keys from the cached set. Raises ``AuthUnavailable`` if it is missing or too stale."""
         if self._keys is None or self._clock.seconds() - self._fetched_at > max(STALE_S_MAX, self._cache_s):
             raise AuthUnavailable("the keys that verify tokens cannot be fetched; try again")
         return suitable(self._keys, kid, algorithm)
@@ -220,7 +222,7 @@ class RemoteKeys:
         return keys
 
     def _fetched(self) -> Deferred[None]:
-        """Fires when the request that is under way, or else a new one, has ended; it never fails."""
+        """Start a request unless one is in flight. Return a Deferred that fires when it ends and never fails."""
         mine: Deferred[None] = Deferred(self._gone)
         if self._waiting is not None:
             self._waiting.append(mine)
@@ -233,7 +235,7 @@ class RemoteKeys:
         return mine
 
     def _gone(self, who: Deferred[None]) -> None:
-        """Somebody does not wait any more; the request goes on for the others."""
+        """Remove a cancelled waiter. The request continues for the others."""
         if self._waiting is not None:
             self._waiting.remove(who)
 

@@ -1,10 +1,12 @@
-"""Password hashes: scrypt (RFC 7914), as one line of text.
+"""Password hashing with scrypt (RFC 7914).
+
+A hash is stored as one line of text:
 
     scrypt$N$r$p$salt$hash        N, r, p in decimal; salt and hash in base64
 
-The cost is part of the line, so that it can rise without touching old lines. A line asks for 128·N·r bytes of memory
-and for about 2·N·r·p·128 bytes of hashing; both are bounded, because lines come from a configuration that somebody may
-have pasted together.
+The line includes the cost parameters, so the default cost can be raised without invalidating old hashes. Verification
+needs 128·N·r bytes of memory and hashes about 2·N·r·p·128 bytes. Both are limited, because a configuration may contain
+hashes pasted from elsewhere.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ _LINE: Final = re.compile(
 
 @attrs.frozen
 class PasswordHash:
-    """One parsed line."""
+    """A scrypt hash with its salt and cost parameters."""
 
     n: int
     r: int
@@ -45,24 +47,24 @@ class PasswordHash:
     digest: bytes = attrs.field(repr=False)
 
     def line(self) -> str:
-        """The line of the module's docstring."""
+        """Format the hash as ``scrypt$N$r$p$salt$hash``."""
         salt, digest = base64.b64encode(self.salt).decode(), base64.b64encode(self.digest).decode()
         return f"scrypt${self.n}${self.r}${self.p}${salt}${digest}"
 
     def verify(self, password: str) -> bool:
-        """Whether ``password`` is the one; takes tens to hundreds of milliseconds, so never in the reactor's thread."""
+        """Check ``password``. This takes tens to hundreds of milliseconds, so never call it in the reactor thread."""
         found = _scrypt(password, self.salt, self.n, self.r, self.p, len(self.digest))
         return hmac.compare_digest(found, self.digest)
 
     def decoy(self) -> PasswordHash:
-        """A hash of the same cost that no password has: what an unknown user's password is tried against."""
+        """Return a hash of equal cost that matches no password, for checking unknown users in constant time."""
         return attrs.evolve(self, digest=bytes(len(self.digest)))
 
 
 def hash_password(
     password: str, salt: bytes, n: int = N_DEFAULT, r: int = R_DEFAULT, p: int = P_DEFAULT
 ) -> PasswordHash:
-    """``password`` hashed; ``salt`` is ``SALT_BYTES`` random bytes that the caller made. Raises ``ValueError``."""
+    """Hash ``password`` with ``salt``, which should be ``SALT_BYTES`` random bytes. Raises ``ValueError``."""
     _check_cost(n, r, p)
     if len(salt) < SALT_BYTES_MIN:
         raise ValueError(f"the salt has {len(salt)} bytes; at least {SALT_BYTES_MIN} are needed")
@@ -72,7 +74,7 @@ def hash_password(
 
 
 def parse(line: str) -> PasswordHash:
-    """The hash written in ``line``. Raises ``ValueError`` with what is wrong, never with the line itself."""
+    """Parse a hash. Raises ``ValueError`` if it is invalid; the message never includes the hash itself."""
     match = _LINE.fullmatch(line.strip())
     if match is None:
         raise ValueError("expected scrypt$N$r$p$salt$hash with salt and hash in base64")
@@ -95,7 +97,7 @@ def _check_cost(n: int, r: int, p: int) -> None:
 
 
 def _scrypt(password: str, salt: bytes, n: int, r: int, p: int, size: int) -> bytes:
-    # OpenSSL wants room for its own blocks beside the 128·N·r of the algorithm.
+    # OpenSSL needs memory for its own blocks in addition to the algorithm's 128·N·r bytes.
     memory = 128 * r * (n + p + 2) + 65_536
     return hashlib.scrypt(
         password.encode("utf-8", "surrogatepass"), salt=salt, n=n, r=r, p=p, maxmem=memory, dklen=size

@@ -1,4 +1,4 @@
-"""Users who proved a key of their own in the secure channel: the proof was the handshake's, here it gets a name."""
+"""Public-key authentication: maps the key verified by the secure channel's handshake to a configured user."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ NAME: Final = "key"
 
 @implementer(IAuthenticator)
 class KeyAuthenticator:
-    """Takes every hello of a peer with a key that stands in the configuration, unless it names somebody else."""
+    """Authenticates clients whose secure-channel key is listed in ``auth.keys``."""
 
     name = NAME
 
@@ -39,11 +39,11 @@ class KeyAuthenticator:
 
     @property
     def names(self) -> frozenset[str]:
-        """The users, of whatever realm."""
+        """The configured user names, across all realms."""
         return frozenset(identity.user for identity in self._users.values())
 
     def authenticate(self, hello: Hello, peer: IPeer) -> Identity | None:
-        """The key's user; a hello with another proof, or for another user, is for the next."""
+        """Return the key's user. A hello with other credentials or another user name goes to the next authenticator."""
         if not peer.key or hello.token or hello.password:
             return None
         identity = self._users.get(peer.key)

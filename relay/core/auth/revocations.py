@@ -1,14 +1,15 @@
-"""Proofs of identity that are let in no more, though their time has not come: revoked tokens.
+"""The list of tokens that were revoked before their expiry.
 
-    by id      (realm, token id)     until the token runs out, or for ever when nobody knows when that is
-    by user    (realm, user)         those that were issued before; a token that does not say when it was counts as old
+    by ID      (realm, token ID)     applies until the token expires, or forever if its expiry is unknown
+    by user    (realm, user)         applies to tokens issued before a given time, and to those with no issue time
 
-They are kept in a file of the data directory, a JSON object a line, and read at the start::
+Revocations are stored as JSON lines in the data directory and loaded at start-up::
 
     {"realm": "default", "token": "b7c1", "until": 1767225600}
     {"realm": "default", "user": "ann", "issued_before": 1766966400}
 
-A revocation counts at once, and is done when its line is on the disk. What has run out is left out at the next start.
+A revocation takes effect immediately and is confirmed once it is on disk. Expired entries are removed at the next
+start-up.
 """
 
 from __future__ import annotations
@@ -27,13 +28,13 @@ from relay.util.atomic_write import atomic_write, sync_directory
 
 FILE: Final = "revoked.jsonl"
 TABLE: Final = "revoked"
-"""The table that all nodes of a cluster have."""
+"""The name of the cluster-wide table of revocations."""
 
 log = Logger()
 
 
 class Revocation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A line of the file. Times are Unix seconds; ``until`` 0: for ever."""
+    """One line of the revocation file. Times are in Unix seconds, and an ``until`` of 0 means forever."""
 
     realm: str
     token: str = ""
@@ -46,8 +47,15 @@ _LINE: Final = msgspec.json.Decoder(Revocation)
 
 
 class Revocations:
-    """``in_thread`` runs a function that may block, elsewhere; ``writes`` False: another process writes the file.
-    Raises ``ConfigError`` when it cannot be read."""
+    """Stores revocations and checks identities against them.
+
+    Args:
+        in_thread: Runs a blocking function in another thread.
+        writes: False if another process is responsible for writing the file.
+
+    Raises:
+        ConfigError: If the file cannot be read.
+    """
 
     def __init__(
         self,
@@ -68,8 +76,8 @@ class Revocations:
         return len(self._tokens) + len(self._users)
 
     def check(self, identity: Identity) -> None:
-        """Raises ``Unauthenticated`` for an identity whose proof was revoked."""
-        # Fast path: nothing is.
+        """Raise ``Unauthenticated`` if the identity's token has been revoked."""
+        # Fast path: nothing has been revoked.
         if not self._tokens and not self._users:
             return
         until = self._tokens.get((identity.realm, identity.token_id)) if identity.token_id else None
@@ -80,13 +88,18 @@ class Revocations:
             raise Unauthenticated("the user's tokens were revoked; a new one is needed")
 
     def has(self, line: Revocation) -> bool:
-        """Whether that is known."""
+        """Return whether this revocation is already recorded."""
         if line.token:
             return self._tokens.get((line.realm, line.token)) == line.until
         return self._users.get((line.realm, line.user), 0) >= line.issued_before
 
     async def add(self, wanted: Revocation, count_max: int) -> None:
-        """Let it in no more; at most ``count_max`` are remembered. Raises ``LimitExceeded`` or ``Unavailable``."""
+        """Apply a revocation and write it to disk.
+
+        Raises:
+            LimitExceeded: If there are already ``count_max`` revocations.
+            Unavailable: If the file cannot be written. The revocation still applies until the node stops.
+        """
         if len(self) >= count_max:
             self._forget_old()
         if len(self) >= count_max:
@@ -112,7 +125,7 @@ class Revocations:
         self._tokens = {key: until for key, until in self._tokens.items() if not until or now < until}
 
     def _read(self) -> None:
-        """What the file says; it is written anew when there is something in it that is not needed, or is no line."""
+        """Load the file, and rewrite it if it contains expired, duplicate or malformed lines."""
         try:
             data = self._file.read_bytes() if self._file.exists() else b""
         except OSError as error:
@@ -124,7 +137,7 @@ class Revocations:
             try:
                 self._take(_LINE.decode(line))
             except (msgspec.DecodeError, UnicodeDecodeError):
-                # The last one may be half a line: the node was killed while writing, and nobody was told it was done.
+                # A crash during a write can leave a partial line. That revocation was never confirmed.
                 log.warn("{file}:{number}: not a revocation; the line is ignored", file=str(self._file), number=number)
         self._forget_old()
         if self._writes and len(self) < sum(map(bool, lines)):
@@ -140,7 +153,7 @@ class Revocations:
 
 
 def _append(file: Path, lines: bytes) -> None:
-    """Write behind the end of ``file``, and to the disk; half a line that a full disk left there stays on its own."""
+    """Append to ``file`` and sync it. The leading newline isolates any partial line left by a full disk."""
     new = not file.exists()
     with file.open("ab") as out:
         out.write(b"\n" + lines + b"\n")

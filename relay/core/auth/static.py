@@ -1,7 +1,7 @@
-"""Users of the configuration, with a password each.
+"""Password authentication for the users listed in ``auth.static``.
 
-An unknown user's password is tried against a decoy of the same cost, so that the time to the answer does not tell who
-exists. Hashing runs in threads, a bounded number at once; the others wait in line.
+An unknown user's password is checked against a decoy hash of the same cost, so that response times do not reveal which
+users exist. Hashing runs in a limited number of threads, and further checks are queued.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ Check = Callable[[PasswordHash, str], Awaitable[bool]]
 
 
 class PasswordCheckPool:
-    """Password checks in ``threads``, at most ``count_max`` at once; a cancelled one that still waits is not made."""
+    """Runs at most ``count_max`` password checks at a time in threads. A check cancelled while queued never runs."""
 
     def __init__(self, reactor: IReactorFromThreads, threads: ThreadPool, count_max: int) -> None:
         self._reactor = reactor
@@ -39,7 +39,7 @@ class PasswordCheckPool:
         self._running = DeferredSemaphore(count_max)
 
     def __call__(self, stored: PasswordHash, password: str) -> Deferred[bool]:
-        """Whether ``password`` is the one of ``stored``."""
+        """Check ``password`` against the stored hash."""
         return self._running.run(deferToThreadPool, self._reactor, self._threads, stored.verify, password)
 
 
@@ -51,7 +51,7 @@ class _Known:
 
 @implementer(IAuthenticator)
 class StaticAuthenticator:
-    """``check`` verifies a password without blocking."""
+    """Authenticates configured users by password. ``check`` verifies a password without blocking."""
 
     name = NAME
 
@@ -63,16 +63,16 @@ class StaticAuthenticator:
             if user.realm in of_name:
                 raise ConfigError(f"auth.static: user {user.name!r} is given twice in realm {user.realm!r}")
             of_name[user.realm] = _known(user)
-        # Costs differ where users do; each unknown name always meets the same one of them.
+        # Users' hashes may differ in cost, so a given unknown name always gets the same decoy.
         self._decoys = [each.password.decoy() for of_name in self._users.values() for each in of_name.values()]
 
     @property
     def names(self) -> frozenset[str]:
-        """The users, of whatever realm."""
+        """The configured user names, across all realms."""
         return frozenset(self._users)
 
     def authenticate(self, hello: Hello, peer: IPeer) -> Awaitable[Identity] | None:
-        """Takes a hello with user and password; refuses a known user who brings no proof at all."""
+        """Verify the hello's user and password. A configured user who presents no credentials is rejected."""
         if not hello.user or not self._users or (hello.token and not hello.password):
             return None
         if not hello.password:

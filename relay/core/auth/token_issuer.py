@@ -1,6 +1,6 @@
-"""Tokens made from a secret that the configuration has: for trying things, and for operators.
+"""Creates JSON Web Tokens from a configured secret, for testing and for operators.
 
-Only issuers with a shared secret (HS256) can be stood in for; the others keep what signs to themselves.
+This works only for issuers with a shared secret (HS256). For the others, relay has only the public key.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ ID_BYTES: Final = 9
 
 
 def issuer(entries: Iterable[Jwt], name: str) -> Jwt:
-    """The entry of ``auth.jwt`` whose secret signs; ``name`` '' where there is one. Raises ``ConfigError``."""
+    """Return the ``auth.jwt`` entry to sign with. ``name`` may be "" if only one has a secret. Raises ``ConfigError``.
+    """
     able = [each for each in entries if each.secret is not None]
     found = [each for each in able if name in ("", each.name)]
     if len(found) == 1:
@@ -30,8 +31,12 @@ def issuer(entries: Iterable[Jwt], name: str) -> Jwt:
 def make_token(
     entry: Jwt, user: str, permissions: Mapping[Any, Sequence[str]], lifetime_s: float, now: float, realm: str = ""
 ) -> tuple[str, dict[str, Any]]:
-    """A token and its claims. ``permissions``: patterns by action; none: those of the entry."""
-    from jwt import encode  # loads much: for who makes one
+    """Create a token and return it with its claims.
+
+    Args:
+        permissions: Patterns by action. If empty, the entry's default permissions apply.
+    """
+    from jwt import encode  # imported lazily because it is slow to load
 
     claims: dict[str, Any] = {
         entry.user_claim: user, "iat": int(now), "exp": int(now + lifetime_s), "jti": secrets.token_urlsafe(ID_BYTES),

@@ -1,7 +1,7 @@
-"""Users of the configuration who sign a challenge, of WAMP's or of MQTT's: ``auth.wamp``.
+"""Challenge-response authentication for WAMP and MQTT clients, configured in ``auth.wamp``.
 
-A hello of another protocol, or with another proof, is for the next. An unknown user is challenged like a known one, so
-that the answer does not tell who exists.
+Other protocols and other kinds of credentials are left to the next authenticator. Unknown users are challenged like
+known ones, so that the response does not reveal which users exist.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ ARGON2_KIB: Final = 65_536
 WRONG: Final = "wrong user or signature"
 
 Extra = dict[str, Any]
-"""What a client sends with its hello. Any: each method has its own."""
+"""The method-specific authentication details in a client's hello."""
 
 
 @attrs.frozen
 class WampCredentials:
-    """A user, and all by which they can prove who they are."""
+    """A user's identity and credentials for each challenge method."""
 
     identity: Identity
     secret: str = ""
@@ -52,7 +52,11 @@ class WampCredentials:
 
 @implementer(IAuthenticator)
 class WampAuthenticator:
-    """``unix_time`` gives Unix seconds. ``alone``: no other authenticator may know a user by a signature."""
+    """Authenticates users with WAMP-CRA, cryptosign or SCRAM.
+
+    Args:
+        alone: Whether this is the only challenge-response authenticator. If not, unknown users go to the next one.
+    """
 
     name = NAME
 
@@ -75,11 +79,11 @@ class WampAuthenticator:
 
     @property
     def names(self) -> frozenset[str]:
-        """The users, of whatever realm."""
+        """The configured user names, across all realms."""
         return frozenset(self._users)
 
     def authenticate(self, hello: Hello, peer: IPeer) -> Any:
-        """Challenge who wants to be."""
+        """Challenge a client that requested a challenge-response method. Return None for other clients."""
         wanted = signing(hello)
         if wanted is None or not self._users:
             return None
@@ -95,12 +99,12 @@ class WampAuthenticator:
     def prove(
         self, method: str, known: WampCredentials | None, user: str, extra: Extra, peer: IPeer
     ) -> Coroutine[Any, Any, Identity]:
-        """Have the client show that it is ``known``; None: nobody is, but it must not learn that."""
+        """Challenge the client against ``known``. If that is None, run a decoy challenge that always fails."""
         ask = {WAMPCRA: self._cra, CRYPTOSIGN: self._sign, SCRAM: self._scram, scram.METHOD: self._scram_sha}[method]
         return ask(known, user, extra, peer)
 
     def _salted(self, user: str) -> SaltedPassword | None:
-        """What an unknown user is asked for, always the same, where others have passwords."""
+        """Return stable decoy salt parameters for an unknown user, or None if no real user has a salted password."""
         others = [each.salted for each in self._users.values() if each.salted is not None]
         if not others:
             return None
@@ -175,18 +179,18 @@ class WampAuthenticator:
 
 
 def signing(hello: Hello) -> tuple[str, Extra] | None:
-    """Method and details of a login that is to be proved by a challenge; None: it is none."""
+    """Return the method and details of a challenge-response login, or None for any other login."""
     wanted = hello.info.get("wamp") if isinstance(hello, Login) and isinstance(hello.info, dict) else None
     return (wanted["method"], wanted["extra"]) if isinstance(wanted, dict) else None
 
 
 def key_of(extra: Extra) -> str:
-    """The public key of a client with ``cryptosign``."""
+    """Return the public key that a ``cryptosign`` client presented."""
     return str(extra.get("pubkey", "")).lower()
 
 
 def _known(user: WampUser, where: str) -> WampCredentials:
-    """One user. Raises ``ConfigError``."""
+    """Build the credentials of a configured user. Raises ``ConfigError`` if they are missing or invalid."""
     if user.secret is None and user.scram is None and not user.public_keys:
         raise ConfigError(f"{where}: needs secret, scram or public_keys")
     grant = Grant(user.name, user.realm, subscriptions=user.subscriptions)
@@ -200,7 +204,7 @@ def _known(user: WampUser, where: str) -> WampCredentials:
 
 
 def hidden(password: str) -> dict[str, str]:
-    """What the configuration keeps of a password, by setting: of neither can it be read."""
+    """Derive the ``secret`` and ``scram`` settings from a password. Neither reveals the password."""
     salt = base64.b64encode(os.urandom(12)).decode()
     key = challenge_auth.salted_key(password, salt, PBKDF2_ITERATIONS, 32)
     raw = os.urandom(16)
