@@ -1,9 +1,14 @@
-"""Channels: members, publications, history, and who is here.
+"""Publish/subscribe channels, with history, last values (retained messages) and presence.
 
-channels                subscribe, publish, leave; memberships of a session
-selection               which members get an event, where not all take all
-histories, recovery     publications that are stored first; what was missed is sent before what is live
-history_requests        a page of a channel's history, on request
-memberships             users as members, with all their sessions
-presence, grace         who is in a channel, and who is notified; members that may be back at once
+    channels                                subscribe, unsubscribe and publish
+    event_filters                           per-subscription tag filters, rate limits and conflation
+    shared_subscriptions                    subscriptions that divide messages among a group
+    subscription_grants                     per-subscription tokens and their expiry
+    memberships                             subscriptions that apply to all sessions of a user
+    histories, publish_batch                storing publications before delivery
+    history_requests, recovery              reading history, and replaying missed events on subscribe
+    last_values, last_value_requests        storing and reading last values
+    replicated_last_values                  last values in a cluster
+    presence, presence_grace                channel members, and join and leave events
+    user_presence                           users' online status and last-seen times
 """

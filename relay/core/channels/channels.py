@@ -1,8 +1,8 @@
-"""Channels: members and publications; who is here is told by ``relay.core.channels.presence``.
+"""Publish and subscribe on channels. Presence is handled by ``relay.core.channels.presence``.
 
-A channel exists while it has members; a pattern that somebody subscribes to is a channel whose name is the pattern.
-Publishing looks up the literal name in a dict and the patterns that match it in a remembered list, so its cost does
-not depend on how many channels there are.
+A channel exists while it has subscribers. A subscribed pattern is stored as a channel named after the pattern.
+Publishing looks up the literal name in a dict and the matching patterns in a cache, so its cost does not depend on the
+number of channels.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 
 class Channels:
-    """The router's part for publish, subscribe and unsubscribe."""
+    """Handles publish, subscribe and unsubscribe requests for the router."""
 
     def __init__(
         self,
@@ -58,11 +58,11 @@ class Channels:
         self.groups = histories.groups
         self.permits = SubscriptionGrants(hub, self.revoke)
         self.answering: dict[Session, int] = {}
-        """How many subscribes of a session wait for other nodes."""
+        """The number of each session's subscribe requests that are waiting for other nodes."""
         self._count = 0
 
     def publish(self, session: Session, message: Message) -> None:
-        """To all members of the channel and of the patterns that match it."""
+        """Publish a client's message to the subscribers of its channel and of all matching patterns."""
         if not session.identity.permissions.allows("publish", message.name):
             raise session.identity.permissions.denied("publish", f"no permission `publish` for channel {message.name}")
         rule = self._hub.rule(message.name)
@@ -95,7 +95,7 @@ class Channels:
     def _publish_last(
         self, session: Session, rule: ChannelRule, event: Message, message: Message, skip: Session | None
     ) -> None:
-        """Publish what is the channel's last value from now on, on every node."""
+        """Publish an event and make it the channel's last value on every node."""
         hub, realm = self._hub, session.realm
         self._last_values.publish(realm.name, event)
         wanted = choose(realm, event, skip, rule.slow) if realm.selective else receivers(realm, event.name)
@@ -112,8 +112,11 @@ class Channels:
             answer(NOBODY)
 
     def send(self, realm: str, message: Message, arrived: bool = False) -> int | Deferred[int]:
-        """Deliver a publication of the node itself, or one that ``arrived`` from another node. The sessions reached
-        here; later, where it has to be stored first."""
+        """Publish a message that originated in this node or, if ``arrived``, came from another node.
+
+        Returns:
+            The number of local sessions reached, as a Deferred if the message must be stored first.
+        """
         rule = self._hub.rule(message.name)
         event, skip = self._event(rule, message, None)
         if rule.history is not None and not self._histories.kept(realm, rule, event, message):
@@ -134,7 +137,7 @@ class Channels:
         return reached
 
     def _event(self, rule: ChannelRule, message: Message, publisher: Session | None) -> tuple[Message, Session | None]:
-        """What members get, and who does not."""
+        """Build the event for a publication. Also return the publisher if it must not get an echo."""
         hub = self._hub
         fields = hub.forwarded(message.fields, FORWARDED_IN_EVENTS, publisher)
         if fields is not None and kinds.TTL_MS in fields:
@@ -157,9 +160,16 @@ class Channels:
         permit: SubscriptionGrant | None = None,
         prefix: str = "",
     ) -> None:
-        """Make ``session`` a member if it may be one, and send it what it missed. With a ``seq`` it gets a reply, with
-        the list of members when presence was asked for. ``permit``: what allows this one subscription; ``prefix``: how
-        the names begin that it is about. Raises ``RelayError``."""
+        """Check permissions, subscribe ``session``, and send it any events that it missed.
+
+        Args:
+            seq: If non-zero, a reply is sent. It lists the members if presence was requested.
+            permit: Permissions for this subscription only, used instead of the session's.
+            prefix: Restricts a pattern to the names that start with this prefix.
+
+        Raises:
+            RelayError: If the subscription is invalid or not allowed.
+        """
         names.check_pattern(name)
         if name.startswith(user_presence.PREFIX):
             self._presence.users.subscribe(session, name, seq, self.join)
@@ -198,7 +208,7 @@ class Channels:
         self.permits.set(session, name, permit)
 
     def _enter_group(self, session: Session, name: str, options: SubscribeOptions, seq: int) -> None:
-        """Share the messages of a channel or pattern; the answer comes when the other nodes know it."""
+        """Join a shared subscription, and reply once the other nodes know about it."""
         if options != SubscribeOptions():
             raise errors.Unsupported("a subscription with a group takes no other options")
         self.groups.join(session, name)
@@ -212,7 +222,7 @@ class Channels:
         recovers: bool,
         prefix: str,
     ) -> None:  # fmt: skip
-        """A member from now on; the answer comes when the other nodes know it, and have said who is there."""
+        """Subscribe, and reply once the other nodes know about it and have reported their members."""
         channel = self.join(session, name, options, prefix)
         others: list[Others] = []
 
@@ -254,14 +264,14 @@ class Channels:
 
         if self._hub.elsewhere is not None:
             self.answering[session] = self.answering.get(session, 0) + 1
-            # Who knows that it is a member may tell others, and is reached from every node: also the second one, right
-            # behind the first. What is published to a channel with history comes to all nodes anyway.
+            # Once the client has the reply, publications from every node must reach it. That also applies to a second
+            # subscriber immediately after the first. Channels with history reach all nodes anyway.
             self._hub.elsewhere.when_told(partial(with_others, reply))
         else:
             with_others(reply)
 
     def join(self, session: Session, name: str, options: SubscribeOptions, prefix: str = "") -> Channel:
-        """Make ``session`` a member, or replace its options. ``prefix``: as in ``subscribe``."""
+        """Subscribe ``session``, or update its options, without checking permissions. Raises ``LimitExceeded``."""
         hub = self._hub
         realm = session.realm
         known = session.subscriptions.get(name)
@@ -321,7 +331,7 @@ class Channels:
         return channel
 
     def _change(self, session: Session, known: Subscription, options: SubscribeOptions, prefix: str) -> None:
-        """``session`` has subscribed to it again."""
+        """Update an existing subscription with new options."""
         if prefix not in known.prefixes:
             known.prefixes += (prefix,)
             if self._hub.watch is not None:
@@ -334,7 +344,7 @@ class Channels:
         self._presence.watch(known.channel, session, options.presence)
 
     def unsubscribe(self, session: Session, message: Message) -> None:
-        """Be a member no longer."""
+        """Handle an unsubscribe request."""
         own = self._hub.topics.get(message.name)
         if own is not None:
             own(session, False)
@@ -345,7 +355,7 @@ class Channels:
         self._hub.answer(session, message.seq)
 
     def revoke(self, session: Session, name: str, why: errors.RelayError, prefix: str = "") -> bool:
-        """End a subscription, and tell the client so; False: there was none."""
+        """End a subscription and notify the client. Return False if there was no such subscription."""
         if not (
             self._keeps_others(session, name, prefix) or self.part(session, name) or self.groups.part(session, name)
         ):
@@ -358,7 +368,7 @@ class Channels:
         return True
 
     def _keeps_others(self, session: Session, name: str, prefix: str) -> bool:
-        """Whether ``session`` gives up names with one beginning alone, and stays a member for others."""
+        """Remove ``prefix`` from a subscription that also has other prefixes. Return whether it was removed."""
         known = session.subscriptions.get(name)
         if known is None or len(known.prefixes) < 2 or prefix not in known.prefixes:
             return False
@@ -368,8 +378,7 @@ class Channels:
         return True
 
     def part(self, session: Session, name: str, away_s: float = 0.0) -> bool:
-        """End a membership; False when there was none. ``away_s``: how long the member has been away, see
-        ``Presence.left``."""
+        """Remove a subscription, or return False if there is none. See ``Presence.left`` for ``away_s``."""
         subscription = session.subscriptions.pop(name, None)
         if subscription is None:
             return False
@@ -399,9 +408,11 @@ class Channels:
 
 
 def check_info(info: Any, bytes_max: int) -> msgspec.Raw:
-    """``info`` as it is kept: as JSON, of which the objects would take up to 20 times as much memory.
+    """Encode a member's ``info`` as JSON for storage, since decoded objects take up to 20 times more memory.
 
-    Raises ``BadBody`` for what is no JSON, which MessagePack can carry, and ``LimitExceeded``.
+    Raises:
+        BadBody: If the value cannot be represented in JSON, which is possible with MessagePack clients.
+        LimitExceeded: If it is larger than ``bytes_max``.
     """
     try:
         written = msgspec.json.encode(info)

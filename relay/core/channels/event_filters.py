@@ -1,13 +1,13 @@
-"""Which of a channel's members get an event, where not all of them take all.
+"""Selects the receivers of an event when some subscriptions filter, throttle or postpone events.
 
-    plain           every event
-    recovering      none now: its ``Recovery`` keeps them until what was missed is sent
-    behind          those over an offset: the others came with the recovery already
-    tags            those that have them all
-    skip_own        those that the session has not published itself
-    max_rate        at most so many a second; with ``latest`` the newest of each conflation key waits for its turn
+    plain           receives every event
+    recovering      receives none yet; its ``Recovery`` buffers them until the missed events are sent
+    behind          receives events after an offset, because recovery already sent the earlier ones
+    tags            receives events that have all the given tags
+    skip_own        receives events that the session did not publish itself
+    max_rate        receives a limited number per second; with ``latest``, the newest per conflation key waits
 
-Channels whose members are all plain never come here: ``Realm.selective`` counts the others.
+``Realm.selective`` counts the subscriptions that are not plain. While it is zero, no filtering is done.
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ if TYPE_CHECKING:
     from relay.wire.handshake import SubscribeOptions
 
 BURST_S: Final = 0.1
-"""A subscription with ``max_rate`` may get the events of so long at once; finer than this the wheel cannot pace."""
+"""The burst allowed by ``max_rate``, in seconds' worth of events. The timer wheel cannot pace more finely."""
 EARLY: Final = 0.1
-"""So much of its turn an event may come early, as those of a publisher with just that rate do now and then."""
+"""The fraction of an interval by which an event may be early, to tolerate jitter from a publisher at the same rate."""
 WAIT_S_MAX: Final = 3600.0
-"""The turn of one with a tiny ``max_rate`` is looked at after this; the wait itself may be more than a number holds."""
+"""The longest timer for a rate-limited event. With a tiny ``max_rate``, the true wait could overflow."""
 
 
 def check_options(options: SubscribeOptions, tags_max: int) -> None:
-    """Raises ``BadBody`` or ``LimitExceeded`` for a selection that cannot be."""
+    """Validate the filter options. Raises ``BadBody`` or ``LimitExceeded``."""
     if options.latest and not options.max_rate:
         raise errors.BadBody("latest needs max_rate: it says when there is more than one event to choose from")
     if options.tags is not None and len(options.tags) > tags_max:
@@ -45,8 +45,8 @@ def check_options(options: SubscribeOptions, tags_max: int) -> None:
 
 
 def options_bytes(options: SubscribeOptions) -> int:
-    """What keeping ``options`` is taken to cost, beside the subscription itself."""
-    # Fast path: most say nothing that takes room.
+    """Estimate the memory that ``options`` uses in addition to the subscription itself."""
+    # Fast path: most subscriptions have no large options.
     if options.info is None and options.tags is None and options.since is None:
         return len(options.role)
     size = len(options.role)
@@ -60,13 +60,13 @@ def options_bytes(options: SubscribeOptions) -> int:
 
 
 def has_tags(event: Message, wanted: Iterable[tuple[str, str]]) -> bool:
-    """Whether the publication has all of ``wanted``."""
+    """Return whether the event has all the ``wanted`` tags."""
     tags = event.get(kinds.TAGS)
     return tags is not None and all(tags.get(key) == value for key, value in wanted)
 
 
 def is_from(event: Message, session: Session) -> bool:
-    """Whether ``session`` published it, or an earlier one of the same user and device."""
+    """Return whether the event was published by ``session`` or by another session of the same user and device."""
     sender = event.sender
     if sender is None:
         get = event.get
@@ -77,7 +77,7 @@ def is_from(event: Message, session: Session) -> bool:
 
 
 class EventFilter:
-    """What one subscription takes of the live events."""
+    """Applies one subscription's ``tags``, ``skip_own`` and ``max_rate`` options to live events."""
 
     __slots__ = (
         "_at", "_bytes", "_hub", "_latest", "_others", "_policy", "_rate", "_session", "_tags", "_timer", "_tokens",
@@ -103,7 +103,7 @@ class EventFilter:
         return max(1.0, self._rate * BURST_S)
 
     def takes(self, event: Message, policy: str | None) -> bool:
-        """Whether the subscriber gets ``event`` now."""
+        """Return whether to deliver ``event`` now. With ``latest``, an event over the rate is queued instead."""
         if (self._tags and not has_tags(event, self._tags)) or (self._others and is_from(event, self._session)):
             return False
         if not self._rate:
@@ -111,13 +111,13 @@ class EventFilter:
         if not self._waiting and self._token():
             return True
         if self._latest:
-            # The newest of a key takes the place of the one that waits; what waits longest goes first.
+            # A newer event replaces the queued one with the same key and keeps its position in the queue.
             limits = self._hub.config.history
             key = (event.name, event.get(kinds.CONFLATION_KEY, ""))
             before = self._waiting.get(key)
             more = kept_bytes(event) - (0 if before is None else kept_bytes(before))
             if self._session.waiting_bytes + more > limits.session_live_bytes_max:
-                # No room for all that the session's subscriptions keep: sooner than wished is better than never.
+                # The session's buffer is full. Exceeding the rate is better than losing the event.
                 if before is not None:
                     self._drop(key)
                 return True
@@ -132,12 +132,12 @@ class EventFilter:
         return False
 
     def flush(self) -> None:
-        """Deliver what waits for its turn."""
+        """Deliver all queued events immediately."""
         while self._waiting:
             self._hub.deliver_accepted(self._take_first(), (self._session,), None, self._policy)
 
     def stop(self) -> None:
-        """The subscription is over, or has other options."""
+        """Discard the queued events, because the subscription ended or its options changed."""
         self._waiting.clear()
         self._keep(-self._bytes)
         if self._timer is not None:
@@ -147,7 +147,7 @@ class EventFilter:
     def _token(self) -> bool:
         now = self._hub.clock.seconds()
         tokens = self._tokens + (now - self._at) * self._rate
-        # Up to a whole turn more is what the events, or the wheel, came late: without it ten a second would be seven.
+        # Keep up to one extra token to make up for late events and timers. Without it, 10 per second becomes 7.
         self._tokens = tokens if tokens < self._burst + 1.0 else self._burst
         self._at = now
         if self._tokens < 1.0 - EARLY:
@@ -183,7 +183,7 @@ class EventFilter:
 
 
 def reconsider(session: Session, subscription: Subscription) -> None:
-    """Something about ``subscription`` has changed: it is plain now, or it is not."""
+    """Add ``subscription`` to its channel's selective subscriptions, or remove it, to match its current state."""
     channel = subscription.channel
     special = subscription.recovery is not None or subscription.behind > 0 or subscription.selector is not None
     known = channel.selective is not None and session in channel.selective
@@ -201,7 +201,7 @@ def reconsider(session: Session, subscription: Subscription) -> None:
 
 
 def select(hub: Hub, session: Session, subscription: Subscription) -> None:
-    """Take the options of ``subscription`` for what is live."""
+    """Install the event filter that the subscription's options require, replacing any previous one."""
     options = subscription.options
     if subscription.selector is not None:
         subscription.selector.stop()
@@ -212,7 +212,7 @@ def select(hub: Hub, session: Session, subscription: Subscription) -> None:
 
 
 def forget(session: Session, subscription: Subscription) -> None:
-    """The subscription is over."""
+    """Stop the recovery and event filter of a subscription that has ended."""
     if subscription.recovery is not None:
         subscription.recovery.cancel()
     if subscription.selector is not None:
@@ -223,10 +223,10 @@ def forget(session: Session, subscription: Subscription) -> None:
 
 
 def receivers(realm: Realm, name: str) -> Iterable[Session]:
-    """The sessions that a publication to ``name`` goes to, each once, when all of them are plain."""
+    """Return the distinct sessions subscribed to ``name``, directly or by pattern, without applying filters."""
     channel = realm.channels.get(name)
     patterns = realm.patterns.match(name) if len(realm.patterns) else ()
-    # Fast path: nobody listens through a pattern.
+    # Fast path: no pattern matches.
     if not patterns:
         return () if channel is None else channel.members
     if channel is None and len(patterns) == 1:
@@ -240,7 +240,7 @@ def receivers(realm: Realm, name: str) -> Iterable[Session]:
 
 
 def choose(realm: Realm, event: Message, skip: Session | None, policy: str | None) -> Iterable[Session]:
-    """The sessions that ``event`` goes to now, each once; recoveries keep it for theirs."""
+    """Return the distinct sessions that should get ``event`` now, and offer it to any recoveries in progress."""
     name = event.name
     channel = realm.channels.get(name)
     sources = [] if channel is None else [channel]
@@ -271,7 +271,7 @@ def choose(realm: Realm, event: Message, skip: Session | None, policy: str | Non
             selector = subscription.selector
             if session not in wanted and (selector is None or selector.takes(event, policy)):
                 wanted[session] = None
-    # Also where another subscription of the session would take it: in order, and once.
+    # Recovery takes precedence over a session's other subscriptions, so that events arrive once and in order.
     for session, recovery in kept:
         wanted.pop(session, None)
         if recovery is not None and session is not skip:

@@ -1,15 +1,15 @@
-"""Publications of channels that keep history: stored first, then delivered and answered.
+"""Publishing to channels with history: each publication is stored, then delivered and acknowledged.
 
-    publish ─▶ Append ─┬─ memory:  stored before the method returns
-                       └─ durable: the appends of a turn as one batch ─▶ store ─▶ synced ─▶ done
-    done ─▶ event with offset and epoch ─▶ deliver ─▶ the publisher's answer          in the order of offsets
+    publish ─▶ HistoryAppend ─┬─ memory:  stored before the method returns
+                              └─ durable: one batch per reactor iteration ─▶ store ─▶ synced ─▶ done
+    done ─▶ event with offset and epoch ─▶ deliver ─▶ reply to the publisher          in offset order
 
-Promise: no event and no answer of a durable channel leaves before the store said that it is safe. A publication that
-was stored before under the same idempotency key is answered with that one's offset, and not delivered again. An
-error's ``outcome`` says whether the publication may be there all the same.
+On a durable channel, no event or reply is sent until the store has confirmed the write. A publication that repeats an
+idempotency key is answered with the original's offset and is not delivered again. An error's ``outcome`` indicates
+whether the publication may have been stored anyway.
 
-What is stored is the event as a frame of the binary form, without offset and epoch (``relay.interfaces.records``);
-``no_echo`` stays on it, so that a publisher does not get back from the history what it asked not to be sent.
+Events are stored as binary frames without offset and epoch (``relay.interfaces.records``). The ``no_echo`` flag is
+stored too, so that recovery does not return such events to their publisher.
 """
 
 from __future__ import annotations
@@ -42,16 +42,16 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.core.histories")
 
 TTL_MS_MAX: Final = 100 * 366 * 24 * 3600 * 1000
-"""A publication that lives longer than a century has no end; the sum with the time stays a number of 63 bits."""
+"""TTLs are capped at a century, so that the expiry time fits in 63 bits."""
 PLANS_MAX: Final = 10_000
-"""Channels whose limits are remembered; the memory is emptied when it is full."""
+"""The size of the per-channel policy cache. The cache is cleared when it is full."""
 
 
 _LOOKED_AT: Final = kinds.NO_ECHO | kinds.RETAINED
 
 
 class HistoryPolicy:
-    """How a channel's publications are kept: its rule, made ready."""
+    """How a channel's publications are stored, precomputed from its rule."""
 
     __slots__ = ("durable", "keep", "options", "retention", "rule", "shared", "store", "ttl_ms")
 
@@ -60,17 +60,17 @@ class HistoryPolicy:
         self.options = options
         self.store: IHistory | None = None
         self.keep: Callable[[str, Message, int, Retention], None] | None = None
-        """Its store's, when that takes events as they are, and nothing of the rule changes what is stored."""
+        """The store's fast append method, set if the store accepts events directly and the rule does not alter them."""
         self.durable = apart or options.kind != "memory"
-        """Stored later, and not delivered before."""
+        """Whether writes are asynchronous, so that delivery has to wait for them."""
         self.shared = False
-        """One history for all nodes: its store tells each of them what was stored (``HistoryManager.told``)."""
+        """Whether all nodes share one history. Its store then notifies each node through ``HistoryManager.told``."""
         self.retention = Retention(options.messages_max, options.bytes_max, int(options.age_s_max * 1000))
         self.ttl_ms = int(options.ttl_s * 1000)
 
 
 class PendingPublish:
-    """A durable publication under way: what is to be done when it is stored."""
+    """A durable publication in flight, with everything needed to deliver and acknowledge it once it is stored."""
 
     __slots__ = ("arrived", "deferred", "event", "message", "policy", "publisher", "shared", "size", "skip")
 
@@ -90,10 +90,21 @@ class PendingPublish:
 
 
 class HistoryManager:
-    """One per node. ``memory``, ``durable``, ``shared`` give the stores, which need not be opened before; None where
-    there is none. ``last_values`` are told of those that are publications here, and ``groups`` share what is published.
-    ``node``, ``start``: name the node and this start of it, for ``beginning``. ``apart``: the store in memory, too, is
-    another process's."""
+    """Stores and delivers publications on channels with history. There is one per node.
+
+    Args:
+        memory: Returns the in-memory store. Like ``durable`` and ``shared``, it is called on first use, and is None or
+            returns None if there is no such store.
+        durable: Returns the durable store.
+        node: This node's name, used by ``beginning``.
+        start: Identifies this run of the node, used by ``beginning``.
+        shared: Returns the Redis store.
+        apart: Whether the in-memory store is in another process, and so is asynchronous too.
+
+    Attributes:
+        last_values: The node's last values, including those of channels with history.
+        groups: The node's shared subscriptions.
+    """
 
     def __init__(
         self,
@@ -115,14 +126,14 @@ class HistoryManager:
         self._apart = apart
         self.waiting_bytes = 0
         self.batches = 0
-        """Batches of the durable store under way."""
+        """The number of batches being written to durable stores."""
         self._batches: dict[IHistory, list[HistoryAppend]] = {}
         self._plans: dict[str, HistoryPolicy] = {}
         self._skipped: dict[tuple[str, str], None] = {}
-        """Realm and name of channels whose members have missed something, until these are sent away."""
+        """The (realm, channel) pairs whose subscribers missed events and are about to be disconnected."""
 
     def plan(self, name: str) -> HistoryPolicy | None:
-        """How the channel ``name`` is kept; None: it is not. Raises ``BadName``."""
+        """Return the channel's history policy, or None if it has no history. Raises ``BadName``."""
         rule = self._hub.rule(name)
         plan = self._plans.get(name)
         if plan is None or plan.rule is not rule:
@@ -134,7 +145,7 @@ class HistoryManager:
         return plan
 
     def store(self, plan: HistoryPolicy) -> IHistory:
-        """Where it is kept. Raises ``Unavailable``."""
+        """Return the store for a policy, opening it if necessary. Raises ``Unavailable`` if there is none."""
         if plan.store is None:
             give = self._stores[plan.options.kind]
             store = None if give is None else give()
@@ -150,20 +161,26 @@ class HistoryManager:
         return plan.store
 
     def beginning(self, plan: HistoryPolicy, page: HistoryResult) -> str:
-        """The epoch that stands for "nothing was published yet": it ends with whatever may forget publications."""
+        """Return the epoch of an empty history. It changes whenever publications may have been lost."""
         beginning = self._beginnings[plan.options.kind]
         return f"{beginning}.{page.forgotten}" if page.forgotten else beginning
 
     # --- publishing -----------------------------------------------------------------------------------------------
 
     def kept(self, realm: str, rule: ChannelRule, event: Message, message: Message) -> bool:
-        """The fast path: store in passing what goes into memory and needs no look at; False: nothing was done, it is
-        for ``publish``. ``event`` has its place then, and is to be delivered. Raises ``Full``."""
+        """Try the fast path, which stores a plain event in memory and sets its offset.
+
+        Returns:
+            True if the event is stored and ready to deliver. False if nothing was done and ``publish`` must be used.
+
+        Raises:
+            Full: If the store is full.
+        """
         plan = self._plans.get(event.name)
         if (
             plan is None or plan.keep is None or plan.rule is not rule
             or message.fields is not None or message.flags & _LOOKED_AT
-            # What a hook or handler got wrong is refused now: later it would be in the way of who reads the history.
+            # Let ``publish`` reject a hook's or handler's malformed event now, before it can break history readers.
             or type(event.body) is not bytes or not 0 <= event.codec <= 0xFF
         ):  # fmt: skip
             return False
@@ -174,11 +191,20 @@ class HistoryManager:
         self, realm: str, rule: ChannelRule, event: Message, message: Message, publisher: Session | None,
         skip: Session | None, arrived: bool = False,
     ) -> int | Deferred[int]:  # fmt: skip
-        """Store, deliver and answer. ``event``: what members get, ``message``: what was asked; ``skip`` gets none.
-        ``arrived``: from another node, so the others have it, too.
+        """Store a publication, deliver it and reply to its publisher.
 
-        With a ``publisher`` the answer is its reply; the result counts where it is known at once, else it is 0.
-        Without one it is the sessions reached, a Deferred where the store has to write first. Raises ``RelayError``.
+        Args:
+            event: The event for subscribers.
+            message: The original request.
+            skip: A session that must not receive the event.
+            arrived: Whether it came from another node, and so must not be forwarded.
+
+        Returns:
+            The number of sessions reached. If the write is asynchronous, this is a Deferred when there is no
+            ``publisher``, and 0 when there is one.
+
+        Raises:
+            RelayError: If the publication is rejected.
         """
         plan = self._plans.get(message.name)
         if plan is None or plan.rule is not rule:
@@ -186,7 +212,7 @@ class HistoryManager:
             assert plan is not None
         store = plan.store or self.store(plan)
         if message.fields is not None and kinds.FILTERS in message.fields:
-            self._hub.plain(event)  # what cannot be undone must not be stored: nobody could be sent it later
+            self._hub.plain(event)  # never store an event whose filters cannot be undone for later readers
         append = self._append(realm, plan, event, message)
         if plan.durable:
             return self._later(plan, append, PendingPublish(event, message, publisher, skip, plan.rule.slow, arrived))
@@ -235,7 +261,7 @@ class HistoryManager:
             self._hub.on_stored(event)
         if append.retained:
             self.last_values.keep(append.realm, event, append.at_ms, append.expires_ms)
-        # By name: the realm may have gone and come again while the store was writing.
+        # Look the realm up by name, because it may have been recreated during the write.
         realm = self._hub.realms.get(append.realm)
         reached = 0
         if realm is not None:
@@ -254,7 +280,7 @@ class HistoryManager:
         arrived: bool,
         reached: int,
     ) -> None:
-        """Tell the other nodes, too, and the publisher what became of it."""
+        """Forward a stored publication to the other nodes and reply to its publisher."""
         answer = None
         if publisher is not None and message.seq:
             place: Fields = {kinds.OFFSET: append.offset, kinds.EPOCH: append.epoch}
@@ -290,7 +316,7 @@ class HistoryManager:
         return 0
 
     def gather(self, plan: HistoryPolicy, appends: Sequence[HistoryAppend], size: int) -> None:
-        """Hand these to the plan's store at the end of the turn; ``size``: of their frames."""
+        """Add ``appends``, whose frames total ``size`` bytes, to the batch for this reactor iteration."""
         assert plan.store is not None
         self.waiting_bytes += size
         if not self._batches:
@@ -298,7 +324,7 @@ class HistoryManager:
         self._batches.setdefault(plan.store, []).extend(appends)
 
     def submit(self) -> None:
-        """Hand over what this turn has gathered; the node's stop calls it, too."""
+        """Submit the collected batches to their stores. This is also called at shutdown."""
         batches, self._batches = self._batches, {}
         for store, batch in batches.items():
             self.batches += 1
@@ -309,7 +335,7 @@ class HistoryManager:
         for place, append in enumerate(batch):
             context, count = append.context, 1
             if context is None:
-                continue  # the first of its series has spoken for it
+                continue  # handled with the first append of its PublishBatch
             self.waiting_bytes -= context.size
             try:
                 if type(context) is PendingPublish:
@@ -317,13 +343,13 @@ class HistoryManager:
                 else:
                     count = len(context.seqs)
                     context.finish(self, batch[place : place + count])
-            except Exception:  # noqa: BLE001 - our mistake: one publication or series fails, those behind it go on
+            except Exception:  # noqa: BLE001 - a bug in one delivery must not block the publications after it
                 log.failure("delivering a publication to {name} has failed", name=append.channel)
             if context.publisher is not None:
                 self._behind.end(context.publisher, count)
 
     def finish(self, append: HistoryAppend, publishing: PendingPublish) -> None:
-        """Deliver and answer what the store is done with."""
+        """Deliver and acknowledge a publication that the store has written, or report its error."""
         publisher, deferred = publishing.publisher, publishing.deferred
         if append.error is not None:
             if deferred is not None:
@@ -346,8 +372,11 @@ class HistoryManager:
         self._answer(append, publishing.event, publishing.message, publisher, publishing.arrived or shared, reached)
 
     def told(self, name: str, channel: str, epoch: str, publication: Publication) -> bool:
-        """A shared history has a publication, of whatever node, in the realm ``name``: deliver it here. False: the
-        channel has no member here, and keeps no last value."""
+        """Deliver a publication from a shared history to the local subscribers in the realm ``name``.
+
+        Returns:
+            False if the channel has no local subscribers and no last value.
+        """
         realm = self._hub.realms.get(name)
         rule = self._hub.rule(channel)
         history = rule.history
@@ -361,7 +390,7 @@ class HistoryManager:
         if realm is None:
             return True
         if (name, channel) in self._skipped:
-            return True  # else who comes back would ask for what is behind this one
+            return True  # delivering it would make clients recover from after the gap
         if not rule.timestamp and event.fields is not None:
             event.fields.pop(kinds.ACCEPTED_AT, None)
         skip = self._hub.sessions.get(event.get(kinds.FROM_SESSION, "")) if event.flags & kinds.NO_ECHO else None
@@ -370,15 +399,17 @@ class HistoryManager:
         return True
 
     def skipped(self, has: Callable[[str, str], bool], kind: str = "durable") -> None:
-        """Shared histories have publications that ``told`` has not heard of, as this node was away or far behind;
-        ``has`` says which, by realm and channel. Their members come back and recover them."""
+        """Disconnect the subscribers of shared histories for which this node missed publications, so that they recover.
+
+        This happens when the node was disconnected or lagging. ``has(realm, channel)`` selects the affected channels.
+        """
         for name, realm in self._hub.realms.items():
             for channel in realm.channels.values():
                 history = None if channel.pattern else self._hub.rule(channel.name).history
                 if history is not None and history.kind == kind and has(name, channel.name):
                     self._skipped[name, channel.name] = None
         if self._skipped:
-            self._hub.clock.callLater(0, self._send_away)  # not while the others' state is taken over
+            self._hub.clock.callLater(0, self._send_away)  # not in the middle of installing a snapshot
 
     def _send_away(self) -> None:
         skipped, self._skipped = self._skipped, {}
@@ -390,11 +421,11 @@ class HistoryManager:
 
 
 def _nothing(batch: Sequence[HistoryAppend]) -> None:
-    """A store in memory fills the batch in; there is nothing to be told."""
+    """Ignore the completion callback, because an in-memory store fills in its results synchronously."""
 
 
 def event_of(publication: Publication, epoch: str, now_ms: int) -> Message:
-    """A stored publication as the event that its receiver gets now: what is left of ``ttl_ms``, and when it came."""
+    """Convert a stored publication to an event, with its position, acceptance time and remaining TTL."""
     event = decode_frame(publication.frame)
     fields: Fields = {} if event.fields is None else event.fields
     fields[kinds.OFFSET] = publication.offset
@@ -407,5 +438,5 @@ def event_of(publication: Publication, epoch: str, now_ms: int) -> Message:
 
 
 def is_own(event: Message, session: Session) -> bool:
-    """Whether ``session`` published ``event`` itself and asked not to be sent it."""
+    """Return whether ``session`` published ``event`` with ``no_echo``."""
     return bool(event.flags & kinds.NO_ECHO) and event.get(kinds.FROM_SESSION) == session.id

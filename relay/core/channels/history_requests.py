@@ -1,11 +1,11 @@
-"""``history``: a page of a channel's publications, on request.
+"""Handles ``history`` requests, which read one page of a channel's publications.
 
     history {after, before, since_time, limit, backwards, epoch, tags}
     ◀ reply more   one per publication: its body, codec and fields, with ``offset``, ``epoch``, ``accepted_at``
-    ◀ reply        {epoch, first, last, next}; ``next`` ≠ 0: ask again with it as ``after`` (backwards: ``before``)
+    ◀ reply        {epoch, first, last, next}; pass a non-zero ``next`` as ``after`` (backwards: ``before``)
 
-One request is one page, at most ``history.page_messages_max`` and ``page_bytes_max``: whoever wants more asks again, so
-that neither the node nor a slow reader has more than a page at once. Whoever may subscribe to a channel may read it.
+A page is limited by ``history.page_messages_max`` and ``page_bytes_max``. Pagination keeps both the node and a slow
+reader from buffering more than one page. Reading a history requires permission to subscribe to the channel.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 class HistoryRequestHandler:
-    """The router's part for history."""
+    """Handles ``history`` requests for the router."""
 
     def __init__(self, hub: Hub, histories: HistoryManager, turns: RecoveryLimiter) -> None:
         self._hub = hub
@@ -42,7 +42,7 @@ class HistoryRequestHandler:
         self._under_way: dict[Session, int] = {}
 
     def history(self, session: Session, message: Message) -> None:
-        """Answer one request."""
+        """Validate a request, and read and send its page once a read slot is free."""
         options = read(message, HistoryOptions)
         name = message.name
         if not message.seq:
@@ -103,7 +103,7 @@ class HistoryRequestHandler:
         page: HistoryResult,
     ) -> None:
         end = HistoryEnd(page.epoch, page.first, page.last)
-        # Positions of another epoch mean nothing in this one: nothing but the ends is told.
+        # Offsets from another epoch are meaningless, so in that case send only the history's bounds.
         known = ("", page.epoch, self._histories.beginning(plan, page)) if not options.after else ("", page.epoch)
         if options.epoch in known:
             tags = tuple((options.tags or {}).items())
@@ -114,10 +114,10 @@ class HistoryRequestHandler:
                     continue
                 event.kind, event.seq = kinds.REPLY, seq
                 event.flags |= kinds.MORE
-                # What cannot be undone could when it was stored; the limits have changed since.
+                # Unwrapping can fail only if the limits were lowered after the event was stored.
                 with contextlib.suppress(errors.FilterError):
                     event = self._hub.fit(event, session)
-                # Nor has every protocol a form for what others have published.
+                # Skip events that the session's protocol cannot encode.
                 with contextlib.suppress(errors.BadBody, errors.BadName):
                     session.send(event, ahead=True)
             end = msgspec.structs.replace(end, next=next_of(wanted, page))
@@ -125,7 +125,7 @@ class HistoryRequestHandler:
 
 
 def next_of(wanted: HistoryQuery, page: HistoryResult) -> int:
-    """Where the next page begins; 0 when there is none."""
+    """Return the cursor for the next page, or 0 if this is the last one."""
     if not page.publications:
         return 0
     last = page.publications[-1].offset

@@ -1,11 +1,11 @@
-"""Last values on their way to who asked for them, by subscribing or by a request.
+"""Sends last values (retained messages) to new subscribers and in response to ``last_values`` requests.
 
-    subscribe {retained}       ◀ reply, then an event with the flag ``retained`` for each value, then what is live
-    last_values {after, limit} ◀ reply more   one per value, in the order of the names: its ``name``, body and fields
-                               ◀ reply        {next}; not '': ask again with it as ``after``
+    subscribe {retained}       ◀ reply, then an event with the flag ``retained`` for each value, then live events
+    last_values {after, limit} ◀ reply more   one per value, sorted by name: its ``name``, body and fields
+                               ◀ reply        {next}; if not empty, pass it as ``after`` to get the next page
 
-Whoever may subscribe to a channel or pattern may read its last values. No more than a page is sent before the peer has
-taken it.
+Reading last values requires permission to subscribe to the channel or pattern. Each page is sent only after the peer
+has consumed the previous one.
 """
 
 from __future__ import annotations
@@ -32,12 +32,14 @@ if TYPE_CHECKING:
     from relay.wire.message import Message
 
 LISTED_S: Final = 10.0
-"""So long the next pages have the names that there were for the first."""
+"""How long the sorted list of names from the first page is reused for later pages."""
 
 
 class LastValueReplay:
-    """To one subscription, page by page; ``begin`` once its reply is sent. It is a member since this was made: what has
-    changed since then came live, or was not for it."""
+    """Sends last values to a new subscription, page by page. Call ``begin`` after sending the subscribe reply.
+
+    The subscription is already live when this is created, so values that change afterwards are skipped.
+    """
 
     def __init__(
         self, hub: Hub, turns: RecoveryLimiter, table: LastValueCache, session: Session, subscription: Subscription
@@ -53,7 +55,7 @@ class LastValueReplay:
         self._values.reverse()
 
     def begin(self) -> None:
-        """Send them, at once when the peer has room."""
+        """Send the next page as soon as the peer can accept it."""
         if self._values:
             self._turns.take_for(self._session, self._page, FIRST_BYTES)
 
@@ -62,7 +64,7 @@ class LastValueReplay:
         left = self._hub.config.history.page_bytes_max
         now_ms = int(self._hub.wall() * 1000)
         tags = tuple((self._options.tags or {}).items())
-        # Subscribed anew with other options: that one sends them.
+        # If the client has resubscribed with other options, the new subscription sends the values.
         wanted = not session.ended and session.subscriptions.get(name) is self._subscription
         if not wanted or self._subscription.options is not self._options:
             self._values.clear()
@@ -80,7 +82,7 @@ class LastValueReplay:
 
 
 class LastValueRequestHandler:
-    """The router's part for last_values."""
+    """Handles ``last_values`` requests for the router."""
 
     def __init__(self, hub: Hub, turns: RecoveryLimiter, table: LastValueCache) -> None:
         self._hub = hub
@@ -91,7 +93,7 @@ class LastValueRequestHandler:
         self._names_until = 0.0
 
     def ask(self, session: Session, message: Message) -> None:
-        """Answer one request."""
+        """Validate a request, and send its page once a read slot is free."""
         options = read(message, LastValuesOptions)
         name = message.name
         if not message.seq:
@@ -136,7 +138,8 @@ class LastValueRequestHandler:
         return answer
 
     def _listed(self, realm: str, pattern: str, after: str) -> list[str]:
-        """The names in order. Those of the page before serve the next one, too: a million take a second to sort."""
+        """Return the matching names, sorted. They are cached between pages, because sorting a million takes a second.
+        """
         now = self._hub.clock.seconds()
         if not after or not self._names or self._names_of != (realm, pattern) or now >= self._names_until:
             self._names = sorted([each.name for each in self._table.find(realm, pattern)])
@@ -146,13 +149,13 @@ class LastValueRequestHandler:
 
 
 def _is_for(event: Message, session: Session) -> bool:
-    """Whether the publisher let ``session`` have it."""
+    """Return whether ``session`` is in the event's audience."""
     audience = event.get(kinds.AUDIENCE)
     return audience is None or audience(session)
 
 
 def _send(hub: Hub, session: Session, event: Message) -> None:
-    # What cannot be undone could when it was published; the limits have changed since.
+    # Unwrapping can fail only if the limits were lowered after the event was published.
     with contextlib.suppress(errors.FilterError):
         event = hub.fit(event, session)
     session.send(event, ahead=True)

@@ -1,15 +1,17 @@
-"""The last value of each channel, apart from histories: a table in memory, and its copy on the disk.
+"""Stores each channel's last value (retained message) in an in-memory table with a copy on disk.
 
-    publish with the flag retained ─┬▶ table ─▶ who subscribes and asks for last values, by name or by pattern
-                                    └▶ unwritten ─(the end of the turn, if somebody waits, else WRITE_S)─▶ store
+    publish with the flag retained ─┬▶ table ─▶ subscribers and requests, by name or pattern
+                                    └▶ unwritten ─▶ store
 
-- A publication without a body takes the last value away.
-- The table also has the last values of channels with history, so that patterns find them. These belong to their
-  history: it stores them, and this table neither refuses nor writes them.
-- Every change has a number. Who subscribes is a member first and then gets the values that have not changed since:
-  what has changed came live. So nothing is missing, nothing comes twice, and the table need not stand still while a
-  slow reader takes a million values.
-- A value for chosen receivers stays in memory: nobody could tell later whom it was for.
+A value is written at the end of the reactor iteration if its publisher is waiting for a reply, and otherwise within
+``WRITE_S``. Publishing an empty body deletes the last value. A value with a restricted audience stays in memory,
+because the audience cannot be stored.
+
+The table also holds the last values of channels with history, so that patterns find them. Their history stores them;
+the table does not write them or reject their publication.
+
+Every change is numbered. A new subscriber first goes live, and then receives the values that have not changed since.
+Nothing is missed or duplicated, and the table can keep changing while a slow reader consumes a million values.
 """
 
 from __future__ import annotations
@@ -42,19 +44,19 @@ if TYPE_CHECKING:
 log = Logger()
 
 WRITE_S: Final = 1.0
-"""What nobody waits for is written after this: of a channel that changes all the time only the newest."""
+"""The write delay when no publisher is waiting. Only the newest value of a busy channel gets written."""
 VALUE_BYTES: Final = 384
-"""What a value is taken to cost beside its message and its name."""
+"""The estimated memory cost of an entry, excluding its message and name."""
 SWEPT_MAX: Final = 10_000
-"""Values that are taken away in one step because they have expired."""
+"""The maximum number of expired values removed by one sweep."""
 ENDS_SPARE: Final = 1000
-"""So many ends, and one for each value, may be kept of values that have changed since."""
+"""How far the expiry heap may outgrow the number of values before its obsolete entries are purged."""
 TTL_MS_MAX: Final = 100 * 366 * 24 * 3600 * 1000
-"""Who lives longer than a century has no end; the sum with the time stays a number of 63 bits."""
+"""TTLs are capped at a century, so that the expiry time fits in 63 bits."""
 
 
 class LastValueEntry:
-    """One channel's. ``event`` is None when it was taken away; ``number``: of the change that it is from."""
+    """One channel's last value. ``event`` is None once it is deleted, and ``number`` identifies its latest change."""
 
     __slots__ = ("at_ms", "event", "expires_ms", "name", "number", "realm", "size")
 
@@ -69,14 +71,14 @@ class LastValueEntry:
 
 
 class LastValueCache:
-    """One per node. ``store``: their copy on the disk; None: they are lost with the process."""
+    """A node's table of last values. ``store`` persists them; if it is None, they are lost on restart."""
 
     def __init__(self, hub: Hub, behind: FrameSequencer) -> None:
         self._hub = hub
         self._behind = behind
         self._realms: dict[str, NameTable[LastValueEntry]] = {}
         self._ends: list[tuple[int, int, LastValueEntry]] = []
-        """A heap: when a value expires, and of which change it was."""
+        """A heap of (expiry time, change number, entry)."""
         self._unwritten: dict[tuple[str, str], LastValue] = {}
         self._waiting: list[Callable[[errors.RelayError | None], None]] = []
         self._due = False
@@ -84,19 +86,23 @@ class LastValueCache:
         self.store: ILastValues | None = None
         self._shared_bytes_max = 0
         self.changes = 0
-        """How many there were."""
+        """The number of changes so far."""
         self.count = 0
         self.bytes = 0
 
     def wanted(self, rule: ChannelRule, message: Message) -> bool:
-        """Whether the publication ``message`` is a last value for this table."""
+        """Return whether ``message`` sets a last value on a channel without history."""
         return rule.history is None and (rule.retained or bool(message.flags & kinds.RETAINED))
 
     # --- changes --------------------------------------------------------------------------------------------------
 
     def publish(self, realm: str, event: Message, arrived: bool = False) -> None:
-        """``event``, of a channel without history, is its channel's last value from now on. Raises ``Full``, unless it
-        ``arrived`` from another node, and ``BadBody``, ``FilterError`` for what nobody could be sent later."""
+        """Make ``event`` the last value of its channel, which must not have a history.
+
+        Raises:
+            Full, LimitExceeded: If it does not fit, unless it ``arrived`` from another node.
+            BadBody, FilterError: If it could not be sent to subscribers later.
+        """
         now_ms = int(self._hub.wall() * 1000)
         if event.get(kinds.FILTERS) is not None:
             self._hub.plain(event)
@@ -123,7 +129,7 @@ class LastValueCache:
             self._write(LastValue(realm, event.name, frame, now_ms, expires_ms if frame else 0))
 
     def keep(self, realm: str, event: Message, at_ms: int, expires_ms: int) -> None:
-        """``event`` is its channel's last value already, where it is stored: be it here, too, or have none."""
+        """Cache a last value that is stored elsewhere. If it does not fit, remove the channel's outdated value."""
         refused = self._set(realm, event, at_ms, expires_ms) if event.body else ""
         if refused and self._seldom.due("full") is not None:
             log.warn("this node cannot keep a last value that others have: {refused}", refused=refused)
@@ -131,24 +137,28 @@ class LastValueCache:
             self._remove(realm, event.name)
 
     def load(self, store: ILastValues, shared_bytes_max: int = 0) -> None:
-        """Begin with what ``store`` has, and keep it there; the clients come later. ``shared_bytes_max``: other nodes
-        have it, too, each writes what its own clients publish, and no value may be longer."""
+        """Load the values in ``store`` and use it from now on. Call this before accepting clients.
+
+        Args:
+            shared_bytes_max: If non-zero, the store is shared by a cluster and this is its size limit for a value. Each
+                node then writes only the values that its own clients publish.
+        """
         self.store, self._shared_bytes_max = store, shared_bytes_max
         now_ms = int(self._hub.wall() * 1000)
         for each in store.take():
             self.take(each, now_ms)
 
     def hand_over(self, value: LastValue) -> None:
-        """Another store had ``value``: have it here and in this one's, unless there is another."""
+        """Import ``value`` from another store, unless its channel already has a last value."""
         if self.get(value.realm, value.channel) is None:
             self.take(value, int(self._hub.wall() * 1000))
             if self.get(value.realm, value.channel) is not None:
                 self._write(value)
 
     def take(self, value: LastValue, now_ms: int) -> None:
-        """``value`` is stored: have it here, too."""
+        """Load a stored value or deletion into the table."""
         history = self._hub.rule(value.channel).history
-        # The rule may have changed since: what counts is where the channel's last value is kept now.
+        # Ignore the value if the channel's rule has changed and its last value is now stored elsewhere.
         if (history is not None) != (value.epoch != "") or (history is not None and history.kind != "durable"):
             return
         if not value.frame:
@@ -162,7 +172,7 @@ class LastValueCache:
             self._write(LastValue(value.realm, value.channel, b"", now_ms, value.expires_ms))
 
     def _set(self, realm: str, event: Message, at_ms: int, expires_ms: int) -> str:
-        """Why there is no room for it, as a sentence; '' when it is there."""
+        """Put a value in the table. Return "" on success, or an error message if it does not fit."""
         name = event.name
         table = self._realms.get(realm)
         value = None if table is None else table.get(name)
@@ -213,7 +223,7 @@ class LastValueCache:
             del self._realms[realm]
 
     def sweep(self) -> None:
-        """Take away what has expired; the node calls it once a second."""
+        """Remove expired values. The node calls this once a second."""
         now_ms = int(self._hub.wall() * 1000)
         ends = self._ends
         for _ in range(SWEPT_MAX):
@@ -225,11 +235,11 @@ class LastValueCache:
             stored = self.store is not None and value.event.get(kinds.EPOCH) is None
             self._remove(value.realm, value.name)
             if stored:
-                # What was not written yet had taken the place of another, which may not have expired.
+                # If this value was never written, the store has an older one that may not have expired.
                 expires_ms = 0 if (value.realm, value.name) in self._unwritten else value.expires_ms
                 self._write(LastValue(value.realm, value.name, b"", now_ms, expires_ms))
 
-    # --- the copy on the disk -------------------------------------------------------------------------------------
+    # --- persistence ----------------------------------------------------------------------------------------------
 
     def _write(self, value: LastValue) -> None:
         self._unwritten[value.realm, value.channel] = value
@@ -242,7 +252,7 @@ class LastValueCache:
         self.submit()
 
     def submit(self) -> None:
-        """Hand over what is not written yet; the node's stop calls it, too."""
+        """Write the pending changes to the store. This is also called at shutdown."""
         if self.store is None or not self._unwritten:
             return
         batch, self._unwritten = list(self._unwritten.values()), {}
@@ -257,7 +267,7 @@ class LastValueCache:
         self.store.keep(batch, done)
 
     def when_stored(self, session: Session, message: Message, answer: Done) -> Done:
-        """``answer``, for who waits until the value just published is on the disk, too."""
+        """Wrap ``answer`` so that it also waits until the value just published is on disk."""
         heard: list[DeliveryTally] = []
         stored: list[errors.RelayError | None] = []
 
@@ -268,7 +278,7 @@ class LastValueCache:
             if error is None:
                 answer(heard[0])
             else:
-                # The members have it, and who subscribes now gets it.
+                # The value was delivered and is in memory, so the outcome is not a clean failure.
                 self._hub.refuse(session, message, type(error)(str(error), outcome="unknown"))
 
         def told(error: errors.RelayError | None) -> None:
@@ -289,17 +299,17 @@ class LastValueCache:
     # --- look-ups -------------------------------------------------------------------------------------------------
 
     def find(self, realm: str, pattern: str) -> list[LastValueEntry]:
-        """Those of a channel or pattern, in no order. They go on changing: see ``event_of``."""
+        """Return the entries that match a name or pattern, unordered. They are live, so read them with ``event_of``."""
         table = self._realms.get(realm)
         return [] if table is None else table.find(pattern)
 
     def get(self, realm: str, name: str) -> LastValueEntry | None:
-        """That of one channel."""
+        """Return a channel's entry, or None."""
         table = self._realms.get(realm)
         return None if table is None else table.get(name)
 
     def records(self) -> Iterator[LastValue]:
-        """All of them, as a store has them."""
+        """Yield every storable value as a store record."""
         for realm, table in self._realms.items():
             for value in table.find("**"):
                 event = value.event
@@ -310,7 +320,7 @@ class LastValueCache:
                     )  # fmt: skip
 
     def event_of(self, value: LastValueEntry, now_ms: int, asked_by: str = "") -> Message | None:
-        """What a receiver gets of ``value`` now; None when there is nothing any more."""
+        """Build the event for an entry's current value, or return None if it was deleted or has expired."""
         event = value.event
         if event is None or 0 < value.expires_ms <= now_ms:
             return None

@@ -1,7 +1,7 @@
-"""Users as members of channels: all their sessions, present and future, until it is taken back.
+"""User-level subscriptions, which apply to all of a user's current and future sessions until they are removed.
 
-Made by code in the node (``INode.subscribe_user``), kept while the node runs, bounded by ``limits.memberships_max``. In
-a cluster all nodes have them, as long as it exists (``Hub.shared``).
+They are created by ``INode.subscribe_user``, held in memory and limited by ``limits.memberships_max``. In a cluster
+they are replicated to all nodes through ``Hub.shared`` and last as long as the cluster does.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Memberships:
-    """One per node. ``len`` is the number of memberships."""
+    """A node's user-level subscriptions. Its length is their total number."""
 
     def __init__(self, hub: Hub, channels: Channels) -> None:
         self._hub = hub
@@ -32,15 +32,15 @@ class Memberships:
         return self._count
 
     def of(self, session: Session) -> dict[str, str]:
-        """The channels of a session's user, with the role in each."""
+        """Return the channels of the session's user, with the role in each."""
         return self.kept(session.realm.name, session.user)
 
     def kept(self, realm: str, user: str) -> dict[str, str]:
-        """The channels of a user, with the role in each."""
+        """Return a user's channels, with the role in each."""
         return self._kept.get((realm, user), {})
 
     def join(self, realm: str, user: str, channel: str, role: str) -> None:
-        """Make a user a member of a channel or pattern. Raises ``BadName``, ``LimitExceeded``."""
+        """Subscribe a user to a channel or pattern. Raises ``BadName`` or ``LimitExceeded``."""
         check_pattern(channel)
         channels = self._kept.get((realm, user), {})
         if channel not in channels:
@@ -56,7 +56,7 @@ class Memberships:
                 session.peer.machine.joined(channel)
 
     def part(self, realm: str, user: str, channel: str) -> bool:
-        """End a user's membership; False when there was none."""
+        """Unsubscribe a user. Return False if the user was not subscribed."""
         channels = self._kept.get((realm, user), {})
         if channels.pop(channel, None) is None:
             return False

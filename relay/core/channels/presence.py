@@ -1,17 +1,17 @@
-"""Who is in a channel, and which clients are notified.
+"""Channel presence: member lists, and events when members join or leave.
 
-Members are the sessions that subscribed to the channel by its name; who subscribed to a pattern receives what is
-published, and with ``presence`` is told who comes and goes, but is no member of the channels that match.
+A channel's members are the sessions that subscribed to it by name. A pattern subscriber is not a member of the matching
+channels. Any subscriber that sets the ``presence`` option is a watcher and receives these events:
 
-    joined, left       to watchers of the channel and of the patterns that match it, but the member itself
-    occupied, vacated  the first member came, the last is gone: to watchers of patterns (who watches the channel by its
-                       name is a member of it)
+    joined, left       sent to watchers of the channel and of matching patterns, except the member itself
+    occupied, vacated  the first member joined or the last one left; sent to pattern watchers only, since a
+                       watcher of the channel is itself a member
 
-A member that is back within the channel's grace (``grace``) has never been away: what a watcher was told, added to the
-list it got, is always the list that it would get now.
+A member that returns within the grace period (``presence_grace``) is treated as never having left. Applying the events
+to the initial member list always gives the current list.
 
-In a cluster the members are those of all nodes. Each node tells its own watchers: of ``joined`` and ``left`` it hears
-from the member's node, that the first one came or the last is gone it finds out by itself (``IElsewhere.occupied``).
+In a cluster, the members of all nodes count, and each node notifies its own watchers. ``joined`` and ``left`` come from
+the member's node, while each node detects ``occupied`` and ``vacated`` itself (``IRemoteNodes.occupied``).
 """
 
 from __future__ import annotations
@@ -37,23 +37,23 @@ if TYPE_CHECKING:
     from relay.interfaces import IPresence
 
 Others = Callable[[], Sequence[Members]]
-"""Gives the members on other nodes, as they are when it is called."""
+"""Returns the current members on other nodes."""
 SILENT = ChannelRule(pattern="**", presence=False)
-"""Of relay's own names."""
+"""The rule for relay's built-in ``$`` channels, which have no presence."""
 
 
 class Presence:
-    """The router's part for presence; ``Channels`` says who comes and goes."""
+    """Answers presence requests and notifies watchers. ``Channels`` reports joins and leaves to it."""
 
     def __init__(self, hub: Hub, seen: IPresence | None = None) -> None:
         self._hub = hub
         self.absences = PresenceGrace(hub.wheel, self._gone)
         self.users = UserPresenceTracker(hub, seen)
 
-    # --- asked ----------------------------------------------------------------------------------------------------
+    # --- requests -------------------------------------------------------------------------------------------------
 
     def ask(self, session: Session, message: Message) -> None:
-        """Who is in a channel; or whether a user is here."""
+        """Handle a request for a channel's members or a user's online status."""
         user = message.get(kinds.USER)
         if user is not None:
             self.users.check(session, user)
@@ -75,8 +75,13 @@ class Presence:
     def ask_others(
         self, realm: Realm, name: str, listed: bool, done: Callable[[Others, int], object], watch: bool = False
     ) -> None:
-        """``done(others, unsure)`` when the other nodes have said who is there; ``unsure``: how many did not.
-        ``watch``: for who is told of the changes."""
+        """Query the other nodes for a channel's members.
+
+        Args:
+            listed: Whether to fetch the members or only count them.
+            done: Called with the result and the number of nodes that did not respond.
+            watch: Whether the query is for a watcher, which also receives later changes.
+        """
         elsewhere = self._hub.elsewhere
         limit = self._hub.config.limits.presence_list_max if listed else 0
         question = PresenceQuery(MEMBERS, realm.name, name, limit, watch)
@@ -84,8 +89,8 @@ class Presence:
             done(tuple, 0)
 
     def members(self, realm: Realm, name: str, listed: bool = True, others: Sequence[Members] = ()) -> Members:
-        """How many there are here and among ``others``, and the first ``presence_list_max`` of them, as far as one
-        answer holds them."""
+        """Count the members here and in ``others``. If ``listed``, list up to ``presence_list_max`` that fit a frame.
+        """
         channel = realm.channels.get(name)
         count = self.absences.count(realm.name, name) + sum(each.count for each in others)
         if channel is not None:
@@ -107,7 +112,7 @@ class Presence:
         return Members(count, tuple(found))
 
     def watch(self, channel: Channel, session: Session, wanted: bool) -> None:
-        """Whether ``session`` is to be told who comes and goes."""
+        """Start or stop sending the channel's presence events to ``session``."""
         elsewhere = self._hub.elsewhere
         if wanted:
             if channel.watchers is None:
@@ -122,10 +127,10 @@ class Presence:
                 if elsewhere is not None:
                     elsewhere.watched(session.realm.name, channel.name, False)
 
-    # --- who comes and goes ---------------------------------------------------------------------------------------
+    # --- joins and leaves -----------------------------------------------------------------------------------------
 
     def joined(self, session: Session, subscription: Subscription) -> None:
-        """A session is a member from now on; it is in the channel's table."""
+        """Announce a new member, which must already be in the channel's table."""
         if session.asleep:
             return
         channel = subscription.channel
@@ -139,16 +144,20 @@ class Presence:
                 subscription.id = absence.member.key
                 subscription.since = absence.member.since
                 return
-        # Fast path: nobody is to be told.
+        # Fast path: there are no watchers.
         if self._unseen(channel, session.realm) or not self._rule(name).presence:
             return
-        # Not after one who was awaited, and is gone now that its session speaks for another: that left no gap.
+        # The channel was never empty if a member was in its grace period, even one whose session was since rebound.
         if len(channel.members) - channel.asleep == 1 and not awaited:
             self.occupied(realm, name)
         self._tell(kinds.JOINED, name, session, member_of(session, subscription), session.sender)
 
     def left(self, session: Session, subscription: Subscription, away_s: float) -> None:
-        """A session is a member no longer, and was away for ``away_s`` already; infinity: it will not be back."""
+        """Announce that a member left, after any grace period.
+
+        Args:
+            away_s: How long it has already been disconnected, or infinity if it will not return.
+        """
         if session.asleep:
             return
         name = subscription.channel.name
@@ -164,7 +173,7 @@ class Presence:
             self.tell_left(name, session, member_of(session, subscription), session.sender)
 
     def sleeps(self, session: Session, away_s: float) -> None:
-        """A session that goes on waiting for its client has left its channels, but for their messages."""
+        """Remove a long-disconnected session from presence. It stays subscribed and keeps buffering messages."""
         there = [each for each in session.subscriptions.values() if not each.channel.pattern]
         for each in there:
             each.channel.asleep += 1
@@ -175,7 +184,7 @@ class Presence:
             self.users.went(session.realm, session.user)
 
     def wakes(self, session: Session) -> None:
-        """Its client is back."""
+        """Restore the presence of a session whose client has returned."""
         session.asleep = False
         for each in session.subscriptions.values():
             if not each.channel.pattern:
@@ -186,8 +195,12 @@ class Presence:
             self.users.came(session.realm, session.user)
 
     def bound(self, session: Session, before: list[tuple[Subscription, Member]], sender: Sender) -> None:
-        """A session speaks for another user: in its channels the one has left, the other joined. ``before``: what
-        ``told`` gave; ``sender``: who it was."""
+        """Announce a change of user as the old user leaving and the new one joining.
+
+        Args:
+            before: The result of ``told`` before the change.
+            sender: The session's previous sender.
+        """
         for subscription, member in before:
             name = subscription.channel.name
             self._tell(kinds.LEFT, name, session, member, sender)
@@ -195,7 +208,7 @@ class Presence:
             self._tell(kinds.JOINED, name, session, member_of(session, subscription), session.sender)
 
     def told(self, session: Session) -> list[tuple[Subscription, Member]]:
-        """A session's memberships, as watchers know them."""
+        """Return the session's memberships as watchers currently see them."""
         return [
             (each, member_of(session, each))
             for each in session.subscriptions.values()
@@ -203,19 +216,19 @@ class Presence:
         ]
 
     def occupied(self, realm: str, name: str) -> None:
-        """The first member of a channel came to this node."""
+        """Handle a channel gaining its first member on this node."""
         if self._hub.elsewhere is None or self._hub.elsewhere.occupied(realm, name, True):
             self.tell_occupancy(realm, name, True)
 
     def vacated(self, realm: str, name: str) -> None:
-        """The last member of a channel on this node is gone."""
+        """Handle a channel losing its last member on this node."""
         if self._hub.elsewhere is None or self._hub.elsewhere.occupied(realm, name, False):
             self.tell_occupancy(realm, name, False)
 
-    # --- inside ---------------------------------------------------------------------------------------------------
+    # --- notifications --------------------------------------------------------------------------------------------
 
     def _unseen(self, channel: Channel, realm: Realm) -> bool:
-        """Whether nobody at all watches, neither by name nor by any pattern."""
+        """Return True if there is certainly no watcher, webhook or other node to notify."""
         hub = self._hub
         return not channel.watchers and not len(realm.patterns) and hub.on_occurrence is None and hub.elsewhere is None
 
@@ -223,11 +236,11 @@ class Presence:
         return SILENT if name.startswith("$") else self._hub.rule(name)
 
     def _gone(self, absence: AbsentMember) -> None:
-        """The grace is over."""
+        """Announce that a member left, because its grace period has expired."""
         self.tell_left(absence.channel, absence.session, absence.member, absence.sender)
 
     def tell_left(self, name: str, session: Session, member: Member, sender: Sender, *, here: bool = True) -> None:
-        """A member of a channel is gone. ``here``: whether this node's watchers are told, too."""
+        """Announce that a member left. If ``here`` is false, this node's watchers are not notified."""
         self._tell(kinds.LEFT, name, session, member, sender, here)
         realm = self._hub.realms.get(session.realm.name)
         channel = None if realm is None else realm.channels.get(name)
@@ -236,7 +249,7 @@ class Presence:
             self.vacated(session.realm.name, name)
 
     def _tell(self, kind: int, name: str, session: Session, member: Member, sender: Sender, here: bool = True) -> None:
-        """Joined or left, to who watches the channel or a pattern that matches it."""
+        """Send a ``joined`` or ``left`` event to local watchers, other nodes and webhooks."""
         hub = self._hub
         rule = self._rule(name)
         if not (rule.presence and rule.joined_left):
@@ -257,7 +270,7 @@ class Presence:
             )  # fmt: skip
 
     def tell_watchers(self, realm: Realm, told: Message, member: Session | None = None) -> None:
-        """Joined or left, to who watches here, but the ``member`` itself."""
+        """Deliver a ``joined`` or ``left`` event to the local watchers other than ``member``."""
         channel = realm.channels.get(told.name)
         watchers = dict(channel.watchers) if channel is not None and channel.watchers else {}
         _add_watchers(watchers, realm, told.name)
@@ -267,7 +280,7 @@ class Presence:
             self._hub.deliver(told, watchers)
 
     def tell_occupancy(self, realm_name: str, name: str, occupied: bool) -> None:
-        """A channel has its first member or none any more, to who watches here."""
+        """Send an ``occupied`` or ``vacated`` event to local pattern watchers and webhooks."""
         hub = self._hub
         kind = kinds.OCCUPIED if occupied else kinds.VACATED
         at_ms = int(hub.wall() * 1000)
@@ -282,27 +295,27 @@ class Presence:
 
 
 def unsure_of(nodes: int, reply: Message) -> Message:
-    """``reply``, which says how many nodes did not answer."""
+    """Add the number of nodes that did not respond to ``reply``, and return it."""
     if nodes:
         reply.fields = {kinds.UNSURE: nodes}
     return reply
 
 
 def _add_watchers(watchers: dict[Session, None], realm: Realm, name: str) -> None:
-    """Those of the patterns that match ``name``."""
+    """Add the watchers of all patterns that match ``name``."""
     for pattern in realm.patterns.match(name) if len(realm.patterns) else ():
         if pattern.watchers:
             watchers.update(pattern.watchers)
 
 
 def _member_bytes(member: Member) -> int:
-    """About what a member takes in a list."""
+    """Estimate the encoded size of a member list entry."""
     info = 0 if member.info is None else len(member.info)
     return 100 + len(member.session) + len(member.user) + len(member.device) + len(member.role) + len(member.id) + info
 
 
 def member_of(session: Session, subscription: Subscription) -> Member:
-    """What is told of a member."""
+    """Build the presence entry for a subscription."""
     options = subscription.options
     id_ = subscription.id if subscription.id != session.id else ""
     return Member(session.id, session.user, session.device, options.role, options.info, subscription.since, id_)

@@ -1,11 +1,11 @@
-"""Members that left and may be back before anybody is told: the grace against flapping.
+"""The presence grace period, which suppresses leave and join events for members that reconnect quickly.
 
-    left ─▶ absent ──grace over──▶ gone (left is told)
+    left ─▶ absent ──grace expires───▶ gone (watchers get ``left``)
               │
-              └──back in time────▶ a member as before (nothing is told)
+              └──returns in time─────▶ a member again (no events)
 
-Who is back: the same session, or, once that has ended, another session of the same user and device. A member keeps its
-``id`` over this, so that what watchers were told still adds up; an id is never that of two members of a channel.
+A member returns as the same session or, once that has ended, as another session of the same user and device. It keeps
+its member ``id``, so that watchers' lists stay correct. No two members of a channel ever share an ID.
 """
 
 from __future__ import annotations
@@ -27,13 +27,12 @@ Gone = Callable[["AbsentMember"], None]
 
 
 def away_for(reason: int) -> float:
-    """How long, in seconds, who is closed for ``reason`` counts as away already: for ever when it may not come back,
-    unless another has taken its place."""
+    """Return the ``away_s`` for a close reason: 0 if the client may return or was replaced, otherwise infinity."""
     return 0.0 if reason == kinds.REPLACED or kinds.CLOSE_REASONS.get(reason, ("", False))[1] else math.inf
 
 
 class AbsentMember(TimerEntry):
-    """One member of one channel that is away. ``member``, ``sender``: as they were when it left."""
+    """A channel member in its grace period. ``member`` and ``sender`` are snapshots from when it left."""
 
     __slots__ = ("_gone", "channel", "member", "sender", "session")
 
@@ -47,17 +46,17 @@ class AbsentMember(TimerEntry):
 
     @property
     def owner(self) -> tuple[str, str]:
-        """User and device; of a session that is unbound its own id, which nobody else has."""
+        """The user and device. An unbound session uses its unique session ID instead."""
         member = self.member
         return (member.user, member.device) if member.user else ("", member.session)
 
     def expire(self) -> None:
-        """It did not come back."""
+        """Report that the member did not return in time."""
         self._gone(self)
 
 
 class _Channel:
-    """Those away from one channel, by session and by owner; in the order in which they left."""
+    """One channel's absent members, indexed by session and by owner, in the order in which they left."""
 
     __slots__ = ("owners", "sessions")
 
@@ -67,7 +66,7 @@ class _Channel:
 
 
 class PresenceGrace:
-    """One per node. ``gone`` is called for each that did not come back, when it is in the table no more."""
+    """Tracks a node's absent members. ``gone`` is called for each that does not return, after it is removed."""
 
     def __init__(self, wheel: TimerWheel, gone: Gone) -> None:
         self._wheel = wheel
@@ -79,7 +78,7 @@ class PresenceGrace:
         return self._count
 
     def add(self, channel: str, session: Session, member: Member, grace_s: float) -> None:
-        """``member`` has left ``channel`` and is gone in ``grace_s``."""
+        """Start a grace period of ``grace_s`` seconds for a member that left ``channel``."""
         absence = AbsentMember(channel, session, member, self._expired)
         place = self._channels.setdefault((session.realm.name, channel), _Channel())
         assert session not in place.sessions
@@ -89,9 +88,9 @@ class PresenceGrace:
         self._wheel.add(absence, grace_s)
 
     def back(self, channel: str, session: Session) -> AbsentMember | None:
-        """``session`` is a member from now on: whose place it takes, if anybody's.
+        """Remove and return the absent member that ``session`` replaces by joining, or return None.
 
-        When it was one as another user, that one is gone, and there is nothing to take.
+        If the session was a member under a different user, that member is reported as gone instead.
         """
         place = self._channels.get((session.realm.name, channel))
         if place is None:
@@ -104,19 +103,19 @@ class PresenceGrace:
             self._gone(absence)
         if session.user:
             for other in place.owners.get((session.user, session.device), ()):
-                # One that has not ended may come back itself, with the same id.
+                # A session that has not ended could still return with the same member ID.
                 if other.session.ended:
                     self._remove(other)
                     return other
         return None
 
     def count(self, realm: str, channel: str) -> int:
-        """How many are away from a channel."""
+        """Return the number of a channel's absent members."""
         place = self._channels.get((realm, channel))
         return 0 if place is None else len(place.sessions)
 
     def members(self, realm: str, channel: str) -> Iterable[Member]:
-        """Those away from a channel."""
+        """Return a channel's absent members."""
         place = self._channels.get((realm, channel))
         return () if place is None else (each.member for each in place.sessions.values())
 

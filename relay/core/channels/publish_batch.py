@@ -1,7 +1,8 @@
-"""Durable publications that one session has sent in a row to one channel, as the lane hands them over.
+"""Batches consecutive durable publications from one session to one channel, as collected by the C fast path.
 
-They are checked, put in line and counted once for all, and answered without more ado where nobody else is to hear of
-them. The twin is ``HistoryManager.publish``, one at a time; the promises are the same, and so is what is stored.
+The batch is checked, ordered and counted once. If the channel has no subscribers or observers, the replies are sent
+without building events. The reference implementation is ``HistoryManager.publish``, which gives the same guarantees and
+stores the same data.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ _error_of: Final = attrgetter("error")
 
 
 def is_plain(rule: ChannelRule) -> bool:
-    """Whether the channels of ``rule`` keep their events on the disk, and add nothing to them."""
+    """Return whether ``rule`` stores events durably and unmodified, so that they can be batched."""
     history = rule.history
     if history is None or history.kind != "durable":
         return False
@@ -36,8 +37,11 @@ def is_plain(rule: ChannelRule) -> bool:
 
 
 def publish(router: Router, session: Session, name: str, frames: list[bytes], seqs: list[int]) -> None:
-    """Store the events ``frames`` of a channel that ``is_plain``, and that ``session`` may publish to on a node that is
-    alone; ``seqs``: of their publications."""
+    """Store a batch of encoded events. ``seqs`` holds the seq of each publication.
+
+    The channel's rule must satisfy ``is_plain``, the session must be allowed to publish, and the node must be
+    standalone.
+    """
     hub, histories = session.hub, router.histories
     plan, line, size = histories.plan(name), router.behind.lines.get(session), sum(map(len, frames))
     if (
@@ -57,7 +61,7 @@ def publish(router: Router, session: Session, name: str, frames: list[bytes], se
 
 
 class PublishBatch:
-    """The context of the first of its appends; the others have none. ``size``: of all their frames."""
+    """The context for a batch of appends, attached only to the first one. ``size`` is the total size of the frames."""
 
     __slots__ = ("plan", "publisher", "sender", "seqs", "size")
 
@@ -69,7 +73,7 @@ class PublishBatch:
         self.size = size
 
     def finish(self, histories: HistoryManager, appends: Sequence[HistoryAppend]) -> None:
-        """The store is done with ``appends``."""
+        """Deliver and acknowledge the batch after the store has written it."""
         publisher = self.publisher
         hub = publisher.hub
         realm = hub.realms.get(appends[0].realm)
@@ -93,7 +97,7 @@ class PublishBatch:
 
 
 def _publication(frame: bytes, seq: int) -> Message:
-    """What the event ``frame`` was made of."""
+    """Reconstruct the publish request from an encoded event."""
     name_bytes, field_bytes = frame[8], int.from_bytes(frame[10:12])
     name, body = frame[HEADER_BYTES : HEADER_BYTES + name_bytes], frame[HEADER_BYTES + name_bytes + field_bytes :]
     return Message(kinds.PUBLISH, name.decode(), body, frame[1], 0, seq)

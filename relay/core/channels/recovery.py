@@ -1,21 +1,21 @@
-"""Subscribing to a channel that keeps history: what was missed is sent first, then what is live, nothing twice.
+"""Recovery: replays missed events to a new subscription and then switches to live events, without duplicates.
 
-    queued ──(a turn is free)──▶ first read ─┬─ not to be had: reply recovered: false ──▶ live
-                                             └─ reply recovered: true
-                                                    │
-           ┌────────────────────────────────────────▼
-           │ a page is sent ──(the peer took it)──▶ read the next
-           └──────────┬─────────────────────────────┘
-                      ▼ the newest is reached
-           what came live since the last read, without what was sent ──▶ live
+    queued ──(a read slot is free)──▶ first read ─┬─ gap: reply recovered: false ──▶ live
+                                                  └─ reply recovered: true
+                                                         │
+           ┌─────────────────────────────────────────────▼
+           │ send a page ──(the peer consumed it)──▶ read the next
+           └──────────┬──────────────────────────────────┘
+                      ▼ caught up
+           send the live events buffered since the last read, skipping duplicates ──▶ live
 
-The session is a member from the beginning; ``selection.choose`` gives the recovery its live events. They are kept from
-the beginning of each read on, and thrown away by the next: the history has them. So a recovery needs the memory of a
-page and of the events that come during one read, however much was missed.
+The session is subscribed from the start, and ``event_filters.choose`` passes its live events to the recovery. Each read
+discards the events buffered so far, since the history has them. Memory use is therefore one page plus the events that
+arrive during one read, however many were missed.
 
-The decision ``recovered`` is made by the first read and holds for all that follows. When a later read cannot keep it
-(the history was trimmed meanwhile, the store fails), the session is closed with a reason to come back: the client asks
-again from where it is, and gets a true answer.
+The first read decides ``recovered``. If a later read cannot honour that decision, because the history was trimmed or
+the store failed, the session is closed with a reason that allows reconnecting. The client then retries from its current
+position and gets an accurate answer.
 """
 
 from __future__ import annotations
@@ -47,16 +47,19 @@ if TYPE_CHECKING:
     from relay.interfaces import IHistory
 
 PEER_WAIT_S_MIN: Final = 0.002
-"""A peer that has not taken a page is looked at after this, and then after twice as long each time …"""
+"""The initial poll interval while waiting for a peer to consume a page. It doubles each time."""
 PEER_WAIT_S_MAX: Final = 0.128
-"""… but not seldomer than this."""
+"""The longest poll interval while waiting for a peer to consume a page."""
 FIRST_BYTES: Final = 65_536
-"""So much may wait for a peer when its first page is read."""
+"""The first page is read even if this many bytes are still queued for the peer."""
 
 
 class RecoveryLimiter:
-    """At most ``history.recoveries_max`` readers at once; the others wait in order, and who has not taken yet what was
-    read for it waits apart. So it is little that is sent ahead, and it does not count against a slow peer."""
+    """Limits concurrent history reads to ``history.recoveries_max`` and queues the rest in order.
+
+    A reader whose peer has not consumed its previous page waits outside the queue. This keeps the amount of replayed
+    data small enough to exempt it from the slow-consumer limit.
+    """
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
@@ -64,7 +67,7 @@ class RecoveryLimiter:
         self._queue: deque[Callable[[], None]] = deque()
 
     def take(self, begin: Callable[[], None]) -> None:
-        """``begin()`` now or when it is its turn; ``give`` follows, once."""
+        """Call ``begin`` as soon as a read slot is free. The reader must then call ``give`` exactly once."""
         if self._active < self._hub.config.history.recoveries_max:
             self._active += 1
             begin()
@@ -72,12 +75,12 @@ class RecoveryLimiter:
             self._queue.append(begin)
 
     def takes(self, session: Session, free: int = 0) -> bool:
-        """Whether the peer has taken what it was given, all but a page, or ``free`` bytes."""
+        """Return whether the peer's backlog is at most one page, or ``free`` bytes if that is larger."""
         peer = session.peer
         return peer is None or peer.queued_bytes() <= max(free, self._hub.config.history.page_bytes_max)
 
     def take_for(self, session: Session, begin: Callable[[], None], free: int = 0, polls: int = 0) -> None:
-        """As ``take``, once the peer of ``session`` has taken what it was given."""
+        """Like ``take``, but first wait until the session's peer has consumed its backlog."""
         if session.ended or self.takes(session, free):
             self.take(begin)
         else:
@@ -85,7 +88,7 @@ class RecoveryLimiter:
             self._hub.clock.callLater(backoff_s(PEER_WAIT_S_MIN, PEER_WAIT_S_MAX, polls), later)
 
     def give(self) -> None:
-        """A reader is done."""
+        """Release a read slot."""
         if self._queue:
             self._hub.clock.callLater(0, self._queue.popleft())
         else:
@@ -93,8 +96,12 @@ class RecoveryLimiter:
 
 
 class Recovery:
-    """One subscribe to a kept channel, from its arrival until its subscription is live. ``answer`` gives what else
-    the reply says, when it is sent; ``part``: ends a subscription that is refused after all."""
+    """Handles one subscribe request on a channel with history, until the subscription is live.
+
+    Args:
+        part: Removes the subscription if the request fails.
+        answer: Returns additional fields for the reply, and is called when the reply is sent.
+    """
 
     __slots__ = (
         "_answer", "_cancelled", "_epoch", "_histories", "_hub", "_live", "_part", "_plan", "_position", "_replied",
@@ -124,21 +131,21 @@ class Recovery:
         self._answer = answer
         self._position = 0
         self._epoch = ""
-        # None: too much came, or nothing is to be kept yet; what is live is read from the history later.
+        # None while not buffering (before a read, or after an overflow). The events are then read from the history.
         self._live: list[tuple[int, Message]] | None = None
         self.live_bytes = 0
-        """Of the live events that are kept."""
+        """The size of the buffered live events."""
         self._replied = False
         self._cancelled = False
 
     def begin(self, after: Callable[[Callable[[], None]], object]) -> None:
-        """Wait for what ``after`` waits for and for a turn, then read. The channel's events are for this recovery."""
+        """Start intercepting live events. The first read waits for ``after`` to call back and for a read slot."""
         self._subscription.recovery = self
         reconsider(self._session, self._subscription)
         after(lambda: self._turns.take_for(self._session, self._first, FIRST_BYTES))
 
     def offer(self, event: Message, offset: int) -> None:
-        """A live event of the channel."""
+        """Buffer a live event, or stop buffering if that exceeds the limits."""
         if self._live is not None:
             size = kept_bytes(event)
             self.live_bytes += size
@@ -153,13 +160,13 @@ class Recovery:
                 self._live.append((offset, event))
 
     def _keep_from_now(self, live: list[tuple[int, Message]] | None) -> None:
-        """Forget the live events that are kept; keep further ones in ``live``, or with None none."""
+        """Discard the buffered live events, and buffer new ones in ``live`` unless it is None."""
         self._session.waiting_bytes -= self.live_bytes
         self.live_bytes = 0
         self._live = live
 
     def cancel(self) -> None:
-        """The subscription is over, or begins anew with other options."""
+        """Stop recovering, because the subscription ended or was restarted with other options."""
         self._cancelled = True
         self._keep_from_now(None)
         if not self._replied:
@@ -208,12 +215,12 @@ class Recovery:
         since = self._subscription.options.since
         assert since is not None
         beginning = self._histories.beginning(self._plan, page)
-        # Who subscribed before the first publication may have counted on and not learnt its epoch (Centrifuge's SDKs).
+        # A client that subscribed before the first publication may not know the real epoch (as in Centrifuge's SDKs).
         begun = since.epoch in (page.epoch, beginning)
         missed = page.last - since.offset
         whole = page.epoch == "" or page.first <= since.offset + 1
         most = self._hub.config.history.recovery_messages_max
-        # A channel without publications has no epoch: whoever knows one, knows a log that is lost.
+        # An empty history has no epoch, so a client with a non-zero offset refers to a history that was lost.
         if begun and page.epoch == "":
             begun = since.offset == 0
         if begun and whole and 0 <= missed <= most:
@@ -224,7 +231,7 @@ class Recovery:
     def _since_time(self, page: HistoryResult) -> None:
         found = page.publications
         first = found[0].offset if found else page.last + 1
-        # Whether something younger was trimmed can be told only when something older is still there.
+        # Only the presence of an older publication proves that none in the requested period was trimmed.
         whole = page.first <= 1 or first > page.first
         if whole and page.last + 1 - first <= self._hub.config.history.recovery_messages_max:
             self._reply(True, first - 1, page)
@@ -242,7 +249,7 @@ class Recovery:
     # --- answering and sending ------------------------------------------------------------------------------------
 
     def _reply(self, recovered: bool | None, position: int, page: HistoryResult) -> None:
-        """The answer, the retained value, and what the first read has of what follows."""
+        """Send the reply, the last value and any publications from the first read."""
         self._position = position
         self._epoch = page.epoch
         self._replied = True
@@ -253,7 +260,7 @@ class Recovery:
         retained = page.retained
         if self._subscription.options.retained and retained is not None and retained.offset <= position:
             event = event_of(retained, page.epoch, int(self._hub.wall() * 1000))
-            if event.body:  # one without a body takes the last value away
+            if event.body:  # an empty body deletes the last value
                 event.flags |= kinds.RETAINED
                 assert event.fields is not None
                 event.fields[kinds.ASKED_BY] = self._name
@@ -264,11 +271,11 @@ class Recovery:
             self._next()
 
     def _next(self) -> None:
-        """Read on, when the peer has taken what it was given; until then it is somebody else's turn."""
+        """Read the next page. If the peer has a backlog, release the read slot until it has caught up."""
         if self._cancelled or self._turns.takes(self._session):
             self._read(self._range(self._position), self._page)
         else:
-            # What comes meanwhile is read from the history later: a peer that never reads holds no memory.
+            # Stop buffering, so that a stalled peer holds no memory. The events are read from the history later.
             self._keep_from_now(None)
             self._turns.give()
             self._turns.take_for(self._session, self._next)
@@ -284,7 +291,7 @@ class Recovery:
         tags = tuple((self._subscription.options.tags or {}).items())
         others = self._subscription.options.skip_own
         now_ms = int(self._hub.wall() * 1000)
-        # What is left when there are no more publications has expired.
+        # An empty page means that the remaining publications have expired.
         position = page.last if not page.publications else self._position
         for each in page.publications:
             if each.offset > self._position:
@@ -300,15 +307,15 @@ class Recovery:
             self._hub.clock.callLater(0, self._next)
 
     def _send(self, event: Message) -> None:
-        # What cannot be undone could when it was stored; the limits have changed since.
+        # Unwrapping can fail only if the limits were lowered after the event was stored.
         with suppress(errors.FilterError):
             event = self._hub.fit(event, self._session)
-        # The session's protocol may have no form for it: those behind it are sent all the same.
+        # Skip an event that the session's protocol cannot encode, and continue with the rest.
         with suppress(errors.BadBody, errors.BadName):
             self._session.send(event, ahead=True)
 
     def _join(self) -> None:
-        """All of the history is sent: what came live meanwhile, and from now on, follows."""
+        """Deliver the buffered live events and switch to live delivery, now that the history has been sent."""
         if self._live is None:
             self._hub.clock.callLater(0, self._next)
             return
@@ -317,7 +324,7 @@ class Recovery:
         selector = subscription.selector
         policy = self._plan.rule.slow
         subscription.recovery = None
-        # The store may have had publications in this page whose events are still to come from it.
+        # The page may include publications that the store has not yet delivered live. Those must not be sent twice.
         if self._plan.shared or (self._plan.durable and self._histories.batches):
             subscription.behind = max([self._position, *(offset for offset, _ in self._live)])
         self._keep_from_now(None)
@@ -328,7 +335,7 @@ class Recovery:
         self._turns.give()
 
     def _fail(self, error: errors.RelayError) -> None:
-        """The store does not give what is needed."""
+        """Abort the recovery: reject the subscription, or close the session if the reply was already sent."""
         self._turns.give()
         self._keep_from_now(None)
         session = self._session

@@ -1,11 +1,11 @@
-"""What the nodes of a cluster have stored as last values, on its way into the table of this one.
+"""Applies the cluster's replicated last values to this node's table.
 
-    log ─▶ learn ─┬▶ table                            store ─▶ found ─▶ table, unless that has a newer one
-                  └▶ later, when the channel has been quiet for ``QUIET_MS``
+    log ─▶ learn ─┬▶ table                            store ─▶ found ─▶ table, unless it has a newer value
+                  └▶ later, once the channel has been quiet for ``QUIET_MS``
 
-Events come from node to node before the log has them. So what the log says of a channel that has just changed here may
-be older than what came live; when nothing comes any more the log is right, and the same on all nodes. Nobody is sent
-what was learnt: it came live.
+Live events travel between nodes before they reach the log, so for a channel that just changed, the log may be out of
+date. Once the channel is quiet, the log is authoritative and identical on all nodes. Values from the log are not sent
+to subscribers, which already received them live.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ if TYPE_CHECKING:
     from relay.wire.message import Message
 
 STEP: Final = 2000
-"""Values that are looked at in one turn, of a store's."""
+"""The number of stored values processed per reactor iteration."""
 GONE_MAX: Final = 10_000
-"""Channels without a value that are remembered: what is found in the store may be older."""
+"""The number of deletions remembered, so that older values from the store do not undo them."""
 QUIET_MS: Final = 3000
-"""By then the log has what came live: it is written within ``last_values.WRITE_S``."""
+"""The time after which the log must include a live value, which is written within ``last_values.WRITE_S``."""
 AGAIN_S: Final = 1.0
 HANDED_S: Final = 60.0
-"""Until what was handed over is forgotten here."""
+"""The delay before values imported into the cluster are deleted from the local store."""
 
 
 class ReplicatedLastValues:
-    """One per node of a cluster."""
+    """Keeps a node's ``LastValueCache`` consistent with the cluster's log and store."""
 
     def __init__(self, hub: Hub, table: LastValueCache) -> None:
         self._hub = hub
@@ -46,7 +46,7 @@ class ReplicatedLastValues:
         self._due = False
 
     def found(self, values: Sequence[LastValue], done: Callable[[], None]) -> None:
-        """The store had them a moment ago, each channel at most once. ``done`` when all were looked at."""
+        """Merge values recently read from the store, at most one per channel, and then call ``done``."""
         now_ms = int(self._hub.wall() * 1000)
         for each in values[:STEP]:
             known = self._table.get(each.realm, each.channel)
@@ -64,18 +64,20 @@ class ReplicatedLastValues:
             done()
 
     def hand_over(self, own: ILastValues) -> None:
-        """What is found is known. ``own`` has what this node had before it was one of several: where the cluster has
-        nothing, that is the channel's last value."""
+        """Import the values from this node's standalone store, for channels that have none in the cluster.
+
+        Call this after ``found`` has finished.
+        """
         values = [each for each in own.take() if not each.epoch]
         for each in values:
             self._table.hand_over(each)
         if values:
             gone = [LastValue(each.realm, each.channel, b"", each.at_ms) for each in values]
-            # A moment later: they are on their way into the log.
+            # Delete them later, once they have had time to reach the log.
             self._hub.clock.callLater(HANDED_S, own.keep, gone, _nothing)
 
     def learn(self, values: Sequence[LastValue]) -> None:
-        """They are stored, in this order."""
+        """Apply values that were committed to the log, in order."""
         now_ms = int(self._hub.wall() * 1000)
         for each in values:
             key = each.realm, each.channel
@@ -102,7 +104,7 @@ class ReplicatedLastValues:
 
 
 def _nothing(error: RelayError | None) -> None:
-    """The next start hands them over again, to no effect."""
+    """Ignore the result. If the deletion failed, the next start-up repeats the import, which is harmless."""
 
 
 def _differs(event: Message, other: Message) -> bool:

@@ -1,11 +1,11 @@
-"""Groups: members that share a channel's or pattern's messages, each of which one member gets.
+"""Shared subscriptions, in which each message goes to just one member of a group of subscribers.
 
-    subscribe $group.workers.jobs.*   ─▶ a member of the group ``workers`` of ``jobs.*``
-    publish   jobs.7                  ─▶ everybody who subscribed to it, and one member of each of its groups
+    subscribe $group.workers.jobs.*   ─▶ joins the group ``workers`` for ``jobs.*``
+    publish   jobs.7                  ─▶ all ordinary subscribers, and one member of each matching group
 
-The node that takes a publication also chooses: among its own members, or the node of another cluster node's. It takes
-turns, but passes over members who are away, and over slow ones while others are not. What was certainly not sent to a
-member whose session ends goes to another. Nothing is kept for a group without members: for that there are queues.
+The node that receives a publication chooses either a local member or another node that has members. It uses round
+robin, but avoids disconnected and slow members if there are better ones. When a member's session ends, messages that it
+definitely did not receive go to another member. Nothing is stored for a group without members; use a queue for that.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ if TYPE_CHECKING:
     from relay.interfaces import IPeer
 
 BUSY_BYTES: Final = 65_536
-"""A member for whom more waits to be sent is passed over while another has less."""
+"""A member with more queued bytes than this is skipped if another member is not busy."""
 TURNS_MAX: Final = 10_000
-"""Groups of which it is remembered which node's turn it is."""
+"""The maximum number of groups for which the round-robin position among nodes is remembered."""
 
 
 class SharedSubscription:
-    """``members`` in the order of their turns, the next one first."""
+    """One shared subscription group. ``members`` is in round-robin order, starting with the next one."""
 
     __slots__ = ("members", "name", "pattern")
 
@@ -44,7 +44,7 @@ class SharedSubscription:
         self.members: deque[Session] = deque()
 
     def next(self, skip: Session | None, audience: Callable[[Session], bool] | None) -> Session | None:
-        """Whose turn it is; None: there is nobody but ``skip``, or nobody of ``audience``."""
+        """Choose the next member in ``audience`` other than ``skip``, or return None if there is none."""
         chosen, best = None, 4
         for session in self.members:
             if session is skip or (audience is not None and not audience(session)):
@@ -65,7 +65,7 @@ class SharedSubscription:
 
 
 class SharedSubscriptions:
-    """One per node. ``len``: groups with members here."""
+    """Manages a node's shared subscriptions. Its length is the number of groups with local members."""
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
@@ -74,7 +74,7 @@ class SharedSubscriptions:
         self._sessions: dict[Session, dict[str, SharedSubscription]] = {}
         self._turns: dict[str, int] = {}
         self._unfinished: dict[Session, Callable[[], Iterable[Message]]] = {}
-        """Of members whose connection is gone: what they have not taken."""
+        """For each disconnected member, a function that returns its unacknowledged messages."""
         self._taps: list[Callable[[str, Message], None]] = []
 
     def __len__(self) -> int:
@@ -83,7 +83,7 @@ class SharedSubscriptions:
     # --- members --------------------------------------------------------------------------------------------------
 
     def join(self, session: Session, name: str) -> None:
-        """Be a member of the group ``name``. Raises ``RelayError``."""
+        """Add ``session`` to the group ``name``. Raises ``RelayError`` if that is not allowed."""
         _, pattern = names.group_parts(name)
         allows = session.identity.permissions.allows
         if not allows("subscribe", pattern):
@@ -117,11 +117,11 @@ class SharedSubscriptions:
             session.stored.names_changed()
 
     def of(self, session: Session) -> tuple[str, ...]:
-        """The groups that ``session`` is in."""
+        """Return the names of the session's groups."""
         return tuple(self._sessions.get(session, ()))
 
     def part(self, session: Session, name: str) -> bool:
-        """Be no member any longer; False when it was none."""
+        """Remove ``session`` from a group. Return False if it was not a member."""
         mine = self._sessions.get(session, {})
         group = mine.pop(name, None)
         if group is None:
@@ -142,12 +142,12 @@ class SharedSubscriptions:
         return True
 
     def lost(self, session: Session, peer: IPeer) -> None:
-        """The connection of ``session`` over ``peer`` is gone."""
+        """Remember a disconnected member's unacknowledged messages, in case its session ends."""
         if session in self._sessions and peer.machine is not None:
             self._unfinished[session] = peer.machine.unfinished
 
     def ended(self, session: Session) -> None:
-        """A session ends; ``handed`` and ``unacked`` say what never left, its dialect what was not acknowledged."""
+        """Remove an ended session from its groups, and redeliver its unsent and unacknowledged messages."""
         unfinished = self._unfinished.pop(session, tuple)
         if session not in self._sessions:
             return
@@ -166,13 +166,15 @@ class SharedSubscriptions:
     # --- messages -------------------------------------------------------------------------------------------------
 
     def tap(self, take: Callable[[str, Message], None]) -> None:
-        """``take(realm, event)`` gets what is published on this node, once and when it is stored, as a group does."""
+        """Call ``take(realm, event)`` once for each event published on this node, after it has been stored."""
         self._taps.append(take)
         self._hub.grouped = True
 
     def publish(self, realm: str, event: Message, skip: Session | None) -> int:
-        """``event``, which was published on this node, to one member of each of its groups, here or on another node;
-        how many that are. What is for chosen receivers stays here."""
+        """Send a locally published event to one member of each matching group, on any node.
+
+        An event with a restricted audience is not sent to other nodes. Returns the number of members reached.
+        """
         for take in self._taps:
             take(realm, event)
         elsewhere = self._hub.elsewhere
@@ -197,12 +199,12 @@ class SharedSubscriptions:
         return reached
 
     def arrived(self, realm: str, name: str, event: Message) -> int:
-        """Another node has chosen this one."""
+        """Deliver an event to a local member of a group, because another node chose this one."""
         group = self._groups.get((realm, name))
         return 0 if group is None else self._deliver(group, event, None)
 
     def _turn(self, name: str, count: int) -> int:
-        """Whose turn it is of ``count`` nodes."""
+        """Return the group's next round-robin position among ``count`` nodes."""
         if len(self._turns) >= TURNS_MAX:
             self._turns.clear()
         turn = self._turns[name] = self._turns.get(name, -1) + 1

@@ -1,8 +1,8 @@
-"""Permissions for one subscription that end before their session.
+"""Subscription tokens, which authorize a single subscription and can expire before the session does.
 
-subscribe {token} ─▶ who the token speaks for is the session's user ─▶ Permit ─▶ member
-the token's end   ─▶ ◀ unsubscribe, with the error ``expired``
-before it         ─▶ subscribe {token}: the next one, and nothing is missed
+A client subscribes with a token for its own user, and the token's permissions apply to that subscription. When the
+token expires, the server sends ``unsubscribe`` with the error ``expired``. Subscribing again with a new token before
+then renews the subscription without missing events.
 """
 
 from __future__ import annotations
@@ -25,15 +25,18 @@ if TYPE_CHECKING:
 
 @attrs.frozen
 class SubscriptionGrant:
-    """``expires_at``: Unix seconds; None: it holds as long as the session."""
+    """The permissions for one subscription. ``expires_at`` is in Unix seconds, or None if they do not expire."""
 
     permissions: Permissions
     expires_at: float | None = None
 
 
 def permit_of(session: Session, proof: Identity, name: str = "") -> SubscriptionGrant:
-    """What ``proof`` allows ``session``; with ``name``, that channel alone, whatever else it says. Raises ``Denied``
-    when it is somebody else's."""
+    """Build a grant from a subscription token's identity. If ``name`` is given, it covers exactly that channel.
+
+    Raises:
+        Denied: If the token is for another user or realm.
+    """
     if proof.realm != session.realm.name or proof.user not in ("", session.user):
         raise errors.Denied("the token is for another user or realm")
     if name:
@@ -45,7 +48,7 @@ def permit_of(session: Session, proof: Identity, name: str = "") -> Subscription
 
 
 class SubscriptionGrants:
-    """Those that end. ``revoke``: ends a subscription, for a reason."""
+    """Ends subscriptions when their grants expire, by calling ``revoke`` with the session, channel and error."""
 
     def __init__(self, hub: Hub, revoke: Callable[[Session, str, errors.RelayError], object]) -> None:
         self._hub = hub
@@ -56,7 +59,7 @@ class SubscriptionGrants:
         return len(self._ends)
 
     def set(self, session: Session, name: str, permit: SubscriptionGrant | None) -> None:
-        """``session`` has subscribed to ``name``, by ``permit`` or by its own permissions."""
+        """Schedule a subscription's expiry. ``permit`` is None if it uses the session's own permissions."""
         self.forget(session, name)
         if permit is None or permit.expires_at is None or name not in session.subscriptions:
             return
@@ -65,12 +68,12 @@ class SubscriptionGrants:
         self._ends[session, name] = call, permit.expires_at
 
     def end(self, session: Session, name: str) -> float | None:
-        """When the subscription ends, as Unix time; None: with its session."""
+        """Return a subscription's expiry in Unix seconds, or None if it has none."""
         found = self._ends.get((session, name))
         return None if found is None else found[1]
 
     def forget(self, session: Session, name: str) -> None:
-        """The subscription is over, or allowed by something else."""
+        """Cancel a subscription's expiry timer."""
         if self._ends:
             found = self._ends.pop((session, name), None)
             if found is not None:

@@ -1,11 +1,11 @@
-"""Whether a user is here, and when they were last.
+"""User presence: whether each user is online, and when they were last seen.
 
-    first session came ─▶ online          (``occupied`` on ``$user.NAME``)
-    last session ended ─▶ grace ─▶ offline (``vacated``)
+    first session starts ─▶ online                  (``occupied`` on ``$user.NAME``)
+    last session ends ─▶ grace period ─▶ offline    (``vacated``)
 
-A user is here while a session speaks for them, also one that waits to be resumed, and for ``timing.presence_grace_s``
-longer. When users were here last is written behind: in batches, when they come and when they go, so that a crash costs
-no more than the time since they came.
+A user is online while they have a session, including one waiting to be resumed, and for ``timing.presence_grace_s``
+afterwards. Last-seen times are written in background batches, both on arrival and on departure. After a crash, the
+stored time is therefore no older than the user's arrival.
 """
 
 from __future__ import annotations
@@ -29,18 +29,18 @@ if TYPE_CHECKING:
     from relay.util.timer_wheel import TimerCall
 
 PREFIX: Final = "$user."
-"""Begins the name under which a user is watched."""
+"""The prefix of the channel on which a user's presence is watched."""
 BATCH_MAX: Final = 1000
-"""Users whose time is written together; a full batch is written at once."""
+"""The number of last-seen times per batch. A full batch is written immediately."""
 BATCH_S: Final = 1.0
-"""A batch that is not full waits this long."""
+"""The delay before a partial batch is written."""
 
 Join = Callable[["Session", str, SubscribeOptions], object]
-"""Makes a session a member of a channel."""
+"""Subscribes a session to a channel."""
 
 
 class UserPresenceTracker:
-    """One per node. ``store`` is where the times are kept; None: nowhere, nobody was ever seen."""
+    """Tracks which users are online. ``store`` holds last-seen times; if it is None, they are not recorded."""
 
     def __init__(self, hub: Hub, store: IPresence | None = None) -> None:
         self._hub = hub
@@ -49,15 +49,15 @@ class UserPresenceTracker:
         self._seen: dict[tuple[str, str], int] = {}
         self._flush: TimerCall | None = None
 
-    # --- asked ----------------------------------------------------------------------------------------------------
+    # --- requests -------------------------------------------------------------------------------------------------
 
     def check(self, session: Session, user: str) -> None:
-        """Raises ``Denied`` when ``session`` may not know."""
+        """Raise ``Denied`` if ``session`` may not see the user's presence."""
         if not session.identity.permissions.allows_user("presence", user):
             raise errors.Denied(f"no permission `presence` for user {user}")
 
     def answer(self, session: Session, user: str, message: Message) -> None:
-        """The reply to ``message``: online, sessions, last seen. It may come later than those to other requests."""
+        """Reply with the user's status, session count and last-seen time. Later requests may be answered first."""
         realm = session.realm.name
         elsewhere = self._hub.elsewhere
 
@@ -77,7 +77,7 @@ class UserPresenceTracker:
             answered(tuple, 0)
 
     def find(self, realm: str, user: str, done: Callable[[UserPresence | errors.RelayError], None]) -> None:
-        """Whether a user is on this node, or when they were."""
+        """Call ``done`` with the user's presence on this node, or with the store's error."""
         place = self._hub.realms.get(realm)
         sessions = 0 if place is None else place.awake(user)
         online = sessions > 0 or (realm, user) in self._leaving
@@ -92,7 +92,7 @@ class UserPresenceTracker:
         self._store.last_seen(realm, user, found_in_store)
 
     def subscribe(self, session: Session, name: str, seq: int, join: Join) -> None:
-        """Watch a user: subscribe to ``$user.NAME``. The answer is as to presence of the user."""
+        """Subscribe to ``$user.NAME`` and reply with the user's current presence."""
         user = name.removeprefix(PREFIX)
         check_name(name)
         self.check(session, user)
@@ -100,10 +100,10 @@ class UserPresenceTracker:
         if seq:
             self.answer(session, user, Message(kinds.SUBSCRIBE, name, seq=seq))
 
-    # --- who comes and goes ---------------------------------------------------------------------------------------
+    # --- arrivals and departures ----------------------------------------------------------------------------------
 
     def came(self, realm: Realm, user: str) -> None:
-        """The first session of a user."""
+        """Handle the start of a user's first session."""
         self._note(realm.name, user)
         leaving = self._leaving.pop((realm.name, user), None)
         if leaving is not None:
@@ -112,7 +112,7 @@ class UserPresenceTracker:
         self._turn(realm.name, user, True)
 
     def went(self, realm: Realm, user: str) -> None:
-        """The last session of a user has ended."""
+        """Handle the end of a user's last session."""
         self._note(realm.name, user)
         key = (realm.name, user)
         grace_s = self._hub.config.timing.presence_grace_s
@@ -122,7 +122,7 @@ class UserPresenceTracker:
             self._turn(*key, False)
 
     def stop(self) -> None:
-        """The node stops: all who are here were seen now."""
+        """Record all online users as seen now, because the node is stopping."""
         for realm in self._hub.realms.values():
             for user in realm.users:
                 if realm.awake(user):
@@ -134,13 +134,13 @@ class UserPresenceTracker:
         self._turn(realm, user, False)
 
     def _turn(self, realm: str, user: str, online: bool) -> None:
-        """Online or offline on this node, which is told unless the user is on another one."""
+        """Announce a change in the user's status on this node, unless the user is online on another node."""
         elsewhere = self._hub.elsewhere
         if elsewhere is None or elsewhere.occupied(realm, PREFIX + user, online):
             self.tell(realm, user, online)
 
     def tell(self, realm_name: str, user: str, online: bool) -> None:
-        """A user came online or went offline, to who watches here."""
+        """Notify local watchers and webhooks that a user came online or went offline."""
         hub = self._hub
         kind = kinds.OCCUPIED if online else kinds.VACATED
         at_ms = int(hub.wall() * 1000)
@@ -175,7 +175,7 @@ class UserPresenceTracker:
 
 
 def _together(found: Sequence[UserPresence]) -> UserPresence:
-    """One user, as several nodes see them."""
+    """Combine one user's presence from several nodes."""
     online = any(each.online for each in found)
     return UserPresence(
         online, sum(each.sessions for each in found), 0 if online else max(each.last_seen for each in found)

@@ -1,6 +1,6 @@
-"""The core's door: who may connect, and what every new peer gets.
+"""Admission control: decides whether to accept a connection, and tracks all open connections.
 
-Also what concerns all connections at once: counting them, revoking, draining.
+It also handles requests that carry a new token, and disconnects all clients when the node stops.
 """
 
 from __future__ import annotations
@@ -38,19 +38,23 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.core.gate")
 
 Identify = Callable[[Hello, IPeer], Identity | Awaitable[Identity]]
-"""Finds out who a hello speaks for; raises (or fails with) ``RelayError``."""
+"""Authenticates a hello. Raises ``RelayError``, either directly or from the awaitable."""
 
 GOODBYES_PER_S: Final = 500
-"""A node that stops sends its clients away so fast, where ``timing.drain_s`` does not say otherwise: others can take
-them in …"""
+"""The rate at which a stopping node disconnects clients unless ``timing.drain_s`` is set, so that other nodes can
+absorb them.
+"""
 GOODBYES_S_MAX: Final = 3.0
-"""… and all within this: with what follows, a stop stays within the 10 seconds that containers are given."""
+"""The default time limit for those disconnects. It keeps shutdown within a container's 10-second grace period."""
 
 
 @implementer(IAdmission)
 class ConnectionAdmission:
-    """Admits connections and counts them; says goodbye when the node stops. One per node. ``identify`` asks the
-    authenticators; see ``relay.core.auth``."""
+    """Admits and counts connections, and disconnects them when the node stops. There is one per node.
+
+    Args:
+        identify: Authenticates a hello; see ``relay.core.auth``.
+    """
 
     def __init__(self, hub: Hub, router: Router, sessions: SessionManager, identify: Identify) -> None:
         self.hub = hub
@@ -62,9 +66,9 @@ class ConnectionAdmission:
         self.connections: dict[Connection, None] = {}
         self.addresses = AddressCounter()
         self.on_turned_away: Callable[[str, str, int], None] | None = None
-        """Told the address, listener and reason of each connection that is not admitted."""
+        """Called with the address, listener and close reason of each rejected connection."""
         self.on_closed: Callable[[IPeer, Session | None, int, str], None] | None = None
-        """Told of each connection that the node ends, with reason and text."""
+        """Called with the peer, session, close reason and text of each connection that the server closes."""
         self._networks: dict[str, NetworkFilter] = {}
         self._stopping = False
         self.draining = Drain(self)
@@ -73,10 +77,10 @@ class ConnectionAdmission:
         router.table[kinds.REFRESH] = self._refresh
         router.with_token = self._with_token
 
-    # --- IGate ----------------------------------------------------------------------------------------------------
+    # --- IAdmission -----------------------------------------------------------------------------------------------
 
     def admit(self, address: str, listener: str) -> int:
-        """0, or the close reason for which a connection from ``address`` is refused."""
+        """Return 0 to accept a connection from ``address``, or the close reason with which to reject it."""
         limits = self.hub.config.limits
         if self._stopping:
             return self._refused(kinds.UNAVAILABLE, address, listener)
@@ -90,13 +94,13 @@ class ConnectionAdmission:
         return 0
 
     def connected(self, peer: IPeer) -> IConnection:
-        """A connection that waits for its hello, with the handshake time-out running."""
+        """Create the connection for a new peer and start its handshake timeout."""
         connection = (Connection if peer.loose is None else LossyConnection)(self, peer)
         self.connections[connection] = None
         self.metrics.accepted[peer.listener] += 1
         self.hub.wheel.add(connection, self.hub.config.timing.handshake_timeout_s)
         if self._stopping:
-            # It was admitted before, and was still being greeted.
+            # It was admitted before shutdown began and was still in protocol detection.
             self.hub.clock.callLater(0, connection.close, kinds.DRAIN, "the node is stopping")
         elif self.hub.elsewhere is not None and not self.hub.elsewhere.meeting.over:
             connection.asked = True
@@ -109,7 +113,7 @@ class ConnectionAdmission:
         return connection
 
     def _met(self, connection: Connection) -> None:
-        """This node knows the others now: it is the turn of a connection that came before."""
+        """Continue with a connection that arrived before this node had synchronized with the cluster."""
         if connection.state == CLOSED:
             return
         connection.peer.resume("meeting")
@@ -119,7 +123,7 @@ class ConnectionAdmission:
             self._ask_hook(connection, self.hub.hooks.accept)
 
     def _ask_hook(self, connection: Connection, accept: Callable[[IPeer], Awaitable[None] | None]) -> None:
-        """A plugin looks at the peer: an error refuses it, until then nothing is read."""
+        """Run the ``accept`` hook, which rejects the peer by raising. Reading is paused until it finishes."""
         try:
             result = accept(connection.peer)
         except errors.RelayError as error:
@@ -144,12 +148,12 @@ class ConnectionAdmission:
     # --- for connections ------------------------------------------------------------------------------------------
 
     def gone(self, connection: Connection) -> None:
-        """The transport of a connection is lost."""
+        """Remove a connection whose transport has closed."""
         self.connections.pop(connection, None)
         self.draining.spared.discard(connection)
 
     def turned_down(self, peer: IPeer, error: errors.RelayError) -> None:
-        """Nobody is let in by this hello: counted, and in the log, a line a second for each kind of error."""
+        """Count a failed handshake and log it, at most once a second for each kind of error."""
         self.metrics.refused[error.label] += 1
         others = self._seldom.due(error.label)
         if others is not None:
@@ -157,7 +161,7 @@ class ConnectionAdmission:
                      listener=peer.listener, error=str(error), others=and_others(others))  # fmt: skip
 
     def refused(self, peer: IPeer, text: str) -> None:
-        """A connection ended before it had a session."""
+        """Log a connection that closed before it had a session."""
         log.debug("connection from {address} on {listener} ends before its session: {text}",
                   address=peer.address or "local", listener=peer.listener, text=text)  # fmt: skip
 
@@ -170,20 +174,20 @@ class ConnectionAdmission:
     # --- the listeners --------------------------------------------------------------------------------------------
 
     def listeners(self, listeners: tuple[Listener, ...]) -> None:
-        """The networks that may connect, by the listener's label."""
+        """Load each listener's allowed and denied networks."""
         self._networks = {
             each.label: NetworkFilter(each.allow, each.deny) for each in listeners if each.allow or each.deny
         }
 
     def reconfigured(self) -> None:
-        """Limits have changed: open connections get the new rates."""
+        """Apply the current rate limits to open connections."""
         for connection in self.connections:
             connection.set_pace()
 
     # --- identity of an open session ------------------------------------------------------------------------------
 
     def _bind(self, session: Session, message: Message) -> None:
-        """Speak for another user: by a token, or by name with the permission, or for nobody."""
+        """Handle a bind request: change the session's user by token or, with permission, by name, or unbind it."""
         options = read(message, BindOptions)
         if options.token:
             self._with_token(session, message, options.token)
@@ -194,7 +198,7 @@ class ConnectionAdmission:
         self._bound(session, message)
 
     def _refresh(self, session: Session, message: Message) -> None:
-        """A new token for the same user."""
+        """Handle a refresh request, which carries a new token for the same user."""
         options = read(message, RefreshOptions)
         if not options.token:
             raise errors.BadBody("refresh needs a token")
@@ -215,7 +219,7 @@ class ConnectionAdmission:
                 self._proved(session, message, identity)
 
         def then(session: Session, message: Message) -> None:
-            """What follows is done by ``wait``."""
+            """Do nothing, because ``wait`` finishes the request."""
 
         self.router.suspend(session, message, wait(), then)
 
@@ -241,18 +245,18 @@ class ConnectionAdmission:
         else:
             self.hub.elsewhere.when_told(lambda: session.send(reply))
 
-    # --- the end --------------------------------------------------------------------------------------------------
+    # --- shutdown -------------------------------------------------------------------------------------------------
 
     def greeted(self) -> list[Connection]:
-        """Those that have a session, or have said hello and wait for one."""
+        """Return the connections that have a session or are being authenticated."""
         return [each for each in self.connections if each.state in (CHECKING, OPEN)]
 
     def send_away(self, connection: Connection, text: str, to: str = "", after_s: float = 0.0) -> None:
-        """Ask a client to connect again: ``to`` an address that it shall prefer, at some time within ``after_s``."""
+        """Disconnect a client and ask it to reconnect within ``after_s`` seconds, preferably to the address ``to``."""
         connection.close(kinds.DRAIN, text, int(after_s * 1000), to)
 
     def drain(self) -> Deferred[None]:
-        """Admit nobody any more, say goodbye to everybody spread over some time; fires when all are gone."""
+        """Stop admitting connections and close the open ones gradually. Fires when all are gone, or on timeout."""
         self._stopping = True
         self.draining.cancel()
         done: Deferred[None] = Deferred()
@@ -268,8 +272,11 @@ class ConnectionAdmission:
         return done
 
     def _say_goodbye(self) -> float:
-        """To one after the other; how long that takes at most. Where sessions move, their clients come back at once,
-        and no faster than the other nodes take them: they would wait for their sessions in vain."""
+        """Start disconnecting clients one by one, and return the maximum time that it will take.
+
+        If sessions migrate, clients reconnect immediately. The disconnects are then paced to the rate at which other
+        nodes take over the sessions, so that clients do not time out waiting for them.
+        """
         clock, moves, timing = self.hub.clock, self.hub.moves, self.hub.config.timing
         if moves is not None and not (timing.handover_s and moves.has_heirs()):
             moves = None

@@ -1,10 +1,10 @@
-"""One peer's conversation: the handshake, then its session's frames.
+"""The state machine of one client connection: the handshake, then the frames of its session.
 
     waiting ──hello──▶ checking ──identity──▶ open ──close / lost──▶ closed
-       │ time-out          │ refused            (closed from anywhere: time-out, protocol, limits, goodbye)
+       │ timeout           │ rejected           (any state can close: timeout, protocol error, limits, goodbye)
 
-``waiting`` and ``checking`` have the handshake time-out, ``open`` has heartbeats; all of it is one deadline on the
-hub's wheel. Frames that come while ``checking`` wait (the reading of the peer is paused meanwhile).
+The handshake timeout covers ``waiting`` and ``checking``, and heartbeats cover ``open``. Both use a single entry on the
+hub's timer wheel. During ``checking``, reading is paused and frames already received are buffered.
 """
 
 from __future__ import annotations
@@ -44,25 +44,25 @@ OPEN: Final = 2
 CLOSED: Final = 3
 
 EARLY_FRAMES_MAX: Final = 10_000
-"""Frames sent before the welcome; reading is paused at the hello, so these came with it in one read."""
+"""The limit on frames buffered before the welcome. Reading pauses at the hello, so they came in the same read."""
 
 RECEIVED_MAX: Final = 2**63
-"""Session frames that a client may claim to have sent; more could not be reported back."""
+"""The most session frames that a client may claim to have sent. A larger count could not be reported back."""
 
 CLIENT_CHARACTERS_MAX: Final = 100
-"""Of the name that a client gives itself; thousands have the same one."""
+"""The length to which client names are truncated. They are interned, since thousands of clients share one."""
 
 HELLO_EXPECTED: Final = 'a hello is expected first: {"kind":"hello"} in the JSON form'
 TOO_FAST: Final = "the client sends far more than its rate allows (limits.frames_per_s_max, limits.bytes_per_s_max)"
 
 PERIODS_TO_PING: Final = 2
 PERIODS_TO_CLOSE: Final = 5
-"""The deadline of an open connection is half a heartbeat: ping after one of silence, close after two and a half."""
+"""An open connection's timer runs every half heartbeat: ping after 1 silent heartbeat, close after 2.5."""
 
 
 @implementer(IConnection)
 class Connection(TimerEntry):
-    """See the module. ``session`` is None until the identity is known."""
+    """One client connection, from handshake to close. ``session`` is None until the client is authenticated."""
 
     __slots__ = (
         "_counted", "_early", "_gate", "_half_s", "_pace", "_silent", "_waiting", "asked", "client", "heard", "idle_s",
@@ -80,19 +80,19 @@ class Connection(TimerEntry):
         self._silent = 0
         self._half_s = 0.0
         self.client = ""
-        """Name and version that the client gives itself."""
+        """The client's self-reported name and version."""
         self.idle_s = 0.0
-        """How long it has sent nothing but signs of life, to half a heartbeat."""
+        """How long the client has sent only heartbeats, accurate to half a heartbeat interval."""
         self._counted = 0
         self._pace: ConnectionRateLimiter | None = None
         self._waiting: Deferred[None] | None = None
         self.asked = False
-        """A plugin looks at the peer, or the node starts: frames wait, they may have come with the first bytes."""
+        """True while waiting for the ``accept`` hook or for node start-up. Incoming frames are buffered meanwhile."""
 
     # --- IConnection ----------------------------------------------------------------------------------------------
 
     def receive(self, message: Message) -> None:
-        """One decoded message."""
+        """Handle one decoded frame."""
         self.heard = True
         kind = message.kind
         gate = self._gate
@@ -104,7 +104,7 @@ class Connection(TimerEntry):
         # Fast path: a session frame of an open connection.
         if kind >= kinds.SESSION_KIND_MIN and session is not None and self.state == OPEN:
             if self._pace is not None and not self._pace.keeps(message):
-                self.close(kinds.RATE, TOO_FAST)  # neither counted nor carried out
+                self.close(kinds.RATE, TOO_FAST)  # the frame is neither counted nor handled
                 return
             session.received += 1
             if session.unacked is not None:
@@ -123,22 +123,22 @@ class Connection(TimerEntry):
                 self._early.append(message)
 
     def go_on(self) -> None:
-        """Nobody is asked any more about the peer or its hello: what came meanwhile is next."""
+        """Process the frames that were buffered during admission or authentication."""
         self.asked = False
         early, self._early = self._early, None
         for message in early or ():
             if self.state != CLOSED:
-                self._gate.metrics.frames_in[message.kind] -= 1  # counted when it came
+                self._gate.metrics.frames_in[message.kind] -= 1  # already counted on arrival
                 self._gate.metrics.bytes_in[message.kind] -= len(message.body)
                 self.receive(message)
 
     def failed(self, error: errors.RelayError) -> None:
-        """The dialect met broken input."""
+        """Close the connection because the protocol adapter received malformed input."""
         too_large = isinstance(error, errors.FrameTooLarge)
         self.close(kinds.TOO_LARGE if too_large else kinds.PROTOCOL, str(error))
 
     def lost(self, text: str, clean: bool) -> None:
-        """The transport is gone."""
+        """Handle the loss of the transport."""
         if self.state != CLOSED:
             self._gate.metrics.closes["lost"] += 1
             session = self.session
@@ -150,8 +150,12 @@ class Connection(TimerEntry):
     # --- closing --------------------------------------------------------------------------------------------------
 
     def close(self, reason: int, text: str = "", after_ms: int = 0, to: str = "") -> None:
-        """Say goodbye with ``reason`` and close; the session outlives it when ``reason`` invites to come back:
-        within ``after_ms``, and best to the address ``to``."""
+        """Send a goodbye frame and close. The session survives if ``reason`` allows the client to reconnect.
+
+        Args:
+            after_ms: The period within which the client should reconnect.
+            to: The address that it should prefer.
+        """
         if self.state == CLOSED:
             return
         name, reconnect = kinds.CLOSE_REASONS[reason]
@@ -168,12 +172,12 @@ class Connection(TimerEntry):
         peer.close(reason, text)
 
     def take(self, session: Session) -> None:
-        """This connection is the session's from now on."""
+        """Attach ``session`` and enter the open state."""
         self.session = session
         self.state = OPEN
 
     def taken_over(self) -> None:
-        """The session goes on elsewhere."""
+        """Close this connection because its session was resumed on another one."""
         self.session = None
         self.close(kinds.REPLACED, "the session was resumed on another connection")
 
@@ -195,7 +199,7 @@ class Connection(TimerEntry):
             self._gate.refused(self.peer, text)
 
     def expire(self) -> None:
-        """The deadline: of the handshake, or half a heartbeat."""
+        """Handle the timer: fail the handshake, or check the heartbeat of an open connection."""
         if self.state != OPEN:
             self.close(kinds.HANDSHAKE_TIMEOUT, "the client sent no hello in time (timing.handshake_timeout_s)")
             return
@@ -215,7 +219,7 @@ class Connection(TimerEntry):
             self._counted, self.idle_s = session.received, 0.0
         if session.unacked is not None and not session.unacked:
             session.unacked = NOTHING_KEPT
-        # The answer to a ping also says what has arrived: what is kept for a resume is let go.
+        # The pong also acknowledges received frames, which frees the resume buffer.
         if session.unacked or (self._silent and self._silent % PERIODS_TO_PING == 0):
             session.report(kinds.PING)
         self._gate.hub.wheel.add(self, self._half_s)
@@ -258,7 +262,7 @@ class Connection(TimerEntry):
         self._identify(hello)
 
     def _identify(self, hello: Hello) -> None:
-        """Ask who it is."""
+        """Authenticate the client."""
         machine = self.peer.machine
         known: Identity | None = None if machine is None else machine.identity
         try:
@@ -284,13 +288,13 @@ class Connection(TimerEntry):
     def _not_identified(self, failure: Failure) -> None:
         self._waiting = None
         if self.state == CLOSED:
-            return  # cancelled: nobody waits for the answer any more
+            return  # cancelled because the connection closed
         if not isinstance(failure.value, errors.RelayError):
             log.failure("authentication failed", failure=failure)
         self.refuse(failure.value)
 
     def refuse(self, error: BaseException | None) -> None:
-        """The end of a handshake that did not work out."""
+        """Fail the handshake with the close reason that corresponds to ``error``."""
         if not isinstance(error, errors.RelayError):
             error = errors.InternalError()
         self._gate.turned_down(self.peer, error)
@@ -309,16 +313,21 @@ class Connection(TimerEntry):
         self, identity: Identity, hello: Hello, expected: bool = False, error: errors.RelayError | None = None,
         fetched: bool = False,
     ) -> None:  # fmt: skip
-        """``expected``: the other nodes know that the user is here, and have an ``error`` against it, or None.
-        ``fetched``: the session that it goes on with is here, if there is one."""
+        """Start the authenticated client's session, coordinating with other nodes first if necessary.
+
+        Args:
+            expected: Whether the other nodes have already been notified of the user.
+            error: Their objection, if any.
+            fetched: Whether any session to be continued has already been migrated to this node.
+        """
         if self._gate.draining.turns_away(self, identity):
             return
         elsewhere = self._gate.hub.elsewhere
         if elsewhere is not None and not fetched and not expected and _goes_on_here(self, identity, hello):
             return
-        placed = isinstance(hello, Login) and hello.device  # it is the only one, also while it speaks for nobody
+        placed = isinstance(hello, Login) and hello.device  # such a device ID is unique even without a user
         if elsewhere is not None and (identity.user or placed) and not expected:
-            # Who is welcomed may tell others, and is reached from every node.
+            # The user must be reachable from every node by the time the client gets its welcome.
             self.peer.pause("cluster")
             elsewhere.expect(
                 identity.realm, identity.user, identity.device or hello.device,
@@ -341,7 +350,7 @@ class Connection(TimerEntry):
         self._opened(session, hello)
 
     def _opened(self, session: Session, hello: Hello) -> None:
-        """The welcome is sent; what came meanwhile is next."""
+        """Start rate limits and heartbeats after the welcome, then process buffered frames."""
         self.client = sys.intern(hello.client[:CLIENT_CHARACTERS_MAX])
         self.set_pace()
         self._half_s = self._gate.hub.config.timing.heartbeat_for(hello.heartbeat_ms) / 2
@@ -356,7 +365,7 @@ class Connection(TimerEntry):
     # --- open -----------------------------------------------------------------------------------------------------
 
     def _connection_frame(self, message: Message) -> None:
-        """Ping, pong, goodbye of an open connection."""
+        """Handle a connection-level frame (ping, pong or goodbye) on an open connection."""
         session = self.session
         assert session is not None
         kind = message.kind
@@ -376,7 +385,7 @@ class Connection(TimerEntry):
                 goodbye = read(message, Goodbye)
             except errors.BadBody:
                 goodbye = Goodbye(kinds.NORMAL)
-            # What it sent before goes before, also where that waits for a store.
+            # Handle the client's earlier frames first, including those waiting for a store.
             self._gate.router.behind.after(session, partial(_said_goodbye, self, session, goodbye))
         elif kind in kinds.KINDS:
             self.close(kinds.PROTOCOL, f"{kinds.KINDS[kind]} is not expected now")
@@ -385,7 +394,7 @@ class Connection(TimerEntry):
             self._gate.hub.refuse(session, message, errors.Unsupported(what))
 
     def set_pace(self) -> None:
-        """Take the rates of the configuration."""
+        """Apply the configured rate limits."""
         limits = self._gate.hub.config.limits
         if self._pace is None and (limits.frames_per_s_max or limits.bytes_per_s_max):
             self._pace = ConnectionRateLimiter(self.peer, self._gate.hub.wheel)
@@ -393,17 +402,17 @@ class Connection(TimerEntry):
             self._pace.use(limits)
 
     def overflowed(self) -> None:
-        """The peer does not take what is sent to it. Called in the middle of a delivery: closing comes after it."""
+        """Close a slow consumer. The close is deferred because this is called in the middle of a delivery."""
         self._gate.hub.clock.callLater(0, self.close, kinds.SLOW_CONSUMER)
 
 
 class LossyConnection(Connection):
-    """Over a transport that carries frames apart, and may lose them: they are not counted, as at their sender."""
+    """A connection whose transport can send frames out of band and lose them. Neither side counts such frames."""
 
     __slots__ = ()
 
     def receive(self, message: Message) -> None:
-        """One decoded message; what came apart is lost before there is a session."""
+        """Handle one decoded frame. Out-of-band frames that arrive before the session exists are dropped."""
         if not is_loose(message, self.peer.apart):
             super().receive(message)
         elif self.session is not None and self.state == OPEN:
@@ -418,14 +427,14 @@ class LossyConnection(Connection):
 
 
 def _fetches(connection: Connection, hello: Hello, wanted: Resume) -> bool:
-    """Whether another node has the session, and is asked for it."""
+    """Request the session to be resumed from another node. Return False if no request was made."""
     gate, peer = connection._gate, connection.peer
     if gate.hub.moves is None or peer.machine is not None:
         return False
 
     def done(found: Session | None) -> None:
         if connection.state != CHECKING:
-            return  # it waits for the next connection
+            return  # the session stays here for the client's next connection
         peer.resume("cluster")
         session = None if found is None else gate.sessions.resumable(wanted, peer)
         if session is None:
@@ -443,7 +452,7 @@ def _fetches(connection: Connection, hello: Hello, wanted: Resume) -> bool:
 
 
 def _goes_on_here(connection: Connection, identity: Identity, hello: Hello) -> bool:
-    """Whether another node has the session that a client of another protocol goes on with, and is asked for it."""
+    """Look on other nodes for the device session of a third-party protocol's client. Return False if not needed."""
     gate, peer = connection._gate, connection.peer
     device = identity.device or hello.device
     if gate.hub.moves is None or not device:
@@ -470,7 +479,7 @@ def _goes_on_here(connection: Connection, identity: Identity, hello: Hello) -> b
 
 
 def _said_goodbye(connection: Connection, session: Session, goodbye: Goodbye) -> None:
-    """The client leaves; its connection may have gone already."""
+    """Handle the client's goodbye. The connection may already have closed."""
     gate = connection._gate
     gate.metrics.closes["client"] += 1
     text = f"the client left {goodbye.text}".strip()

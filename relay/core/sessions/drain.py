@@ -1,11 +1,10 @@
-"""Clients are asked to leave, one after the other over some time: when the node stops, when it drains, when a listener
-is stopped.
+"""Disconnects clients gradually when the node stops or drains, or when a listener is stopped.
 
-    Farewell   one such time, for the connections that were there at its beginning; can be taken back
-    Drain      the node lets nobody in and sends everybody elsewhere, until an operator says otherwise
+``GradualDisconnect`` spreads the disconnects of a fixed set of connections over a period. ``Drain`` also rejects new
+clients until an operator cancels it.
 
-Sessions that were begun to operate the node (the feature ``operate`` of their hello) are let in and left alone, if
-they may do so: who drains a node wants to see how far it is, and may want to take it back.
+Operator sessions, which request the ``operate`` feature in their hello and have admin access, are exempt from a drain.
+This lets an operator watch its progress and cancel it.
 """
 
 from __future__ import annotations
@@ -25,18 +24,24 @@ if TYPE_CHECKING:
     from relay.wire.handshake import Hello
 
 OPERATE: Final = "operate"
-"""The feature of a hello."""
+"""The hello feature that marks an operator session."""
 OPERATORS_DOORS: Final = ("$admin", "$raft")
-"""Who may call a procedure behind one of them may operate."""
+"""Access to either of these procedure namespaces qualifies a client as an operator."""
 TURN_MAX: Final = 100
-"""Connections that are asked before others have their turn."""
+"""The maximum number of connections closed in one reactor iteration."""
 STEP_S_MIN: Final = 0.01
 ELSEWHERE: Final = "the node is draining; connect to another node"
 
 
 class GradualDisconnect:
-    """``leave(connection, left_s)`` is called for each of ``connections``, evenly over ``over_s``;
-    ``left_s``: until all had their turn. ``asked``: how many had."""
+    """Disconnects a set of connections at an even rate over ``over_s`` seconds.
+
+    Args:
+        leave: Disconnects one connection. It also receives the seconds left in the period.
+
+    Attributes:
+        asked: The number of connections disconnected so far.
+    """
 
     def __init__(
         self,
@@ -57,11 +62,11 @@ class GradualDisconnect:
         self._go_on()
 
     def pause_while(self, jammed: Callable[[], bool], spare_s: float) -> None:
-        """Ask nobody while ``jammed()``, which may make it longer by ``spare_s`` in all."""
+        """Pause whenever ``jammed()`` is true, for at most ``spare_s`` seconds in total."""
         self._jammed, self._spare_s = jammed, spare_s
 
     def cancel(self) -> None:
-        """Ask no more of them."""
+        """Stop, leaving the remaining connections open."""
         self._waiting = []
         if self._next is not None and self._next.active():
             self._next.cancel()
@@ -90,20 +95,25 @@ class GradualDisconnect:
 
 
 class Drain:
-    """See the module. One per ``ConnectionAdmission``. ``total``: connections at the start; ``ends_at`` and
-    ``began_at`` are Unix times."""
+    """Drains a node: rejects new clients and sends connected ones to other nodes.
+
+    Attributes:
+        total: The number of connections when the drain started.
+        began_at: When the drain started, in Unix seconds.
+        ends_at: When it is expected to finish, in Unix seconds.
+    """
 
     def __init__(self, gate: ConnectionAdmission) -> None:
         self._gate = gate
         self._farewell: GradualDisconnect | None = None
         self.spared: set[Connection] = set()
-        """Those that operate the node, or say so and are not identified yet."""
+        """Operator connections, including those that claim to be one and are not authenticated yet."""
         self.on = False
         self.total = 0
         self.began_at = self.ends_at = 0.0
 
     def start(self, over_s: float, to: str = "") -> None:
-        """Begin, or go on with another time for those that are left. ``to``: the address that they are to prefer."""
+        """Start draining over ``over_s`` seconds, or reschedule a running drain. ``to`` is the address to suggest."""
         gate = self._gate
         staying = self._staying()
         now = gate.hub.wall()
@@ -117,7 +127,7 @@ class Drain:
         )
 
     def cancel(self) -> None:
-        """Let clients in again; who was not asked to leave stays."""
+        """Admit clients again and keep those that are still connected."""
         if self._farewell is not None:
             self._farewell.cancel()
         self._farewell = None
@@ -127,18 +137,18 @@ class Drain:
 
     @property
     def left(self) -> int:
-        """Clients that are still connected."""
+        """The number of clients still to be disconnected."""
         return len(self._staying())
 
     def greet(self, connection: Connection, hello: Hello) -> None:
-        """Somebody says hello. Raises ``Unavailable`` when it must go elsewhere."""
+        """Check a new hello. Raises ``Unavailable`` during a drain, unless the client claims to be an operator."""
         if OPERATE in hello.features:
             self.spared.add(connection)
         elif self.on:
             raise Unavailable(ELSEWHERE)
 
     def turns_away(self, connection: Connection, identity: Identity) -> bool:
-        """It is known who has said hello. True: it may not operate as it said, and was refused."""
+        """Verify an authenticated client's claim to be an operator. Return True if the client was rejected."""
         if connection not in self.spared:
             return False
         doors = map(self._gate.hub.doors.get, OPERATORS_DOORS)

@@ -1,10 +1,10 @@
-"""A session without a client: code of the node sends requests by it, which pass the same checks as a client's.
+"""A session without a client, through which code in the node makes requests with the same checks as a client.
 
-    HTTP, gRPC, code in the node ──▶ Agent.ask(handle, message) ──▶ channels, procedures, queues … ──▶ the reply
+    HTTP, gRPC, in-process code ──▶ InternalSession.ask(handle, message) ──▶ channels, rpc, queues ──▶ the reply
 
-So there is one publish, one push and one pull in a node, with the same permissions, histories and answers, whoever
-asks. An agent is in no table: it counts as no session, receives nothing but its answer, and what it sends comes from
-nobody. Hooks that look at what clients send are not asked about it, as with ``INode``.
+All callers thus share one implementation of publish, push and call, with the same permissions, histories and replies.
+An internal session is not registered or counted, receives only its own reply, and sends without a session ID. As with
+``INode``, the hooks that inspect client messages are not run.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ if TYPE_CHECKING:
     from relay.core.identity import Identity
 
 SEQ = 1
-"""Of the one request."""
+"""The sequence number used for every request."""
 
 
 class InternalSession(Session):
-    """For one request of ``identity`` at a time; ``free``: none is under way."""
+    """Makes requests on behalf of ``identity``, one at a time. ``free`` is true when it can be reused."""
 
     __slots__ = ("_answer", "_parts", "_waiting", "free")
 
     def __init__(self, hub: Hub, identity: Identity) -> None:
-        # An empty one while nobody is in it.
+        # A realm exists only while it has sessions, so use an empty one if necessary.
         realm = hub.realms.get(identity.realm) or Realm(identity.realm, hub.directory)
         super().__init__(hub, "", identity, realm, "", 0.0, _stay)
         self.free = True
@@ -48,9 +48,16 @@ class InternalSession(Session):
         message: Message,
         parts: list[Message] | None = None,
     ) -> Message | Awaitable[Message]:
-        """The final reply to ``message``, which has the seq ``SEQ``. Raises the ``RelayError`` that it ends with.
+        """Pass ``message``, whose seq must be ``SEQ``, to ``handle`` and return the final reply.
 
-        Those before it go into ``parts``, when that is given. Cancelling takes the request back.
+        Args:
+            parts: If given, collects the partial replies that precede the final one.
+
+        Returns:
+            The reply, or an awaitable for it. Cancelling the wait cancels the request.
+
+        Raises:
+            RelayError: If the reply is an error.
         """
         self._parts = parts
         self.free = False
@@ -64,7 +71,7 @@ class InternalSession(Session):
         answer = self._answer
         if answer is None:
             return self._later()
-        self.free = True  # nobody has heard of it who might come back to it
+        self.free = True  # answered synchronously, so nothing still refers to this request
         if answer.kind == kinds.ERROR:
             raise error_of(answer)
         return answer
@@ -81,14 +88,14 @@ class InternalSession(Session):
         return answer
 
     def act_for(self, identity: Identity | None) -> None:
-        """The next request is somebody else's, of the same realm; None: the same one's."""
+        """Prepare for reuse by another identity in the same realm, or by the same one if ``identity`` is None."""
         if identity is not None:
             self.identity = identity
         if not self.realm.sessions:
-            self.realm = self.hub.realms.get(self.realm.name, self.realm)  # it may have gone and come again
+            self.realm = self.hub.realms.get(self.realm.name, self.realm)  # the realm may have been recreated
 
     def send(self, message: Message, ahead: bool = False) -> None:
-        """Take the answer; of several it is the last."""
+        """Capture the reply to the current request and ignore all other messages."""
         if message.seq != SEQ or message.kind not in (kinds.REPLY, kinds.ERROR):
             return
         for told in self.hub.on_sent:
@@ -104,4 +111,4 @@ class InternalSession(Session):
 
 
 def _stay(session: Session, reason: int, text: str) -> None:
-    """Nobody is connected who could be sent away."""
+    """Ignore a request to close the session, since it has no connection."""

@@ -1,10 +1,11 @@
-"""The life of sessions: begun, bound, detached, resumed, refreshed, ended.
+"""The session lifecycle: starting, binding, detaching, resuming and ending sessions.
 
     begin ─▶ attached ─lost─▶ detached ─resume─▶ attached
-                │                 │ window over, too much kept
+                │                 │ resume window expired, or buffer overflowed
                 └────── end ◀─────┘        (end: goodbye, kicked, replaced, expired, revoked)
 
-A session is in ``Hub.sessions`` by id, in its realm by user and device, and in ``proofs`` by token id, until it ends.
+Until it ends, a session is indexed by ID in ``Hub.sessions``, by user and device in its realm, and by token ID in
+``SessionManager.proofs``.
 """
 
 from __future__ import annotations
@@ -52,8 +53,12 @@ SECRET_BYTES: Final = 16
 
 
 class SessionManager:
-    """Begins, resumes, binds and ends sessions. One per node. ``node``: its name in the welcome. ``prefix``: begins all
-    session ids, names node and start."""
+    """Starts, resumes, binds and ends sessions. There is one per node.
+
+    Args:
+        node: The node name sent in the welcome.
+        prefix: The prefix of all session IDs, which identifies the node and this run of it.
+    """
 
     def __init__(self, hub: Hub, router: Router, node: str, prefix: str, random_bytes: Callable[[int], bytes]) -> None:
         self._hub = hub
@@ -74,7 +79,7 @@ class SessionManager:
     # --- begin ----------------------------------------------------------------------------------------------------
 
     def begin(self, identity: Identity, connection: Connection, hello: Hello) -> Session:
-        """A new session on a new connection; the welcome is sent. Raises ``RelayError`` when it may not be."""
+        """Start a session, or continue the device's existing one, and send the welcome. Raises ``RelayError``."""
         hub = self._hub
         device = identity.device or hello.device
         if device:
@@ -91,7 +96,7 @@ class SessionManager:
         except errors.RelayError:
             _drop_realm(hub, realm)
             raise
-        # Who made room may have been the only one there, and the realm gone with it.
+        # If the replaced session was the realm's only one, the realm was removed with it.
         realm = hub.realms.setdefault(identity.realm, realm)
         self._count += 1
         session = Session(hub, f"{self._prefix}-{self._count:x}", identity, realm, device, hub.wall(), self.close)
@@ -132,7 +137,7 @@ class SessionManager:
         return session
 
     def _make_room(self, realm: Realm, user: str, device: str, placed: bool = False) -> None:
-        """Limits of a user's sessions and the policy for a device that is there already."""
+        """Enforce the duplicate-device policy and the limit on sessions per user."""
         if not user and not placed:
             return
         sessions = realm.users.get(user, {})
@@ -147,8 +152,7 @@ class SessionManager:
             )
 
     def _server_side(self, session: Session) -> dict[str, str]:
-        """The channels that the server subscribes for a session, with its role: of its identity, of the rules for its
-        user, and of the user's memberships."""
+        """Return a session's server-side subscriptions and roles, from its identity, channel rules and memberships."""
         wanted = dict.fromkeys(session.identity.subscriptions, "")
         for rule in self._hub.config.channels:
             if session.user and session.user in rule.subscribe_for:
@@ -165,7 +169,7 @@ class SessionManager:
         self.connections[session] = connection
         peer = connection.peer
         self._hub.apart |= bool(peer.apart)
-        # As a partial, of which each connection would have 190 bytes more.
+        # A bound method takes 190 bytes less per connection than a partial.
         peer.watch(connection.overflowed, MethodType(self._skip_frame, peer))
         if peer.machine is not None:
             peer.machine.identity = session.identity
@@ -184,10 +188,10 @@ class SessionManager:
         self._router.behind.attached(session)
 
     def resumable(self, wanted: Resume, peer: IPeer) -> Session | None:
-        """The session that ``wanted`` may take up again, or None.
+        """Return the session that ``wanted`` may resume, or None.
 
-        One that its owner asks for and that lacks something cannot be resumed any more: it ends, so that it does not
-        hold registrations and subscriptions against the session that takes its place.
+        If the secret is right but frames that the client needs have been dropped, the session is closed. Otherwise its
+        registrations and subscriptions would conflict with those of its replacement.
         """
         session = self._hub.sessions.get(wanted.session)
         if session is None or not session.secret_hash or session.moving is not None:
@@ -200,7 +204,7 @@ class SessionManager:
                 return None
             received = session.memory.received
         elif session.memory is not None:
-            return None  # its client acknowledges in the words of another protocol
+            return None  # the session uses another protocol's acknowledgements
         if can_resume(session, received):
             return session
         if received <= session.sent:
@@ -208,7 +212,7 @@ class SessionManager:
         return None
 
     def resume(self, session: Session, connection: Connection, hello: Hello) -> None:
-        """Go on with ``session`` on a new connection: welcome, then what the client lacks."""
+        """Resume ``session`` on a new connection: send the welcome, then the frames that the client missed."""
         self.loosen(session)
         self.wills.back(session)
         if session.asleep:
@@ -228,10 +232,11 @@ class SessionManager:
             self._hub.hooks.session_resumed(session)
 
     def loosen(self, session: Session) -> None:
-        """It goes on over another connection: the old one, or the wait for one, is over."""
+        """Release a session from its old connection or its resume timer, so that it can continue on a new connection.
+        """
         old = self.connections.pop(session, None)
         if old is not None:
-            # It is dead but nobody noticed yet: it is taken over.
+            # The old connection is presumably dead but has not timed out yet.
             self.wills.lost(session, old.peer)
             old.taken_over()
         else:
@@ -241,17 +246,20 @@ class SessionManager:
             session.window = None
 
     def farewell(self, session: Session) -> None:
-        """The client leaves for good, and says so."""
+        """Discard the will of a client that said goodbye normally."""
         self.wills.left(session)
 
     def cut(self, session: Session) -> None:
-        """The connection did not fall silent, it was closed without a goodbye: perhaps the client's process died."""
+        """Handle a connection that closed without a goodbye rather than timing out. The client may have crashed."""
         if not session.ended:
             self._router.queues.sessions.cut(session)
 
     def detach(self, session: Session, peer: IPeer, text: str, awaited: bool = False) -> None:
-        """The connection is gone; the session waits for its window, or ends when it has none. ``awaited``: its client
-        was sent away, and is about to come back: what it was asked to answer waits for it."""
+        """Detach a session from its connection and start its resume window, or end it if it is not resumable.
+
+        Args:
+            awaited: Whether the client was asked to reconnect immediately. If so, its pending calls wait for it.
+        """
         hub = self._hub
         self.wills.lost(session, peer)
         self._router.channels.groups.lost(session, peer)
@@ -291,7 +299,7 @@ class SessionManager:
         self, identity: Identity, device: str, memory: SessionState | None, sent: int, waiting: deque[Message],
         left_s: float,
     ) -> Session:  # fmt: skip
-        """A session of an earlier life of this node, or of one that is gone, which waits ``left_s`` more."""
+        """Recreate a session from an earlier run or a failed node. It waits ``left_s`` seconds for its client."""
         hub = self._hub
         realm = realm_of(hub, identity.realm)
         self._count += 1
@@ -307,12 +315,12 @@ class SessionManager:
         return session
 
     def grace_s(self, session: Session) -> float:
-        """So long callers wait for a session that is away."""
+        """Return how long callers wait for a disconnected provider."""
         config = self._hub.config
         return max(config.limits.provider_grace_s, config.timing.handover_s if session.awaited else 0.0)
 
     def grace_over(self, session: Session, window: TimerEntry) -> None:
-        """It is away for so long that its callers hear so; not when it came back, also if it left again since."""
+        """Fail the session's pending calls after the grace period, unless it has reconnected at any time since."""
         if session.window is window:
             session.awaited = False
             self._router.procedures.lost(session)
@@ -320,7 +328,7 @@ class SessionManager:
     # --- end ------------------------------------------------------------------------------------------------------
 
     def close(self, session: Session, reason: int, text: str = "") -> None:
-        """Say goodbye to a session for good: kicked, replaced, expired, revoked …"""
+        """Close a session permanently, for example because it was kicked, replaced, expired or revoked."""
         if session.moving is not None and session.moving.closes(reason, text):
             return
         connection = self.connections.get(session)
@@ -330,7 +338,7 @@ class SessionManager:
             self.end(session, f"{kinds.CLOSE_REASONS[reason][0]}: {text}", away_for(reason))
 
     def end(self, session: Session, text: str, away_s: float = 0.0) -> None:
-        """Out of every table; who waits for it hears so. ``away_s``: as in ``Presence.left``."""
+        """Remove a session from all tables and fail its pending calls. See ``Presence.left`` for ``away_s``."""
         if session.ended:
             return
         if session.peer is not None:
@@ -376,7 +384,7 @@ class SessionManager:
             hub.hooks.session_ended(session, text)
 
     def forget(self, session: Session) -> None:
-        """It has left its realm, and is not looked for here any more."""
+        """Remove a session that has already left its realm from the node's remaining indexes."""
         _drop_realm(self._hub, session.realm)
         del self._hub.sessions[session.id]
         self.proofs.unwatch(session)
@@ -386,14 +394,14 @@ class SessionManager:
     # --- identity -------------------------------------------------------------------------------------------------
 
     def bind(self, session: Session, user: str) -> None:
-        """Speak for ``user`` ('' for nobody) from now on, with the permissions the session has."""
+        """Bind a session to ``user``, or unbind it if that is "". Its permission patterns stay the same."""
         if user:
             check_user(user)
         permissions = session.identity.permissions.bound_to(user)
         self.rebind(session, attrs.evolve(session.identity, user=user, permissions=permissions))
 
     def rebind(self, session: Session, identity: Identity) -> None:
-        """Take another identity of the same realm. Raises ``Denied``, ``Conflict`` or ``LimitExceeded``."""
+        """Give a session another identity in the same realm. Raises ``Denied``, ``Conflict`` or ``LimitExceeded``."""
         if identity.realm != session.realm.name:
             raise errors.Denied(
                 f"the token is for realm {identity.realm}; this session belongs to realm {session.realm.name}"
@@ -427,7 +435,7 @@ class SessionManager:
             self._router.channels.join(session, name, SubscribeOptions(role=role))
 
     def revoke(self, realm: str, token_id: str) -> int:
-        """Close all sessions of a token; returns how many."""
+        """Close all sessions that use a token, and return their number."""
         sessions = self.proofs.of_token(realm, token_id)
         for session in sessions:
             self.close(session, kinds.REVOKED, "the token was revoked")
@@ -446,7 +454,7 @@ def _occur(hub: Hub, event: str, session: Session, reason: str = "") -> None:
 
 
 def realm_of(hub: Hub, name: str) -> Realm:
-    """Where sessions are; one that has none yet is made."""
+    """Return the named realm, creating it if necessary."""
     realm = hub.realms.get(name)
     if realm is None:
         realm = hub.realms[name] = Realm(name, hub.directory)
@@ -459,7 +467,7 @@ def _drop_realm(hub: Hub, realm: Realm) -> None:
 
 
 def _goes_on(realm: Realm, identity: Identity, device: str, peer: IPeer, hello: Hello) -> Session | None:
-    """The session that a login of another protocol takes up, by user and device."""
+    """Return the session, found by user and device, that a third-party protocol's login continues, or None."""
     if not isinstance(hello, Login) or not hello.go_on or peer.machine is None:
         return None
     known = realm.devices.get((identity.user, device))
@@ -469,10 +477,10 @@ def _goes_on(realm: Realm, identity: Identity, device: str, peer: IPeer, hello: 
 
 
 def can_resume(session: Session, received: int) -> bool:
-    """Whether all that the client lacks is still kept, when it has ``received`` frames."""
+    """Return whether the resume buffer still holds every frame after the first ``received``."""
     return session.unacked is not None and session.sent - len(session.unacked) <= received <= session.sent
 
 
 def hash_of(secret: str) -> bytes:
-    """What is kept of a client's secret."""
+    """Hash a resume secret. Only the hash is stored."""
     return hashlib.sha256(secret.encode()).digest()

@@ -1,21 +1,25 @@
-"""What waits to be sent to one peer: writes joined per turn, and the policy for peers that do not take them.
+"""The per-connection send buffer, which coalesces writes and applies the slow-consumer policy.
 
-    send ──▶ frames ──(end of turn, or 64 KiB)──▶ one write ──▶ transport
-                │ the transport says "pause"
+    send ──▶ frames ──(end of reactor iteration, or 64 KiB)──▶ one write ──▶ transport
+                │ the transport pauses (backpressure)
                 ▼
-             held ── superseded by a newer one of its key, or past its time: left out
-                │    over queue_bytes_max: drop what may be dropped, else ``overflow``
-                │ the transport says "resume"
+             held ── expired, or superseded by a newer frame with the same key: dropped
+                │    over queue_bytes_max: drop what the policy allows, else ``overflow``
+                │ the transport resumes
                 ▼
              frames
 
-Invariants: frames leave in the order of ``send``; a frame is either written once or, when its policy allows, left out
-and counted in a ``skip`` frame that stands in its place; ``queued_bytes`` is the sum of what is in ``frames`` and
-``held``. The plain twin (one write per send, no dropping) is ``PlainOutbox`` in
-``relay/test/unit/core/test_outbox.py``.
+Invariants:
 
-Over a transport that joins the writes of a turn itself (relay's reactor does) the first box is left out: see
-``WriteThroughOutbox``.
+- Frames leave in the order of ``send``.
+
+- A frame is either written once or, if its policy allows, dropped and counted in a skip frame sent in its place.
+
+- ``queued_bytes`` is the total size of ``frames`` and ``held``.
+
+The reference implementation, with one write per send and no dropping, is ``PlainOutbox`` in
+``relay/test/unit/core/test_outbox.py``. If the transport coalesces writes itself, as relay's reactor does,
+``WriteThroughOutbox`` skips the first stage.
 """
 
 from __future__ import annotations
@@ -31,7 +35,7 @@ from relay.config import Slow
 from relay.wire.kinds import UNRELIABLE
 
 JOIN_BYTES_MAX: Final = 65_536
-"""More than this is written at once: the transport takes such pieces in one system call."""
+"""Above this size, frames are flushed immediately. The transport writes this much in one system call."""
 
 # Policies per frame, in the ``flags`` of ``send``.
 BY_LISTENER: Final = 0
@@ -40,40 +44,43 @@ DROP_OLDEST: Final = 2
 LATEST: Final = 3
 POLICY_MASK: Final = 0x0F
 CONTROL: Final = 0x10
-"""Not a session frame: not counted, never dropped."""
+"""Marks a connection-level frame, which is never counted or dropped."""
 DROPPABLE: Final = 0x20
-"""May be left out when the policy says so: events and pushes that want no answer."""
+"""Marks a frame that the policy may drop: an event, or a push that needs no reply."""
 
 POLICIES: Final = {"disconnect": DISCONNECT, "drop_oldest": DROP_OLDEST, "latest": LATEST}
 
 AHEAD: Final = 0x80
-"""Part of a history, of which the core sends no more until it is taken: that the peer is not quicker is no fault."""
+"""Marks replayed data that the core paces itself. It does not count towards the slow-consumer limit."""
 
 EACH: Final = 0x100
-"""A history has promised each of them: a newer one of the same key takes its place by the policy ``latest`` only."""
+"""Marks an event from a history, which is conflated only under the ``latest`` policy."""
 
 LOOSE_SHIFT: Final = 7
 LOOSE: Final = UNRELIABLE << LOOSE_SHIFT
-"""The message's own flag: a slow peer loses it rather than its connection."""
+"""Marks an unreliable message, which is dropped rather than causing a slow consumer to be disconnected."""
 
 UNTIL_SHIFT: Final = 16
-"""Above the policies stands until when the frame is worth anything, in ms of the flusher's clock; 0: for ever. One
-number for both, as a further argument would cost every delivery."""
+"""The bits from this position up hold the frame's expiry in milliseconds on the flusher's clock, or 0 for none.
+
+The expiry shares a number with the flags because an extra argument would slow down every delivery.
+"""
 
 SKIPS_MIN: Final = 64
-"""Fewer entries of left-out frames than this are not worth merging."""
+"""The minimum number of skip entries worth merging."""
 SKIP: Final = 0x40
-"""Internal: the entry stands for frames that were left out; its ``key`` is None and its count is in ``count``."""
+"""Internal flag for an entry that represents ``count`` dropped frames. Its ``key`` is None."""
 
 _NO_FRAMES: Final[list[bytes]] = []
-"""Of all outboxes that collect none until they are paused; never appended to."""
+"""The empty frame list shared by all write-through outboxes. It must never be modified."""
 
 
 class Flusher:
-    """The outboxes that were written to in this turn of the reactor; flushed once, at its end.
+    """Flushes, at the end of each reactor iteration, every outbox that was written to during it.
 
-    ``at_turn_end(f)`` runs ``f`` once, after what is running now: the reactor's own hook or ``callLater(0, f)``.
-    ``seconds``: the clock by which frames run out of time; without one they do not.
+    Args:
+        at_turn_end: Schedules a function for the end of the iteration, by a reactor hook or ``callLater(0, f)``.
+        seconds: The clock for frame expiry. With the default, frames never expire.
     """
 
     __slots__ = ("_scheduled", "at_turn_end", "dirty", "seconds", "stalled")
@@ -85,18 +92,18 @@ class Flusher:
         self.seconds = seconds
         self._scheduled = False
         self.dirty: list[Outbox] = []
-        # Outboxes whose transport does not take more, with the time (set by ``sweep``) since when.
+        # Outboxes whose transport is paused, with the time of their last progress (set by ``sweep``).
         self.stalled: dict[Outbox, float] = {}
 
     def mark(self, outbox: Outbox) -> None:
-        """Flush ``outbox`` at the end of this turn."""
+        """Schedule ``outbox`` to be flushed at the end of this reactor iteration."""
         self.dirty.append(outbox)
         if not self._scheduled:
             self._scheduled = True
             self.at_turn_end(self.flush)
 
     def flush(self) -> None:
-        """Write what waits, one write per outbox."""
+        """Flush all marked outboxes, with one write each."""
         self._scheduled = False
         dirty = self.dirty
         self.dirty = []
@@ -104,8 +111,10 @@ class Flusher:
             outbox.flush()
 
     def sweep(self, now: float) -> None:
-        """Overflow the outboxes whose peer has taken nothing for ``stalled_s_max`` while more waits than it is given
-        time for; call once a second."""
+        """Overflow outboxes that hold at least ``patient_bytes`` and have made no progress for ``stalled_s_max``.
+
+        Call this once a second.
+        """
         for outbox, since in list(self.stalled.items()):
             if since < 0 or outbox.moves():
                 self.stalled[outbox] = now
@@ -115,7 +124,7 @@ class Flusher:
 
 
 class _Held:
-    """One frame that waits for a paused transport. ``count``: frames that it stands for when it is a skip."""
+    """A frame waiting for a paused transport, or a skip entry that represents ``count`` dropped frames."""
 
     __slots__ = ("count", "flags", "frame", "key")
 
@@ -128,8 +137,12 @@ class _Held:
 
 @implementer(IPushProducer)
 class Outbox:
-    """See the module. ``write`` takes bytes; ``overflow`` is called once, when the peer must be disconnected;
-    ``skip_frame(n)`` makes the frame that tells the peer of ``n`` frames left out (None: the dialect has none)."""
+    """Buffers the outgoing frames of one connection.
+
+    Attributes:
+        on_overflow: Called once if the peer is too slow and must be disconnected.
+        skip_frame: Builds the frame that reports a number of dropped frames. None if the protocol has no such frame.
+    """
 
     __slots__ = (
         "_ahead", "_dirty", "_flusher", "_frames", "_held", "_large", "_latest", "_left", "_overflowed", "_skips",
@@ -146,10 +159,10 @@ class Outbox:
         self.skip_frame: Callable[[int], bytes] | None = None
         self.paused = False
         self.patient_bytes = 0
-        """With less than this waiting, the peer may take nothing for as long as its heartbeats allow."""
+        """With fewer bytes than this queued, a stalled peer is disconnected only by the heartbeat timeout."""
         self.queued_bytes = 0
         self.skipped = 0
-        self._ahead = 0  # of ``queued_bytes``, what does not count against the peer
+        self._ahead = 0  # the part of queued_bytes that is exempt from the slow-consumer limit
         self._dirty = False
         self._frames = _NO_FRAMES if isinstance(self, WriteThroughOutbox) else []
         self._held: deque[_Held] | None = None
@@ -162,12 +175,12 @@ class Outbox:
 
     @property
     def straight(self) -> Callable[[bytes], object] | None:
-        """What takes frames as well as ``send`` does, while this is not ``paused``; None: nothing."""
+        """A function that can be called instead of ``send`` while the outbox is not paused, or None."""
         return None
 
     def send(self, frame: bytes, key: str | None = None, flags: int = 0) -> None:
-        """Queue ``frame``; nothing happens after ``close``."""
-        # Fast path: the transport takes what it is given.
+        """Queue ``frame``. Does nothing after ``close``."""
+        # Fast path: the transport is accepting data.
         if not self.paused:
             self._frames.append(frame)
             self.queued_bytes += len(frame)
@@ -181,7 +194,7 @@ class Outbox:
         self._hold(frame, key, flags)
 
     def flush(self) -> None:
-        """Write all frames as one."""
+        """Write all queued frames in a single call."""
         self._dirty = False
         frames = self._frames
         if frames and self._write is not None and not self.paused:
@@ -190,21 +203,23 @@ class Outbox:
             self._write(frames[0] if len(frames) == 1 else b"".join(frames))
 
     def moves(self) -> bool:
-        """Whether the transport, which takes no more, has got rid of something since this was asked last: a large frame
-        may take long on a slow line."""
+        """Return whether the paused transport has sent anything since the last call.
+
+        A large frame can keep a slow link paused for a long time even though it is making progress.
+        """
         left = _left_behind(self._write)
         before, self._left = self._left, left
         return left < before
 
     def unsent(self) -> int:
-        """Session frames that were certainly not handed to the transport, and never will be.
+        """Return the number of session frames that were definitely never passed to the transport.
 
-        Known when the transport is gone: until then what is held may still be written, by ``close`` at the latest.
+        This is known only once the transport is gone. Until then, buffered frames may still be written.
         """
         return self._unsent
 
     def close(self) -> None:
-        """Write what can be written and forget the rest; later frames go nowhere."""
+        """Write everything that is buffered, and discard any later frames."""
         if self._held:
             self._release()
         self.paused = False
@@ -212,7 +227,7 @@ class Outbox:
         self.abandon()
 
     def abandon(self) -> None:
-        """Forget everything: the transport is gone."""
+        """Discard all frames, because the transport is gone."""
         if self._write is not None:
             self._unsent = sum(not held.flags & (CONTROL | SKIP) for held in self._held or ())
         self.paused = True
@@ -225,7 +240,7 @@ class Outbox:
         self._flusher.stalled.pop(self, None)
 
     def overflow(self) -> None:
-        """The peer is too slow: tell the owner, once."""
+        """Report to the owner, at most once, that the peer is too slow."""
         if not self._overflowed and self.on_overflow is not None:
             self._overflowed = True
             self.on_overflow()
@@ -233,18 +248,18 @@ class Outbox:
     # --- IPushProducer: the transport calls these -----------------------------------------------------------------
 
     def pauseProducing(self) -> None:
-        """The transport's buffer is full."""
+        """Start buffering, because the transport's buffer is full."""
         if not self.paused and self._write is not None:
             self.paused = True
             self._flusher.stalled[self] = -1.0
             if self._frames:
-                # Whether these are session frames is forgotten: they are neither left out nor counted as unsent.
+                # Their flags were not recorded, so these frames are never dropped or counted as unsent.
                 self._held = deque(_Held(frame, None, CONTROL) for frame in self._frames)
-                self._ahead = self.queued_bytes  # they would have left with this turn
+                self._ahead = self.queued_bytes  # they would have been written in this iteration
                 self._frames = []
 
     def resumeProducing(self) -> None:
-        """The transport took all it had."""
+        """Write the buffered frames, because the transport has drained."""
         if self.paused and self._write is not None:
             self.paused = False
             self._flusher.stalled.pop(self, None)
@@ -253,7 +268,7 @@ class Outbox:
                 self.flush()
 
     def stopProducing(self) -> None:
-        """The transport is lost."""
+        """Discard all frames, because the connection is lost."""
         self.abandon()
 
     # --- a slow peer ----------------------------------------------------------------------------------------------
@@ -277,7 +292,7 @@ class Outbox:
         self.queued_bytes += len(frame)
         if flags & AHEAD:
             self._ahead += len(frame)
-        # After the overflow the peer is on its way out: no further walk over a long queue for each frame.
+        # After an overflow the connection is about to close, so do not scan the long queue for each new frame.
         elif self.queued_bytes - self._ahead > self.slow.queue_bytes_max and not self._overflowed:
             self._drop(held)
 
@@ -286,7 +301,7 @@ class Outbox:
         return DROP_OLDEST if policy == DISCONNECT and flags & LOOSE else policy
 
     def _skip(self, held: _Held) -> None:
-        """Leave a held frame out: the entry becomes a skip in its place."""
+        """Drop a buffered frame by turning its entry into a skip."""
         self.queued_bytes -= len(held.frame)
         if held.flags & AHEAD:
             self._ahead -= len(held.frame)
@@ -300,13 +315,13 @@ class Outbox:
         self.skipped += 1
 
     def _drop(self, newest: _Held) -> None:
-        """Leave out the oldest frames that may be; overflow when that is not enough.
+        """Drop the oldest droppable frames, and overflow if that does not free enough space.
 
-        The ``newest`` is the last of them. When it alone is larger than the queue it does not count: one such event or
-        push may wait beside the others.
+        If ``newest`` alone is larger than the queue limit, it is not counted: one such event or push may wait in
+        addition to the other frames.
 
-        It makes room for an eighth of the queue at once, so that a peer that stays slow costs a walk over its queue
-        only now and then; a queue of frames that must stay, with less room than that, is an overflow.
+        An eighth of the queue is freed at a time, so that a consistently slow peer causes only occasional scans. If
+        undroppable frames leave less than that free, the outbox overflows.
         """
         assert self._held is not None
         room = self.slow.queue_bytes_max - self.slow.queue_bytes_max // 8
@@ -327,7 +342,7 @@ class Outbox:
             self.overflow()
 
     def _merge_skips(self) -> None:
-        """Adjacent skips become one, so that what is dropped takes no memory."""
+        """Merge adjacent skip entries, so that dropped frames use no memory."""
         assert self._held is not None
         merged: deque[_Held] = deque()
         for held in self._held:
@@ -339,14 +354,14 @@ class Outbox:
         self._skips = 0
 
     def _release(self) -> None:
-        """Held entries become frames again."""
+        """Move the buffered entries back to the frame list, dropping those that have expired."""
         assert self._held is not None
         now_ms = int(self._flusher.seconds() * 1000)
         for held in self._held:
             if 0 < held.flags >> UNTIL_SHIFT <= now_ms:
                 self._skip(held)
         self._merge_skips()
-        self._frames = [*self._frames]  # a list of its own
+        self._frames = [*self._frames]  # copy, because the list may be the shared _NO_FRAMES
         for held in self._held:
             if held.flags != SKIP:
                 self._frames.append(held.frame)
@@ -357,29 +372,32 @@ class Outbox:
 
 
 class WriteThroughOutbox(Outbox):
-    """An outbox over a transport that joins the writes of a turn: frames are not collected here a second time.
+    """An outbox that writes each frame immediately, for transports that coalesce writes themselves.
 
-    Saves 0.3 us for a frame that is alone in its turn.
+    This saves 0.3 us when a frame is the only one in its reactor iteration.
     """
 
     __slots__ = ()
 
     @property
     def straight(self) -> Callable[[bytes], object] | None:
-        """As ``Outbox``."""
+        """The transport's write function, which can be called directly while the outbox is not paused."""
         return self._write
 
     def send(self, frame: bytes, key: str | None = None, flags: int = 0) -> None:
-        """Write ``frame``; nothing happens after ``close``."""
+        """Write ``frame``. Does nothing after ``close``."""
         if self.paused:
             self._hold(frame, key, flags)
         else:
-            self._write(frame)  # type: ignore[misc]  # once there is none it is paused for good
+            self._write(frame)  # type: ignore[misc]  # an outbox without a transport is always paused
 
 
 class BufferedPeer:
-    """The slots of a peer (``IPeer``) whose frames go through an outbox, where the lane finds them. While ``outbox`` is
-    not paused, ``send`` takes several frames as one, unless they are a machine's. ``ended``: '' until it is closed."""
+    """Base class for peers (``IPeer``) that send through an outbox. The C fast path reads its slots.
+
+    While ``outbox`` is not paused, ``send`` accepts several concatenated frames, except on third-party protocols.
+    ``ended`` is "" until the peer is closed.
+    """
 
     __slots__ = ("encode", "encoding", "ended", "outbox", "send")
 
@@ -387,7 +405,7 @@ class BufferedPeer:
 
 
 def _left_behind(write: Callable[[bytes], object] | None) -> int:
-    """Bytes that the transport of ``write`` has and the kernel has not taken; 0 where it does not say."""
+    """Return the bytes that the transport behind ``write`` has not yet passed to the kernel, or 0 if unknown."""
     io: Any = getattr(write, "__self__", None)
     io = getattr(io, "below", io)
     unsent = getattr(io, "unsent", None)

@@ -1,14 +1,15 @@
-"""Sessions that outlive the node: on the disk with their subscriptions, what waits for them, and what is under way.
+"""Persistent sessions, which survive a restart along with their subscriptions and unacknowledged messages.
 
-    a turn of the reactor:   messages for sessions, clients' acknowledgements ─▶ changed
-    its end:                 what is new about all that have changed ─▶ one batch ─▶ store
-    meanwhile:               what these sessions' connections write, and answers to who published, is held back
-    stored:                  it leaves
+    during a reactor iteration:   new messages and acknowledgements mark sessions as changed
+    at its end:                   all changes are written to the store as one batch
+    during the write:             output to those sessions, and replies to publishers, are held back
+    after the write:              the output is released
 
-So whatever a client has heard is on the disk, and after a crash nothing is lost and nothing begun twice: who was not
-answered asks again. Only sessions of dialects whose memory can be stored
-(``relay.dialects.base.PersistentSessionState``) come here, if they wait for their client longer than
-``stored_sessions.away_s_min``.
+Anything that a client has received is therefore already on disk. After a crash nothing is lost or started twice,
+because a client that got no reply retries.
+
+A session is persisted only if its protocol state can be stored (``relay.dialects.base.PersistentSessionState``) and it
+waits at least ``stored_sessions.away_s_min`` for its client.
 """
 
 from __future__ import annotations
@@ -47,16 +48,21 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.core.stored_sessions")
 
 FOREVER_S: Final = 366 * 24 * 3600
-"""A session that waits without end waits so long."""
+"""The expiry interval stored for sessions that never expire."""
 CORE: Final = "core"
-"""The part of the state that is not the dialect's."""
+"""The key of the core's part of a stored session. The other parts belong to the protocol adapter."""
 FILLER: Final = Message(kinds.REPLY)
-"""Stands in a restored session for a frame that is worth nothing any more; no dialect has words for it."""
+"""A placeholder for a frame that was not stored. No protocol adapter sends anything for it."""
 
 
 class PersistedState(msgspec.Struct, array_like=True):
-    """What the core knows of a session. ``away_s``: how long it waits for its client; ``groups``: those it is in;
-    ``wills``: as ``Wills.dump`` has them, as frames."""
+    """The protocol-independent state of a stored session.
+
+    Attributes:
+        away_s: How long the session waits for its client.
+        groups: Its shared subscriptions.
+        wills: The result of ``Wills.dump``, with the messages encoded as frames.
+    """
 
     permit: Permit
     away_s: float
@@ -69,7 +75,7 @@ core_state: Final = msgspec.msgpack.Decoder(PersistedState).decode
 
 
 class WriteBarrier:
-    """What a connection is about to say, until what it is about is stored."""
+    """Holds back a connection's output until the state that it depends on has been stored."""
 
     __slots__ = ("_frames", "_open", "_stored", "line", "until")
 
@@ -81,14 +87,14 @@ class WriteBarrier:
         self.until = 0
 
     def holds(self, *frame: Any) -> bool:
-        """Whether ``frame`` has to wait; it is written later then."""
+        """Buffer ``frame`` and return True if it has to wait for the store."""
         if self._open or self.until <= self._stored.done:
             return False
         self._frames.append((self.until, frame))
         return True
 
     def release(self) -> None:
-        """Write what may be written now, in order."""
+        """Write, in order, the buffered frames whose batch has been stored."""
         self._open = True
         try:
             while self._frames and self._frames[0][0] <= self._stored.done:
@@ -98,8 +104,12 @@ class WriteBarrier:
 
 
 class PersistentSession:
-    """One session's. ``written``: its frames up to that place are on the disk, or need not be. ``away_s``: how long it
-    waits for its client."""
+    """Tracks the unsaved changes of one persistent session.
+
+    Attributes:
+        written: The number of the last frame that is stored or does not need to be.
+        away_s: How long the session waits for its client.
+    """
 
     __slots__ = ("_names", "_owner", "_parts", "away_s", "dialect", "ends_ms", "known", "number", "session", "written")
 
@@ -111,13 +121,13 @@ class PersistentSession:
         self.away_s = 0.0
         self.ends_ms = 0
         self.known = False
-        """The disk has it."""
+        """Whether the store already has this session."""
         self.number = number
         self.session = session
         self.written = session.sent
 
     def restored(self, found: StoredSession, away_s: float, ends_ms: int) -> None:
-        """It is as ``found``; its client was still there then, or not."""
+        """Initialize from a stored session, whose client may have been connected when it was last written."""
         self.away_s = away_s
         self.ends_ms = ends_ms
         self.known = True
@@ -127,7 +137,7 @@ class PersistentSession:
             self.names_changed()
 
     def kept(self) -> None:
-        """There is one more frame for it, or too many."""
+        """Record a new frame in the resume buffer, trimming the buffer if it is over its limit."""
         session = self.session
         if session.unacked_bytes > self._owner.session_bytes_max:
             session.settle(1)
@@ -136,16 +146,17 @@ class PersistentSession:
         self.changed()
 
     def names_changed(self) -> None:
-        """It has other subscriptions."""
+        """Record a change to the core's state, such as the subscriptions."""
         self._names = True
         self.changed()
 
     def changed(self) -> None:
-        """Something is different: it is written at the end of this turn, and its client hears nothing before."""
+        """Schedule a write at the end of this reactor iteration, and hold back output to the client until it is done.
+        """
         self._owner.changed(self)
 
     def change(self, frames: dict[int, bytes]) -> SessionChange:
-        """What is new since this was asked last. ``frames``: those of this turn, by the identity of their message."""
+        """Return the changes since the last call. ``frames`` caches this batch's encoded messages by ``id()``."""
         session = self.session
         change = SessionChange(self.number, ends_ms=self.ends_ms)
         if session.ended or session.unacked is None:
@@ -191,7 +202,7 @@ class PersistentSession:
 
 
 class SessionPersistence:
-    """One per node. ``done``: the last batch that is stored."""
+    """Writes a node's persistent sessions in batches and restores them. ``done`` is the last stored batch's number."""
 
     def __init__(self, hub: Hub, sessions: SessionManager, router: Router, wills: Wills) -> None:
         self._hub = hub
@@ -204,7 +215,7 @@ class SessionPersistence:
         self._held: dict[WriteBarrier, None] = {}
         self._then: list[Callable[[], object]] = []
         self.replicated: ReplicatedSessions | None = None
-        """Where the store is a cluster's."""
+        """Set if the store is shared by a cluster."""
         self._batch = 1
         self._number = 0
         self._count = 0
@@ -216,13 +227,13 @@ class SessionPersistence:
 
     @property
     def session_bytes_max(self) -> int:
-        """What may wait for one of them."""
+        """The maximum size of the messages buffered for one persistent session."""
         return self._hub.config.stored_sessions.session_bytes_max
 
     # --- sessions -------------------------------------------------------------------------------------------------
 
     def attached(self, session: Session) -> None:
-        """``session`` has a connection, a new one or a further one."""
+        """Start, update or stop persisting a session that has just been attached to a connection."""
         peer = session.peer
         assert peer is not None
         machine = peer.machine
@@ -235,7 +246,7 @@ class SessionPersistence:
         lasts = can and away_s >= options.away_s_min
         stored = session.stored
         if stored is not None and session.memory is None:
-            self.ended(session)  # it ends with this connection
+            self.ended(session)  # the session now ends with its connection
             session.stored = None
             return
         if stored is None:
@@ -254,8 +265,10 @@ class SessionPersistence:
         stored.names_changed()
 
     def detached(self, session: Session, window_s: float) -> None:
-        """Its connection is gone: it ends ``window_s`` from now. If that is longer than others wait, it has left in
-        their eyes when they would have."""
+        """Record that a disconnected session expires in ``window_s`` seconds.
+
+        If that is longer than the normal resume window, the session appears offline once the normal window has passed.
+        """
         others_s = self._hub.config.timing.resume_window_s
         if window_s > others_s:
             window = session.window
@@ -270,14 +283,14 @@ class SessionPersistence:
             session.stored.names_changed()
 
     def left_s(self, session: Session) -> float:
-        """How long ``session`` waits for its client yet, or would if that left now."""
+        """Return how much longer ``session`` waits for its client, or would wait if it disconnected now."""
         stored = session.stored
         if stored is None:
             return self._hub.config.timing.resume_window_s
         return max(0.0, stored.ends_ms / 1000 - self._hub.wall()) if stored.ends_ms else stored.away_s
 
     def take_over(self, session: Session, dialect: str, away_s: float) -> None:
-        """It comes from another node, and waits for its client so long."""
+        """Persist a session that migrated from another node and waits ``away_s`` seconds for its client."""
         if self._store is None or away_s < self._hub.config.stored_sessions.away_s_min:
             return
         self._count += 1
@@ -287,25 +300,25 @@ class SessionPersistence:
         stored.names_changed()
 
     def will_changed(self, session: Session) -> None:
-        """What it has left may be something else; a cluster keeps that of every session."""
+        """Report that a session's wills may have changed. A cluster stores the wills of all sessions."""
         if self.replicated is not None:
             self.replicated.will_changed(session)
 
     def number(self) -> int:
-        """One that no session has had."""
+        """Allocate an unused session number."""
         self._number += 1
         return self._number
 
     def ended(self, session: Session) -> None:
-        """It is over."""
+        """Schedule the removal of an ended session from the store."""
         if session.stored is not None:
             self._count -= 1
             session.stored.changed()
 
-    # --- turns ----------------------------------------------------------------------------------------------------
+    # --- batches --------------------------------------------------------------------------------------------------
 
     def changed(self, stored: PersistentSession) -> None:
-        """As ``PersistentSession.changed``."""
+        """Add a session to the next batch and hold back its output."""
         if not self._changed:
             self._hub.flusher.at_turn_end(self.submit)
             if self._store is not None:
@@ -317,7 +330,7 @@ class SessionPersistence:
             self._hold(stored.session)
 
     def _sent(self, session: Session, message: Message) -> None:
-        """In a turn that has changed something: an answer goes out when what it answers is stored."""
+        """Hold back a reply until the changes made in this reactor iteration are stored."""
         if message.seq and session.stored is None:
             self._hold(session)
 
@@ -332,7 +345,7 @@ class SessionPersistence:
         self._held[line.gate] = None
 
     def submit(self) -> None:
-        """Store what this turn has changed; the node's stop calls it, too."""
+        """Write the changes made in this reactor iteration. This is also called at shutdown."""
         if self._store is None or not self._changed:
             return
         self._hub.on_sent = tuple(told for told in self._hub.on_sent if told != self._sent)
@@ -350,7 +363,7 @@ class SessionPersistence:
             self.done = number
             if error is not None:
                 for each in changed:
-                    each.known = False  # all of it is told again with its next change
+                    each.known = False  # rewrite the whole session on its next change
                 if self._seldom.due("store") is not None:
                     log.warn("sessions are in memory, but not on the disk: {error}", error=error)
             if self.replicated is not None:
@@ -363,8 +376,11 @@ class SessionPersistence:
         self._store.change(batch, done)
 
     def frame_of(self, message: Message) -> bytes:
-        """``message`` as it is stored; b"" when it has no such form, as with properties of MQTT that are too long for
-        relay's fields. Its receivers have it as long as the node lives."""
+        """Encode ``message`` for storage.
+
+        Returns b"" if it cannot be encoded, for example because its MQTT properties are too long for relay's fields.
+        The message then exists only in memory.
+        """
         try:
             return encode_frame(message)
         except RelayError as error:
@@ -373,11 +389,10 @@ class SessionPersistence:
                 log.warn("a message on {name} waits in memory, but not on the disk: {error}", name=name, error=error)
             return b""
 
-    # --- the start ------------------------------------------------------------------------------------------------
+    # --- start-up -------------------------------------------------------------------------------------------------
 
     def load(self, store: ISessionStore, first: int = 0) -> None:
-        """Begin with the sessions that ``store`` has, and keep them there; the clients come later. New ones have
-        numbers behind ``first``."""
+        """Restore the sessions in ``store`` and use it from now on. New sessions are numbered after ``first``."""
         self._store = store
         self._number = first
         for each in store.take():
@@ -385,12 +400,12 @@ class SessionPersistence:
             self.restore(each)
 
     def restore(self, found: StoredSession) -> Session | None:
-        """Have it wait for its client; None: it is over, and the store is told so."""
+        """Restore one session. If it has expired or is unreadable, delete it from the store and return None."""
         assert self._store is not None
         session = None
         try:
             session = self._restore(found, int(self._hub.wall() * 1000))
-        except Exception:  # noqa: BLE001 - one that cannot be read costs the others nothing
+        except Exception:  # noqa: BLE001 - one unreadable session must not prevent restoring the others
             log.failure("restoring the session of {device!r} of {user!r}", device=found.device, user=found.user)
         if session is None:
             self._store.change([SessionChange(found.number, ended=True)], lambda error: None)
@@ -401,7 +416,7 @@ class SessionPersistence:
         if row is None or row.restored is None:
             return None
         state = core_state(found.parts[CORE])
-        # No more than it has at all: the machine's clock may be behind that of the node's last life.
+        # Cap at the full expiry interval, in case the system clock has gone back since the previous run.
         left_s = min((found.ends_ms - now_ms) / 1000, state.away_s) if found.ends_ms else state.away_s
         if left_s <= 0:
             return None
@@ -414,10 +429,10 @@ class SessionPersistence:
             decode_frame(messages[place]) if place in messages else FILLER for place in range(received + 1, sent + 1)
         )
         session = self._sessions.restore(identity, found.device, memory, sent, waiting, left_s)
-        # Older than what the device has begun elsewhere since.
+        # Backdate it, so that a session the device has since started on another node takes precedence.
         session.started_at = (found.ends_ms or now_ms) / 1000 - state.away_s
         for name, options in state.subscriptions.items():
-            self._router.channels.join(session, name, options)  # what it may is as it was
+            self._router.channels.join(session, name, options)  # its permissions have not changed
         for name in state.groups:
             self.groups.join(session, name)
         for delay_s, due_at, will in state.wills:

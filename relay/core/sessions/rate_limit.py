@@ -1,4 +1,4 @@
-"""The rates of one connection: who sends faster is read more slowly, and who sends far too fast is closed."""
+"""Per-connection rate limits: a client over its limit is throttled, and one far over it is disconnected."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ if TYPE_CHECKING:
     from relay.wire.message import Message
 
 HEAD_BYTES: Final = 16
-"""What a frame counts beside its body and name, about."""
+"""The approximate size of a frame, excluding its body and name."""
 
 
 class ConnectionRateLimiter:
-    """``peer`` is paused while it has to wait. ``use`` before the first message."""
+    """Throttles a connection by pausing reads. Call ``use`` before the first message."""
 
     __slots__ = ("_bytes", "_debt", "_delay_s_max", "_frames", "_peer", "_wheel")
 
@@ -30,7 +30,7 @@ class ConnectionRateLimiter:
         self._delay_s_max = 0.0
 
     def use(self, limits: Limits) -> None:
-        """Take the rates of the configuration."""
+        """Apply the configured rate limits."""
         now = self._wheel.clock.seconds()
         frames, size = limits.frames_per_s_max, limits.bytes_per_s_max
         self._frames = TokenBucket(frames, frames * limits.rate_burst_s, now) if frames else None
@@ -38,7 +38,11 @@ class ConnectionRateLimiter:
         self._delay_s_max = limits.rate_delay_s_max
 
     def keeps(self, message: Message) -> bool:
-        """Count a message; over the rate, read on only when the debt is paid. False: the debt is too large for that."""
+        """Charge a message against the rate limit, pausing the connection if it is over.
+
+        Returns:
+            False if the pause would exceed ``rate_delay_s_max``.
+        """
         now = self._wheel.clock.seconds()
         wait_s = self._frames.take(1, now) if self._frames is not None else 0.0
         if self._bytes is not None:

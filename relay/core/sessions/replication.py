@@ -1,11 +1,11 @@
-"""Stored sessions and wills in a cluster: they outlive the node that has them.
+"""Replicates persistent sessions and wills in a cluster, so that they survive the loss of their node.
 
-    stored sessions ─▶ their changes, as on one node ──┐                       ┌─▶ it waits here for its client
-                                                       ├─▶ store ─ its node ──┤
-    other sessions ──▶ only what they have left ───────┘           is gone     └─▶ a stand-in publishes their wills
+    persistent sessions ─▶ all changes ──┐                         ┌─▶ another node adopts the session
+                                         ├─▶ store ─ node fails ───┤
+    other sessions ──────▶ wills only ───┘                         └─▶ a placeholder publishes the wills
 
-A client that comes back before its session was adopted claims it. So it goes on with it, and a will is published
-before the session that follows it begins, or not at all.
+A client that reconnects before its session has been adopted claims the session itself. It can then continue the
+session, and its will is published either before its next session starts or not at all.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.core.replicated_sessions")
 
 AGAIN_S: Final = 2.0
-"""Before what the cluster did not take is told again."""
+"""The delay before retrying a write that the cluster rejected."""
 LOOK_S: Final = 0.05
-"""Between two looks for a session that is between nodes."""
+"""The poll interval while waiting for a session that is migrating between nodes."""
 WILLS: Final = ""
-"""Stands for the dialect of a session of which only the wills are stored."""
+"""The protocol name recorded for a session of which only the wills are stored."""
 
 Device = tuple[str, str, str]
 Found = Callable[[RelayError | None], object]
@@ -51,22 +51,22 @@ Found = Callable[[RelayError | None], object]
 
 @implementer(ISessionHolder)
 class ReplicatedSessions:
-    """One per node of a cluster."""
+    """Replicates this node's sessions to the cluster's store and adopts those of failed nodes."""
 
     def __init__(self, hub: Hub, sessions: SessionManager, store: ISharedSessions) -> None:
         self._hub = hub
         self._sessions = sessions
         self._store = store
         self._held: dict[int, Session] = {}
-        """Those that the store has, by their numbers."""
+        """This node's sessions that are in the store, by number."""
         self._wills: dict[Session, tuple[int, bytes]] = {}
-        """Of those that are not stored their number, and what the store has."""
+        """The number and stored state of each non-persistent session that has wills."""
         self._changed: dict[Session, None] = {}
         self._failed: dict[PersistentSession | Session, None] = {}
         sessions.stored.replicated = self
 
     def start(self) -> None:
-        """Take what the node kept by itself before; the cluster is told of it."""
+        """Restore the sessions that this node had stored locally, and write them to the cluster."""
         self._sessions.stored.load(self._store, self._store.first)
         for each in self._hub.sessions.values():
             if each.stored is not None:
@@ -74,17 +74,17 @@ class ReplicatedSessions:
                 each.stored.changed()
 
     def settled(self) -> Deferred[None]:
-        """Fires when all that has changed until now is stored, or cannot be."""
+        """Return a Deferred that fires when all changes so far have been stored or have failed."""
         self._sessions.stored.submit()
         self._submit()
         done: Deferred[None] = Deferred(lambda _: None)
         self._store.change([], lambda error: None if done.called else done.callback(None))
         return done
 
-    # --- what is new ------------------------------------------------------------------------------------------------
+    # --- changes ----------------------------------------------------------------------------------------------------
 
     def attached(self, session: Session) -> None:
-        """It has a connection, whose machine may have wills."""
+        """Track the wills of a session that has just been attached to a connection."""
         assert session.peer is not None
         machine = session.peer.machine
         if machine is None:
@@ -96,7 +96,7 @@ class ReplicatedSessions:
             self.will_changed(session)
 
     def stored(self, batch: Iterable[PersistentSession], error: RelayError | None) -> None:
-        """What became of their changes."""
+        """Record the result of writing a batch, and schedule a retry if it failed."""
         for each in batch:
             if each.session.ended or each.session.stored is not each or each.session.unacked is None:
                 if self._held.get(each.number) is each.session:
@@ -107,7 +107,7 @@ class ReplicatedSessions:
             self._tell_again(batch)
 
     def will_changed(self, session: Session) -> None:
-        """What it has left is looked at when this turn ends."""
+        """Schedule a check of the session's wills for the end of this reactor iteration."""
         if not self._changed:
             self._hub.flusher.at_turn_end(self._submit)
         self._changed[session] = None
@@ -139,7 +139,7 @@ class ReplicatedSessions:
             self._store.change(batch, done)
 
     def _state(self, session: Session) -> bytes:
-        """What the store is to have of one that is not stored; b"": nothing."""
+        """Encode the wills of a non-persistent session, or return b"" if there is nothing to store."""
         if session.stored is not None or self._hub.sessions.get(session.id) is not session:
             return b""
         frame_of, peer = self._sessions.stored.frame_of, session.peer
@@ -170,8 +170,11 @@ class ReplicatedSessions:
     # --- clients that come back -------------------------------------------------------------------------------------
 
     def find(self, device: Device, goes_on: bool, done: Found) -> bool:
-        """Have the device's session here, if it ``goes_on`` with it, or else if its node is gone. False: there is no
-        need to look, and ``done`` is not called; else it is, later."""
+        """Bring a device's session to this node if the client continues it (``goes_on``) or its node has failed.
+
+        Returns:
+            True if ``done`` will be called later, or False if no lookup is needed.
+        """
         here = self._here(device)
         if (here is not None and here.moving is None) or not (goes_on or self._store.troubled):
             return False
@@ -196,7 +199,7 @@ class ReplicatedSessions:
                 done(None)
             elif self._hub.clock.seconds() < until_s:
                 self._hub.wheel.after(LOOK_S, partial(self._look, device, done, until_s))
-            else:  # a new session would take its place
+            else:  # fail, because a new session would overwrite the existing one
                 why = "its node does not hand it over" if isinstance(found, OwnedSession) else found
                 done(Unavailable(f"the device's session cannot be had now: {why}"))
 
@@ -213,18 +216,18 @@ class ReplicatedSessions:
     # --- ISessionHolder ---------------------------------------------------------------------------------------------
 
     def adopt(self, found: StoredSession) -> None:
-        """It waits here from now on, unless its device has begun another session here."""
-        self.lost(found.number)  # what is left of it from when it was here before
+        """Adopt a failed node's session, unless its device has already started a new one here."""
+        self.lost(found.number)  # discard any stale copy from when it was last here
         if found.device and self._here((found.realm, found.user, found.device)) is not None:
             self._store.change([SessionChange(found.number, ended=True)], lambda error: None)
             return
         session = self._stand_in(found) if found.dialect == WILLS else self._sessions.stored.restore(found)
         if session is not None:
-            session.started_at = self._hub.wall()  # it prevails over what a node that was cut off still has of it
+            session.started_at = self._hub.wall()  # outranks any copy on a partitioned node
             self._held[found.number] = session
 
     def _stand_in(self, found: StoredSession) -> Session:
-        """A session that nobody can go on with: it publishes the wills when they are due."""
+        """Create a non-resumable placeholder session that publishes the wills when they are due."""
         state, now_s = core_state(found.parts[CORE]), self._hub.wall()
         identity = Identity(found.user, found.realm, permissions_for(state.permit, found.user), "stored")
         session = self._sessions.restore(identity, found.device, None, 0, deque(), state.away_s)
@@ -234,7 +237,7 @@ class ReplicatedSessions:
         return session
 
     def lost(self, number: int) -> None:
-        """It ends here without its wills, which are the other node's; its client comes back and finds it there."""
+        """End a session that another node has adopted. That node now owns its wills, and its client must reconnect."""
         session = self._held.pop(number, None)
         if session is None or self._hub.sessions.get(session.id) is not session or session.moving is not None:
             return
@@ -242,7 +245,7 @@ class ReplicatedSessions:
         sessions = self._sessions
         self._wills.pop(session, None)
         if session.stored is not None:
-            session.stored.number = 0  # its end is nothing to the store
+            session.stored.number = 0  # so that ending it here does not delete it from the store
         connection = sessions.connections.pop(session, None)
         if connection is not None:
             connection.session = session.peer = None

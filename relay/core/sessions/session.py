@@ -1,10 +1,11 @@
-"""A session: an authenticated identity, on a peer or waiting for one to resume it.
+"""A client's session: its identity, subscriptions and resume buffer, which can outlive a connection.
 
-Counting for resume (``docs/protocol.md`` section 6). For frames to the client: ``sent`` = how many there were,
-``unacked`` = the newest of them, kept until the client reports them; the first in ``unacked`` has the number ``sent -
-len(unacked) + 1``. For frames from the client: ``received``. Messages are kept, not bytes, so that a session may be
-resumed in another encoding and receivers share one object. What is worth nothing any more when it would be sent again
-is left out, and keeps its number (``relay.core.sessions.stale_messages``).
+Frames are counted so that a session can be resumed (``docs/protocol.md`` section 6). ``received`` counts frames from
+the client and ``sent`` counts frames to it. The resume buffer, ``unacked``, holds the sent frames that the client has
+not acknowledged; its first entry has the number ``sent - len(unacked) + 1``.
+
+The buffer holds messages rather than bytes, so that receivers share one object and a session can resume with a
+different encoding. Stale messages are not resent, but keep their numbers (``relay.core.sessions.stale_messages``).
 """
 
 from __future__ import annotations
@@ -37,25 +38,25 @@ if TYPE_CHECKING:
     from relay.wire.contracts import Frame
 
 KEPT_OVERHEAD = 128
-"""Bytes that a kept message is taken to cost beside its body and fields."""
+"""The estimated memory cost of a buffered message in bytes, excluding its body and fields."""
 KEPT_ENTRY = 160
-"""Bytes that an entry of a map (metadata, tags) is taken to cost beside key and value: two texts and their place."""
+"""The estimated memory overhead of one metadata or tag entry: two string objects and a dict slot."""
 GONE_BYTES = 8
-"""What the place of a message that was left out costs."""
+"""The memory cost of the placeholder for a dropped message."""
 THINNED_AFTER = 64
-"""When a look at what is worth nothing any more has made little room, so many frames at least come before the next."""
+"""After a scan for stale messages frees little space, at least this many frames are sent before the next scan."""
 _SIZED: Final = (str, bytes)
 _JOINED: Final = (BINARY_STREAM, WS_BINARY)
-"""Encodings in which an ``BufferedPeer`` takes several frames as one."""
+"""Encodings in which a ``BufferedPeer`` accepts several concatenated frames."""
 
 
 class EmptyResumeBuffer(deque[Message]):
-    """The ``unacked`` of all sessions that can be resumed and keep nothing now: one of their own takes 760 bytes."""
+    """An empty resume buffer shared by all idle resumable sessions, which saves 760 bytes for each."""
 
     __slots__ = ()
 
     def append(self, message: Message) -> None:
-        """Refuse: it is everybody's."""
+        """Fail, because the shared buffer must stay empty."""
         raise AssertionError("messages are kept by Session.keep")
 
 
@@ -63,7 +64,7 @@ NOTHING_KEPT: Final = EmptyResumeBuffer()
 
 
 def kept_bytes(message: Message) -> int:
-    """What keeping ``message`` is taken to cost; a small frame may hold thousands of entries of metadata."""
+    """Estimate the memory cost of buffering ``message``. Even a small frame can hold thousands of metadata entries."""
     size = KEPT_OVERHEAD + len(message.body)
     if message.fields is not None:
         for value in message.fields.values():
@@ -79,24 +80,29 @@ def _place_bytes(message: Message) -> int:
 
 
 class MigrationBuffer(Protocol):
-    """What stands between a session and what is sent to it while it moves to another node
-    (``relay.core.sessions.migration``)."""
+    """Intercepts traffic to a session while it migrates to another node (``relay.core.sessions.migration``)."""
 
     def sends(self, message: Message) -> bool:
-        """Whether what is for it alone is on its way elsewhere."""
+        """Offer a message addressed to this session alone. Return True if the migration took it."""
 
     def misses(self, message: Message) -> bool | None:
-        """The same of what is delivered, to others too: whether it gets it, None: here, as always."""
+        """Offer a fanned-out message. Return whether the session will get it, or None to handle it locally as usual."""
 
     def closes(self, reason: int, text: str) -> bool:
-        """Whether it is closed where it is now."""
+        """Offer a request to close the session. Return True if the migration will close it at its new location."""
 
 
 class Session:
-    """``peer`` is None while detached. ``unacked`` is None when the session cannot be resumed.
+    """An authenticated client's state, either attached to a connection or waiting to be resumed.
 
-    ``calls``: pulls of this session, by its own seq; ``pending``: pulls that it must answer, by ours. ``end`` ends it
-    for good, with a close reason and a text.
+    Args:
+        end: Closes the session permanently, given a close reason and a text.
+
+    Attributes:
+        peer: The connection's peer, or None while detached.
+        unacked: The resume buffer, or None if the session cannot be resumed.
+        calls: The pending calls made by this session, by the client's seq.
+        pending: The calls that this session must answer, by the server's seq.
     """
 
     __slots__ = (
@@ -128,70 +134,75 @@ class Session:
         self.peer: IPeer | None = None
         self.secret_hash = b""
         self.filters: frozenset[int] = frozenset()
-        """Transfer filters that the client undoes itself."""
+        """The transfer filters that the client can undo itself."""
         self.sent = 0
         self.unacked: deque[Message] | None = None
         self.unacked_bytes = 0
         self.thinned = 0
-        """From so many frames sent on it is worth looking at ``unacked`` again."""
+        """The value of ``sent`` at which to scan ``unacked`` for stale messages again."""
         self.received = 0
         self.received_bytes = 0
         self.handed = 0
-        """Of the frames sent, how many may have left before the connection was lost."""
+        """How many of the sent frames may have left the server before the connection was lost."""
         self.next_seq = 0
         self.subscriptions: dict[str, Subscription] = {}
         self.registrations: dict[str, Registration] = {}
         self.subscribed_patterns = 0
-        """How many of ``subscriptions`` are patterns; likewise ``registered_patterns``."""
+        """The number of ``subscriptions`` that are patterns. ``registered_patterns`` counts the same for registrations.
+        """
         self.registered_patterns = 0
         self.subscribed_bytes = 0
-        """What the options of ``subscriptions`` take (``relay.core.channels.event_filters.options_bytes``)."""
+        """The size of the subscriptions' options (``relay.core.channels.event_filters.options_bytes``)."""
         self.waiting_bytes = 0
-        """Of events that subscriptions keep for later."""
+        """The size of the events that its subscriptions are holding for later delivery."""
         self.calls: dict[int, PendingCall] = {}
         self.asked_bytes = 0
-        """Of the bodies of ``calls`` that handlers in this node hold."""
+        """The size of the bodies of its ``calls`` that in-process handlers are holding."""
         self.pending: dict[int, PendingCall] = {}
         self.expiry: TimerEntry | None = None
         self.window: TimerEntry | None = None
         self.placed = False
-        """No other has its device, also while it speaks for nobody: the client ids of other protocols."""
+        """Whether its device ID is unique even without a user, as with the client IDs of third-party protocols."""
         self.memory: SessionState | None = None
-        """What its dialect keeps of it over connections: the client's acknowledgements."""
+        """Protocol adapter state that survives reconnects, such as the client's acknowledgements."""
         self.stored: PersistentSession | None = None
-        """Its place on the disk, where it is to outlive the node."""
+        """Its persistence state, if it is to survive a restart."""
         self.asleep = False
-        """It waits for its client longer than others do: it gets messages, but in the eyes of others it has left."""
+        """Whether it is offline past the normal resume window. It still buffers messages, but is absent from presence.
+        """
         self.awaited = False
-        """Its client was sent away to come back at once: who asks for it waits."""
+        """Whether its client was asked to reconnect immediately, so that calls to it should wait."""
         self.ended = False
         self.moving: MigrationBuffer | None = None
-        """It is on its way to another node, or from there."""
+        """Set while the session is migrating to or from another node."""
 
     @property
     def user(self) -> str:
-        """The user it speaks for; '' while unbound."""
+        """The session's user, or "" if it is unbound."""
         return self.identity.user
 
     def bind(self, identity: Identity) -> None:
-        """Speak for somebody else from now on; who looks sessions up by user is the caller's business."""
+        """Change the session's identity. The caller must update any indexes by user."""
         self.identity = identity
         self.sender = sender_of(self.realm.name, identity.user, self.id, self.device)
         if self.peer is not None and self.peer.machine is not None:
             self.peer.machine.identity = identity
 
     def close(self, reason: int, text: str = "") -> None:
-        """Say goodbye to the client for good, with one of ``kinds.CLOSE_REASONS``."""
+        """Close the session permanently with one of ``kinds.CLOSE_REASONS``."""
         self._end(self, reason, text)
 
     # --- to the client --------------------------------------------------------------------------------------------
 
     def send(self, message: Message, ahead: bool = False) -> None:
-        """Send one session frame to this session alone; kept when it can be resumed. ``ahead``: it is part of a
-        history, whose next part waits until this one is taken.
+        """Send one session frame to this session, and buffer it if the session is resumable.
 
-        Raises ``BadName`` or ``BadBody`` for a message that cannot be written; then it is neither counted nor kept, as
-        the client would not count it either.
+        Args:
+            ahead: Whether the frame is part of a paced replay, and so exempt from the slow-consumer limit.
+
+        Raises:
+            BadName, BadBody: If the message cannot be encoded. It is then neither counted nor buffered, because the
+                client would not count it either.
         """
         if self.ended:
             return
@@ -199,7 +210,7 @@ class Session:
         if peer is None:
             if self.moving is not None and self.moving.sends(message):
                 return
-            encode_frame(message)  # what has no form now has none later
+            encode_frame(message)  # fail now if it could not be encoded on resume
             frame = b""
         else:
             if message.flags & peer.apart:
@@ -222,7 +233,7 @@ class Session:
                 peer.send(frame)
 
     def send_alike(self, replies: list[Message]) -> None:
-        """As ``send`` for each of a few small replies without flags, which cost the same to keep."""
+        """Send several small replies of equal size and without flags, in one write if possible."""
         peer, unacked, hub = self.peer, self.unacked, self.hub
         cost = kept_bytes(replies[0]) * len(replies)
         if (
@@ -243,8 +254,12 @@ class Session:
         peer.send(frames)
 
     def missed(self, message: Message, unwritten: bool) -> bool:
-        """Keep what was delivered while nobody is connected, for a resume; False where there will be none, or its
-        client may be away for days and it is unreliable. Raises as ``send`` for one that nobody has written yet."""
+        """Buffer a message delivered while the session is disconnected, and return whether it was accepted.
+
+        It is not accepted if the session cannot be resumed, or if the message is unreliable and the client may be
+        offline for days. If ``unwritten``, the message has not been encoded yet, so this checks it and can raise the
+        same errors as ``send``.
+        """
         if self.moving is not None:
             gets = self.moving.misses(message)
             if gets is not None:
@@ -258,15 +273,14 @@ class Session:
         return True
 
     def control(self, message: Message) -> None:
-        """Send a frame about the connection: neither counted nor kept."""
+        """Send a connection-level frame, which is neither counted nor buffered."""
         peer = self.peer
         if peer is not None:
             self.hub.metrics.frames_out[message.kind] += 1
             peer.send(peer.encode(message), None, CONTROL)
 
     def keep(self, message: Message) -> None:
-        """Remember a frame that is being sent, within ``resume_bytes_max``: what is worth nothing any more is let go
-        first, then the oldest."""
+        """Add a frame to the resume buffer. Over ``resume_bytes_max``, evict stale frames first and then the oldest."""
         unacked = self.unacked
         assert unacked is not None
         if unacked is NOTHING_KEPT:
@@ -288,8 +302,15 @@ class Session:
                 self.unacked_bytes -= GONE_BYTES if oldest is GONE else kept_bytes(oldest)
 
     def acknowledge(self, received: int, coming: int = 0) -> bool:
-        """The client has ``received`` session frames; False when it claims more than were sent. ``coming``: how many
-        are kept already that ``sent`` does not count yet."""
+        """Release the frames that the client has acknowledged.
+
+        Args:
+            received: The total number of session frames that the client has received.
+            coming: The number of buffered frames that ``sent`` does not include yet.
+
+        Returns:
+            False if the client claims more frames than were sent.
+        """
         if received > self.sent:
             return False
         unacked = self.unacked
@@ -304,12 +325,12 @@ class Session:
         return True
 
     def settle(self, coming: int = 0) -> None:
-        """Let go what the client has by its dialect's own acknowledgements; ``coming`` as in ``acknowledge``."""
+        """Release the frames acknowledged through a third-party protocol. See ``acknowledge`` for ``coming``."""
         if self.memory is not None:
             self.acknowledge(self.memory.received, coming)
 
     def resend(self) -> None:
-        """Send what is kept to a peer that has just resumed."""
+        """Replay the resume buffer to a peer that has just resumed."""
         peer = self.peer
         assert peer is not None and self.unacked is not None
         _thin_out(self)
@@ -320,15 +341,15 @@ class Session:
         for message in self.unacked:
             if message is not GONE:
                 try:
-                    # It counts, while one with such a flag would not: it came while the session was elsewhere.
+                    # Clear any out-of-band flag: the message was numbered when buffered, so it must be counted.
                     frame = encode(counted(message, peer.apart))
                 except errors.RelayError:
-                    pass  # it has no form here; those behind it keep their numbers
+                    pass  # not encodable in this protocol; skip it so that later frames keep their numbers
                 else:
                     if skipped:
                         peer.send(skip_frame(self.hub, peer, skipped), None, AHEAD)
                         skipped = 0
-                    # As much as a session may keep: that the client takes it slowly is no fault.
+                    # The replay is bounded by the buffer size, so exempt it from the slow-consumer limit.
                     peer.send(frame, None, AHEAD)
                     continue
             skipped += 1
@@ -336,8 +357,10 @@ class Session:
             peer.send(skip_frame(self.hub, peer, skipped), None, AHEAD)
 
     def withdraw(self, index: int, seq: int) -> None:
-        """Frame number ``index``, a pull that was kept but never sent, was failed as not done: it must not be carried
-        out after a resume."""
+        """Replace buffered frame number ``index``, an unsent call, with a cancel frame.
+
+        The caller has been told that the call was not executed, so it must not be executed after a resume.
+        """
         if self.unacked is not None:
             place = index - 1 - (self.sent - len(self.unacked))
             if place >= 0:
@@ -347,7 +370,7 @@ class Session:
                 self.unacked[place] = Message(kinds.CANCEL, seq=seq)
 
     def new_seq(self) -> int:
-        """A number for a request to the client: 1 … 2^32-1, not one that is under way."""
+        """Allocate a seq for a request to the client, from 1 to 2^32-1, skipping those in use."""
         seq = self.next_seq
         while True:
             seq = seq % 0xFFFF_FFFF + 1
@@ -358,13 +381,13 @@ class Session:
     # --- from the client ------------------------------------------------------------------------------------------
 
     def count_bytes(self, size: int) -> None:
-        """One session frame came, with a body of ``size`` bytes; its count is reported when enough bytes have."""
+        """Count a received frame's size, and send an acknowledgement once ``resume_ack_bytes`` have arrived."""
         self.received_bytes += size + KEPT_OVERHEAD
         if self.received_bytes >= self.hub.config.timing.resume_ack_bytes:
             self.report()
 
     def report(self, kind: int = kinds.PONG, seq: int = 0) -> None:
-        """Tell the client how many of its frames have arrived."""
+        """Send the client the number of frames received from it."""
         self.received_bytes = 0
         self.settle()
         self.control(Message(kind, seq=seq, fields={kinds.RECEIVED: self.received}))
@@ -374,14 +397,16 @@ class Session:
 
 
 def skip_frame(hub: Hub, peer: IPeer, count: int) -> Frame:
-    """The frame that tells ``peer`` of ``count`` frames left out."""
+    """Build the frame that reports ``count`` dropped frames to ``peer``."""
     hub.metrics.drops += count
     return peer.encode(Message(kinds.PONG, fields={kinds.SKIPPED: count}))
 
 
 def shorten(session: Session, memory: PersistentSessionState) -> None:
-    """Drop the oldest messages beyond ``stored_sessions.session_bytes_max``; the session goes on without them.
-    The frame that came last is not counted in ``sent`` yet."""
+    """Drop the oldest buffered messages beyond ``stored_sessions.session_bytes_max``. The session stays resumable.
+
+    The newest frame must not be counted in ``sent`` yet.
+    """
     unacked = session.unacked
     assert unacked is not None
     most = session.hub.config.stored_sessions.session_bytes_max
@@ -394,11 +419,11 @@ def shorten(session: Session, memory: PersistentSessionState) -> None:
 
 
 def _thin_out(session: Session) -> None:
-    """Let go of what is kept and the client would not be sent again."""
+    """Remove stale messages from the resume buffer."""
     kept = session.unacked
     assert kept is not None
     resume_bytes_max = session.hub.config.timing.resume_bytes_max
-    if session.memory is None:  # clients of other protocols acknowledge each
+    if session.memory is None:  # third-party protocols acknowledge every message, so none can be skipped
         for gone in thin_out(kept, session.hub.clock.seconds()):
             session.unacked_bytes -= kept_bytes(gone) - GONE_BYTES
     much = session.unacked_bytes * 4 <= resume_bytes_max * 3

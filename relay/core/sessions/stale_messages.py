@@ -1,11 +1,10 @@
-"""What of the messages that are kept for a resume is still worth sending.
+"""Removes stale messages from a resume buffer.
 
-    past its ttl_ms                      worth nothing
-    a newer one of its conflation key    worth nothing, unless a history has promised each of them
-    everything else                      worth sending: answers, calls, messages of queues, presence …
+An event or push is stale if its ``ttl_ms`` has expired, or if a newer message has the same conflation key. Events from
+a history are never conflated, and replies, calls, queue deliveries and presence events are never stale.
 
-What is worth nothing is replaced by ``GONE``, which keeps its number: the client's count goes on, and hears of it as
-``skipped`` (``docs/protocol.md`` section 6).
+A stale message is replaced by ``GONE``, which keeps its frame number. The client is told that the frame was
+``skipped``, so its count stays correct (``docs/protocol.md`` section 6).
 """
 
 from __future__ import annotations
@@ -18,20 +17,20 @@ from relay.wire import kinds
 from relay.wire.message import Message, place_of
 
 GONE: Final = Message(kinds.PONG)
-"""Stands for a message that was left out; no session frame is of this kind."""
+"""The placeholder for a dropped message. No real session frame has this kind."""
 
 _TOLD: Final = frozenset((kinds.EVENT, kinds.PUSH))
-"""What may be left out, as long as it is no request and not held for a queue."""
+"""The frame kinds that may be dropped, unless they are requests or queue messages."""
 
 
 def thin_out(kept: deque[Message], now: float) -> list[Message]:
-    """Replace what is worth nothing any more by ``GONE``; returns what it was. ``now``: as in ``WORTH_UNTIL``."""
+    """Replace stale messages with ``GONE`` and return them. ``now`` uses the same clock as ``WORTH_UNTIL``."""
     newer: set[str] = set()
     gone: list[Message] = []
     left: list[Message] = []
     for message in reversed(kept):
         fields = message.fields
-        # Fast path: most have neither a time nor a key.
+        # Fast path: most messages have neither a TTL nor a conflation key.
         if (fields is not None or message.flags & kinds.LATEST) and _is_over(message, now, newer):
             gone.append(message)
             left.append(GONE)
@@ -44,7 +43,7 @@ def thin_out(kept: deque[Message], now: float) -> list[Message]:
 
 
 def _is_over(message: Message, now: float, newer: set[str]) -> bool:
-    """Whether it is worth nothing; its key is in ``newer`` afterwards."""
+    """Return whether ``message`` is stale, and add its conflation key to ``newer``."""
     if message.kind not in _TOLD or message.seq:
         return False
     fields = message.fields or {}
@@ -54,5 +53,5 @@ def _is_over(message: Message, now: float, newer: set[str]) -> bool:
         place = place_of(message)
         if place in newer:
             return True
-        newer.add(place)  # also when its own time is over: the one before it is no truer
+        newer.add(place)  # even an expired message supersedes older ones
     return bool(fields.get(kinds.WORTH_UNTIL, math.inf) <= now)

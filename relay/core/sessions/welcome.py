@@ -1,4 +1,4 @@
-"""What a client is told when its session begins, or goes on."""
+"""Builds the welcome frame, the handshake response sent when a session starts or resumes."""
 
 from __future__ import annotations
 
@@ -19,8 +19,13 @@ if TYPE_CHECKING:
 def welcome(
     hub: Hub, node: str, session: Session, hello: Hello, secret: str, subscriptions: tuple[str, ...]
 ) -> Welcome:
-    """The answer to ``hello``. ``node``: this one's name; ``secret``: for a resume; ``subscriptions``: those that the
-    server has made."""
+    """Build the response to ``hello``.
+
+    Args:
+        node: This node's name.
+        secret: The secret that the client needs to resume the session.
+        subscriptions: The session's server-side subscriptions.
+    """
     config = hub.config
     limits = config.limits
     expires_at = session.identity.expires_at
@@ -48,25 +53,25 @@ def welcome(
 
 
 def filters_of(hello: Hello) -> frozenset[int]:
-    """The transfer filters that its client can undo."""
+    """Return the transfer filters that the client supports."""
     known = filters.known()
     return _shared(frozenset(known[name] for name in hello.filters if name in known))
 
 
 @functools.lru_cache(maxsize=64)
 def _shared(numbers: frozenset[int]) -> frozenset[int]:
-    """The same object for sessions with the same filters: each takes 216 bytes."""
+    """Intern a set of filters, which saves 216 bytes per session."""
     return numbers
 
 
 def _features(session: Session, hello: Hello) -> tuple[str, ...]:
-    """What both sides can (``docs/protocol.md`` section 5)."""
+    """Return the features that both client and server support (``docs/protocol.md`` section 5)."""
     asked = tuple(name for name in ("renew", OPERATE) if name in hello.features)
     return asked if session.unacked is None else ("resume", *asked)
 
 
 def _frame_bytes_max(config: Config, peer: IPeer | None) -> int:
-    """The largest frame that a client may send on its connection: on WebSocket a message has a limit, too."""
+    """Return the largest frame that the client may send, taking the WebSocket message limit into account."""
     most = config.limits.frame_bytes_max
     if peer is None or peer.transport not in ("ws", "wss"):
         return most

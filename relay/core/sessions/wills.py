@@ -1,13 +1,15 @@
-"""What clients have left to be published when they are lost: wills (relay, MQTT), testaments (WAMP).
+"""Last wills: messages published on a client's behalf when its connection is lost. WAMP calls them testaments.
 
-    connection lost ─▶ what they have left ┬─ no delay ───────────────────────▶ published
-                                           └─ waits ─┬─ delay over ───────────▶ published
-                                                     ├─ the session ends ─────▶ published
-                                                     └─ the client is back ───▶ dropped
+    connection lost ─▶ will ┬─ no delay ───────────────────────▶ published
+                            └─ waits ─┬─ the delay expires ────▶ published
+                                      ├─ the session ends ─────▶ published
+                                      └─ the client returns ───▶ discarded
 
-They are published by the session, with its permissions and past the hooks, as if the client had sent them. Clients of
-relay's protocol leave one by the kind ``will``: it is the session's until it ends, says goodbye or takes it back, and
-without ``delay_ms`` it is published at the session's end. Others' are their machine's to say (``Machine.last_words``).
+A will is published as if the client had sent it, with the session's permissions and through the publish hook.
+
+In relay's protocol, a client sets its will with a ``will`` frame. The will lasts until the session ends, or the client
+says goodbye or clears it. Without ``delay_ms``, it is published when the session ends. For other protocols, the adapter
+supplies the wills through ``last_words``.
 """
 
 from __future__ import annotations
@@ -34,14 +36,14 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.core.wills")
 
 Left = tuple[float, Message]
-"""A delay in seconds, or Unix time, and what is to be published then."""
+"""A will's delay in seconds (or its due time in Unix seconds) and its message."""
 
 DELAY_S_MAX: Final = 366 * 24 * 3600
-"""No session waits for its client so long."""
+"""Longer delays need no timer, because no session waits this long for its client."""
 
 
 class Will(TimerEntry):
-    """One that waits. ``due_at``: Unix time in seconds; infinity: until the session ends."""
+    """A will waiting for its delay. ``due_at`` is in Unix seconds, or infinity to wait until the session ends."""
 
     __slots__ = ("_wills", "due_at", "message", "session")
 
@@ -53,13 +55,16 @@ class Will(TimerEntry):
         self.message = message
 
     def expire(self) -> None:
-        """Its delay is over."""
+        """Publish the will, because its delay has expired."""
         self._wills.due(self)
 
 
 class Wills:
-    """One per node. ``len`` is the number of sessions of which something waits; ``changed`` hears of those of which
-    ``dump`` may say something else."""
+    """Stores and publishes the wills of a node's sessions. Its length is the number of sessions with waiting wills.
+
+    Args:
+        changed: Called with a session whenever the result of ``dump`` may have changed.
+    """
 
     def __init__(self, hub: Hub, router: Router, changed: Callable[[Session], object]) -> None:
         self._hub = hub
@@ -73,7 +78,7 @@ class Wills:
         return len(self._waiting)
 
     def leave(self, session: Session, message: Message) -> None:
-        """The session's will, in the place of another; without a name there is none any more."""
+        """Handle a ``will`` frame: set or replace the session's will, or clear it if the frame has no name."""
         self.changed(session)
         if not message.name:
             self._left.pop(session, None)
@@ -93,18 +98,18 @@ class Wills:
         self._hub.answer(session, message.seq)
 
     def left(self, session: Session) -> None:
-        """The client of relay's protocol has said goodbye."""
+        """Discard the will of a relay-protocol client that said goodbye."""
         if self._left.pop(session, None) is not None:
             self.back(session)
 
     def check(self, identity: Identity, peer: IPeer) -> None:
-        """What the client of another protocol leaves with its hello has to be allowed. Raises ``Denied``."""
+        """Raise ``Denied`` if a will in a third-party protocol's login targets a channel that it may not publish to."""
         for _, message in peer.machine.last_words() if peer.machine is not None else ():
             if not identity.permissions.allows("publish", message.name):
                 raise identity.permissions.denied("publish", f"no permission `publish` for the will to {message.name}")
 
     def lost(self, session: Session, peer: IPeer) -> None:
-        """The connection of ``session`` over ``peer`` is gone, or another takes its place."""
+        """Publish or schedule the session's wills, because its connection was lost or replaced."""
         self.changed(session)
         for delay_s, message in self._words(session, peer):
             if delay_s <= 0:
@@ -126,27 +131,26 @@ class Wills:
             self._hub.wheel.add(will, delay_s)
 
     def dump(self, session: Session) -> list[tuple[float, float, Message]]:
-        """What ``session`` has left: delay, and when it is due if its client is lost already, else 0."""
+        """Return the session's wills as (delay, due time, message). The due time is 0 while the client is connected."""
         if session.peer is None:
             return [(0.0, each.due_at, each.message) for each in self._waiting.get(session, ())]
         return [(delay_s, 0.0, message) for delay_s, message in self._words(session, session.peer)]
 
     def restore(self, session: Session, delay_s: float, due_at: float, message: Message) -> None:
-        """``session`` is one of an earlier life of the node, where it had left this. Who was connected then gets as
-        long to come back as after a lost connection."""
+        """Restore a will after a restart. A client that was connected gets at least the resume window to return."""
         if due_at:
             self._wait(session, message, max(due_at - self._hub.wall(), 0.0))
         else:
             self._wait(session, message, max(delay_s, self._hub.config.timing.resume_window_s))
 
     def back(self, session: Session) -> None:
-        """Its client is here again: what still waits is void."""
+        """Cancel the session's waiting wills, because its client has returned."""
         self.changed(session)
         for will in self._waiting.pop(session, ()):
             will.cancel()
 
     def hand_over(self, session: Session) -> tuple[Left | None, list[Left]]:
-        """The session goes on at another node: what its client has left, and what waits, with when it is due."""
+        """Remove and return a migrating session's will and its waiting wills with their due times."""
         self.changed(session)
         waiting = self._waiting.pop(session, [])
         for will in waiting:
@@ -154,14 +158,14 @@ class Wills:
         return self._left.pop(session, None), [(will.due_at, will.message) for will in waiting]
 
     def take_over(self, session: Session, left: Left | None, waiting: Iterable[Left]) -> None:
-        """It comes from there."""
+        """Install the wills that ``hand_over`` returned on another node."""
         if left is not None:
             self._left[session] = left
         for due_at, message in waiting:
             self._wait(session, message, max(due_at - self._hub.wall(), 0.0))
 
     def ended(self, session: Session) -> None:
-        """The session is about to end: nothing waits any longer."""
+        """Publish all waiting wills, because the session is ending."""
         self.changed(session)
         self._left.pop(session, None)
         for will in self._waiting.pop(session, ()):
@@ -169,7 +173,7 @@ class Wills:
             self._publish(session, will.message)
 
     def due(self, will: Will) -> None:
-        """Publish one whose delay is over."""
+        """Publish a will whose delay has expired."""
         waiting = self._waiting[will.session]
         waiting.remove(will)
         if not waiting:
@@ -184,5 +188,5 @@ class Wills:
             self._router.table[kinds.PUBLISH](session, message)
         except errors.RelayError as error:
             self._hub.metrics.errors[error.label] += 1
-        except Exception:  # noqa: BLE001 - our mistake: the session has to end all the same
+        except Exception:  # noqa: BLE001 - a bug here must not prevent the session from ending
             log.failure("publishing what {session!r} has left", session=session)
