@@ -1,1 +1,1 @@
-"""The core's side of traffic to and from other nodes."""
+"""The core's side of traffic between nodes: ``inbound`` handles it, and ``outbound`` has helpers for sending it."""

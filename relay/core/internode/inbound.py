@@ -1,4 +1,4 @@
-"""What other nodes may ask of this one: of its sessions, channels and users."""
+"""Handles messages, calls and presence queries that other nodes send to this one."""
 
 from __future__ import annotations
 
@@ -31,8 +31,7 @@ if TYPE_CHECKING:
 ALONE: Final = frozenset(
     (internode.GROUP, internode.PROCEDURE, internode.OPERATE, internode.COMMANDS, internode.DEVICE, internode.OLDER)
 )
-"""What is for whoever is chosen here, or has this node do something: what follows from it comes from here, no other
-node has it, too."""
+"""Kinds of target that only this node handles. Any messages that they cause count as originating here."""
 PASSED: Final = {"": "passed once", "passed once": "passed twice", "passed twice": "passed"}
 """The text of a target that another node than the sender's has chosen, by the one before. Three times at most: whom
 that has chosen may have left, too, but nodes that know each other wrongly must not pass it round for ever."""
@@ -43,8 +42,7 @@ Outcome = tuple[int, int] | Deferred[int]
 
 @implementer(ILocalNode)
 class LocalNode:
-    """Answers the questions and carries out the requests of other nodes. One per node. ``prefix`` begins the ids of its
-    sessions."""
+    """Executes requests from other nodes on this node's sessions. ``prefix`` is the prefix of its session IDs."""
 
     def __init__(self, hub: Hub, router: Router, sessions: SessionManager, prefix: str) -> None:
         self.source = MessageOrigin()
@@ -56,7 +54,7 @@ class LocalNode:
         self._sessions = sessions
 
     def publish(self, realm: str, event: Message) -> int:
-        """Deliver an event to the members here."""
+        """Deliver an event to the local subscribers and return the number reached."""
         place = self._hub.realms.get(realm)
         if place is None:
             return 0
@@ -144,7 +142,7 @@ class LocalNode:
             return 0, 0
         if target.what == internode.OLDER and age_of(session) >= target.text:
             if age_of(session) > target.text and self._hub.elsewhere is not None:
-                # The other one is to end. Its node may not know that they were apart.
+                # The remote session is older and must close. Its node may not know that there was a partition.
                 younger = msgspec.structs.replace(target, text=age_of(session))
                 self._hub.elsewhere.tell(place.name, younger, Message(0), None, None)
             return 0, 0
@@ -165,8 +163,11 @@ class LocalNode:
         return passed
 
     def _pass_on(self, realm: str, target: Target, message: Message, node: int) -> Deferred[int] | None:
-        """Whom this node was chosen for has just left it: ``node`` gets the message instead. How many it reaches;
-        None: there is no such node."""
+        """Forward a message to ``node`` because its intended receiver has just left this one.
+
+        Returns:
+            A Deferred for the number of sessions reached, or None if there is no node or the hop limit is reached.
+        """
         if not node or target.text not in PASSED:
             return None
         reached: Deferred[int] = Deferred()
@@ -183,12 +184,12 @@ class LocalNode:
         return reached if self.moves.elsewhere.tell(realm, further, message, None, counted) else None
 
     def _is_here(self, message: Message) -> bool:
-        """Whether a member that has left another node is on this one: its session has moved."""
+        """Return whether the member in a presence event is subscribed here, meaning that its session has migrated."""
         session = None if message.sender is None else self._hub.sessions.get(message.sender.session)
         return session is not None and message.name in session.subscriptions
 
     def devices(self) -> Iterator[tuple[str, str, str, str]]:
-        """Realm, user, name and age of the devices with a session."""
+        """Yield the realm, user, device and ``age_of`` value of each session with a device."""
         for realm in list(self._hub.realms.values()):
             for (user, device), session in list(realm.devices.items()):
                 yield realm.name, user, device, age_of(session)
@@ -196,8 +197,12 @@ class LocalNode:
     def pull(
         self, realm: str, target: Target, message: Message, reply: Callable[[Message], object]
     ) -> Callable[..., None]:
-        """Have a session here answer; what takes the pull back, or its next part. Raises ``RelayError``."""
-        node, self.source.node = self.source.node, 0  # what follows from it comes from here
+        """Handle a call from another node. Raises ``RelayError``.
+
+        Returns:
+            A function that sends the call's next chunk, or cancels the call if given no argument.
+        """
+        node, self.source.node = self.source.node, 0  # any resulting messages originate from this node
         if target.what == internode.TAKE:
             return self.moves.asked(node, message, reply)
         if target.what == internode.OPERATE:
@@ -216,10 +221,10 @@ class LocalNode:
             raise errors.NoProvider(f"nobody is here in the realm {realm}")
         return self._router.procedures.far.serve(place, target, message, reply).go_on
 
-    # --- who is here ----------------------------------------------------------------------------------------------
+    # --- presence -------------------------------------------------------------------------------------------------
 
     def ask(self, question: PresenceQuery, done: Callable[[Any], None]) -> None:
-        """The members of a channel, or whether a user is here."""
+        """Answer a query for a channel's local members or a user's local presence."""
         presence = self._router.presence
         if question.what == internode.MEMBERS:
             place = self._hub.realms.get(question.realm)
@@ -230,7 +235,7 @@ class LocalNode:
             raise errors.Unsupported(f"question {question.what!r} of another node")
 
     def occupied(self, realm: str, name: str, occupied: bool) -> None:
-        """The other nodes together have the first member of a channel or none any more, and this one has none."""
+        """Notify watchers that a channel or user with no local sessions became occupied or vacant on other nodes."""
         presence = self._router.presence
         if name.startswith(USER_PREFIX):
             presence.users.tell(realm, name.removeprefix(USER_PREFIX), occupied)

@@ -1,9 +1,9 @@
-"""The core and the other nodes: what they are told, and how their part of an answer is added to ours.
+"""Helpers for addressing sessions, sending messages to other nodes and merging their delivery counts.
 
-    router, channels, presence ── ``Hub.elsewhere`` (``IElsewhere``) ──▶ other nodes
-    other nodes ── ``relay.core.internode.inbound`` (``IHere``) ──▶ the sessions, channels and users of this node
+    router, channels, presence ── ``Hub.elsewhere`` (``IRemoteNodes``) ──▶ other nodes
+    other nodes ── ``relay.core.internode.inbound`` (``ILocalNode``) ──▶ this node's sessions, channels and users
 
-What came from another node is sent on only when the one session that it is for has just moved.
+A message from another node is forwarded again only if its single receiver has just migrated.
 """
 
 from __future__ import annotations
@@ -27,18 +27,22 @@ if TYPE_CHECKING:
 
 STORED: Final = FORWARDED_IN_EVENTS | {kinds.IDEMPOTENCY_KEY}
 STORED_FLAGS: Final = FORWARDED_FLAGS | kinds.NO_ECHO | kinds.RETAINED
-"""What a history looks at."""
+"""The fields and flags of a publication that affect how a history stores it."""
 TO_HISTORIES: Final = Target(internode.KEPT)
 NOBODY: Final = DeliveryTally()
-"""No other node was concerned."""
+"""The empty tally, used when no other node was involved."""
 NOBODY_THERE: Final = "the target user or session is not connected"
 
 
 def answer_with(
     session: Session, message: Message, addressed: int | None, reached: int, fields: Fields | None = None
 ) -> Callable[[DeliveryTally], None]:
-    """Answers ``message`` when the other nodes have counted. ``addressed`` None: a publication, which reaches who is
-    there; ``fields``: what the reply says beside the numbers."""
+    """Return a callback that adds the other nodes' counts to the local ones and replies to ``message``.
+
+    Args:
+        addressed: The number of local sessions addressed, or None for a publication, which may have no receivers.
+        fields: Additional fields for the reply.
+    """
 
     def answer(tally: DeliveryTally) -> None:
         hub = session.hub
@@ -59,7 +63,7 @@ def answer_with(
 
 
 def target_of(session: Session, message: Message, action: Action) -> Target:
-    """Where on other nodes a push or pull of ``session`` goes, from its fields. ``action``: what it must be allowed."""
+    """Build the remote target for a push or call to a user or session. ``action`` is the permission required."""
     wanted = message.get(kinds.SESSION)
     if wanted is not None:
         identity = session.identity
@@ -69,9 +73,10 @@ def target_of(session: Session, message: Message, action: Action) -> Target:
 
 
 def targets(session: Session, fields: Fields, action: Action) -> list[Session]:
-    """The sessions that a push or pull to a ``session`` or ``user`` (and ``device``) addresses, the newest first.
+    """Return the local sessions that ``fields`` addresses by session ID or by user and device, newest first.
 
-    ``action``: what the sender has to be allowed. Raises ``Denied`` when he is not.
+    Raises:
+        Denied: If the sender lacks the permission ``action`` for the target.
     """
     realm = session.realm
     rule = session.identity.permissions.rule(action)
@@ -97,7 +102,7 @@ def targets(session: Session, fields: Fields, action: Action) -> list[Session]:
 
 
 def addressed(hub: Hub, realm: Realm, target: Target) -> list[Session]:
-    """The sessions here that another node means, the newest first. Raises ``Denied`` when its client may not."""
+    """Return the local sessions that a remote ``target`` addresses, newest first. Raises ``Denied`` if not allowed."""
     if target.what == internode.SESSION:
         session = hub.sessions.get(target.name)
         if session is not None and session.realm is not realm:
@@ -113,23 +118,24 @@ def addressed(hub: Hub, realm: Realm, target: Target) -> list[Session]:
 
 
 def age_of(session: Session) -> str:
-    """When a session began, and its id: of two the larger text is the younger one, for whoever compares them."""
+    """Return a session's start time and ID as a string that sorts newer sessions last, identically on all nodes."""
     return f"{session.started_at:017.6f} {session.id}"
 
 
 def publish_elsewhere(
     hub: Hub, realm: str, event: Message, message: Message, kept: bool, publisher: Session | None, done: Done | None
 ) -> int:
-    """Have other nodes deliver a publication; how many, as ``IElsewhere`` says. ``message``: what was asked for.
+    """Send a publication to other nodes, and return the count that ``IRemoteNodes`` reports.
 
-    One to a channel with history (``kept``) goes to every node, as it came: each stores it under an offset of its own.
+    If ``kept`` is true, the original request ``message`` goes to every node, and each stores it under its own offset.
+    Otherwise only ``event`` is sent.
     """
     assert hub.elsewhere is not None
     audience = None
     if event.fields is not None and kinds.AUDIENCE in event.fields:
         audience = event.fields[kinds.AUDIENCE]
         if not isinstance(audience, Audience):
-            return 0  # a function of this process chooses the receivers: nobody whom it may leave out gets it
+            return 0  # the audience is a local function that other nodes cannot apply, so do not forward
     if not kept:
         if audience is None:
             return hub.elsewhere.publish(realm, event, publisher, done)
@@ -148,7 +154,7 @@ def publish_elsewhere(
 
 
 def take_commands(hub: Hub, realm: str, target: Target, data: bytes) -> bool:
-    """A client has sent ``data`` for its session by another way than its connection; False: it has none here."""
+    """Pass commands that a client sent outside its connection to its session. Return False if it is not here."""
     session = hub.sessions.get(target.name)
     if session is None or session.realm.name != realm or session.peer is None or session.peer.machine is None:
         return False

@@ -1,1 +1,9 @@
-"""Procedures, pending calls and load balancing between providers."""
+"""Remote procedure calls (RPC), known as ``pull`` in the protocol.
+
+    procedures       registers providers and routes calls
+    load_balancing   chooses among a procedure's providers
+    sticky_routes    routes calls by label or bound key
+    pending_calls    tracks calls until they are answered
+    remote_calls     calls between nodes
+    system_access    access control for the server's ``$`` procedures
+"""

@@ -1,4 +1,4 @@
-"""How the providers of a procedure share its calls: by one of ``POLICIES``, which all of them have."""
+"""Load balancing among the providers of a procedure, which must all register with the same one of ``POLICIES``."""
 
 from __future__ import annotations
 
@@ -19,25 +19,30 @@ POLICIES: Final = ("single", "round_robin", "random", "least_pending", "weighted
 BOUND: Final = "#"
 LABELLED: Final = "="
 CHOOSING: Final = frozenset((kinds.PROVIDER, kinds.LABEL, kinds.ORDERING_KEY))
-"""Fields by which a caller may narrow who answers."""
+"""The fields with which a caller can restrict the choice of provider."""
 
 
 def variant(kind: str, value: str, key: str) -> str:
-    """What other nodes know the providers of the procedure ``key`` by that have bound ``value``, or have it as a label.
-    It begins with no name."""
+    """Return the directory key for the providers of procedure ``key`` that have the bound key or label ``value``.
+
+    It starts with a newline, so it cannot collide with a procedure name.
+    """
     return f"\n{kind}{value}\0{key}"
 
 
 def plain_key(key: str) -> str:
-    """The procedure's own, of a ``variant`` too."""
+    """Return the procedure key from a ``variant``. A plain key is returned unchanged."""
     return key.rpartition("\0")[2]
 
 
 def choose(
     procedure: Procedure, message: Message, random: Callable[[], float], passed: Sequence[Session] = ()
 ) -> Registration | None:
-    """The provider to ask; one that is detached, busy or among ``passed`` is not; None when nobody is left.
-    Raises ``Unavailable`` where it has to be one that cannot be asked now."""
+    """Choose a provider that is available and not in ``passed``, or return None if there is none.
+
+    Raises:
+        Unavailable: If the call's key is bound to a provider that is disconnected or busy.
+    """
     # Fast path: one provider, and the caller does not name it.
     if len(procedure.providers) == 1 and (message.fields is None or CHOOSING.isdisjoint(message.fields)):
         only = procedure.providers[0]
@@ -73,7 +78,7 @@ def choose(
 
 
 def narrowed(procedure: Procedure, message: Message) -> tuple[str, Sequence[Registration]]:
-    """The providers that ``message`` may go to, by its key or its label, and what other nodes know these by."""
+    """Return the directory key and the providers that are eligible for the message's bound key or label."""
     key, label = message.get(kinds.ORDERING_KEY), message.get(kinds.LABEL)
     if key in procedure.bound and message.get(kinds.PROVIDER) is None:
         return variant(BOUND, key, procedure.key), (procedure.bound[key],)
@@ -83,13 +88,13 @@ def narrowed(procedure: Procedure, message: Message) -> tuple[str, Sequence[Regi
 
 
 def present(providers: Sequence[Registration]) -> Sequence[Registration]:
-    """Those that are connected; where there are none, those that are about to be."""
+    """Return the connected providers or, if there are none, those that are about to reconnect."""
     here = [each for each in providers if each.session.peer is not None]
     return here or [each for each in providers if each.session.awaited]
 
 
 def _smooth(here: Sequence[Registration]) -> Registration:
-    """Smooth weighted round robin: each gains its weight, the largest is taken and pays the sum."""
+    """Choose by smooth weighted round robin: add each weight, pick the largest, and subtract the total from it."""
     best = here[0]
     total = 0
     for each in here:
@@ -102,7 +107,7 @@ def _smooth(here: Sequence[Registration]) -> Registration:
 
 
 def _sticky(here: Sequence[Registration], key: str) -> Registration:
-    """Rendezvous hashing: a provider that comes or goes moves only its own keys."""
+    """Choose by rendezvous hashing, so that adding or removing a provider moves only its own keys."""
 
     def score(each: Registration) -> bytes:
         return hashlib.blake2b(f"{each.session.id}\0{key}".encode(), digest_size=8).digest()
@@ -111,14 +116,14 @@ def _sticky(here: Sequence[Registration], key: str) -> Registration:
 
 
 def share(policy: str, providers: Sequence[Registration]) -> int:
-    """How much these providers count among those of all nodes; of ``first`` and ``last`` since when there is one."""
+    """Return these providers' weight in the cluster, or for ``first`` and ``last`` the registration time."""
     if policy in ("first", "last") and providers:
         return providers[0 if policy == "first" else -1].since_ms
     return sum(each.weight for each in providers) if policy == "weighted" else len(providers)
 
 
 def check_policy(name: str, held: str, wanted: str) -> None:
-    """Raises ``Conflict`` when who provides ``name`` by the policy ``held`` ('': nobody) does not share it so."""
+    """Raise ``Conflict`` if the existing policy ``held`` ("" for none) excludes a provider with policy ``wanted``."""
     if held == "single":
         raise errors.Conflict(f"{name} has a provider, whose policy `single` admits no other")
     if held and held != wanted:

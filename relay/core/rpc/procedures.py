@@ -1,7 +1,7 @@
-"""Procedures: their providers, which of them gets the next call, and how the call ends.
+"""Registers procedures and routes calls and replies between callers and providers.
 
-A procedure exists while it has providers. A literal name goes before a pattern; of several patterns the one with the
-most literal segments counts. Handlers in this node (``Hub.local``) stand before sessions, in every realm.
+A procedure exists while it has providers. A literal name takes precedence over patterns, and among patterns the one
+with the most literal segments wins. Handlers in this node (``Hub.local``) take precedence over sessions in every realm.
 """
 
 from __future__ import annotations
@@ -35,15 +35,15 @@ if TYPE_CHECKING:
 WEIGHT_MAX: Final = 1000
 TAKEN_OVER: Final = "wamp.registration.taken_over"
 TARGETS: Final = frozenset((kinds.USER, kinds.DEVICE, kinds.SESSION, kinds.PROCEDURE, kinds.PROVIDER, kinds.ALL))
-"""Fields that say whom else to ask."""
+"""The fields that direct a call to a specific target."""
 NAMED: Final = frozenset((kinds.PROCEDURE, kinds.PROVIDER))
-"""Fields that leave no choice of who answers."""
+"""The fields that prevent a call from being passed to another provider."""
 
 
 def _ask_next(
     hub: Hub, far: RemoteCallRouter, random: Callable[[], float], pending: RoutedCall, asked: Message
 ) -> None:
-    """Its provider leaves it to another: one here, or else on another node."""
+    """Pass a declined call to another local provider, or failing that to another node."""
     registration, caller, elsewhere = pending.registration, pending.caller, hub.elsewhere
     assert registration is not None
     pending.passed += (pending.provider,)
@@ -67,7 +67,7 @@ def _ask_next(
 
 
 class ProcedureRouter:
-    """The router's part for pull, reply, error, cancel, register and unregister."""
+    """Handles call (``pull``), reply, error, cancel, register and unregister frames for the router."""
 
     def __init__(self, hub: Hub, random: Callable[[], float]) -> None:
         self.far = RemoteCallRouter(hub, self)
@@ -75,16 +75,16 @@ class ProcedureRouter:
         self._hub = hub
         self.random = random
         self.answering: Counter[Session] = Counter()
-        """How many registrations of a session wait for other nodes."""
+        """The number of each session's register requests that are waiting for other nodes."""
 
-    # --- asking ---------------------------------------------------------------------------------------------------
+    # --- callers --------------------------------------------------------------------------------------------------
 
     def pull(self, session: Session, message: Message) -> None:
-        """Ask a provider, a user's session, or a handler in this node."""
+        """Route a call to a provider, a user's session or a handler in this node."""
         hub = self._hub
         wanted = message.name
         fields = message.fields
-        # Fast path: a handler in this node, and nothing else under way. Its name needs no look at the grammar.
+        # Fast path: a local handler and no other call in flight. A known name needs no validation.
         if fields is None and not session.calls and message.seq and not message.flags:
             local = hub.local.get(wanted)
             if local is not None and wanted[0] != "$" and session.identity.permissions.allows("call", wanted):
@@ -140,12 +140,12 @@ class ProcedureRouter:
             raise errors.Unsupported(f"{message.name} is a procedure of the node itself; it takes a call as a whole")
         answer = HandlerCall(self._hub, session, message.seq)
         local.pull(session, message, answer)
-        # Most handlers have answered by now: only what waits is under way.
+        # Most handlers have replied by now, so only the others need tracking.
         if not answer.done:
             answer.wait(deadline_s, len(message.body))
 
     def _pull_own(self, session: Session, message: Message) -> None:
-        """Ask a procedure of relay's own: by its name alone, and only through the door of its first segment."""
+        """Call a built-in ``$`` procedure, subject to its namespace's access check. Target fields are not allowed."""
         hub = self._hub
         name = message.name
         names.check_name(name)
@@ -164,7 +164,7 @@ class ProcedureRouter:
     def find(
         self, realm: Realm, name: str, message: Message
     ) -> tuple[ILocalProvider, None] | tuple[None, Registration | None]:
-        """The handler in this node, or the registration to ask; (None, None) when there is neither."""
+        """Return (local handler, None) or (None, registration) for ``name``, or (None, None) if it has no provider."""
         local = self._hub.local.get(name)
         if local is not None:
             return local, None
@@ -180,9 +180,12 @@ class ProcedureRouter:
         return None, registration
 
     def offer(self, realm: Realm, name: str, message: Message) -> tuple[str, int, int] | None:
-        """Of the procedure here that ``name`` means its key, the weight of its providers that are connected, and
-        the pulls that they have not answered; of those that ``message`` may go to.
-        Of a provider that has bound its key the weight is since when."""
+        """Summarize the local providers eligible for ``message``, for load balancing between nodes.
+
+        Returns:
+            The procedure's key, the connected providers' weight and their number of pending calls, or None if there are
+            none. For a provider that has bound the call's key, the weight is the time of binding.
+        """
         found = realm.procedures.get(name)
         candidates = [] if found is None else [found]
         if len(realm.procedure_patterns):
@@ -197,13 +200,13 @@ class ProcedureRouter:
         return None
 
     def pull_session(self, session: Session, message: Message, deadline_s: float) -> None:
-        """Ask the user or session that ``message`` names. Raises ``RelayError``."""
+        """Call the user or session that ``message`` names. Raises ``RelayError``."""
         if self._hub.elsewhere is not None and self.far.pull_session(session, message, deadline_s):
             return
         there = targets(session, message.fields or {}, "call")
         if not there:
             raise errors.NoReceiver(NOBODY_THERE)
-        # The newest that has a connection; one that may come back only when there is no other.
+        # Prefer the newest connected session, and use a disconnected one only if there is no other.
         target = next((each for each in there if each.peer is not None), there[0])
         self.ask(session, message, target, None, deadline_s)
 
@@ -215,7 +218,7 @@ class ProcedureRouter:
         registration: Registration | None,
         deadline_s: float,
     ) -> RoutedCall:
-        """Send a pull to the session that answers it. Raises ``RelayError``."""
+        """Send a call to ``provider`` and start tracking it. Raises ``RelayError``."""
         if len(provider.pending) >= self._hub.config.limits.pending_pulls_max:
             raise errors.LimitExceeded(
                 f"the provider has {len(provider.pending)} unanswered calls, its limit (limits.pending_pulls_max)",
@@ -235,19 +238,19 @@ class ProcedureRouter:
             registration is not None and provider.peer is not None and provider.peer.machine is not None
             and provider.peer.machine.declines and NAMED.isdisjoint(message.fields or ())
         ):  # fmt: skip
-            # It may leave the pull to another provider.
+            # The provider may decline, so keep the request for the next one.
             pending.keep(bare, self._hub.clock.seconds() + deadline_s)
         asked.seq = pending.provider_seq
         self._hub.wheel.add(pending, deadline_s)
         try:
             provider.send(asked)
         except Exception:
-            pending.finish()  # nobody was asked: the error is the only answer
+            pending.finish()  # the call was never sent, so the exception is the only response
             raise
         return pending
 
     def cancel(self, session: Session, message: Message) -> None:
-        """The caller takes a pull back; one that is already answered is nothing to complain of."""
+        """Handle a caller's cancel frame. It is ignored if the call has already finished."""
         pending = session.calls.get(message.seq)
         if pending is None:
             return
@@ -259,32 +262,32 @@ class ProcedureRouter:
         else:
             pending.abort(errors.Cancelled())
 
-    # --- answering ------------------------------------------------------------------------------------------------
+    # --- providers ------------------------------------------------------------------------------------------------
 
     def reply(self, session: Session, message: Message) -> None:
-        """A provider's reply or error."""
+        """Forward a provider's reply or error to the caller."""
         pending = session.pending.get(message.seq)
         if pending is None:
             self._hub.metrics.orphans += 1
             return
         try:
-            # Fast path: most answers have no fields and are the last.
+            # Fast path: most replies are final and have no fields.
             if (message.fields is not None or message.flags) and isinstance(pending, RoutedCall) and pending.asked:
                 if message.get(kinds.BEYOND):
                     _ask_next(self._hub, self.far, self.random, pending, pending.asked)
                     return
                 if message.flags & kinds.MORE:
-                    pending.let_go()  # it has begun
+                    pending.let_go()  # the provider has started replying, so it can no longer decline
             pending.answer(message)
         except errors.RelayError as error:
-            # The provider sent what it may not: its caller must not wait for ever.
+            # The reply is invalid, so fail the call rather than leave the caller waiting.
             pending.refuse(errors.ProviderLost(f"the provider's answer was refused: {error}"))
         except Exception:
             pending.refuse(errors.ProviderLost("the provider's answer was refused", temporary=False))
             raise
 
     def register(self, session: Session, message: Message) -> None:
-        """Offer to answer pulls."""
+        """Handle a request to register a procedure."""
         name = message.name
         options = read(message, RegisterOptions)
         names.check_pattern(name)
@@ -323,7 +326,8 @@ class ProcedureRouter:
             self._hub.elsewhere.when_told(partial(_registered, self, session, message, key_of(name, prefix)))
 
     def revoke(self, session: Session, key: str, why: str) -> bool:
-        """Take an offer from a session that can be told so; False: it cannot."""
+        """Remove a registration and notify its client. Return False if it does not exist or the client cannot be told.
+        """
         if session.peer is None or session.peer.machine is None or not self.withdraw(session, key):
             return False
         name, _, prefix = key.partition("\n")
@@ -334,8 +338,14 @@ class ProcedureRouter:
     def provide(
         self, session: Session, name: str, prefix: str, options: RegisterOptions, since_ms: int | None = None
     ) -> None:
-        """Have ``session`` answer; ``since_ms``: it does since then, on another node. Raises ``Conflict`` where others
-        provide it in another way."""
+        """Add ``session`` as a provider, without checking permissions.
+
+        Args:
+            since_ms: The original registration time, if the session is migrating from another node.
+
+        Raises:
+            Conflict: If the existing providers' policy does not allow it.
+        """
         realm = session.realm
         key = key_of(name, prefix)
         procedure = realm.procedures.get(key)
@@ -358,18 +368,18 @@ class ProcedureRouter:
             self._hub.watch.interest(session, procedure, prefix, True)
 
     def _announce(self, realm: Realm, procedure: Procedure) -> None:
-        """Tell the other nodes."""
+        """Announce a procedure's current weight and policy to the other nodes."""
         shares = share(procedure.policy, procedure.providers)
         realm.directory.providers_changed(realm.name, procedure.key, shares, procedure.policy)
 
     def unregister(self, session: Session, message: Message) -> None:
-        """Answer no further pulls; those under way may still be answered."""
+        """Handle a request to unregister a procedure. Calls in flight can still be answered."""
         if not self.withdraw(session, key_of(message.name, message.get(kinds.BEYOND, ""))):
             raise errors.NotFound(f"this session has not registered {message.name}")
         self._hub.answer(session, message.seq)
 
     def withdraw(self, session: Session, key: str) -> bool:
-        """End a registration; False when there was none."""
+        """Remove a registration. Return False if there was none."""
         registration = session.registrations.pop(key, None)
         if registration is None:
             return False
@@ -387,18 +397,20 @@ class ProcedureRouter:
             self._hub.watch.interest(session, procedure, procedure.prefix, False)
         return True
 
-    # --- a provider that vanishes ---------------------------------------------------------------------------------
+    # --- disconnects ----------------------------------------------------------------------------------------------
 
     def vanished(self, provider: Session, unsent: int) -> None:
-        """Its connection is gone, and with it the last ``unsent`` frames: pulls among those were not carried out."""
+        """Fail, as not executed, the calls among the last ``unsent`` frames of a provider that disconnected."""
         for pending in list(provider.pending.values()):
             assert isinstance(pending, RoutedCall)
             if pending.index > provider.sent - unsent:
                 self._not_asked(provider, pending)
 
     def lost(self, provider: Session) -> None:
-        """It did not come back in time: what it was asked may or may not have been done, but for what was asked while
-        it was away."""
+        """Fail all calls to a provider that did not reconnect in time.
+
+        Their outcome is unknown, except for calls made while it was disconnected, which were not executed.
+        """
         for pending in list(provider.pending.values()):
             assert isinstance(pending, RoutedCall)
             if provider.peer is None and pending.index > provider.handed:
@@ -411,14 +423,14 @@ class ProcedureRouter:
         pending.refuse(errors.NoProvider("the provider left before it was asked", outcome="not_done"))
 
     def forget(self, caller: Session) -> None:
-        """A caller's session has ended: nobody waits for its answers."""
+        """Cancel the calls of a session that has ended."""
         calls: list[PendingCall] = list(caller.calls.values())
         for pending in calls:
             pending.forget()
 
 
 def _registered(procedures: ProcedureRouter, session: Session, message: Message, key: str) -> None:
-    """All nodes know of it: so this one knows of a single provider that has come elsewhere at the same moment."""
+    """Confirm a registration that all nodes now know, unless a concurrent ``single`` provider elsewhere won."""
     procedures.answering[session] -= 1
     if not procedures.answering[session]:
         del procedures.answering[session]
@@ -432,20 +444,23 @@ def _registered(procedures: ProcedureRouter, session: Session, message: Message,
 
 
 def patterns_for(realm: Realm, name: str) -> list[Procedure]:
-    """The procedures with a pattern that ``name`` belongs to, the narrowest first."""
+    """Return the pattern procedures that match ``name``, most specific first."""
     found = (each for each in realm.procedure_patterns.match(name) if name.startswith(each.prefix))
     return sorted(found, key=lambda each: width(each.key))
 
 
 def width(key: str) -> tuple[bool, int, tuple[int, bool, int], list[bool]]:
-    """How much the procedure with this key covers, the least first: one name, the longest beginning, then by
-    ``breadth``, and of equal ones that whose first difference is literal."""
+    """Return a sort key that puts more specific procedure keys first.
+
+    Exact names come first, then longer prefixes, then ``breadth``. Ties go to the pattern with the earlier literal
+    segment.
+    """
     name, _, prefix = key.partition("\n")
     return names.is_pattern(name), -len(prefix), breadth(name), [segment == "*" for segment in name.split(".")]
 
 
 def breadth(pattern: str) -> tuple[int, bool, int]:
-    """How much a pattern covers, the least first: literal segments, an end that takes any rest, segments in all."""
+    """Return a sort key for patterns: most literal segments first, then those without ``**``, then the longest."""
     segments = pattern.split(".")
     literals = sum(segment not in ("*", "**") for segment in segments)
     return -literals, segments[-1] == "**", -len(segments)

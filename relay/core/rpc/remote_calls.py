@@ -1,12 +1,12 @@
-"""Pulls between nodes: those that a provider on another node answers, and those that come from there.
+"""Calls between nodes, both to remote providers and from remote callers.
 
-    caller ─▶ FarPull ══ IElsewhere.pull ══▶ IHere.pull ─▶ ServedPull ─▶ provider
-       ── further parts ══════════════════════════════════════════════════▶──
-       ◀── reply, more replies, error ════════════════════════════════════◀──
+    caller ─▶ OutboundRemoteCall ══ IRemoteNodes.pull ══▶ ILocalNode.pull ─▶ InboundRemoteCall ─▶ provider
+       ── further chunks ═══════════════════════════════════════════════════════════════════════▶──
+       ◀── partial replies, reply, error ═══════════════════════════════════════════════════════◀──
 
-The caller's node owns the deadline, and chooses the node; that one chooses among its providers. A node that turns out
-to have none is passed over, unless it was sent further parts already: the next would lack them. What a provider may
-have begun when its node was lost ends as ``provider_lost``.
+The caller's node enforces the deadline and chooses a node, which then chooses one of its providers. If that node has no
+provider after all, the call goes to another, unless further chunks have already been sent. If the provider's node is
+lost, the call may have started, so it fails with ``provider_lost``.
 """
 
 from __future__ import annotations
@@ -31,12 +31,15 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 CANCEL_S: Final = 5.0
-"""A pull of another node ends so long after its deadline when that node does not take it back."""
+"""How long after its deadline an inbound call is ended if the caller's node has not cancelled it."""
 
 
 class OutboundRemoteCall(PendingCall):
-    """A pull of a session here. ``another(node)`` has somebody else asked when ``node`` has no provider; False: nobody
-    is left."""
+    """A call from a local session to a provider on another node.
+
+    Args:
+        another: Retries the call when the given node has no provider. Returns False if there is no alternative.
+    """
 
     __slots__ = ("_another", "_asked", "_begun", "_open", "_stop", "_target")
 
@@ -49,13 +52,13 @@ class OutboundRemoteCall(PendingCall):
         self._asked = asked
         self._target = target
         self._another = another
-        self._begun = False  # the provider has answered something, or was sent a further part
+        self._begun = False  # the provider has replied in part, or was sent a further chunk
         self._open = bool(asked.flags & kinds.MORE)
         self._stop: Callable[..., None] | None = None
         session.asked_bytes += len(asked.body)
 
     def ask(self, node: int) -> None:
-        """Have ``node`` answer."""
+        """Send the call to ``node``."""
         elsewhere = self.hub.elsewhere
         assert elsewhere is not None
         self._stop = elsewhere.pull(
@@ -63,7 +66,7 @@ class OutboundRemoteCall(PendingCall):
         )
 
     def further(self, message: Message) -> None:
-        """As ``PendingCall``: to the same provider."""
+        """Forward the next chunk to the same provider."""
         if not self._open:
             super().further(message)
         fields = self.hub.forwarded(message.fields, by=self.caller)
@@ -75,7 +78,7 @@ class OutboundRemoteCall(PendingCall):
         self._stop(Message(kinds.PULL, name, message.body, message.codec, flags, 0, fields, sender))
 
     def _heard(self, node: int, reply: Message | None) -> None:
-        """What ``node`` answers; None: it is lost."""
+        """Handle a response from ``node``. None means that the node was lost."""
         if self.done:
             return
         if reply is None:
@@ -94,20 +97,20 @@ class OutboundRemoteCall(PendingCall):
             self.refuse(errors.ProviderLost(f"the provider's answer was refused: {error}"))
 
     def finish(self) -> None:
-        """Out of the caller's table."""
+        """Mark the call as done and remove it from the caller's table."""
         if not self.done:
             self.caller.asked_bytes -= len(self._asked.body)
-        self._another = _nobody_else  # it knows this pull: a cycle would keep both, and the session, for the collector
+        self._another = _nobody_else  # break the reference cycle, which would keep the session alive too
         super().finish()
 
     def stop_provider(self) -> None:
-        """Nobody waits any more."""
+        """Cancel the call on the other node."""
         if self._stop is not None:
             self._stop()
 
 
 class InboundRemoteCall(RoutedCall):
-    """A pull from another node, which a session here must answer. ``reply`` takes the way back."""
+    """A call from another node to a local session. ``reply`` sends responses back to that node."""
 
     __slots__ = ("_reply",)
 
@@ -118,11 +121,12 @@ class InboundRemoteCall(RoutedCall):
         self._reply = reply
 
     def to_caller(self, message: Message) -> None:
-        """To the node that asked."""
+        """Send a response to the caller's node."""
         self._reply(message)
 
     def go_on(self, part: Message | None = None) -> None:
-        """The next part; None: nobody waits any more. One that cannot be sent ends the pull."""
+        """Forward the next chunk, or cancel the call if ``part`` is None. A chunk that cannot be sent fails the call.
+        """
         if part is None:
             self.forget()
             return
@@ -133,7 +137,7 @@ class InboundRemoteCall(RoutedCall):
 
 
 class RemoteCallRouter:
-    """The part of ``ProcedureRouter`` for other nodes."""
+    """Routes calls to and from other nodes on behalf of ``ProcedureRouter``."""
 
     def __init__(self, hub: Hub, procedures: ProcedureRouter) -> None:
         self._hub = hub
@@ -142,8 +146,12 @@ class RemoteCallRouter:
     def pull(
         self, session: Session, message: Message, wanted: str, deadline_s: float, passed: int = 0, here: bool = True
     ) -> bool:
-        """Have a provider on another node answer; False: it is for this node. ``passed``: nodes that have none after
-        all; ``here``: whether this one may have."""
+        """Send a call to a provider on another node. Return False if it should be handled locally.
+
+        Args:
+            passed: A bitmask of nodes that turned out to have no provider.
+            here: Whether to consider this node's providers.
+        """
         elsewhere, realm = self._hub.elsewhere, session.realm
         offer = self._procedures.offer if here else _no_offer
         assert elsewhere is not None
@@ -175,7 +183,7 @@ class RemoteCallRouter:
         return True
 
     def pull_session(self, session: Session, message: Message, deadline_s: float) -> bool:
-        """Have a user or session on another node answer; False: there is none, or one here."""
+        """Call a user or session on another node. Return False if the target is local or cannot be found."""
         elsewhere = self._hub.elsewhere
         fields = message.fields
         assert elsewhere is not None and fields is not None
@@ -191,7 +199,7 @@ class RemoteCallRouter:
         passed = 0
 
         def another(node: int) -> bool:
-            """Its session may have just moved."""
+            """Look for the target again, since its session may have just migrated."""
             nonlocal passed
             passed |= node
             if self._is_here(session, target):
@@ -216,7 +224,7 @@ class RemoteCallRouter:
         return bool(addressed(self._hub, caller.realm, target))
 
     def _pull_here(self, session: Session, message: Message, wanted: str, deadline_s: float, passed: int) -> None:
-        """No other node has a provider after all."""
+        """Fall back to a local provider after a remote node turned out to have none."""
         try:
             _, registration = self._procedures.find(session.realm, wanted, message)
             if registration is None:
@@ -241,7 +249,7 @@ class RemoteCallRouter:
     def serve(
         self, realm: Realm, target: Target, message: Message, reply: Callable[[Message], object]
     ) -> InboundRemoteCall:
-        """Have a session here answer a pull of another node: a provider, or who is addressed. Raises ``RelayError``."""
+        """Send a call from another node to a local provider, user or session. Raises ``RelayError``."""
         hub = self._hub
         registration = None
         if target.what == internode.PROCEDURE:
@@ -277,16 +285,16 @@ class RemoteCallRouter:
         try:
             provider.send(asked)
         except Exception:
-            pending.finish()  # nobody was asked: the error is the only answer
+            pending.finish()  # the call was never sent, so the exception is the only response
             raise
         return pending
 
 
 def _nobody_else(node: int) -> bool:
-    """For a pull that is over."""
+    """Decline to retry a call that has finished."""
     return False
 
 
 def _no_offer(realm: Realm, name: str, message: Message) -> tuple[str, int, int] | None:
-    """Nobody here is to be asked."""
+    """Report no local providers."""
     return None

@@ -1,9 +1,9 @@
-"""Calls that go to certain providers of a procedure: those with a label, or the one that has bound a key.
+"""Sticky routing: sends calls to the providers that have a label, or to the one that has bound a key.
 
-    $route.bind {"procedure": "room.move", "key": "42"} ─▶ calls with ordering_key 42 go to the provider that asked
-    register with {"labels": ["canary"]}                ─▶ calls with the field label go to providers that have it
+    $route.bind {"procedure": "room.move", "key": "42"} ─▶ calls with ordering_key 42 go to this provider
+    register with {"labels": ["canary"]}                ─▶ calls with that label go to providers that have it
 
-Other nodes are told of each label and key as of a procedure of its own, under a ``variant`` of the procedure's key.
+Each label and key is announced to other nodes as a separate procedure, under a ``variant`` of the procedure's key.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ OWN: Final = "$route"
 
 
 class RouteBinding(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Body of ``$route.bind`` and ``$route.unbind``; ``procedure``: as it was registered."""
+    """The body of ``$route.bind`` and ``$route.unbind``. ``procedure`` is the name as it was registered."""
 
     procedure: str
     key: Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
@@ -38,7 +38,7 @@ class RouteBinding(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 @implementer(ILocalProvider)
 class StickyRoutes:
-    """One per node; provides both procedures."""
+    """Implements the ``$route.bind`` and ``$route.unbind`` procedures. There is one per node."""
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
@@ -46,7 +46,7 @@ class StickyRoutes:
         hub.local |= {f"{OWN}.bind": self, f"{OWN}.unbind": self}
 
     def pull(self, session: Session, message: Message, answer: IResponder) -> None:
-        """As ``ILocalProvider``."""
+        """Bind or unbind a key for the calling provider."""
         try:
             route = read(message, RouteBinding)
             registration = session.registrations.get(route.procedure)
@@ -63,7 +63,7 @@ class StickyRoutes:
             answer.fail(error)
 
     def push(self, session: Session, message: Message) -> None:
-        """Nobody would hear that it has failed."""
+        """Reject a push, because its sender might not learn of a failure."""
         raise errors.Unsupported("this procedure answers calls only; it cannot be pushed to")
 
     def _bind(self, registration: Registration, key: str, answer: IResponder) -> None:
@@ -94,21 +94,21 @@ class StickyRoutes:
             self._hub.elsewhere.when_told(function)
 
     def bind(self, registration: Registration, key: str, since_ms: int) -> None:
-        """Calls with ``key`` go to it; of two on different nodes, as after a partition, to the younger."""
+        """Route calls with ``key`` to ``registration``. If two nodes bind a key during a partition, the newer wins."""
         procedure, realm = registration.procedure, registration.session.realm
         if procedure.bound.setdefault(key, registration) is registration:
             registration.keys[key] = since_ms
             realm.directory.providers_changed(realm.name, variant(BOUND, key, procedure.key), since_ms, "last")
 
     def unbind(self, registration: Registration, key: str) -> None:
-        """The opposite."""
+        """Stop routing calls with ``key`` to ``registration``."""
         procedure, realm = registration.procedure, registration.session.realm
         if registration.keys.pop(key, None) is not None:
             del procedure.bound[key]
             realm.directory.providers_changed(realm.name, variant(BOUND, key, procedure.key), 0, "last")
 
     def changed(self, registration: Registration) -> None:
-        """It has come, or gone with its keys."""
+        """Announce the labels of a registration that was added or removed, and release any keys that it had bound."""
         procedure, realm = registration.procedure, registration.session.realm
         for label in registration.labels:
             shares = share(procedure.policy, [each for each in procedure.providers if label in each.labels])
@@ -119,4 +119,4 @@ class StickyRoutes:
 
 
 def _open(session: Session, name: str) -> None:
-    """Whoever may register a procedure may bind its keys."""
+    """Allow every caller, since a session can bind keys only for procedures that it has registered."""

@@ -1,16 +1,14 @@
-"""Who may call the server's own procedures, whose names begin with ``$``: everybody is refused but through a door.
+"""Access control for the server's built-in ``$`` procedures, which are denied by default.
 
-======================================================  ==============================================================
-a call of ``$raft.put`` comes in                        when
-======================================================  ==============================================================
-by a permission                                         a pattern of the session's ``call`` whose first segment is
-                                                        literally ``$raft`` matches; ``**`` and ``*`` do not
-from this machine, while the door is ``local``          the peer came over a plain TCP or Unix socket from this machine,
-                                                        is in the realm ``default``, and may call everything (``**``)
-======================================================  ==============================================================
+A call such as ``$raft.put`` is allowed in two cases:
 
-Over WebSocket and TLS nobody is taken to be on this machine: behind a proxy in front of the node, everybody would be. A
-proxy that forwards plain TCP must send the PROXY protocol, or the door be ``permitted``.
+- The session has a matching ``call`` permission whose first segment is literally ``$raft``. Wildcards do not count.
+
+- Local access is enabled, and the client is connected from this host over plain TCP or a Unix socket, is in the realm
+  ``default``, and may call everything (``**``).
+
+WebSocket and TLS clients never count as local, because behind a reverse proxy all of them would. A proxy that forwards
+plain TCP must use the PROXY protocol, or else access must be set to ``permitted``.
 """
 
 from __future__ import annotations
@@ -31,8 +29,12 @@ REALM: Final = "default"
 
 
 class SystemProcedureGuard:
-    """The door to the procedures whose first segment is ``segment``. ``local``: open to this machine. ``closed``: why
-    nobody is let in now, '' when it is open."""
+    """The access check for the procedures whose first segment is ``segment``.
+
+    Attributes:
+        local: Whether local clients are allowed without an explicit permission.
+        closed: The reason why the procedures are currently unavailable, or "" if they are available.
+    """
 
     def __init__(self, segment: str, local: bool, closed: str = "") -> None:
         self.closed = closed
@@ -40,7 +42,7 @@ class SystemProcedureGuard:
         self._segment = segment
 
     def __call__(self, session: Session, name: str) -> None:
-        """Raises ``Denied`` when ``session`` may not call ``name``, ``Unavailable`` while the door is closed."""
+        """Raise ``Denied`` if ``session`` may not call ``name``, or ``Unavailable`` if ``closed`` is set."""
         named = any(matches(each, name) for each in self._patterns(session.identity))
         if not (named or self._is_local(session.identity, session.peer)):
             raise Denied(f"call of {name}: the permission `call` must name it, for example as {self._segment}.**")
@@ -48,7 +50,7 @@ class SystemProcedureGuard:
             raise Unavailable(self.closed)
 
     def opens_to(self, identity: Identity, peer: IPeer) -> bool:
-        """Whether a session of ``identity`` could call any of the procedures."""
+        """Return whether a session with ``identity`` could call any of the procedures."""
         return bool(self._patterns(identity)) or self._is_local(identity, peer)
 
     def _patterns(self, identity: Identity) -> list[str]:
@@ -61,13 +63,18 @@ class SystemProcedureGuard:
 
 
 CONFIGURED: Final = ("key", "static", "wamp")
-"""The authenticators of users whom the configuration names."""
+"""The authenticators whose users are listed in the configuration."""
 
 
 def check_provider(settings: Procedures | None, session: Session, pattern: str, prefix: str = "") -> None:
-    """Raises ``Denied`` when ``session`` may not provide what decides about others, as ``settings`` say: who does gets
-    their tickets and passwords, and lets in whom it likes. That is for users whom the configuration names, and for who
-    has a permission ``register`` with the very name. ``prefix``: of the names that ``pattern`` stands for."""
+    """Raise ``Denied`` if ``session`` may not register the dynamic authenticator or authorizer.
+
+    Their provider sees other clients' credentials and decides who is admitted. It must therefore be a user listed in
+    the configuration, or have a ``register`` permission for the exact name.
+
+    Args:
+        prefix: Restricts ``pattern`` to the names that start with this prefix.
+    """
     if settings is None or session.realm.name != settings.realm or session.identity.method in CONFIGURED:
         return
     named = session.identity.permissions.permit.register

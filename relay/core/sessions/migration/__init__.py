@@ -1,27 +1,26 @@
-"""Sessions that go on at another node: their client came back there, or their node is about to stop.
+"""Session migration: moves a session to another node when its client reconnects there or its node stops.
 
 ::
 
-    client ── hello, resume ─▶ new node ── take ──▶ old node: the session's state; it goes on collecting
-                                 │ enters it in its tables: it is told to all, and collects too
-                                 │ mark ─▶ every other node ── marked ─▶ both: from now on messages go to the new one
-                                 │◀── what was collected, counts ── old node, when all have said so
+    client ── hello, resume ─▶ new node ── take ──▶ old node: sends the session's state, keeps buffering
+                                 │ registers the session with the cluster, and starts buffering too
+                                 │ mark ─▶ every other node ── marked ─▶ both nodes
+                                 │◀── buffered messages, counters ── old node, once all nodes have marked
                                  ▼
-                               welcome: resumed, and what the client lacks
+                               welcome: resumed, followed by the frames that the client missed
 
-What others send goes to both meanwhile. Each node marks the moment from which the new one has it all: before it the old
-one takes what comes from there, behind it the new one. So nothing is lost, and nothing comes twice. The old node stays
-between the session and the pulls that were under way until they are over.
+During a migration, other nodes send the session's messages to both nodes. Each sender inserts a marker (``marked``)
+into its stream. The old node keeps that sender's messages from before the marker and the new node keeps those after it,
+so none is lost or duplicated. The old node forwards the session's in-flight calls until they finish.
 
-=============  =====================================================================================================
-``moves``      one per node: what clients, and other nodes, ask for
-``fetching``   the search for a session that a client asks for
-``leaving``    a session of this node that another one takes, and what comes for it later
-``arriving``   one that this node takes
-``stopping``   the sessions of a node that is about to stop
-``order``      what it said before it moved is not overtaken
-``pulls``      pulls that the node before is still between
-``watching``   its list of a channel's members, where nodes know different ones
-``records``    what the nodes say to each other
-=============  =====================================================================================================
+    manager         handles migration requests from clients and other nodes
+    lookup          finds the session that a client wants to resume
+    outgoing        the old node's side of a migration
+    incoming        the new node's side
+    handover        migrates all sessions at shutdown
+    barrier         preserves the order of a session's messages across a migration
+    pending_calls   calls that are still forwarded through the old node
+    presence        corrects a migrated watcher's member lists
+    tables          adds and removes a migrating session without notifying watchers
+    messages        the messages that nodes exchange
 """

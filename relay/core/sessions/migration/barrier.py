@@ -1,13 +1,14 @@
-"""What a session said at its old node arrives everywhere before what it says at the new one.
+"""A barrier that keeps a session's messages in order across a migration.
 
-    it has left ─▶ what it stored is stored ─▶ ``behind`` to every node ─▶ all have answered ─▶ its new node may go on
+    session leaves ─▶ its writes finish ─▶ ``BEHIND`` to every node ─▶ all reply ─▶ the new node may continue
 
-A node answers behind all that it got from the old node, so no message of the new one overtakes those on a faster link.
-And it answers only when the sessions have left it that were about to: these collect in two places, and a publisher that
-went from a node that has marked the moment to one that has not would be heard in the wrong order.
+Each node replies after processing everything it received from the old node, so messages from the new node cannot
+overtake those on a faster link. It also waits for its own outgoing migrations to finish. Those sessions buffer on two
+nodes, and would see a publisher's messages out of order if it moved from a node that has sent its marker to one that
+has not.
 
-A node that starts asks the others in the same way for the sessions that are about to arrive there (``meeting`` of
-``relay.cluster.routing``): their old nodes may not have waited for its mark.
+A starting node likewise waits for the other nodes' incoming migrations (``meeting`` in ``relay.cluster.routing``),
+because the old nodes may not have waited for its marker.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from twisted.internet.defer import Deferred, succeed
 
 
 class MigrationBarrier:
-    """The sessions that are about to leave this node, or to arrive, by tickets."""
+    """Tracks migrations in progress by ticket, so that callers can wait for those already started."""
 
     def __init__(self) -> None:
         self._tickets = count(1)
@@ -30,20 +31,20 @@ class MigrationBarrier:
         return len(self._open)
 
     def begin(self) -> int:
-        """One more; its ticket."""
+        """Register a migration and return its ticket."""
         ticket = next(self._tickets)
         self._open[ticket] = None
         return ticket
 
     def end(self, ticket: int) -> None:
-        """It has, or will not; may be said again."""
+        """Mark a migration as finished or failed. Repeated calls are harmless."""
         self._open.pop(ticket, None)
         waiting = self._waiting
         while waiting and waiting[0][0] < next(iter(self._open), waiting[0][0] + 1):
             waiting.popleft()[1].callback(1)
 
     def over(self) -> Deferred[int]:
-        """Fires with 1 when those have ended that have begun until now."""
+        """Return a Deferred that fires with 1 once all migrations started so far have ended."""
         if not self._open:
             return succeed(1)
         waiting: Deferred[int] = Deferred()

@@ -1,7 +1,8 @@
-"""A node that is about to stop hands its sessions over.
+"""Hands a stopping node's sessions over to the other nodes.
 
-goodbye ─▶ clients come back elsewhere, and fetch theirs ─▶ nobody has for a moment ─▶ the rest is offered to the
-           other nodes in turn, where it waits for its clients ─▶ all have gone, or none goes any more
+Disconnected clients reconnect elsewhere and fetch their own sessions. Once that stops, the remaining sessions are
+offered to the other nodes in turn, and wait for their clients there. The handover ends when all sessions have left or
+it stops making progress.
 """
 
 from __future__ import annotations
@@ -24,19 +25,25 @@ log = Logger(namespace="relay.core.moves.stopping")
 
 LOOK_S: Final = 0.1
 QUIET_S: Final = 0.5
-"""When no client has fetched its session for so long, those that are left are offered."""
+"""If no client has fetched its session for this long, the remaining sessions are offered to other nodes."""
 OFFERED_MAX: Final = 200
-"""Sessions that are offered and not taken yet."""
+"""The maximum number of outstanding offers."""
 AGAIN_S: Final = 1.0
-"""One that was not taken is offered to the next node after this."""
+"""The delay before a session that was not taken is offered to the next node."""
 IDLE_ROUNDS: Final = 2
-"""When nothing is left the others are asked so often: behind the first answer nothing comes for its sessions any more,
-with the second they have what was passed on. What is on a link when it ends is lost."""
+"""Round trips to the other nodes after the last session has left, needed because closing a link loses its data.
+
+After the first, nothing more arrives for those sessions. After the second, everything forwarded has been received.
+"""
 
 
 class ShutdownHandover:
-    """``done`` fires with the number of sessions that are left: when none has gone for ``patience_s``, and after
-    ``within_s`` at the latest."""
+    """Migrates all sessions away from a stopping node.
+
+    Attributes:
+        done: Fires with the number of sessions left behind. The handover gives up after ``patience_s`` seconds without
+            progress, or ``within_s`` seconds in total.
+    """
 
     def __init__(self, moves: MigrationManager, patience_s: float, within_s: float) -> None:
         self.done: Deferred[int] = Deferred()
@@ -50,9 +57,9 @@ class ShutdownHandover:
         self._left = len(moves.hub.sessions)
         self._turns: deque[int] = deque()
         self._alone = False
-        """The others stop, too."""
+        """Whether all other nodes are stopping too."""
         self._idle = 0
-        """Answers of theirs that were asked for when nothing was left."""
+        """The number of round trips completed since there was nothing left to migrate."""
         self._look()
 
     def _look(self) -> None:
@@ -78,7 +85,7 @@ class ShutdownHandover:
         self._moves.hub.wheel.after(LOOK_S, self._look)
 
     def _ask(self, idle: bool) -> bool:
-        """Have the other nodes say whether they go on; False: there are none."""
+        """Ask the other nodes whether they will keep running. Return False if there are none."""
 
         def heard(tally: DeliveryTally) -> None:
             self._alone = not (tally.reached or tally.unsure)
@@ -87,7 +94,7 @@ class ShutdownHandover:
         return self._moves.elsewhere.tell("-", Target(OFFER, node=self._moves.others()), Message(0), None, heard) > 0
 
     def _offer(self, waiting: list[Session], now_s: float) -> None:
-        """The next ones, each to another node."""
+        """Offer the next waiting sessions to the other nodes in turn."""
         here = {each.id for each in waiting}
         self.offered = {name: at_s for name, at_s in self.offered.items() if name in here}
         for session in waiting:
@@ -102,8 +109,11 @@ class ShutdownHandover:
             self._moves.elsewhere.tell("-", Target(OFFER, session.id, node=self._next(session)), Message(0), None, None)
 
     def _next(self, session: Session) -> int:
-        """The node whose turn it is, as a bit. Not this node's other workers, which stop, too; for a session that is
-        found by its device a worker 0, which serves these."""
+        """Return the bit of the next node to offer ``session`` to.
+
+        This avoids this node's other workers, which are stopping too. A session that is found by device goes to a
+        worker 0, since that worker serves such sessions.
+        """
         elsewhere, lasts = self._moves.elsewhere, session in self._moves.dialects
         others = sum(
             each.bit for each in elsewhere.others()

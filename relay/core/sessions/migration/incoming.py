@@ -1,7 +1,8 @@
-"""A session of another node that this one takes.
+"""The receiving side of a session migration.
 
-    take ─▶ who it is ─▶ a member of all that it was in, collecting ─▶ everybody knows ─▶ every node marks the moment
-         ─▶ what was collected there, then what was collected here ─▶ it waits for its client, or has it
+The new node requests the session, recreates its subscriptions and registrations, and starts buffering. Once the cluster
+knows about them, it asks every node for a marker. It then joins the old node's buffer to its own, and the session is
+ready to be resumed.
 """
 
 from __future__ import annotations
@@ -40,19 +41,26 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.core.moves.arriving")
 
 ARRIVE_S: Final = 5.0
-"""So long a session may take to arrive."""
+"""The timeout for an incoming migration."""
 ASK_AGAIN_S: Final = 0.25
-"""Before nodes are asked for their marks again. Mostly they are only busy, and would be more so."""
+"""The delay before asking nodes for their markers again. Usually they are just busy, and retries add load."""
 SEQ_GAP: Final = 1 << 20
-"""Pulls are numbered here so far behind those that its old node goes on to give; no round is full within some moves."""
+"""How far this node's call seqs start ahead of the old node's, which is still allocating them. It takes many migrations
+to wrap around.
+"""
 NOTHING: Final = Message(0)
-"""Goes with a target that says all."""
+"""An empty message, for notifications that consist only of a target."""
 
 Done = Callable[[Session | None, errors.RelayError | None], object]
 
 
 class IncomingMigration:
-    """``node``: where it is, as a bit. ``done`` hears once what became of it."""
+    """Migrates one session from another node to this one.
+
+    Args:
+        node: The old node's bit.
+        done: Called once, with the session or an error.
+    """
 
     def __init__(self, moves: MigrationManager, node: int, wanted: messages.TakeoverRequest, done: Done) -> None:
         self.name = wanted.move
@@ -60,7 +68,7 @@ class IncomingMigration:
         self._ticket = moves.arrivals.begin()
         self._mark: Target | None = None
         self._asked, self._asked_s = 0, 0.0
-        """The nodes that were asked for it last, and when."""
+        """The nodes most recently asked for markers, and when."""
         self._hub = moves.hub
         self._node = node
         self._done: Done | None = done
@@ -79,25 +87,25 @@ class IncomingMigration:
         self._origin = PreviousNode(moves.router, elsewhere, node, self.name, stop)
         self._look()
 
-    # --- what comes for it meanwhile --------------------------------------------------------------------------------
+    # --- MigrationBuffer --------------------------------------------------------------------------------------------
 
     def sends(self, message: Message) -> bool:
-        """It is collected here."""
+        """Let the session buffer the message locally."""
         return False
 
     def misses(self, message: Message) -> bool | None:
-        """What a node has sent before its mark is collected where the session was."""
+        """Discard a message sent before its node's marker, since the old node buffers it."""
         source = self._moves.source.node
         return False if source and not source & self._marked else None
 
     def closes(self, reason: int, text: str) -> bool:
-        """It ends here."""
+        """Let the session be closed locally."""
         return False
 
-    # --- what its node says -----------------------------------------------------------------------------------------
+    # --- replies from the old node ----------------------------------------------------------------------------------
 
     def _heard(self, reply: Message | None) -> None:
-        """A step; a last reply; an error; None: that node is lost."""
+        """Handle a migration step, final reply or error from the old node. None means that the node was lost."""
         if reply is None or reply.kind == kinds.ERROR:
             self._origin.lost = True
             if self._leaving is None or len(self._kept) < self._leaving.kept:
@@ -105,7 +113,7 @@ class IncomingMigration:
                 self.fail(gone if reply is None else error_of(reply))
             self._origin.forget()
         elif reply.flags & kinds.MORE:
-            # Not an attribute: that cycle would keep the session until the collector comes.
+            # Not an attribute, because that reference cycle would keep the session alive until garbage collection.
             steps: dict[int, Callable[[Message], object]] = {
                 messages.ENTER: self._told, messages.KEPT: self._more, messages.LEFT: self._left,
                 messages.LATE: self._origin.late, messages.CLEAR: self._clear,
@@ -120,7 +128,7 @@ class IncomingMigration:
             self._origin.lost = True
 
     def _told(self, reply: Message) -> None:
-        """Who it is. What was stored before now comes to the other node, or is known there."""
+        """Handle the initial state. Catch up with histories first, since the old node covers earlier publications."""
         entering = messages.read(reply, messages.InitialState)
         self._moves.catch_up((each.name for each in entering.subscriptions), partial(self._enter, entering))
 
@@ -141,7 +149,7 @@ class IncomingMigration:
             wakes(self._moves, session)
         if entering.node != self._moves.prefix and not self._moves.own(session.id):
             self._elsewhere.moved(session.id, True)
-        # What this node has sent until now goes there.
+        # Everything that this node has sent so far is buffered by the old node.
         self._say_marked(session, presence.NOT_YET if self.name else presence.linked(self._moves))
 
         def prepared() -> None:
@@ -149,7 +157,7 @@ class IncomingMigration:
             self._elsewhere.when_told(known)
 
         def known() -> None:
-            # Not before: on a crowded link its old node would let it go, and not know where it is.
+            # Not earlier: on a congested link, the old node could release the session without knowing where it is.
             if self._done is not None and self.name:
                 self._say_marked(session, presence.linked(self._moves))
             self._ask_for_marks()
@@ -157,7 +165,7 @@ class IncomingMigration:
         presence.prepare(self._moves, session, prepared)
 
     def _say_marked(self, session: Session, text: str) -> None:
-        """To its old node; ``text``: as ``Leaving.marked`` takes it."""
+        """Send a marker to the old node. See ``OutgoingMigration.marked`` for ``text``."""
         marked = Target(MARKED, session.id, text=text, node=self._node, move=self.name)
         self._elsewhere.tell("-", marked, NOTHING, None, None)
 
@@ -204,15 +212,15 @@ class IncomingMigration:
         self._cleared = True
         self._go_on()
 
-    # --- on its way -------------------------------------------------------------------------------------------------
+    # --- completion -------------------------------------------------------------------------------------------------
 
     def marked(self, node: int, text: str) -> None:
-        """What follows from ``node`` comes here."""
+        """Record the marker from ``node``. Its later messages are buffered here."""
         self._marked |= node
         self._go_on()
 
     def _look(self) -> None:
-        """Nodes may be lost, and say nothing any more; others come, and were not asked."""
+        """Poll for timeouts and membership changes, since nodes may fail or join during the migration."""
         if self._done is None:
             return
         if self._hub.clock.seconds() >= self._until_s:
@@ -224,7 +232,7 @@ class IncomingMigration:
         self._hub.wheel.after(LOOK_S, self._look)
 
     def _go_on(self) -> None:
-        """Begin with it, when all of it is here."""
+        """Complete the migration once all state and markers have arrived."""
         leaving = self._leaving
         if self._whole or self._done is None or leaving is None or len(self._kept) < leaving.kept:
             return
@@ -239,7 +247,7 @@ class IncomingMigration:
         session, done = self._session, self._done
         lags = self._exact and not caught_up and self._hub.clock.seconds() < self._patient_until_s
         if session is None or done is None or lags:
-            self._whole = False  # again at the next look: what it has got there would come here, too
+            self._whole = False  # retry at the next poll, or events from the old node would be duplicated
             return
         own = session.unacked
         if own is None or session.sent != len(own):
@@ -271,7 +279,7 @@ class IncomingMigration:
             take_over(clients, session, leaving.consumed)
         self._say_marked(session, "")
         if session.device:
-            # Its device may have begun another session meanwhile, on a node that was not there to be told.
+            # The device may have started another session meanwhile, on a node that could not be notified.
             older = Target(OLDER, session.user, session.device, text=age_of(session))
             self._elsewhere.tell(session.realm.name, older, NOTHING, None, None)
         presence.compare(self._moves, session, presence.known(leaving.seen, own))
@@ -280,7 +288,7 @@ class IncomingMigration:
         done(session, None)
 
     def fail(self, error: errors.RelayError) -> None:
-        """It does not come."""
+        """Abort the migration and remove the partly created session."""
         done, self._done = self._done, None
         if done is None:
             return
@@ -297,7 +305,7 @@ class IncomingMigration:
 
 
 def _join(router: Router, session: Session, entering: messages.InitialState) -> None:
-    """It is in all that it was in."""
+    """Recreate the session's subscriptions, shared subscriptions and registrations."""
     for each in entering.subscriptions:
         options = each.options
         if options.info is not None:
@@ -324,7 +332,7 @@ def _close(moves: MigrationManager, session: Session | None, reply: Message) -> 
 
 
 def _place(message: Message) -> tuple[object, ...] | None:
-    """What a message is that both nodes know by themselves, from a history or a directory that they share."""
+    """Return a deduplication key if both nodes can generate ``message`` from a shared history or directory."""
     if message.kind == kinds.EVENT and message.get(kinds.OFFSET) is not None:
         return message.name, message.get(kinds.EPOCH), message.get(kinds.OFFSET)
     return (message.kind, message.name) if message.kind in (kinds.OCCUPIED, kinds.VACATED) else None

@@ -1,7 +1,7 @@
-"""A session is looked for, and asked for again while it is on its way between other nodes.
+"""Finds and fetches the session that a client wants to resume, retrying while it migrates between other nodes.
 
-A client may give up a connection whose hello waits here, and go on with its session over the next one. This node does
-not always hear of that in time. So a hello never takes a session from the connection of a later one.
+A client may abandon a connection whose hello is waiting here and resume on a new one before this node notices. A hello
+therefore never takes a session away from a connection with a later hello.
 """
 
 from __future__ import annotations
@@ -29,10 +29,13 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.core.moves.fetching")
 
 FETCH_S: Final = 5.0
-"""So long a client waits for its session."""
+"""How long a client waits for its session to be fetched."""
 SETTLE_S: Final = 0.25
-"""A session that was resumed stays with its connection for so long: a hello whose age is judged wrongly, as its node's
-question was slow, is not asked for again when that node has noticed that its connection is gone."""
+"""How long a resumed session is protected from migration.
+
+A slow inter-node request makes a stale hello look newer than it is. This delay gives the requesting node time to notice
+that the connection is gone, so that it does not retry.
+"""
 NOT_HERE: Final = "the session is not here"
 OVERTAKEN: Final = "the session has gone on over a later connection"
 
@@ -40,39 +43,39 @@ Fetched = Callable[["Session | None"], object]
 
 
 class RecentResumes:
-    """The sessions that were resumed here a moment ago: when their hellos came, and their welcomes."""
+    """Records the hello and welcome times of recently resumed sessions, to detect stale resume attempts."""
 
     def __init__(self, wheel: TimerWheel) -> None:
         self._wheel = wheel
         self._known: dict[Session, tuple[float, float, TimerEntry]] = {}
         self.held: dict[Connection | None, float] = {}
-        """When the connections came that had to wait for this node's start: their hellos are as old."""
+        """The arrival times of connections held during start-up. Their hellos count as equally old."""
 
     def holds(self, connection: Connection, within_s: float) -> None:
-        """It is not read yet; its hello is within that time, or never."""
+        """Record a connection that is not being read yet. Its hello must be handled within ``within_s`` seconds."""
         self.held[connection] = self._wheel.clock.seconds()
         self._wheel.after(within_s, lambda: self.held.pop(connection))
 
     def note(self, session: Session, waited_s: float = 0.0) -> None:
-        """It is resumed now, by a hello that has waited for so long."""
+        """Record that ``session`` was just resumed by a hello that is ``waited_s`` seconds old."""
         before, now_s = self._known.get(session), self._wheel.clock.seconds()
         if before is not None:
             before[2].cancel()
         self._known[session] = now_s - waited_s, now_s, self._wheel.after(FETCH_S, lambda: self._known.pop(session))
 
     def overtaken(self, session: Session, waited_s: float) -> bool:
-        """Whether it is connected by a later hello than one that has waited for so long."""
+        """Return whether ``session`` is connected through a hello that is less than ``waited_s`` seconds old."""
         known = self._known.get(session)
         return known is not None and session.peer is not None and self._wheel.clock.seconds() - waited_s < known[0]
 
     def unsettled(self, session: Session) -> bool:
-        """Whether it is connected, and has been for less than ``SETTLE_S``."""
+        """Return whether ``session`` is connected and was resumed less than ``SETTLE_S`` ago."""
         known = self._known.get(session)
         return known is not None and session.peer is not None and self._wheel.clock.seconds() < known[1] + SETTLE_S
 
 
 class SessionLookup:
-    """One search. ``done`` hears once what came of it, unless the hello of ``connection`` is over before."""
+    """One search for a session. ``done`` gets the session or None, unless the connection's handshake ends first."""
 
     def __init__(
         self, moves: MigrationManager, wanted: messages.TakeoverRequest, done: Fetched, connection: Connection | None
@@ -86,14 +89,14 @@ class SessionLookup:
         self._node = self._passed = 0
 
     def where(self) -> int:
-        """The node that has it, as a bit; -1: this one, while it comes or leaves; 0: no other."""
+        """Return the bit of the session's node, -1 if it is migrating to or from here, or 0 if no other node has it."""
         here = self._moves.here(self._wanted)
         if here is not None:
             return -1 if here.moving is not None else 0
         return self._moves.elsewhere.find("-", Target(SESSION, self._wanted.name), self._passed)
 
     def go_on(self) -> None:
-        """Ask for it, or wait until that can be done."""
+        """Request the session, or wait until it can be requested."""
         moves, name = self._moves, self._wanted.name
         if self._connection is not None and self._connection.state != CHECKING:
             return
@@ -106,19 +109,19 @@ class SessionLookup:
         elif node < 0 or name in moves.arriving:
             moves.hub.wheel.after(LOOK_S, self.go_on)
         elif moves.crowded:
-            # Not by looking: thousands who did would take the time of those that they wait for.
+            # Queue instead of polling: thousands of pollers would slow down the migrations that they wait for.
             moves.in_line[self] = moves.hub.wheel.after(FETCH_S - self._waited_s(), self._leave_line)
         else:
             wanted = msgspec.structs.replace(self._wanted, move=moves.name_a_move(), waited_s=self._age_s())
             moves.arriving[name] = IncomingMigration(moves, node, wanted, self._came)
 
     def _leave_line(self) -> None:
-        """It is its turn, or too late."""
+        """Leave the queue, because a migration slot is free or the timeout has expired."""
         self._moves.in_line.pop(self).cancel()
         self.go_on()
 
     def _give_up(self, node: int) -> None:
-        """Its client begins a new session: the old one must not hold its registrations against that."""
+        """Give up, and have the old session closed so that its registrations do not conflict with the new one's."""
         elsewhere = self._moves.elsewhere
         if node > 0 and self._connection is not None and elsewhere.knows(ORDER):
             wanted = msgspec.structs.replace(self._wanted, waited_s=self._age_s(), given_up=True)
@@ -148,7 +151,7 @@ class SessionLookup:
             self._passed = 0
             moves.hub.wheel.after(LOOK_S, self.go_on)
         elif str(error) == NOT_HERE and not self._passed:
-            self._passed = self._node  # it may have died while it took the session, and begun another life
+            self._passed = self._node  # that node may have restarted while taking the session
             self.go_on()
         else:
             self._done(None)
@@ -163,7 +166,7 @@ class SessionLookup:
             resumes.note(session, waited_s)
 
     def _overtaken(self) -> None:
-        """A client that does wait on this connection makes another."""
+        """Reject a stale hello. If the client is in fact still waiting on this connection, it reconnects."""
         if self._connection is None:
             self._done(None)
         elif self._connection.state == CHECKING:

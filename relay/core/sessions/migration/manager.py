@@ -1,4 +1,4 @@
-"""Sessions that move: what clients here, and other nodes, ask for."""
+"""Coordinates a node's session migrations, requested either by its clients or by other nodes."""
 
 from __future__ import annotations
 
@@ -39,8 +39,12 @@ CaughtUp = Callable[[bool], object]
 
 
 class MigrationManager:
-    """One per node. ``source``: whose message is being carried out; ``prefix`` begins the ids of the
-    sessions that begin here."""
+    """Starts and tracks incoming and outgoing session migrations. There is one per node.
+
+    Attributes:
+        source: Identifies the node whose message is currently being handled.
+        prefix: The ID prefix of sessions started on this node.
+    """
 
     def __init__(self, hub: Hub, router: Router, sessions: SessionManager, source: MessageOrigin, prefix: str) -> None:
         self.hub = hub
@@ -49,20 +53,20 @@ class MigrationManager:
         self.source = source
         self.prefix = prefix
         self.gone: dict[str, dict[str, OutgoingMigration]] = {}
-        """Those that have left, by their ids and the names of their moves, while pulls of theirs are under way."""
+        """Departed sessions whose calls are still being forwarded, by session ID and migration name."""
         self.dialects: dict[Session, str] = {}
-        """The protocols of the sessions that can move by their devices."""
+        """The protocol of each session that can be looked up and migrated by device."""
         self.comparing: Counter[Session] = Counter()
-        """Those that came, with the channels whose members they are about to be told of (``watching``)."""
+        """For each newly arrived session, the number of member lists still being compared (see ``presence``)."""
         self.listing: dict[tuple[str, str], list[Callable[[], object]]] = {}
-        """Who waits until the members of a channel are known here, by realm and name (``watching``)."""
+        """Callbacks waiting for a channel's member list, by realm and channel (see ``presence``)."""
         self.came = self.went = 0
         self.departures, self.arrivals = MigrationBarrier(), MigrationBarrier()
         self.resumes = RecentResumes(hub.wheel)
         self._numbers = count(1)
         self.arriving: dict[str, IncomingMigration] = {}
         self.in_line: OrderedDict[SessionLookup, TimerEntry] = OrderedDict()
-        """Those that wait until fewer arrive, each with the end of its patience."""
+        """Lookups waiting for a free migration slot, each with its timeout."""
         self._handing_over: ShutdownHandover | None = None
         self._catch_up: Callable[[CaughtUp], object] | None = None
 
@@ -74,19 +78,22 @@ class MigrationManager:
 
     @property
     def crowded(self) -> bool:
-        """Whether as many sessions arrive as may at once."""
+        """Whether the limit on concurrent incoming migrations has been reached."""
         return len(self.arriving) >= self.hub.config.limits.moving_sessions_max
 
     def share(self, catch_up: Callable[[CaughtUp], object]) -> None:
-        """Nodes have histories in common: ``catch_up`` calls when this one has told its sessions of all that any of
-        them had told before; with False when that cannot be known soon."""
+        """Register the function that waits for this node to catch up with shared histories.
+
+        ``catch_up`` calls back with True once this node has delivered everything that any node had delivered before the
+        call, or with False if that cannot be established soon.
+        """
         self._catch_up = catch_up
 
-    # --- for clients here -------------------------------------------------------------------------------------------
+    # --- requests from local clients --------------------------------------------------------------------------------
 
     def fetch(self, wanted: messages.TakeoverRequest, done: Fetched, connection: Connection | None = None) -> bool:
-        """Have a session come here, for the hello of ``connection``; False: no other node has it, and ``done`` is not
-        called."""
+        """Migrate a session here for ``connection``. Return False, without calling ``done``, if no other node has it.
+        """
         fetch = SessionLookup(self, wanted, done, connection)
         if not fetch.where() or not self.elsewhere.knows("moves"):
             return False
@@ -94,7 +101,7 @@ class MigrationManager:
         return True
 
     def here(self, wanted: messages.TakeoverRequest) -> Session | None:
-        """The session, if this node has it."""
+        """Return the requested session if it is on this node."""
         if wanted.device is None:
             return self.hub.sessions.get(wanted.session)
         realm, user, device = wanted.device
@@ -102,13 +109,20 @@ class MigrationManager:
         return None if place is None else place.devices.get((user, device))
 
     def name_a_move(self) -> str:
-        """A name that no other move has: what nodes say about one is not taken for the session's next."""
+        """Return a unique migration name, so that late messages are not mistaken for the session's next migration."""
         return f"{self.prefix}.{next(self._numbers)}" if self.elsewhere.knows(internode.ORDER) else ""
 
-    # --- for other nodes --------------------------------------------------------------------------------------------
+    # --- requests from other nodes ----------------------------------------------------------------------------------
 
     def asked(self, node: int, message: Message, reply: Reply) -> Callable[[], None]:
-        """Another ``node`` takes a session; what it is told goes to ``reply``. Raises ``RelayError``."""
+        """Start migrating a session to ``node``, sending each step to ``reply``.
+
+        Returns:
+            A function that cancels the migration.
+
+        Raises:
+            RelayError: If the session cannot be migrated.
+        """
         wanted = messages.read(message, messages.TakeoverRequest)
         session = self.here(wanted)
         if session is None:
@@ -137,20 +151,20 @@ class MigrationManager:
         return leaving.stop
 
     def movable(self, session: Session) -> bool:
-        """Whether it can go on at another node. Queues of this node alone stay here, and who consumes them."""
+        """Return whether a session can migrate. Consumers of node-local queues cannot."""
         queues = self.router.queues
         alone = queues.clients is None and queues.hosted.consumes(session)
         known = session.secret_hash if session.memory is None else session in self.dialects
         return bool(known) and session.unacked is not None and not alone
 
     def told(self, target: Target, message: Message) -> int:
-        """What other nodes say about a session that moves; 0: it is not for this one."""
+        """Handle a migration message from another node. Return 0 to decline an offer, and otherwise 1."""
         node, what = self.source.node, target.what
-        self.source.node = 0  # what follows from it comes from here
+        self.source.node = 0  # any resulting messages originate from this node
         gone = self.gone.get(target.name, {}).get(target.move)
         if what == internode.MARK:
             old = self.elsewhere.find("-", Target(internode.SESSION, target.text))
-            if old:  # else the new one would take what the old one gets, too, when the link to that is back
+            if old:  # otherwise both nodes would keep the same messages once the link to the old one recovers
                 both = Target(internode.MARKED, target.name, node=node | old, move=target.move)
                 self.elsewhere.tell("-", both, message, None, None)
         elif what == internode.MARKED:
@@ -168,15 +182,19 @@ class MigrationManager:
         return 1
 
     def hand_over(self, patience_s: float, within_s: float = math.inf) -> Deferred[int]:
-        """This node is about to stop, and its clients are gone: have the other nodes take the sessions that wait. Fires
-        with how many are left, as ``ShutdownHandover`` says."""
+        """Hand the remaining sessions to other nodes at shutdown, after the clients have been disconnected.
+
+        Returns:
+            A Deferred that fires with the number of sessions left behind; see ``ShutdownHandover``.
+        """
         self._handing_over = ShutdownHandover(self, patience_s, within_s)
         return self._handing_over.done
 
-    # --- what becomes of them ---------------------------------------------------------------------------------------
+    # --- bookkeeping ------------------------------------------------------------------------------------------------
 
     def catch_up(self, channels: Iterable[str], then: CaughtUp) -> None:
-        """As ``share`` says, for who has subscribed to these; at once where none of them may have a history."""
+        """Call ``then`` after catching up (see ``share``), or immediately if none of ``channels`` can have a history.
+        """
         kept = (is_pattern(name) or (name[0] != "$" and self.hub.rule(name).history is not None) for name in channels)
         if self._catch_up is not None and any(kept):
             self._catch_up(then)
@@ -184,17 +202,20 @@ class MigrationManager:
             then(True)
 
     def others(self) -> int:
-        """The other nodes, as bits."""
+        """Return a bitmask of the other nodes."""
         return self.elsewhere.find("-", Target(internode.ALL))
 
     def has_heirs(self) -> bool:
-        """Whether there are nodes that go on when this one stops, which its workers do not."""
+        """Return whether there are nodes, other than this node's own workers, that can take its sessions."""
         own = internode.node_of(self.elsewhere.node)
         return any(each.bit and internode.node_of(each.node) != own for each in self.elsewhere.others())
 
     def jam(self) -> Callable[[], bool]:
-        """What tells whether, of the sessions that lose their connections from now on, as many wait to leave as a node
-        takes at once. Not where none leaves: then it is their clients who stay away."""
+        """Return a function that reports whether outgoing migrations are backed up.
+
+        They are backed up when ``moving_sessions_max`` more sessions are disconnected than now. If no migration is in
+        progress, the clients are simply not reconnecting, which does not count.
+        """
 
         def away() -> int:
             return len(self.hub.sessions) - len(self.sessions.connections)
@@ -203,11 +224,11 @@ class MigrationManager:
         return lambda: bool(self.departures) and away() >= most
 
     def own(self, session: str) -> bool:
-        """Whether its id names this node."""
+        """Return whether a session ID was issued by this node."""
         return session.rpartition("-")[0] == self.prefix
 
     def left(self, leaving: OutgoingMigration) -> None:
-        """Nothing of a session that has moved is under way here any more."""
+        """Forget an outgoing migration that has nothing left to forward."""
         known = self.gone.get(leaving.session.id, {})
         known.pop(leaving.name, None)
         if not known:
@@ -215,14 +236,14 @@ class MigrationManager:
         self.went += 1
 
     def lasts(self, session: Session, dialect: str) -> None:
-        """``dialect`` has a memory of the session: its client finds it by its device, at every node."""
+        """Announce a session with protocol state to the cluster, so that any node can find it by its device."""
         row = ROWS.get(dialect)
         if session not in self.dialects and session.device and row is not None and row.restored is not None:
             self.dialects[session] = dialect
             self.elsewhere.moved(messages.name_of(session.realm.name, session.user, session.device), True)
 
     def forgotten(self, session: Session) -> None:
-        """A session is here no more: it has ended, or left."""
+        """Clean up after a session that has ended or left this node."""
         if not self.own(session.id):
             self.elsewhere.moved(session.id, False)
         if self.dialects.pop(session, None) is not None:
@@ -235,4 +256,4 @@ class MigrationManager:
 
 
 def _nothing(session: Session | None) -> None:
-    """It waits for its client."""
+    """Do nothing: an offered session just waits for its client."""

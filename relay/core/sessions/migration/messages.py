@@ -1,4 +1,4 @@
-"""What nodes say to each other about a session that moves, as JSON: options of subscriptions are kept so."""
+"""The messages that nodes exchange to migrate a session. They use JSON, as stored subscription options do."""
 
 from __future__ import annotations
 
@@ -20,9 +20,12 @@ from relay.wire.handshake import Members, SubscribeOptions
 from relay.wire.message import Message
 
 CHUNK_BYTES: Final = 131_072
-"""Messages of a session are sent in parts of about this."""
+"""The approximate chunk size for transferring a resume buffer."""
 EXACT_S: Final = 2.0
-"""Longer than an election. After this a gap in a history, which its offsets show, is better than a session lost."""
+"""How long a migration insists on up-to-date histories. This is longer than a Raft election.
+
+After that, a gap in a history, which the client can detect from offsets, is better than losing the session.
+"""
 LENGTH_BYTES: Final = 4
 FIELDS: Final = tuple(each.name for each in attrs.fields(Identity))
 
@@ -32,15 +35,28 @@ LEFT: Final = 3
 LATE: Final = 4
 CLOSE: Final = 5
 CLEAR: Final = 6
-"""Steps, as ``seq`` of the answers to ``take``: who it is; messages that wait for its client; all that is left; what
-came for it later; that it is to be closed; and that every node has what it said here."""
+"""The migration steps, sent as the ``seq`` of the replies to a takeover request.
+
+    ENTER   the initial state
+    KEPT    a chunk of the resume buffer
+    LEFT    the final state
+    LATE    a message that arrived after the session left
+    CLOSE   a request to close the session
+    CLEAR   every node has received the session's earlier messages
+"""
 
 
 class TakeoverRequest(msgspec.Struct, frozen=True):
-    """Which session: by its id and the hash of the client's secret (none: its node has offered it), or that of a
-    ``device``, with realm and user, which has proved who it is to the node that asks. ``received``: how many of its
-    frames the client has. ``move``: the name of this attempt; ``waited_s``: the age of the client's hello;
-    ``given_up``: it is not taken but ended, as its client begins another."""
+    """Asks a node to hand over a session, identified either by ID and secret or by device.
+
+    Attributes:
+        secret: The hash of the client's resume secret. Empty if the old node offered the session.
+        received: The number of frames that the client has received.
+        device: The realm, user and device, which the requesting node has authenticated.
+        move: The unique name of this migration attempt.
+        waited_s: The age of the client's hello.
+        given_up: Whether to close the session instead, because its client is starting a new one.
+    """
 
     session: str = ""
     secret: bytes = b""
@@ -52,36 +68,36 @@ class TakeoverRequest(msgspec.Struct, frozen=True):
 
     @property
     def exact(self) -> bool:
-        """Whether it does not move from or to a node that lags behind the histories."""
+        """Whether to refuse migrating from or to a node whose histories are lagging."""
         return self.waited_s < EXACT_S
 
     @property
     def name(self) -> str:
-        """What nodes tell each other of where it is."""
+        """The name under which the session's location is announced to the cluster."""
         return self.session if self.device is None else name_of(*self.device)
 
 
 class IdentityRecord(msgspec.Struct, frozen=True):
-    """An ``Identity``: what it may, and whatever else there is to say."""
+    """A serializable ``Identity``: its permit, and all its other fields by name."""
 
     permit: Permit
     said: dict[str, Any]
 
     @classmethod
     def of(cls, identity: Identity) -> IdentityRecord:
-        """All of it."""
+        """Serialize ``identity``."""
         said = {name: getattr(identity, name) for name in FIELDS if name != "permissions"}
         return cls(identity.permissions.permit, said)
 
     def identity(self) -> Identity:
-        """The opposite; a node of another version may say more, or less."""
+        """Rebuild the identity, tolerating extra or missing fields from a node of another version."""
         said = {name: value for name, value in self.said.items() if name in FIELDS}
         said["subscriptions"] = tuple(said.get("subscriptions", ()))
         return Identity(permissions=permissions_for(self.permit, said["user"]), **said)
 
 
 class SubscriptionRecord(msgspec.Struct, frozen=True):
-    """A subscription. ``ends_at``: when its permission does, as Unix time."""
+    """One of the session's subscriptions. ``ends_at`` is the expiry of its grant, in Unix seconds."""
 
     name: str
     options: SubscribeOptions
@@ -91,7 +107,7 @@ class SubscriptionRecord(msgspec.Struct, frozen=True):
 
 
 class RegistrationRecord(msgspec.Struct, frozen=True):
-    """A procedure that it answers."""
+    """One of the session's procedure registrations."""
 
     name: str
     prefix: str
@@ -104,8 +120,12 @@ class RegistrationRecord(msgspec.Struct, frozen=True):
 
 
 class InitialState(msgspec.Struct, frozen=True):
-    """A session that begins to move. ``node`` begins the ids of the sessions where it was. ``dialect``: which keeps a
-    memory of it; '' for relay's own."""
+    """The session state sent at the start of a migration.
+
+    Attributes:
+        node: The old node's session ID prefix.
+        dialect: The protocol that holds state for the session, or "" for relay's own.
+    """
 
     id: str
     node: str
@@ -124,27 +144,33 @@ class InitialState(msgspec.Struct, frozen=True):
 
 
 class WillRecord(msgspec.Struct, frozen=True):
-    """What is to be published ``at_s``: a delay, or Unix time; None: at the end of the session."""
+    """A serializable will. ``at_s`` is a delay or a Unix time, or None to publish when the session ends."""
 
     at_s: float | None
     frame: bytes
 
     @classmethod
     def of(cls, left: tuple[float, Message]) -> WillRecord:
-        """As ``Wills`` has it."""
+        """Serialize a (time, message) pair from ``Wills``."""
         return cls(None if left[0] == math.inf else left[0], encode_frame(left[1]))
 
     def left(self) -> tuple[float, Message]:
-        """The opposite."""
+        """Rebuild the (time, message) pair for ``Wills``."""
         return (math.inf if self.at_s is None else self.at_s), decode_frame(self.frame)
 
 
 class FinalState(msgspec.Struct, frozen=True):
-    """What is left to say when the session is here no more. ``kept``: how many messages wait for its client; ``calls``:
-    pulls of its own that are not answered; ``pending``: those that it answers, with their places among the frames
-    sent; ``window_s``: how long it waits for its client yet; ``memory``: what its dialect keeps; ``seen``: whom it was
-    told of in the channels that it watches, where the new node may know of others; ``clears``: the step ``CLEAR``
-    follows."""
+    """The session state sent when the session leaves its old node.
+
+    Attributes:
+        kept: The number of messages in the resume buffer.
+        calls: The seqs of the session's own pending calls.
+        pending: The seq and frame number of each call that it must answer.
+        window_s: The remaining resume window.
+        memory: The protocol adapter's state.
+        seen: The member lists that the session has seen, if the new node's lists may differ.
+        clears: Whether a ``CLEAR`` step follows.
+    """
 
     sent: int
     handed: int
@@ -162,30 +188,33 @@ class FinalState(msgspec.Struct, frozen=True):
 
 
 class CloseRecord(msgspec.Struct, frozen=True):
-    """Why it is to be closed."""
+    """The reason and text with which the new node must close the session."""
 
     reason: int
     text: str
 
 
 def name_of(realm: str, user: str, device: str) -> str:
-    """Of the session of a device, as ``TakeoverRequest.name``; no id of a session has a line break."""
+    """Return the cluster-wide name of a device's session. It contains newlines, so it cannot equal a session ID."""
     return f"{realm}\n{user}\n{device}"
 
 
 def step(number: int, said: msgspec.Struct | bytes) -> Message:
-    """An answer to ``take``; others follow."""
+    """Build a partial reply that carries one migration step."""
     body = said if isinstance(said, bytes) else msgspec.json.encode(said)
     return Message(kinds.REPLY, "", body, kinds.RAW, kinds.MORE, number)
 
 
 def read(message: Message, type_: Any) -> Any:
-    """What a step says. Raises ``msgspec.DecodeError``."""
+    """Decode a message's JSON body as ``type_``. Raises ``msgspec.DecodeError``."""
     return msgspec.json.decode(message.body, type=type_)
 
 
 def pack(messages: Iterable[Message], now_s: float) -> Iterator[bytes]:
-    """Messages in parts; one that is worth nothing any more is empty. ``now_s``: as in ``WORTH_UNTIL``."""
+    """Encode messages as chunks of length-prefixed frames, with an empty frame for each dropped message.
+
+    ``now_s`` uses the same clock as ``WORTH_UNTIL``.
+    """
     part = bytearray()
     for message in messages:
         until_s = message.get(kinds.WORTH_UNTIL)
@@ -202,7 +231,7 @@ def pack(messages: Iterable[Message], now_s: float) -> Iterator[bytes]:
 
 
 def unpack(part: bytes, now_s: float) -> Iterator[Message]:
-    """The opposite."""
+    """Decode a chunk produced by ``pack``, converting TTLs back to local expiry times."""
     at = 0
     while at < len(part):
         begins = at + LENGTH_BYTES

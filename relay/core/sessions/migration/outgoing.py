@@ -1,8 +1,8 @@
-"""A session of this node that another one takes.
+"""The sending side of a session migration.
 
-asked for ─▶ what its client sent is done ─▶ told who it is ─▶ every node has marked the moment ─▶ all that is left
-                                                                                                      │
-its pulls are over ◀── answers, cancels: passed on ── it stands between them and the new node ◀───────╯
+The old node finishes the client's outstanding requests and sends the session's initial state. Once every node has sent
+its marker, it sends the final state and the resume buffer. It then forwards replies and cancellations until the
+session's in-flight calls have finished.
 """
 
 from __future__ import annotations
@@ -29,29 +29,28 @@ if TYPE_CHECKING:
     from relay.wire.handshake import Member
 
 LOOK_S: Final = 0.02
-"""Between two looks whether something is over that nobody tells."""
+"""The poll interval for conditions that have no callback."""
 LEAVE_S: Final = 2.0
-"""So long a session may take to leave; where a node has not marked the moment by then, its messages may be lost."""
+"""The timeout for leaving. Messages from a node that has not sent its marker by then may be lost."""
 OVER_S: Final = 0.25
-"""Between two looks at the pulls of a session that has left."""
+"""The poll interval for the in-flight calls of a session that has left."""
 
 Reply = Callable[[Message], object]
 
 
 class _Gone:
-    """In place of a ``OutgoingMigration`` that is over: it and its session would keep each other until the collector
-    comes."""
+    """Replaces a finished ``OutgoingMigration``, to break the reference cycle with its session."""
 
     def sends(self, message: Message) -> bool:
-        """Nobody listens any more."""
+        """Discard the message."""
         return True
 
     def misses(self, message: Message) -> bool | None:
-        """As ``sends``."""
+        """Discard the message."""
         return True
 
     def closes(self, reason: int, text: str) -> bool:
-        """It is not here to be closed."""
+        """Ignore the request, since the session is no longer here."""
         return True
 
 
@@ -59,7 +58,12 @@ _GONE: Final = _Gone()
 
 
 class OutgoingMigration:
-    """``node``: the one that takes it, as a bit; ``reply`` tells it. ``name``: of the move."""
+    """Migrates one session from this node to another.
+
+    Args:
+        node: The new node's bit.
+        reply: Sends a migration step to the new node.
+    """
 
     def __init__(
         self, moves: MigrationManager, session: Session, node: int, wanted: messages.TakeoverRequest, reply: Reply
@@ -68,23 +72,23 @@ class OutgoingMigration:
         self.name = wanted.move
         self._exact = wanted.exact
         self.gone = False
-        """It is on the other node from now on."""
+        """Whether the session now belongs to the new node."""
         self.arrived = False
-        """That node has all of it."""
+        """Whether the new node has confirmed that it has the whole session."""
         self._moves = moves
         self._node = node
         self._reply = reply
         self._marked = 0
         self._told = False
         self._missed: list[Message] = []
-        """What came behind the marks, in case that it stays after all."""
+        """Messages received after their node's marker, kept in case the migration fails."""
         self._missed_bytes = 0
         self._ticket = 0
         self._over = False
         self._linked = presence.NOT_YET
-        """The nodes that the new one has links to (``watching.linked``)."""
+        """The nodes that the new node is linked to (``presence.linked``)."""
         self._members: list[tuple[Subscription, Member]] = []
-        """What others know of it, until it has arrived."""
+        """The session's presence entries, kept until it has arrived."""
         self._until_s = moves.hub.clock.seconds() + LEAVE_S
         session.moving = self
         self._window_s = moves.sessions.stored.left_s(session)
@@ -95,16 +99,16 @@ class OutgoingMigration:
         session.peer = None
         self._look()
 
-    # --- what comes for it meanwhile --------------------------------------------------------------------------------
+    # --- MigrationBuffer --------------------------------------------------------------------------------------------
 
     def sends(self, message: Message) -> bool:
-        """What is for it alone follows it."""
+        """Forward a message to the new node if the session has already left."""
         if self.gone:
             self._reply(messages.step(messages.LATE, next(messages.pack((message,), self._moves.hub.clock.seconds()))))
         return self.gone
 
     def misses(self, message: Message) -> bool | None:
-        """What a node sends behind its mark is for the new one."""
+        """Set aside a message sent after its node's marker, since the new node buffers it."""
         if self.gone:
             return self.sends(message)
         if self._moves.source.node & self._marked:
@@ -115,16 +119,18 @@ class OutgoingMigration:
         return None
 
     def closes(self, reason: int, text: str) -> bool:
-        """It is closed where it is."""
+        """Forward a close request to the new node if the session has already left."""
         if self.gone:
             self._reply(messages.step(messages.CLOSE, messages.CloseRecord(reason, text)))
         return self.gone
 
-    # --- on its way -------------------------------------------------------------------------------------------------
+    # --- progress ---------------------------------------------------------------------------------------------------
 
     def marked(self, node: int, text: str) -> None:
-        """What follows from ``node`` goes to the new one. That one itself says by a ``text`` whom it has links to, and
-        without one that the session has arrived."""
+        """Record the marker from ``node``. Its later messages are buffered by the new node.
+
+        The new node's own markers list its links in ``text``. An empty ``text`` from it confirms the session's arrival.
+        """
         if text:
             self._linked = text
         elif self.gone and node & self._node and not self.arrived:
@@ -135,7 +141,7 @@ class OutgoingMigration:
         self._go_on()
 
     def stop(self) -> None:
-        """The new node does not want it, or is lost."""
+        """Stop, because the new node cancelled the migration or was lost."""
         if self._over:
             return
         self._over = True
@@ -144,7 +150,7 @@ class OutgoingMigration:
             self._moves.left(self)
             for subscription, member in self._members:  # it never arrived
                 name = subscription.channel.name
-                here = not elsewhere(self._moves, session, name, member)  # else it may, and only the link is lost
+                here = not elsewhere(self._moves, session, name, member)  # if it did arrive, only the link is lost
                 self._moves.router.presence.tell_left(name, session, member, session.sender, here=here)
             procedures.lost(session)
             procedures.forget(session)
@@ -162,14 +168,14 @@ class OutgoingMigration:
         self._moves.departures.end(self._ticket)
 
     def ended(self) -> None:
-        """It has ended here."""
+        """Report to the new node that the session ended before it could leave."""
         if not self._over:
             self._over = True
             self._reply(error_message(errors.NoReceiver("the session has ended", temporary=False), 0))
             self._moves.departures.end(self._ticket)
 
     def _look(self) -> None:
-        """Wait until all that its client sent is done, and what it missed is read."""
+        """Wait for the client's requests and recoveries to finish, then send the initial state."""
         if self._over or self._told:
             return
         router, session = self._moves.router, self.session
@@ -200,13 +206,13 @@ class OutgoingMigration:
         self.stop()
 
     def _wait(self) -> None:
-        """Nodes may be lost, and say nothing any more."""
+        """Poll for progress, since a failed node never sends its marker."""
         self._go_on()
         if not (self.gone or self._over):
             self._moves.hub.wheel.after(LOOK_S, self._wait)
 
     def _go_on(self) -> None:
-        """Leave, when every node has marked the moment."""
+        """Release the session once every node has sent its marker, or on timeout."""
         if self.gone or self._over or not self._told:
             return
         late = self._moves.hub.clock.seconds() >= self._until_s
@@ -214,11 +220,11 @@ class OutgoingMigration:
             if late:
                 self._refuse("the other node does not take it")
         elif late or not (self._moves.others() & ~self._marked or self._linked == presence.NOT_YET):
-            self._told = False  # once
+            self._told = False  # so that this runs only once
             self._moves.catch_up(self.session.subscriptions, self._leave)
 
     def _leave(self, caught_up: bool) -> None:
-        """Say all that is left; it is not here any more."""
+        """Send the final state and remove the session from this node."""
         session, moves = self.session, self._moves
         if self._over or session.ended:
             return
@@ -231,7 +237,7 @@ class OutgoingMigration:
         session.settle()
         kept = list(session.unacked or ())
         clients = moves.router.queues.clients
-        # Until it has arrived, the disk has it as it was.
+        # Leave the stored copy unchanged until the session has arrived.
         stored, session.stored = session.stored, None
         will, waiting = moves.sessions.wills.hand_over(session)
         apart = presence.apart(moves, self._linked) or moves.others() & ~self._marked
@@ -246,7 +252,7 @@ class OutgoingMigration:
         )  # fmt: skip
         self._members = moves.router.presence.told(session)
         self.gone = True
-        session.handed = session.sent  # what it was asked may be done there
+        session.handed = session.sent  # its pending calls may now be executed on the new node
         self._missed = []
         self._until_s = moves.hub.clock.seconds() + LINGER_S
         leaves(moves, session)
@@ -260,7 +266,7 @@ class OutgoingMigration:
         self._rest()
 
     def _clear(self) -> None:
-        """Say when every node has what it said here (``order``)."""
+        """Send ``CLEAR`` once every node has received the session's earlier messages (see ``barrier``)."""
         moves = self._moves
         if self._over or self.arrived:
             return
@@ -275,12 +281,12 @@ class OutgoingMigration:
             answered()
 
     def _unstore(self) -> None:
-        """It is on the other node's disk by now, or will not arrive."""
+        """Delete the stored copy, because the new node has stored the session or it will never arrive."""
         self.session.unacked = None
         self._moves.sessions.stored.ended(self.session)
 
     def _send(self, parts: Iterator[bytes]) -> None:
-        """What waits for its client, as fast as the link takes it."""
+        """Send the resume buffer in chunks, pausing while the link is congested."""
         for part in parts:
             self._reply(messages.step(messages.KEPT, part))
             if self._moves.elsewhere.crowded(self._node):
@@ -289,12 +295,12 @@ class OutgoingMigration:
 
     @property
     def busy(self) -> bool:
-        """Whether something that its client has asked for, or is asked, is under way here."""
+        """Whether any request from or call to the session is still in flight on this node."""
         router, session = self._moves.router, self.session
         return bool(session.calls or session.pending) or session in router.behind.lines or session in router.held
 
     def _rest(self) -> None:
-        """It is forgotten when nothing is under way any more."""
+        """Finish the migration once nothing is in flight and the linger period has passed."""
         session = self.session
         if self._over:
             return

@@ -1,4 +1,4 @@
-"""What is left of a session where it was: answers that came late, and pulls, which that node stays between."""
+"""Handles a migrated session's in-flight calls and late replies, which still pass through its old node."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ if TYPE_CHECKING:
     from relay.interfaces import IRemoteNodes
 
 LINGER_S: Final = 5.0
-"""So long at least answers are passed on: a request may wait for nodes that do not answer."""
+"""The minimum time for which replies are forwarded. A request may be waiting for unresponsive nodes."""
 
 Tell = Callable[[Message], object]
 
 
 class MigratedOutboundCall(PendingCall):
-    """One that the session has asked for. Its answer comes from there."""
+    """A call that the session made before migrating. Its reply comes through the old node."""
 
     __slots__ = ("_tell",)
 
@@ -33,21 +33,21 @@ class MigratedOutboundCall(PendingCall):
         self._tell = tell
 
     def abort(self, error: errors.RelayError) -> None:
-        """It is taken back there, and answered."""
+        """Cancel the call on the old node, which then sends the error reply."""
         self.stop_provider()
 
     def stop_provider(self) -> None:
-        """Nobody waits for the answer any more."""
+        """Send a cancellation to the old node."""
         self._tell(Message(kinds.CANCEL, seq=self.seq))
 
 
 class MigratedInboundCall(RoutedCall):
-    """One that the session has to answer; ``index`` as there."""
+    """A call that the session received before migrating. ``index`` is its frame number on the old node."""
 
     __slots__ = ("_tell",)
 
     def __init__(self, session: Session, seq: int, index: int, tell: Tell) -> None:
-        PendingCall.__init__(self, session.hub, None, seq)  # its number and place are given
+        PendingCall.__init__(self, session.hub, None, seq)  # skip RoutedCall's, which allocates a new seq and index
         self.provider = session
         self.provider_seq = seq
         self.registration = None
@@ -57,17 +57,23 @@ class MigratedInboundCall(RoutedCall):
         session.pending[seq] = self
 
     def to_caller(self, message: Message) -> None:
-        """By way of that node."""
+        """Send the reply through the old node."""
         self._tell(message)
 
 
 class PreviousNode:
-    """The node where a session was, as a bit; ``stop`` lets it forget the session. ``move``: its name."""
+    """A migrated session's link to its old node.
+
+    Args:
+        node: The old node's bit.
+        move: The name of the migration.
+        stop: Lets the old node forget the session.
+    """
 
     def __init__(self, router: Router, elsewhere: IRemoteNodes, node: int, move: str, stop: Callable[[], None]) -> None:
         self.session: Session | None = None
         self.lost = False
-        """It is gone, or has nothing of the session any more."""
+        """Whether the old node is gone or no longer has any state for the session."""
         self._router = router
         self._elsewhere = elsewhere
         self._node = node
@@ -76,13 +82,13 @@ class PreviousNode:
         self._answered: set[int] = set()
 
     def late(self, reply: Message) -> None:
-        """What came for the session there after it had left."""
+        """Deliver messages that reached the old node after the session had left."""
         session = self.session
         if session is None or session.ended:
             return
         for message in unpack(reply.body, session.hub.clock.seconds()):
             if self._router.queues.clients is not None and message.get(kinds.QUEUE) is not None:
-                continue  # the queue's leader has heard that the session lacks it, and delivers it again
+                continue  # the queue's leader knows that the session lacks it, and redelivers it
             over: PendingCall | None = None
             if message.kind in (kinds.REPLY, kinds.ERROR) and not message.flags & kinds.MORE:
                 over = session.calls.get(message.seq)
@@ -94,7 +100,7 @@ class PreviousNode:
             session.send(message)
 
     def stays(self, calls: Iterable[int], pending: Iterable[tuple[int, int]]) -> None:
-        """These pulls of the session, and those that it answers, are known there."""
+        """Recreate the session's outbound ``calls`` and inbound ``pending`` calls, which the old node still tracks."""
         session = self.session
         assert session is not None
         for seq in calls:
@@ -106,7 +112,7 @@ class PreviousNode:
             self.forget()
 
     def _tell(self, message: Message) -> None:
-        """The session's client has something about one of them."""
+        """Forward the client's reply or cancellation to the old node."""
         if self.session is not None and not self.lost:
             target = Target(FRAME_OF, self.session.id, node=self._node, move=self._move)
             self._elsewhere.tell("-", target, message, None, None)
@@ -117,7 +123,7 @@ class PreviousNode:
         return [each for each in found if isinstance(each, MigratedOutboundCall | MigratedInboundCall)]
 
     def forget(self) -> None:
-        """That node is gone, and with it whoever waits there."""
+        """Fail or discard the forwarded calls, because the old node is gone."""
         for each in self._left():
             if isinstance(each, MigratedOutboundCall):
                 each.refuse(errors.ProviderLost())
@@ -125,14 +131,14 @@ class PreviousNode:
                 each.finish()
 
     def rest(self) -> None:
-        """Let it go when nothing is left there; it may have said so, and not been heard."""
+        """Release the old node once no forwarded calls remain, in case its final reply was lost."""
         if self.session is not None and not self.lost and self._left():
             self.session.hub.wheel.after(LINGER_S, self.rest)
         else:
             self.leave()
 
     def leave(self) -> None:
-        """Let it go."""
+        """Release the old node."""
         if not self.lost:
             self.lost = True
             self._stop()

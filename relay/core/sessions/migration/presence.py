@@ -1,11 +1,11 @@
-"""Who watches a channel, and has moved: its list is the one of its new node from now on.
+"""Reconciles a migrated watcher's channel member lists with those of its new node.
 
-    what it was told where it was (``seen``) ─┐
-    who is there, as the new node knows it ───┴─▶ ``joined`` and ``left`` for what differs
+    the members it saw on the old node (``seen``) ─┐
+    the members that the new node knows ───────────┴─▶ ``joined`` and ``left`` for the differences
 
-Mostly nothing differs: what nodes tell meanwhile comes to it on its way. A node that has no link to one of both places
-is why, or one that has died. The new node learns who is there before any node marks the moment (``prepare``): so it
-knows who only moves, and can tell who has left when a node dies.
+The lists are usually equal, because presence events follow the session during the migration. They differ if a third
+node has failed, or is linked to only one of the two nodes. The new node loads the member lists before any marker is
+sent (``prepare``), so it can recognize members that are only migrating and tell which ones left when a node fails.
 """
 
 from __future__ import annotations
@@ -27,27 +27,27 @@ if TYPE_CHECKING:
     from relay.wire.message import Message
 
 Known = dict[str, Member]
-"""Members by what lists, ``joined`` and ``left`` call them."""
+"""A channel's members, by the key used in member lists and presence events."""
 NOT_YET: Final = "not yet"
-"""What the new node says instead of ``linked`` until it is prepared."""
+"""Sent by the new node instead of the result of ``linked`` until ``prepare`` has finished."""
 SEEN_BYTES_MAX: Final = 131_072
-"""Lists that take more are not told to the new node."""
+"""The limit on the total size of the member lists sent to the new node."""
 
 
 def linked(moves: MigrationManager) -> str:
-    """This node and those whose members it knows; on another node the same text, where both see the same."""
+    """List this node and the nodes whose members it knows. Nodes with the same view return the same string."""
     elsewhere = moves.elsewhere
     known = (each.node for each in elsewhere.others() if each.bit and not each.unlisted)
     return " ".join(map(str, sorted((elsewhere.node, *known))))
 
 
 def apart(moves: MigrationManager, theirs: str) -> bool:
-    """Whether a node that is ``linked`` as it says may know of other members than this one."""
+    """Return whether a node whose ``linked`` result is ``theirs`` may know different members from this one."""
     return theirs != linked(moves) or any(each.unlisted or not each.bit for each in moves.elsewhere.others())
 
 
 def prepare(moves: MigrationManager, session: Session, then: Callable[[], object]) -> None:
-    """``then()`` when this node knows who is in the channels that a session watches which is about to come."""
+    """Call ``then`` once this node knows the members of the channels that an arriving session watches."""
     realm, listing = session.realm, moves.listing
     missing: set[str] = set()
 
@@ -77,7 +77,7 @@ def prepare(moves: MigrationManager, session: Session, then: Callable[[], object
 
 
 def seen(moves: MigrationManager, session: Session) -> dict[str, Members]:
-    """The members that a session which is about to leave was told of, by channel."""
+    """Return the member lists that a departing session has seen, by channel."""
     elsewhere, presence = moves.elsewhere, moves.router.presence
     found: dict[str, Members] = {}
     room = SEEN_BYTES_MAX
@@ -91,8 +91,10 @@ def seen(moves: MigrationManager, session: Session) -> dict[str, Members]:
 
 
 def known(seen: dict[str, Members], own: Iterable[Message]) -> dict[str, Known]:
-    """The same by their keys, as a session has it that was told its ``own`` messages, too, on its way. Without lists
-    that are not whole: they never say who is not in them."""
+    """Index the ``seen`` lists by member key, and apply the presence events in ``own``, which the new node buffered.
+
+    Truncated lists are omitted, because they cannot show that a member is absent.
+    """
     found = {name: _by_key(each) for name, each in seen.items() if each.count == len(each.members)}
     for message in own:
         if message.kind in (kinds.JOINED, kinds.LEFT) and message.name in found:
@@ -104,7 +106,7 @@ def known(seen: dict[str, Members], own: Iterable[Message]) -> dict[str, Known]:
 
 
 def compare(moves: MigrationManager, session: Session, before: dict[str, Known]) -> None:
-    """Tell a session which has come what it does not know of the channels that it was told of ``before``."""
+    """Send an arrived session the differences between the lists in ``before`` and the current ones."""
     for name, members in before.items():
         moves.comparing[session] += 1
         heard = partial(_heard, moves, session, name, members)
@@ -135,5 +137,5 @@ def _by_key(found: Members) -> Known:
 
 
 def _watched(session: Session) -> list[str]:
-    """The channels whose members it is told of by name."""
+    """Return the channels, excluding patterns, whose presence the session watches."""
     return [name for name, each in session.subscriptions.items() if each.options.presence and not each.channel.pattern]

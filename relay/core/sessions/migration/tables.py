@@ -1,4 +1,4 @@
-"""A session in the tables of its node: it comes from another one, or goes there, and nobody is told."""
+"""Adds a migrating session to a node's tables, or removes it, without sending join or leave events to clients."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MOVED: Final = Target(WATCHERS, text="moved")
 
 
 def wakes(moves: MigrationManager, session: Session) -> None:
-    """It is a member here, as it was there."""
+    """Make an arriving session visible in presence on this node."""
     session.asleep = False
     presence, realm = moves.router.presence, session.realm
     for each in session.subscriptions.values():
@@ -34,7 +34,7 @@ def wakes(moves: MigrationManager, session: Session) -> None:
 
 
 def leaves(moves: MigrationManager, session: Session) -> None:
-    """It is in no table any more, but in those of the pulls that are under way."""
+    """Remove a departing session from all tables except those of its in-flight calls."""
     router, realm = moves.router, session.realm
     awake, session.asleep = not session.asleep, True
     for name, each in list(session.subscriptions.items()):
@@ -58,13 +58,13 @@ def leaves(moves: MigrationManager, session: Session) -> None:
 
 
 def elsewhere(moves: MigrationManager, session: Session, name: str, member: Member) -> bool:
-    """Whether who watches a channel here knows the member on another node, and will be told when it leaves that."""
+    """Return whether local watchers also know ``member`` on another node, which will report when it leaves."""
     lists = moves.elsewhere.members(session.realm.name, name)
     return any(each.key == member.key for found in lists for each in found.members)
 
 
 def never_came(moves: MigrationManager, session: Session) -> None:
-    """Who watches here was not told if it has left its old node meanwhile: it was taken to be here."""
+    """Send ``left`` events that were suppressed while a session whose migration failed appeared to be here."""
     presence = moves.router.presence
     for each, member in () if session.asleep else presence.told(session):
         name = each.channel.name
@@ -75,18 +75,18 @@ def never_came(moves: MigrationManager, session: Session) -> None:
 
 
 def waits(moves: MigrationManager, session: Session, window_s: float) -> None:
-    """For its client, so long; whoever it has to answer hears after a while that it is away."""
+    """Start the session's resume window, and the grace period for its pending calls."""
     sessions, wheel = moves.sessions, moves.hub.wheel
     sessions.detached += 1
     window = wheel.after(window_s, lambda: sessions.end(session, "it moved; not resumed", window_s))
     session.window = window
     grace_s = sessions.grace_s(session)
-    if session.awaited or grace_s > 0:  # else they have heard, or its client is about to go on with it
+    if session.awaited or grace_s > 0:  # otherwise its callers already know, or it is about to resume
         wheel.after(grace_s, lambda: sessions.grace_over(session, window))
 
 
 def _tell(moves: MigrationManager, session: Session, subscription: Subscription, kind: int) -> None:
-    """Where somebody watches the channel it is known on which node its members are."""
+    """Report a member's move to the nodes that watch the channel, which track each member's node."""
     name, hub = subscription.channel.name, moves.hub
     if name.startswith("$") or hub.elsewhere is None:
         return
