@@ -252,7 +252,7 @@ class Requests(SynchronousTestCase):
             ("", 422, "channel is required"), ("?chanel=a", 422, "did you mean channel"),
             ("?channel=a&x=1", 422, "expected one of"), ("?channel=news.a&format=xml", 422, "events, lines or poll"),
             ("?channel=news.a&last=x", 422, "non-negative number"),
-            ("?channel=news.a, ("?channel=news.a&last=nan"last=nan", 422, "non-negative number"),
+            ("?channel=news.a&last=nan", 422, "non-negative number"),
             ("?channel=news.a&since=x", 422, "17-9f3a"), ("?channel=news.a&since=1-a,2-b", 422, "more channels"),
             ("?channel=news.a&since=1-a&since=2-a", 422, "once"), (many, 422, "http.event_channels_max"),
             ("?channel=news.a&retained=maybe", 422, "true or false"), ("?channel=%ff", 400, "cannot be read"),
