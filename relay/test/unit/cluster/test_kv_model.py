@@ -144,7 +144,7 @@ class Model:
         self.leases[index] = [grant.ttl_ms, None]
         return True, (), (index,)
 
-    def do_keep(self, index: int, keep: c.KeepAlive) -> Any:
+    def do_keepalive(self, index: int, keep: c.KeepAlive) -> Any:
         for lease in keep.leases:
             if lease in self.leases:
                 self.leases[lease][1] = None
@@ -162,7 +162,7 @@ class Model:
         del self.leases[lease]
         return len(gone)
 
-    def do_time(self, index: int, time: c.AdvanceTime) -> Any:
+    def do_advancetime(self, index: int, time: c.AdvanceTime) -> Any:
         self.time = max(self.time, time.now_ms)
         for lease in sorted(self.leases):
             ttl, deadline = self.leases[lease]
