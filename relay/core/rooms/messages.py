@@ -18,11 +18,11 @@ BEAT_AWAY: Final = "beat.away"
 """To a gateway: the room is here, and takes the session for connected, or for away."""
 
 
-class RoomRequest(msgspec.Struct, frozen=True, tag=True):
+class RoomRequest(msgspec.Struct, frozen=True, tag_field="type"):
     """Base of all questions."""
 
 
-class MatchRequest(RoomRequest, frozen=True):
+class MatchRequest(RoomRequest, frozen=True, tag="Match"):
     """Find a session a seat. Answered with a ``Seat``."""
 
     wish: JoinCriteria
@@ -30,7 +30,7 @@ class MatchRequest(RoomRequest, frozen=True):
     user: str
 
 
-class FindRequest(RoomRequest, frozen=True):
+class FindRequest(RoomRequest, frozen=True, tag="Find"):
     """Which rooms of a node fit; ``session`` wants a seat, '': it is for a list. Answered with ``FindResponse``."""
 
     wish: JoinCriteria
@@ -44,7 +44,7 @@ class FindResponse(msgspec.Struct, frozen=True):
     load: int | None
 
 
-class JoinRequest(RoomRequest, frozen=True):
+class JoinRequest(RoomRequest, frozen=True, tag="Enter"):
     """Seat a session in ``room``, which with ``new`` is made first. Answered with a ``Seat``."""
 
     room: str
@@ -52,7 +52,7 @@ class JoinRequest(RoomRequest, frozen=True):
     new: bool = False
 
 
-class MemberCall(RoomRequest, frozen=True):
+class MemberCall(RoomRequest, frozen=True, tag="Ask"):
     """A member's question. Answered with JSON."""
 
     room: str
@@ -61,7 +61,7 @@ class MemberCall(RoomRequest, frozen=True):
     value: bytes
 
 
-class LeaveRequest(RoomRequest, frozen=True):
+class LeaveRequest(RoomRequest, frozen=True, tag="Leave"):
     """A member goes."""
 
     room: str
@@ -82,7 +82,7 @@ class MigratingMember(msgspec.Struct, frozen=True):
     taken: int
 
 
-class PrepareMigration(RoomRequest, frozen=True):
+class PrepareMigration(RoomRequest, frozen=True, tag="Arrive"):
     """A room that moves; it waits for ``CommitMigration``. ``saved``: JSON of its state and of what ``save`` gave."""
 
     room: str
@@ -95,7 +95,7 @@ class PrepareMigration(RoomRequest, frozen=True):
     saved: bytes
 
 
-class CommitMigration(RoomRequest, frozen=True):
+class CommitMigration(RoomRequest, frozen=True, tag="Go"):
     """The room that has arrived runs nowhere else any more."""
 
     room: str
