@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from relay.wire.signaling import CallInvite
 
 RING_S: Final = 120.0
-"""How long ``Client.direct`` waits for the other side to accept. It is longer than the node's default timeout."""
+"""How long ``Client.direct`` waits for the other client to accept. It is longer than the node's default timeout."""
 
 Pulling = Callable[..., Awaitable[Event]]
 """A function that calls one of the node's own procedures, given a name, a value and optionally ``timeout_s``."""
@@ -50,11 +50,15 @@ class _Bound(handshake.BindOptions, frozen=True):
 
 
 class Client(QueueCalls):
-    """A session with a relay server. It reconnects and resumes when a connection is lost.
+    """A session with a relay server, as returned by ``connect``. It reconnects and resumes when the connection is lost.
 
-    Values are sent as raw data if they are ``bytes``, as text if they are ``str``, and otherwise as JSON, unless
-    ``codec`` names another encoding. ``timeout_s`` is how long to wait for a response, and defaults to
-    ``ClientOptions.request_timeout_s``.
+    Use it as an async context manager, or call :meth:`close` when you are done. These arguments mean the same in every
+    method:
+
+    - ``value``: The message body. ``bytes`` are sent as raw data, ``str`` as text and anything else as JSON.
+    - ``codec``: The name or number of a different encoding for ``value``.
+    - ``filters``: The names of transfer filters, such as compression, for the body.
+    - ``timeout_s``: How long to wait for the response. The default is ``ClientOptions.request_timeout_s``.
     """
 
     def __init__(self, driver: Driver) -> None:
@@ -75,12 +79,23 @@ class Client(QueueCalls):
         timeout_s: float | None = None,
         **extras: Unpack[Extras],
     ) -> Published | None:
-        """Publish to all members of ``channel``. ``flags``: for instance ``no_echo``.
+        """Publish a message to all subscribers of a channel.
 
-        With ``ack`` the result says how many sessions were reached, and the offset where the channel keeps history.
-        Without, it returns None when the message is on its way: it waits only while the queue is more than half full,
-        and a refusal goes to ``on_notice``. With an ``idempotency_key`` it is asked again when the session was lost
-        before the answer: a channel with history takes it once.
+        Args:
+            channel: The channel name, without wildcards.
+            flags: Message flags, such as ``no_echo`` or ``retained``.
+            ack: Whether to wait for the server's acknowledgement. If False, this waits only while the send queue
+                is more than half full, and a rejection is reported to ``on_notice``.
+            extras: Optional message fields (see ``Extras``). With an ``idempotency_key``, the client resends the
+                message if the session is lost before the response; a channel with history stores it only once.
+
+        Returns:
+            The number of sessions reached and, if the channel keeps history, the offset. None if ``ack`` is False.
+
+        Raises:
+            BadName: If ``channel`` is not a valid name.
+            Denied: If the client may not publish to the channel.
+            Full: If the send queue stays full.
         """
         check_name(channel)
         message = compose(kinds.PUBLISH, channel, value, dict(extras), codec, flags, filters)
@@ -112,22 +127,38 @@ class Client(QueueCalls):
         token: str = "",
         on_end: Callable[[RelayError | None], Any] | None = None,
     ) -> Subscription:
-        """Subscribe to a channel or a pattern. Await the result for the server's confirmation; iterate over it with
-        ``async for``, or give a ``callback``.
+        """Subscribe to a channel, or to all channels that match a pattern.
 
-        ``presence``: also ``joined`` and ``left``, for a pattern ``occupied`` and ``vacated``. ``$user.NAME`` with
-        ``presence`` watches a user, who is here from ``occupied`` to ``vacated``. ``role``, ``info``: shown to other
-        members. ``on_end(error)``: the subscription is over, with an error when a new session did not get it again.
+        Args:
+            pattern: A channel name or a pattern. ``*`` matches one segment and ``**`` the remaining ones.
+            callback: A function or coroutine function to call with each ``Event``. If omitted, iterate over the
+                subscription with ``async for``.
+            presence: Also deliver ``joined`` and ``left`` events, or ``occupied`` and ``vacated`` for a pattern.
+                Subscribe to ``$user.NAME`` to see a user come online (``occupied``) and go offline (``vacated``).
+            role: A role to show to other members.
+            info: A small JSON value to show to other members.
+            since: Replay the history after this offset and epoch before live events. See :meth:`position`
+                and ``Subscription.recovered``.
+            last: Replay this many of the most recent events first.
+            since_time: Replay the history since this time, a timezone-aware ``datetime`` or Unix time in ms.
+            retained: Deliver the last value (retained message) of each matching channel first, and again after
+                reconnecting with a new session.
+            tags: Deliver only events that have all of these tags.
+            max_rate: Deliver at most this many events per second; 0 means no limit.
+            latest: With ``max_rate``, deliver the newest event for each conflation key.
+            skip_own: Do not deliver events that this client published.
+            group: Join the shared subscription with this name. Each event goes to one member of the group.
+            token: A token that authorizes this subscription. Subscribe again with a new one before it expires,
+                or the subscription ends.
+            on_end: Called when the subscription ends, with None or the error, for example if the server rejects
+                it after a reconnect.
 
-        ``retained``: first the last value, for a pattern that of each channel; also after a reconnect with a new
-        session. Where the channel keeps history: ``since`` (an offset and its epoch), ``last`` (so many) or
-        ``since_time`` (Unix time in ms) say what comes before the live events, see ``Subscription.recovered``.
-        ``skip_own``: nothing that this client has published. ``tags``: only events that have them all; ``max_rate``: at
-        most so many a second, with ``latest`` the newest of each conflation key.
+        Returns:
+            The subscription. Await it for the server's confirmation, which raises ``Denied`` if it is not permitted.
 
-        ``group``: share the messages with the other members of a group of that name: one of them gets each. ``token``:
-        a proof that allows this subscription while it holds; subscribe again with the next one before, or hear of the
-        end by ``on_end``. Raises ``Conflict`` for a name whose history this client has asked for already.
+        Raises:
+            BadName: If ``pattern`` is not valid.
+            Conflict: If a replay or ``retained`` is requested and this client already subscribes to ``pattern``.
         """
         check_pattern(pattern)
         since_ms = ms_of("since_time", since_time)
@@ -162,9 +193,21 @@ class Client(QueueCalls):
         tags: dict[str, str] | None = None,
         timeout_s: float | None = None,
     ) -> History:
-        """Publications of ``channel`` with offsets over ``after`` and under ``before`` (0: no bound), accepted at or
-        after ``since_time`` (a ``datetime`` with a time zone, or Unix time in ms): at most ``limit``, the oldest first,
-        or ``backwards``. With ``epoch`` none when the history has another."""
+        """Fetch stored events from a channel's history, requesting as many pages as necessary.
+
+        Args:
+            after: Return only events with a greater offset.
+            before: Return only events with a smaller offset; 0 means no bound.
+            since_time: Return only events accepted at or after this time, a timezone-aware ``datetime`` or Unix
+                time in ms.
+            limit: The maximum number of events.
+            backwards: Return the newest events first instead of the oldest.
+            epoch: If given, return no events unless the history has this epoch.
+            tags: Return only events that have all of these tags.
+
+        Returns:
+            The events, with the history's epoch, its first and last offsets, and the offset to continue from.
+        """
         check_name(channel)
         since_ms = ms_of("since_time", since_time)
         events: list[Event] = []
@@ -183,11 +226,16 @@ class Client(QueueCalls):
     async def last_values(
         self, pattern: str, *, limit: int = 10_000, after: str = "", timeout_s: float | None = None
     ) -> tuple[Event, ...]:
-        """The last value of the channel ``pattern``, or of each channel that belongs to the pattern: in the order of
-        their names, those over ``after``, at most ``limit``. An event's ``fields`` say since when (``accepted_at``).
+        """Fetch the last value (retained message) of each channel that matches ``pattern``.
 
-        A publication with the flag ``retained`` is its channel's last value until another one is; one without a body
-        takes it away.
+        Publishing with the ``retained`` flag replaces a channel's last value, or deletes it if the body is empty.
+
+        Args:
+            limit: The maximum number of events.
+            after: Skip channels whose names sort at or before this one, for pagination.
+
+        Returns:
+            The events, sorted by channel name. ``fields["accepted_at"]`` is the time each was published.
         """
         check_pattern(pattern)
         events: list[Event] = []
@@ -213,9 +261,17 @@ class Client(QueueCalls):
         timeout_s: float | None = None,
         **extras: Unpack[Extras],
     ) -> None:
-        """Have the server publish ``value`` to ``channel`` when this client is lost: ``delay_s`` after its connection,
-        unless it is back by then, or else when its session ends. Not after :meth:`close`. It replaces the one before;
-        ``set_will("")`` takes it back."""
+        """Set the last will: a message that the server publishes if this client disconnects unexpectedly.
+
+        It replaces any previous will, and is not published after :meth:`close`.
+
+        Args:
+            channel: The channel to publish to, or "" to remove the will.
+            delay_s: Publish this many seconds after the connection is lost, unless the client has reconnected.
+                By default the will is published when the session ends.
+            flags: Message flags, as for :meth:`publish`.
+            extras: Optional message fields, as for :meth:`publish`.
+        """
         if channel:
             check_name(channel)
         message = compose(kinds.WILL, channel, value, dict(extras), codec, flags)
@@ -224,10 +280,14 @@ class Client(QueueCalls):
         await self._driver.wait(lambda waiter, now: self._core.will(message, waiter, now, timeout_s))
 
     def position(self, channel: str) -> tuple[int, str] | None:
-        """Offset and epoch of what this client has handled of a channel with history: ``since`` for another time.
+        """Return the offset and epoch up to which the application has handled a channel with history.
 
-        Not counted is what waits, or is still being handled: by a callback (also in the callback itself, which may note
-        the event's own ``offset`` and ``epoch`` instead) or by the body of ``async for``.
+        Save the result and pass it to :meth:`subscribe` as ``since`` to continue later. It excludes events that are
+        buffered or still being handled by a callback or the body of an ``async for`` loop. Inside a callback, save the
+        event's own ``offset`` and ``epoch`` instead.
+
+        Returns:
+            ``(offset, epoch)``, or None if the client has no position in ``channel``.
         """
         found = self._driver.position(channel)
         return None if found is None else (found.offset, found.epoch)
@@ -237,7 +297,7 @@ class Client(QueueCalls):
     async def presence(
         self, channel: str, *, count_only: bool = False, timeout_s: float | None = None
     ) -> handshake.Members:
-        """Who is in ``channel``; ``count_only``: only how many."""
+        """Return the members of ``channel`` and their count, or only the count if ``count_only`` is true."""
         check_name(channel)
         message = Message(kinds.PRESENCE, channel)
         if count_only:
@@ -246,11 +306,11 @@ class Client(QueueCalls):
         return handshake.read(reply, handshake.Members)
 
     async def online(self, user: str, *, timeout_s: float | None = None) -> handshake.UserPresence:
-        """Whether ``user`` is online, with how many sessions, and when last (``last_seen``)."""
+        """Return whether ``user`` is online, the number of their sessions, and when they were last seen."""
         message = Message(kinds.PRESENCE, fields={kinds.USER: user})
         return handshake.read(await self._ask(message, timeout_s, again=True), handshake.UserPresence)
 
-    # --- one to one -----------------------------------------------------------------------------------------------
+    # --- direct messages --------------------------------------------------------------------------------------------
 
     @overload
     async def push(
@@ -277,14 +337,25 @@ class Client(QueueCalls):
         timeout_s: float | None = None,
         **targets: Unpack[Targets],
     ) -> Pushed | None:
-        """Send a message to a user, one device, a session, a procedure's provider or (``all=True``) everybody.
-        ``name`` is the route that the receiver sees. With ``level`` 1 or 2 it goes into the user's inbox, and this
-        returns when it is stored; 2 needs an ``idempotency_key``, and the client repeats it if the session is lost
-        before the answer. ``deliver_at`` (as for ``enqueue``) and ``delay_s`` delay the delivery from the inbox.
+        """Send a one-way message to a user, a device, a session, a procedure's provider or everyone.
 
-        Without ``ack`` it returns None when the message is on its way, as ``publish`` does: for what comes many times a
-        second, as a player's input. With the flag ``unreliable`` a transport that may lose frames sends it once. With
-        ``ttl_ms``, or the flag ``latest``, it is not sent after a lost connection when it is worth nothing any more.
+        Args:
+            name: The message name, which the recipient matches in :meth:`on_push`.
+            flags: Message flags. With ``unreliable``, a datagram transport sends the message only once. With
+                ``latest``, a message that a newer one has superseded is not resent after a reconnect; nor is one
+                whose ``ttl_ms`` has passed.
+            ack: Whether to wait for the server's acknowledgement. Pass False for frequent messages such as a
+                player's input; see :meth:`publish`.
+            targets: The recipient and other message fields (see ``Targets``). With ``level`` 1 or 2 the message goes
+                to the user's inbox, and this returns once it is stored. Level 2 requires an ``idempotency_key``, and
+                is resent if the session is lost before the response. ``deliver_at`` and ``delay_s`` postpone delivery
+                from the inbox, as in ``enqueue``.
+
+        Returns:
+            The number of sessions addressed and reached, or the inbox offset. None if ``ack`` is False.
+
+        Raises:
+            Denied: If the client may not send to this recipient.
         """
         check_name(name)
         fields: dict[str, Any] = {**targets}
@@ -299,7 +370,14 @@ class Client(QueueCalls):
         return Pushed(get(kinds.ADDRESSED, 0), get(kinds.REACHED, 0), *place)
 
     def on_push(self, pattern: str, callback: Callback | None = None) -> Pushes:
-        """Pushes to this session whose name belongs to ``pattern``: iterate over the result, or give a ``callback``."""
+        """Receive the pushes to this session whose names match ``pattern``.
+
+        Args:
+            callback: Called with each ``Event``. If omitted, iterate over the result with ``async for``.
+
+        Returns:
+            The stream of pushes. Call its ``stop`` method to stop receiving.
+        """
         check_pattern(pattern)
         return Pushes(self._driver, pattern, self._core.options.traced(callback))
 
@@ -315,8 +393,22 @@ class Client(QueueCalls):
         timeout_s: float | None = None,
         **targets: Unpack[Targets],
     ) -> Event:
-        """Call the procedure ``name`` (or a user, session or other procedure) and return the answer, whose ``value`` is
-        the result; of several answers the last. Cancelling this cancels the call."""
+        """Call a remote procedure (request/reply) and wait for the result. Cancelling the wait cancels the call.
+
+        Args:
+            name: The procedure name.
+            targets: Other message fields, and optionally a user, session or other procedure to send the call to
+                (see ``Targets``).
+
+        Returns:
+            The reply, whose ``value`` is the result. If the provider streams several replies, this is the last one.
+
+        Raises:
+            NoProvider: If no client or plugin provides the procedure.
+            ProviderLost: If the provider disconnected during the call.
+            ApplicationError: If the handler raised it.
+            DeadlineExceeded: If there is no reply within ``timeout_s``.
+        """
         check_name(name)
         message = compose(kinds.PULL, name, value, dict(targets), codec, (), filters)
         return Event(await self._ask(message, timeout_s))
@@ -331,8 +423,14 @@ class Client(QueueCalls):
         timeout_s: float | None = None,
         **targets: Unpack[Targets],
     ) -> Replies:
-        """Call a procedure and iterate over its answers: ``async with client.pull_stream(…) as replies: async for …``.
-        Leaving the block early cancels the call."""
+        """Call a remote procedure that streams its replies. The arguments and errors are those of :meth:`call`.
+
+            async with client.call_stream("report") as replies:
+                async for reply in replies:
+                    print(reply.value)
+
+        Leaving the block early cancels the call.
+        """
         check_name(name)
         message = compose(kinds.PULL, name, value, dict(targets), codec, (), filters)
         replies = Replies(self._driver, name)
@@ -349,11 +447,26 @@ class Client(QueueCalls):
         labels: Sequence[str] = (),
         on_end: Callable[[RelayError | None], Any] | None = None,
     ) -> Registration:
-        """Answer pulls of the procedure ``name`` (or a pattern) by ``handler(pull)``.
+        """Provide a procedure that other clients can call.
 
-        It returns a value or an ``Answer``, is a coroutine that does, or an async generator whose values are answers
-        of one pull. A ``RelayError`` that it raises is the caller's (``ApplicationError`` for one's own); anything
-        else is reported here and ``internal`` there. When the caller goes away it is cancelled.
+        Args:
+            name: The procedure name, or a pattern.
+            handler: Called with each incoming ``Call``. It may be a function or coroutine function that returns a
+                value or an ``Answer``, or an async generator that streams several replies. A ``RelayError`` that it
+                raises, such as ``ApplicationError``, is sent to the caller. Any other exception is logged, and the
+                caller gets an ``internal`` error. The handler is cancelled if the caller cancels or disconnects.
+            policy: How the server chooses among several providers. The default, ``single``, allows only one.
+            weight: This provider's relative share of the calls under a weighted policy.
+            labels: Labels that describe this provider.
+            on_end: Called with None or the error if the client closes or the server ends the registration.
+
+        Returns:
+            The registration, once the server has confirmed it.
+
+        Raises:
+            ConfigError: If this client has already registered ``name``.
+            Conflict: If the registration conflicts with that of another provider.
+            Denied: If the client may not provide the procedure.
         """
         check_pattern(name)
         if name in self._core.registrations:
@@ -364,8 +477,14 @@ class Client(QueueCalls):
         return await registration
 
     def on_pull(self, pattern: str, handler: Handler) -> Callable[[], None]:
-        """Answer pulls addressed to this user or session whose name belongs to ``pattern``; the server is not told.
-        Returns a function that stops it."""
+        """Handle calls that are addressed to this user or session and whose names match ``pattern``.
+
+        Unlike :meth:`register`, this is local to the client and does not notify the server. ``handler`` works the same
+        way.
+
+        Returns:
+            A function that removes the handler.
+        """
         check_pattern(pattern)
         route = LocalRoute(pattern, Registration(self._driver, pattern, self._core.options.traced(handler), None))
         self._core.calls.pulls.add(pattern, route)
@@ -377,13 +496,21 @@ class Client(QueueCalls):
 
     @cached_property
     def rooms(self) -> Rooms:
-        """Rooms for games: ``await client.rooms.join_or_create("arena.*")`` (``docs/rooms.md``)."""
+        """The API for game rooms, as in ``await client.rooms.join_or_create("arena.*")``. See ``docs/rooms.md``."""
         return Rooms(self._driver, self._pull_node)
 
     # --- the session ----------------------------------------------------------------------------------------------
 
     async def bind(self, *, token: str = "", user: str = "", timeout_s: float | None = None) -> str:
-        """Act as another user: by a token, by name (with the permission ``bind``), or as nobody. Returns the user."""
+        """Change the session's user. With neither ``token`` nor ``user``, the session becomes anonymous.
+
+        Args:
+            token: A token for the new user.
+            user: The new user's name. This requires the ``bind`` permission.
+
+        Returns:
+            The name of the session's user.
+        """
         options = handshake.BindOptions(token, user)
         reply = await self._driver.wait(lambda waiter, now: self._core.bind(options, waiter, now))
         return handshake.read(reply, _Bound).user
@@ -400,29 +527,32 @@ class Client(QueueCalls):
 
     @property
     def state(self) -> str:
-        """``connecting``, ``ready``, ``waiting`` (for the next attempt) or ``closed``."""
+        """The connection state: ``connecting``, ``ready``, ``waiting`` (to reconnect) or ``closed``."""
         if self._driver.closed is not None:
             return "closed"
         return "connecting" if self._driver.state is None else self._driver.state.state
 
     @property
     def options(self) -> ClientOptions:
-        """Its limits and time-outs."""
+        """The client's limits and timeouts."""
         return self._core.options
 
     @property
     def address(self) -> Address:
-        """Where it is connected, or tries to be."""
+        """The address that the client is connected or connecting to."""
         assert self._driver.state is not None
         return self._driver.state.address
 
     async def close(self) -> None:
-        """Close gracefully, see ``ClientOptions.close_timeout_s``; a second call closes at once."""
+        """Close the client, waiting up to ``ClientOptions.close_timeout_s`` for pending requests and handlers.
+
+        A second call closes it immediately.
+        """
         self._driver.run(self._core.close)
         await self._driver.wait_closed()
 
     async def wait_closed(self) -> RelayError | None:
-        """Wait until the client is closed; the error, when that was not by :meth:`close`."""
+        """Wait until the client is closed. Return the error that closed it, or None after :meth:`close`."""
         return await self._driver.wait_closed()
 
     async def __aenter__(self) -> Self:
@@ -436,20 +566,41 @@ class Client(QueueCalls):
     async def direct(
         self, user: str = "", *, session: str = "", device: str = "", info: Any = None, timeout_s: float = RING_S
     ) -> Direct:
-        """A conversation with the first of a user's clients that accepts, or with one session; ``info`` is for the
-        other side's ``accept``. Raises ``Denied``, ``NoReceiver`` or ``Refused``."""
+        """Open a peer-to-peer conversation with another client.
+
+        Args:
+            user: The user to invite. The first of their clients to accept is connected.
+            session: Invite only this session.
+            device: Invite only this device of ``user``.
+            info: A JSON value for the other client's ``accept`` callback.
+
+        Raises:
+            Denied: If this client may not contact the user.
+            NoReceiver: If no matching client is online.
+            Refused: If the other client declined.
+        """
         target = {"user": user, "session": session, "device": device, "info": info}
         return await self._conversations.call(target, timeout_s)
 
     def on_direct(
         self, handler: Callable[[Direct], Any], *, accept: Callable[[CallInvite], Any] | None = None
     ) -> Callable[[], None]:
-        """Take conversations: ``handler(direct)`` for each for which ``accept(ring)`` does not give False. Returns a
-        function that stops it."""
+        """Accept peer-to-peer conversations from other clients.
+
+        Args:
+            handler: Called with the ``Direct`` object of each accepted conversation.
+            accept: Called with each invitation; it declines by returning False. It may be a coroutine function.
+
+        Returns:
+            A function that stops accepting conversations.
+
+        Raises:
+            ConfigError: If a handler is already set.
+        """
         return self._conversations.take(handler, accept)
 
     async def network(self) -> NatReport:
-        """What this client's network is like, as the node's STUN servers see it."""
+        """Detect the kind of NAT that this client is behind, using the node's STUN servers."""
         from relay.client.direct.nat_report import StunServers, examine
         from relay.client.direct.signaling import node_host
 
@@ -458,7 +609,7 @@ class Client(QueueCalls):
 
     @cached_property
     def _conversations(self) -> ConversationManager:
-        from relay.client.direct.manager import ConversationManager  # imports cryptography: only for who needs it
+        from relay.client.direct.manager import ConversationManager  # Lazy: it imports cryptography.
 
         return ConversationManager(self._driver, self._pull_node)
 
@@ -489,7 +640,7 @@ class Client(QueueCalls):
 
 
 class Settings(TypedDict, total=False):
-    """The keywords of ``connect``; :func:`open_client` says what each is."""
+    """The keyword arguments of ``connect``, which are described at :func:`open_client`."""
 
     prefer: bool
     keep_trying: bool
@@ -527,20 +678,37 @@ async def open_client(
     on_unclaimed: Callable[[Event], Any] | None = None,
     on_recovered: Callable[[str, bool], Any] | None = None,
 ) -> Client:
-    """Connect to one of ``urls`` and return when there is a session.
+    """Connect to one of ``urls`` and return the client once it has a session.
 
-    ``prefer``: the URLs are ways to the same server, the best first; each further one is tried when those before it
-    have not answered within ``ClientOptions.fallback_delay_s``. Without it they are equal, and begun with anywhere.
-    ``keep_trying``: for as long as it takes until the server is there, as a device does that has just been switched on;
-    else ``CannotConnect`` is raised after ``ClientOptions.connect_rounds_max`` rounds, one if it is not said.
-    ``token``: a string, or a callable (plain or async) that is asked whenever one is needed. ``on_state(changed)``: the
-    connection is there, resumed, or lost. ``on_gap(frames)``: the server left out messages for this client was too
-    slow. ``on_notice(name, error)``: something failed that nobody waits for (default: it is logged).
-    ``on_unclaimed(event)``: a message that no subscription or ``on_push`` takes. ``on_recovered(channel, recovered)``:
-    after a new session, whether what a channel with history published meanwhile is delivered; also False when events
-    were missing within a session and cannot be had.
+    Applications call ``relay.client.aio.connect`` or ``relay.client.tx.connect``, which supply the first two arguments.
 
-    Raises ``CannotConnect``, ``Unauthenticated`` or another ``RelayError``.
+    Args:
+        runtime: The event loop adapter.
+        draw: Returns a random number in [0, 1).
+        urls: Server addresses, such as ``tcp://HOST:8000`` or ``wss://HOST/ws``. The client starts with a random one.
+        prefer: Treat ``urls`` as transports to the same server, in order of preference. Each is tried if the
+            earlier ones have not responded within ``ClientOptions.fallback_delay_s``.
+        keep_trying: Retry until the server is reachable, as a device would after booting. Otherwise the client
+            gives up after ``ClientOptions.connect_rounds_max`` rounds (one by default).
+        user: The user name.
+        token: A bearer token, or a function or coroutine function that is called whenever a new one is needed.
+        password: The user's password.
+        realm: The realm (tenant) to join.
+        device: A name that distinguishes this client from the user's other devices.
+        info: A small JSON value for the server's hooks.
+        options: Limits, timeouts and transport settings.
+        on_state: Called with a ``Changed`` object when the connection is being opened, is ready or is lost.
+        on_gap: Called with the number of messages that the server dropped because this client was too slow.
+        on_notice: Called with a name and an error when an operation fails that no caller is waiting for.
+            By default the error is logged.
+        on_unclaimed: Called with each event that matches no subscription or ``on_push`` handler.
+        on_recovered: Called after a new session starts, with a channel name and whether the events missed from
+            its history are being delivered. Also called with False if a gap within a session cannot be filled.
+
+    Raises:
+        CannotConnect: If no address could be reached.
+        Unauthenticated: If the server rejected the credentials.
+        ConfigError: If a URL is not valid.
     """
     source = None if isinstance(token, str) else token
     identity = Identity(

@@ -1,4 +1,4 @@
-"""Runs an application's handlers: a pull in, one or several answers or an error out."""
+"""Runs the application's procedure handlers and sends their replies or errors."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class CallRunner:
-    """The calls under way of one client. A plain handler's answer is sent at once, without a task."""
+    """Runs one client's incoming calls. A synchronous handler's reply is sent immediately, without creating a task."""
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
@@ -27,11 +27,11 @@ class CallRunner:
         self._answering: dict[effects.Call, Task] = {}
 
     def invoke(self, effect: effects.Invoke) -> None:
-        """Start answering."""
+        """Run the handler for an incoming call."""
         call = effect.call
         try:
             result = call.provider.handler(Pull(call.message, call.deadline))
-        except RAISED as error:  # the handler may raise anything; the caller hears of it
+        except RAISED as error:  # Any exception from the handler is reported to the caller.
             self._failed(call, error)
             return
         if inspect.isawaitable(result) or isinstance(result, AsyncIterable):
@@ -48,10 +48,11 @@ class CallRunner:
                 self._driver.run(lambda now: self._core.calls.reply(call, b"", kinds.RAW, now))
             else:
                 self._reply(call, await result)
-        except Exception as error:  # noqa: BLE001 - the same
+        except Exception as error:  # noqa: BLE001 - reported to the caller
             self._failed(call, error)
         except BaseException as error:
-            # What the handler waited for was cancelled, or the program ends. A call that was taken back is not here.
+            # Something the handler awaited was cancelled, or the program is exiting. A revoked call has already been
+            # removed, and needs no reply.
             if call in self._answering:
                 self._failed(call, error)
             raise
@@ -91,7 +92,7 @@ class CallRunner:
         self._driver.run(lambda now: self._core.calls.fail(call, error, now))
 
     def revoke(self, effect: effects.Revoke) -> None:
-        """Stop answering."""
+        """Cancel the handler of a call whose result is no longer wanted."""
         task = self._answering.pop(effect.call, None)
         if task is not None:
             task.cancel()

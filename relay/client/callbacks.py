@@ -1,4 +1,4 @@
-"""The application's callbacks, called so that what they raise harms nobody else."""
+"""Calls the application's callbacks and isolates the client from their exceptions."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from relay.client.runtime import Runtime, Task
 from relay.errors import RelayError
 
 RAISED: Final = (Exception, CancelledError)
-"""What a plain function of the application may raise in a client that lives on; to ``result()`` of a cancelled task
-asyncio would close the connection. What ends a program (``sys.exit()``) is the program's."""
+"""The exceptions caught from synchronous application code. ``CancelledError`` is included because ``result()`` raises
+it for a cancelled task, and asyncio would then close the connection. ``SystemExit`` and the like propagate.
+"""
 
 
 class Callbacks:
-    """``on_state``, ``on_gap``, ``on_notice``, ``on_unclaimed`` and ``on_recovered`` are described at
-    ``relay.client.api.open_client``."""
+    """Holds the callbacks that were passed to ``relay.client.api.open_client``, and calls application code safely."""
 
     def __init__(
         self,
@@ -40,41 +40,41 @@ class Callbacks:
         self._reports = ErrorLogThrottle(runtime.now)
 
     def call(self, callback: Callable[..., Any] | None, *args: object) -> None:
-        """Call ``callback``, if there is one. What it raises is reported; a coroutine goes on in the background."""
+        """Call ``callback`` unless it is None. Exceptions are logged, and a coroutine continues in the background."""
         if callback is not None:
             result = self.begin(callback, *args)
             if result is not None:
                 self.spawn(result, f"the callback {callback!r}")
 
     def begin(self, callback: Callable[..., Any], *args: object) -> Awaitable[Any] | None:
-        """Call ``callback``; what is left of it to be awaited, if anything. What it raises is reported."""
+        """Call ``callback`` and return its result if that is awaitable. Exceptions are logged."""
         try:
             result = callback(*args)
-        except RAISED as error:  # the application's code may raise anything; it is reported
+        except RAISED as error:
             self.report(f"the callback {callback!r}", error)
             return None
         return result if inspect.isawaitable(result) else None
 
     def notice(self, name: str, error: RelayError) -> None:
-        """Something failed that nobody waits for."""
+        """Pass an error that no caller is waiting for to ``on_notice``, or log it."""
         if self._on_notice is None:
             self.report(name or "a message without answer", error)
         else:
             self.call(self._on_notice, name, error)
 
     async def guard(self, awaitable: Awaitable[Any], what: str) -> None:
-        """Wait for ``awaitable``; what it raises is reported."""
+        """Await ``awaitable`` and log any exception."""
         try:
             await awaitable
-        except Exception as error:  # noqa: BLE001 - as above
+        except Exception as error:  # noqa: BLE001 - application code may raise anything
             self.report(what, error)
 
     def spawn(self, awaitable: Awaitable[Any], what: str) -> Task:
-        """Wait for ``awaitable`` in the background; what it raises is reported."""
+        """Await ``awaitable`` in the background and log any exception."""
         return self._runtime.spawn(self.guard(awaitable, what))
 
     def report(self, what: str, error: BaseException) -> None:
-        """To the event loop's log; not every one of many."""
+        """Log an error, subject to a rate limit."""
         others = self._reports.due(f"{what} {type(error).__name__}")
         if others is not None:
             self._runtime.report(what + others, error)

@@ -1,7 +1,7 @@
-"""Taking messages from a queue: deliveries, and the object that an application takes them from.
+"""Queue consumers and the messages that they receive.
 
-    driver ──deliver──▶ Consumption ─┬─▶ handler ─▶ acknowledged, or given back when it raises
-                                     └─▶ items ──▶ async for
+    driver ──deliver──▶ Consumption ─┬─▶ handler ─▶ ack, or nack if it raises
+                                     └─▶ buffer ──▶ async for
 """
 
 from __future__ import annotations
@@ -27,8 +27,11 @@ REASON_CHARS_MAX: Final = 200
 
 
 class Delivery(Event):
-    """One message of a queue. Settle it by :meth:`ack` or :meth:`nack`, once; or as a context: leaving it normally
-    acknowledges, an exception gives it back."""
+    """A message delivered from a queue.
+
+    Settle it once with :meth:`ack` or :meth:`nack`, or use it as an async context manager, which acknowledges it on
+    success and returns it to the queue on an exception.
+    """
 
     __slots__ = ("_consumption", "generation", "settled", "since", "stage", "until")
 
@@ -36,37 +39,42 @@ class Delivery(Event):
         super().__init__(message)
         self._consumption = consumption
         self.settled = False
-        # For relay.client.queue_leases: the session that it is held in, when it came, the end of its lease.
+        # Used by relay.client.queue_leases to track the message's session, arrival time and lease expiry.
         self.generation = consumption.entry.generation
         self.stage = WAITING
         self.since = self.until = 0.0
 
     @property
     def queue(self) -> str:
-        """The queue it is from."""
+        """The name of the queue."""
         return str(self.message.get(kinds.QUEUE, ""))
 
     @property
     def offset(self) -> int:
-        """Its number in the queue."""
+        """The message's sequence number in the queue."""
         return int(self.message.get(kinds.OFFSET, 0))
 
     @property
     def deliveries(self) -> int:
-        """How often this message was delivered, this time included; 1 for the first."""
+        """How many times the message has been delivered, including this time."""
         return int(self.message.get(kinds.DELIVERIES, 1))
 
     @property
     def accepted_at(self) -> int:
-        """When it was put, Unix time in ms."""
+        """When the message was enqueued, as Unix time in ms."""
         return int(self.message.get(kinds.ACCEPTED_AT, 0))
 
     async def ack(self, *, wait: bool = True) -> None:
-        """Acknowledge the message: it is done. With ``wait`` this returns when the server has stored that; without, the
-        message may come again if the connection is lost.
+        """Acknowledge the message, which removes it from the queue.
 
-        Raises ``NotFound`` if the lease has ended and another consumer has the message, ``ConnectionClosed`` if the
-        result is unknown.
+        Args:
+            wait: Wait until the server has stored the acknowledgement. If False, the message may be redelivered
+                after a lost connection.
+
+        Raises:
+            NotFound: If the lease has expired and another consumer has the message.
+            ConnectionClosed: If the outcome is unknown.
+            ConfigError: If the message has already been settled.
         """
         await self._settle(Message(kinds.ACK, self.queue, fields={kinds.OFFSET: self.offset}), wait)
 
@@ -74,9 +82,17 @@ class Delivery(Event):
         self, delay_s: float | None = None, *, dead: bool = False, counts: bool = True, reason: str = "",
         wait: bool = True,
     ) -> None:  # fmt: skip
-        """Return the message: it is delivered again after ``delay_s`` (None: the queue's back-off), or with ``dead``
-        never. Without ``counts`` this delivery does not count for the queue's ``deliveries_max``, as the message did
-        not cause the failure; then ``delay_s`` None means at once. Raises as :meth:`ack`."""
+        """Return the message to the queue for redelivery. Raises the same errors as :meth:`ack`.
+
+        Args:
+            delay_s: How long to wait before redelivery. The default is the queue's backoff, or no delay if
+                ``counts`` is False.
+            dead: Move the message to the dead letters instead of redelivering it.
+            counts: Whether this delivery counts towards the queue's ``deliveries_max``. Pass False if the message
+                did not cause the failure.
+            reason: A description of the failure, truncated to 200 characters.
+            wait: Wait for the server's response.
+        """
         body: dict[str, Any] = {}
         if not counts:
             body["released"] = True
@@ -91,17 +107,20 @@ class Delivery(Event):
         await self._settle(message, wait)
 
     async def release(self) -> None:
-        """Return the message unread: the next consumer gets it at once, and this delivery does not count. Does not wait
-        for the answer."""
+        """Return the message for immediate redelivery without counting this delivery or waiting for a response."""
         message = handshake.write(kinds.NACK, {"released": True}, name=self.queue)
         message.fields = {kinds.OFFSET: self.offset}
         await self._settle(message, False)
 
     async def renew(self) -> None:
-        """Renew the lease. The client does so by itself while a handler runs, in the body of ``async with``, and until
-        an iterator is asked for the next message; call this for messages that you settle later.
+        """Renew the message's lease (ack timeout).
 
-        Raises ``NotFound`` if another consumer has the message, ``Unsupported`` if the server cannot renew leases.
+        The client does this automatically while a handler runs, inside ``async with``, and until an iterator requests
+        the next message. Call it for messages that you settle later than that.
+
+        Raises:
+            NotFound: If another consumer has the message.
+            Unsupported: If the server cannot renew leases.
         """
         await self._consumption.holdings.renew(self)
 
@@ -125,8 +144,11 @@ class Delivery(Event):
 
 
 class Consumption(MessageIterator[Delivery], Confirmable):
-    """Takes messages from one queue. Await it for the server's confirmation; iterate over it if there is no handler.
-    At most ``credits`` messages are unsettled, so a slow consumer gets no more."""
+    """A consumer of one queue, as returned by ``Client.consume``.
+
+    Await it for the server's confirmation, and iterate over it if it has no handler. At most ``credits`` messages are
+    unsettled at a time, which provides backpressure for a slow consumer.
+    """
 
     def __init__(
         self, driver: Driver, queue: str, handler: Worker | None, explicit: bool,
@@ -141,16 +163,16 @@ class Consumption(MessageIterator[Delivery], Confirmable):
         self._on_end = on_end
         self._loop: ref[_Loop] | None = None
 
-    # --- what the driver calls ------------------------------------------------------------------------------------
+    # --- called by the driver ---------------------------------------------------------------------------------------
 
     def deliver(self, event: Event) -> None:
-        """One message."""
+        """Pass a message to the handler or the iterator, unless it is a duplicate."""
         if self.holdings.again(event.message):
             return
         delivery = Delivery(event.message, self)
         self.holdings.add(delivery)
         if self._ended:
-            self._release(delivery)  # it was under way when the application stopped
+            self._release(delivery)  # It was in flight when the application stopped consuming.
         elif self._handling is None:
             self._items.append(delivery)
             self._wake()
@@ -158,12 +180,12 @@ class Consumption(MessageIterator[Delivery], Confirmable):
             self._handling.take(delivery)
 
     def fail(self, error: RelayError) -> None:
-        """The server has refused."""
+        """End the consumer because the server rejected it."""
         self.end(error)
         super().fail(error)
 
     def end(self, error: RelayError | None) -> None:
-        """No more messages will come. ``error``: why, when the application did not wish it."""
+        """End the consumer. ``error`` is the cause, or None if the application requested it."""
         if self._ended:
             return
         self._ended = True
@@ -177,13 +199,13 @@ class Consumption(MessageIterator[Delivery], Confirmable):
     # --- settling -------------------------------------------------------------------------------------------------
 
     def acknowledge(self, delivery: Delivery) -> None:
-        """The handler has done it; nobody waits for the answer."""
+        """Acknowledge a message without waiting for the response."""
         if not delivery.settled:
             delivery.settled = True
             self._tell(delivery, Message(kinds.ACK, self.queue, fields={kinds.OFFSET: delivery.offset}))
 
     def give_back(self, delivery: Delivery, reason: str) -> None:
-        """The handler has not done it."""
+        """Return a message whose handler failed, without waiting for the response."""
         self._refuse(delivery, {"reason": reason[:REASON_CHARS_MAX]})
 
     def _release(self, delivery: Delivery) -> None:
@@ -204,15 +226,15 @@ class Consumption(MessageIterator[Delivery], Confirmable):
             self._driver.run(lambda now: core.consumers.settle(self.entry, generation, message, None, now))
 
     async def settle(self, delivery: Delivery, message: Message, wait: bool) -> None:
-        """Send what a delivery is settled with; see ``Delivery.ack``."""
+        """Send the ack or nack ``message`` for a delivery, and wait for the response if ``wait`` is true."""
         consumers, generation = self._driver.core.consumers, delivery.generation
         done = message.kind == kinds.ACK
-        if not (wait and done):  # what is refused may come again before the answer
+        if not (wait and done):  # A nacked message may be redelivered before the response arrives.
             self.holdings.drop(delivery, done)
         if not wait:
             self._driver.run(lambda now: consumers.settle(self.entry, generation, message, None, now))
             return
-        delivery.stage = AT_WORK  # until it is known
+        delivery.stage = AT_WORK  # Keep renewing the lease until the outcome is known.
         try:
             await self._driver.wait(lambda waiter, now: consumers.settle(self.entry, generation, message, waiter, now))
         except BaseException:
@@ -224,7 +246,7 @@ class Consumption(MessageIterator[Delivery], Confirmable):
     # --- for the application --------------------------------------------------------------------------------------
 
     async def stop(self) -> None:
-        """Take no more; what is being handled goes on, what an iterator has not taken goes back."""
+        """Stop consuming. Running handlers continue, and buffered messages are returned to the queue."""
         self.end(None)
         waiting = self._items if self._handling is None else self._handling.behind
         items = list(waiting)
@@ -234,7 +256,7 @@ class Consumption(MessageIterator[Delivery], Confirmable):
             self._release(delivery)
 
     def goes_on(self) -> bool:
-        """Whether what waits here will be dealt with: there is a handler, a loop, or something in hand."""
+        """Return whether buffered messages will be processed: a handler, a loop or an unsettled message is active."""
         in_hand = self._in_hand is not None and not self._in_hand.settled
         return self._handling is not None or in_hand or (self._loop is not None and self._loop() is not None)
 
@@ -263,7 +285,7 @@ class Consumption(MessageIterator[Delivery], Confirmable):
 
 
 class _Loop:
-    """One ``async for`` over a consumption: it is gone when the loop is left, and nobody takes what waits."""
+    """The iterator of one ``async for`` loop. A weak reference to it reveals when the loop has exited."""
 
     __slots__ = ("__weakref__", "_consumption")
 

@@ -1,10 +1,10 @@
-"""Performs what the client's core wants, on any event loop.
+"""Runs the client's state machine on an event loop and performs the effects that it returns.
 
-    application ─▶ Client ─▶ run(call) ─▶ core ─▶ effects ─▶ perform ─▶ lines, waiters, callbacks, handlers
-    event loop ──▶ Line ───▶ run(call) ─┘
+    application ─▶ Client ───────────▶ run(call) ─▶ core ─▶ effects ─▶ connections, waiters, callbacks, handlers
+    event loop ──▶ TransportAdapter ─▶ run(call) ─┘
 
-An application's callback may call back into the client: its effects then wait until those before them are performed.
-What is sent while effects are performed leaves in one write.
+Application callbacks may call back into the client; the resulting effects are queued after the pending ones. All frames
+produced by one batch of effects are sent in a single write.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ TokenSource = Callable[[], "str | Awaitable[str]"]
 
 
 class Driver:
-    """One client's core on its event loop. ``ready``: there is a session, or there will be none."""
+    """Connects a ``ClientCore`` to an event loop. ``ready`` fires when the first session starts or connecting fails."""
 
     def __init__(
         self, core: ClientCore, runtime: Runtime, callbacks: Callbacks, token_source: TokenSource | None
@@ -43,8 +43,8 @@ class Driver:
         self.state: effects.Changed | None = None
         self.closed: effects.Closed | None = None
         self._token_source = token_source
-        self._line: TransportAdapter | None = None  # the one in use
-        self._lines: dict[int, TransportAdapter] = {}  # by attempt; also those that are opening or closing
+        self._line: TransportAdapter | None = None  # The connection in use.
+        self._lines: dict[int, TransportAdapter] = {}  # By attempt number, including those opening or closing.
         self._queue: deque[effects.Effect] = deque()
         self._performing = False
         self._timer: Task | None = None
@@ -76,7 +76,7 @@ class Driver:
     # --- calling the core -----------------------------------------------------------------------------------------
 
     def run(self, call: Callable[[float], T]) -> T:
-        """``call(now)`` into the core, then what follows from it."""
+        """Run ``call(now)`` against the core, then perform the resulting effects."""
         now = self.runtime.now()
         try:
             return call(now)
@@ -86,7 +86,7 @@ class Driver:
                 self._drain()
 
     async def wait(self, call: Callable[[Waiter, float], object]) -> Any:
-        """``call(waiter, now)`` into the core, then wait for the waiter; given up when this is cancelled."""
+        """Run ``call(waiter, now)`` against the core and await the waiter. Cancellation abandons the request."""
         waiter = self.runtime.waiter()
         self.run(lambda now: call(waiter, now))
         try:
@@ -96,13 +96,13 @@ class Driver:
             raise
 
     def position(self, channel: str) -> Position | None:
-        """Behind which publication of a channel with history the application is."""
+        """Return the position up to which the application has handled a channel with history."""
         core = self.core
         found = core.positions.position(channel)
         return self.unhandled.behind(found, channel, core.subscriptions.listeners(channel), self._queue)
 
     async def wait_closed(self) -> RelayError | None:
-        """Wait until the client and its connection are closed; why, when the application did not wish it."""
+        """Wait until the client and its connections are closed. Return the error, or None after a normal close."""
         await self._gone.wait()
         assert self.closed is not None
         return self.closed.error
@@ -153,7 +153,7 @@ class Driver:
             self.drop(line, effect.abort)
 
     def drop(self, line: TransportAdapter, abort: bool = True) -> None:
-        """``line`` is of no use any more."""
+        """Close a connection that is no longer needed."""
         if self._line is line:
             self._line = None
         opened = line.transport is not None
@@ -162,7 +162,7 @@ class Driver:
             self.gone(line)
 
     def gone(self, line: TransportAdapter) -> None:
-        """``line`` is closed, or was never open."""
+        """Remove a connection that has closed or never opened."""
         if self._line is line:
             self._line = None
         self._lines.pop(line.attempt, None)
@@ -181,7 +181,7 @@ class Driver:
                 raise Unauthenticated(f"the token callback gave {token!r}, no token")
         except RelayError as raised:
             error = raised
-        except Exception as raised:  # noqa: BLE001 - the application's code may raise anything; it is noticed
+        except Exception as raised:  # noqa: BLE001 - reported to on_notice
             error = InternalError(f"the token callback failed: {raised!r}")
             error.__cause__ = raised
         else:

@@ -1,4 +1,4 @@
-"""What an application gives and gets: where a message goes, questions, results. Events are ``relay.wire.events``'."""
+"""The argument and result types of the client API. ``Event`` itself is defined in ``relay.wire.events``."""
 
 from __future__ import annotations
 
@@ -19,7 +19,22 @@ from relay.wire.message import Message
 
 
 class Targets(Extras, total=False):
-    """Where a push or pull goes (section 4): none of these is the procedure of that name."""
+    """Keyword arguments that address a push or a call. By default it goes to the procedure with the message's name.
+
+    Attributes:
+        user: Send to this user.
+        device: Send only to this device of ``user``.
+        session: Send to the session with this ID.
+        procedure: Send to a provider of this procedure.
+        provider: Send to this particular provider.
+        node: Send to this node of a cluster.
+        all: Push to every session.
+        queue: Store the push in this queue.
+        level: The delivery guarantee (QoS) of a push: 0 for at most once, 1 to store it in the user's inbox, or 2
+            to also deduplicate it by its idempotency key.
+        deliver_at: Hold a stored push until this time, a timezone-aware ``datetime`` or Unix time in ms.
+        delay_s: Hold a stored push for this many seconds.
+    """
 
     user: str
     device: str
@@ -35,8 +50,11 @@ class Targets(Extras, total=False):
 
 
 class Pull(Event):
-    """A question to a provider. ``deadline``: when the caller stops waiting, on the clock of the event loop (reactor);
-    infinity when it does not."""
+    """An incoming call, as passed to a procedure's handler.
+
+    Attributes:
+        deadline: When the caller stops waiting, on the event loop's clock, or infinity if it has no timeout.
+    """
 
     __slots__ = ("deadline",)
 
@@ -46,7 +64,7 @@ class Pull(Event):
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """What a provider returns when it wants to say more than a value. ``codec``: None chooses by the value."""
+    """A handler's result with an explicit codec or metadata. If ``codec`` is None, the value's type determines it."""
 
     value: Any
     codec: str | int | None = None
@@ -54,9 +72,15 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 class Published(msgspec.Struct, frozen=True):
-    """The result of a publish: sessions reached; offset and epoch where the channel keeps history. ``unsure``: nodes of
-    a cluster that were lost before they had counted theirs. ``repeated``: it had been published before with the same
-    idempotency key, and offset and epoch are that one's."""
+    """The result of ``Client.publish``.
+
+    Attributes:
+        reached: The number of sessions that the message was sent to.
+        offset: The message's offset, if the channel keeps history.
+        epoch: The epoch of that history.
+        unsure: The number of cluster nodes that were lost before reporting their counts.
+        repeated: Whether the idempotency key had been used before. If so, the offset and epoch are the original's.
+    """
 
     reached: int
     offset: int | None = None
@@ -66,9 +90,15 @@ class Published(msgspec.Struct, frozen=True):
 
 
 class Pushed(msgspec.Struct, frozen=True):
-    """The result of a push: sessions that it was for, and those that it reached. ``offset``: its number in the user's
-    inbox or the queue, when it was stored there instead; ``repeated``: by an earlier push with the same key.
-    ``unsure``: nodes of a cluster that were lost before they had counted theirs."""
+    """The result of ``Client.push``.
+
+    Attributes:
+        addressed: The number of sessions that the message was addressed to.
+        reached: The number of those that it was sent to.
+        offset: The message's offset in the inbox or queue, if it was stored.
+        unsure: The number of cluster nodes that were lost before reporting their counts.
+        repeated: Whether an earlier push with the same idempotency key had already stored it.
+    """
 
     addressed: int
     reached: int

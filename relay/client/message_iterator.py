@@ -1,4 +1,4 @@
-"""What an application takes with ``async for``: messages that wait for it, and an end with or without an error."""
+"""The base class for the client's async iterators over buffered messages."""
 
 from __future__ import annotations
 
@@ -16,7 +16,11 @@ Item = TypeVar("Item")
 
 
 class MessageIterator(Generic[Item]):
-    """For one iterator at a time. A subclass puts into ``_items`` and wakes; it ends with ``_ended`` and ``_error``."""
+    """An async iterator over buffered messages, for one consumer at a time.
+
+    A subclass appends to ``_items`` and calls ``_wake``. To end the iteration, it sets ``_ended`` and optionally
+    ``_error``.
+    """
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
@@ -25,7 +29,7 @@ class MessageIterator(Generic[Item]):
         self._ended = False
         self._error: RelayError | None = None
         self._in_hand: Item | None = None
-        """What was taken last, until the next is asked for."""
+        """The item returned last, until the next one is requested."""
 
     def _wake(self) -> None:
         if self._waiting is not None:

@@ -1,4 +1,4 @@
-"""What a client is told once: who it is, its limits and its patience. Units are in the names."""
+"""The client's configuration: identity, limits, timeouts and transport settings. Names end with their unit."""
 
 from __future__ import annotations
 
@@ -11,14 +11,17 @@ from relay.errors import ConfigError
 from relay.wire.message import Message
 
 DATAGRAM_BUFFER_BYTES = 4_194_304
-"""Wished for the kernel's buffer of a UDP socket: a window of datagrams arrives at once."""
+"""The requested kernel buffer size for UDP sockets, because a whole window of datagrams can arrive at once."""
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
-    """Who the client says it is; all of it optional.
+    """The identity that the client presents in the handshake. Every field is optional.
 
-    ``token``: a bearer token. ``token_wanted``: the shell has a callback that makes tokens; it is asked before a
-    connection is opened without one, and when the server wants a new one. ``info``: a small JSON value for hooks.
+    Attributes:
+        token: A bearer token.
+        token_wanted: Whether the application has a token callback. It is called before connecting without a token,
+            and when the server requests a new one.
+        info: A small JSON value for the server's hooks.
     """
 
     realm: str = ""
@@ -31,9 +34,14 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TlsFiles(msgspec.Struct, frozen=True, kw_only=True):
-    """PEM files for ``tls:``, ``wss:`` and ``quic:``. Without ``ca`` the system's authorities are trusted;
-    ``certificate`` and ``key`` are shown to a server that asks for a client certificate ;
-    ``server_name`` replaces the host of the URL."""
+    """TLS settings for ``tls:``, ``wss:`` and ``quic:`` addresses. The files are in PEM format.
+
+    Attributes:
+        ca: The certificate authorities to trust, instead of the system's.
+        certificate: A client certificate, for servers that request one.
+        key: The private key of the client certificate.
+        server_name: The name to verify, instead of the URL's host.
+    """
 
     ca: str = ""
     certificate: str = ""
@@ -42,121 +50,127 @@ class TlsFiles(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SecureChannel(msgspec.Struct, frozen=True, kw_only=True):
-    """For addresses with a ``key``. ``private``: the client's own key, 32 bytes, shown to the server; b'' for none.
-    ``known``: fingerprints by host and port, for keys taken at first use; a mapping that writes itself to a file
-    remembers them beyond the process."""
+    """Settings for the secure channel, which addresses with a ``key`` parameter use.
+
+    Attributes:
+        private: The client's 32-byte private key, if it authenticates with one.
+        known: Server fingerprints by host and port, for trust on first use. Pass a persistent mapping to keep them
+            across restarts.
+    """
 
     private: bytes = b""
     known: MutableMapping[str, str] = msgspec.field(default_factory=dict)
 
 
 class KcpSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """For ``kcp:``, the same as on the server: ``cipher`` and ``key`` (a pass phrase, or ``hex:`` and 64 digits) have
-    to be; ``profile`` is ``default``, ``game`` or ``bulk``; ``mtu`` in bytes."""
+    """Settings for ``kcp:`` addresses. ``cipher`` and ``key`` must match the server's.
+
+    Attributes:
+        key: A passphrase, or ``hex:`` followed by 64 hexadecimal digits.
+        profile: ``default``, ``game`` or ``bulk``.
+        mtu: The maximum datagram size in bytes.
+    """
 
     cipher: str = "aes-256-gcm"
     key: str = ""
     profile: str = "default"
     error_correction: str = "profile"
-    """Or ``off``, or data and parity packets of a group, such as ``10/3``."""
+    """``profile`` for the profile's default, ``off``, or the data and parity packets per group, such as ``10/3``."""
     mtu: int = 1400
 
     def __repr__(self) -> str:
-        return f"<KcpSettings {self.cipher} {self.profile}>"  # without the key
+        return f"<KcpSettings {self.cipher} {self.profile}>"  # Omits the key.
 
 
 class DirectSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """For each conversation with another client (``docs/nat.md``)."""
+    """Settings for each peer-to-peer conversation (``docs/nat.md``)."""
 
     attempts: bool = True
-    """Look for a direct path. Without, all goes through the node, and no socket is opened."""
+    """Whether to try to open a direct path. If False, the node relays everything and no socket is opened."""
     window_bytes: int = 4_194_304
-    """Under way on a direct path."""
+    """The limit on bytes in flight on a direct path."""
     queue_bytes_max: int = 16_777_216
-    """Sent and not confirmed; beyond it sending fails with ``Full``."""
+    """The limit on unacknowledged bytes. Beyond it, sending raises ``Full``."""
     held_bytes_max: int = 67_108_864
-    """Received and not handed on, during a pause or behind a gap; beyond it the conversation ends."""
+    """The limit on received bytes buffered during a pause or after a gap. Beyond it, the conversation ends."""
 
 
 Function = TypeVar("Function", bound=Callable[..., Any] | None)
 
 
 class Traced(Protocol):
-    """What ``relay.client.tracing`` does."""
+    """The tracing hooks, which ``relay.client.tracing.Tracing`` implements."""
 
     def send(self, message: Message) -> None:
-        """``message`` is sent now."""
+        """Add the current trace context to an outgoing message."""
 
     def handler(self, function: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        """``function``, as a part of what it is called for."""
+        """Wrap a handler so that each call joins the trace of its message."""
 
 
 class ClientOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """Limits and time-outs of one client. Every queue and every wait of the client ends at one of these."""
+    """A client's limits and timeouts, which bound all of its queues and waits. Invalid values raise ``ConfigError``."""
 
     connect_timeout_s: float = 10.0
-    """One attempt: from opening the transport until the welcome has arrived."""
+    """The timeout for one connection attempt, including the handshake."""
     fallback_delay_s: float = 0.25
-    """An address with several ways to it: the next one is begun this much after the one before, when the server has
-    not answered by then (RFC 8305 section 5)."""
+    """How long to wait for a response on one transport before also trying the next (RFC 8305 section 5)."""
     connect_rounds_max: int = 1
-    """How often all addresses are tried before the first connection is given up; 0: never given up."""
+    """How many times to try every address for the first connection; 0 means forever."""
     reconnect_timeout_s: float = 0.0
-    """How long to try after a connection was lost before the client closes; 0: without end."""
+    """How long to keep reconnecting before the client closes; 0 means forever."""
     backoff_s_min: float = 0.1
-    """The wait before the n-th round of attempts is a random part of ``backoff_s_min * 2**n`` …"""
+    """The base of the reconnect backoff. Round n waits a random fraction of ``backoff_s_min * 2**n``."""
     backoff_s_max: float = 5.0
-    """… which grows no further than this."""
+    """The maximum reconnect backoff."""
     stable_s: float = 5.0
-    """A connection that lived this long was a good one: the back-off starts again from ``backoff_s_min``."""
+    """A connection that lasts this long resets the backoff."""
     request_timeout_s: float = 30.0
-    """How long to wait for the answer of a request that gives no time-out of its own."""
+    """The default timeout for requests."""
     close_timeout_s: float = 5.0
-    """A graceful close waits this long for answers and acknowledgements."""
+    """How long a graceful close waits for responses and acknowledgements."""
     heartbeat_s: float = 0.0
-    """Wish for the heartbeat interval; 0: the server's."""
+    """The heartbeat interval to request; 0 uses the server's default."""
     resume: bool = True
-    """Ask for the feature ``resume``."""
+    """Whether to request session resumption after a lost connection."""
     operates: bool = False
-    """The client is there to operate the node, which lets it in while it drains."""
+    """Marks an operator's client, which a node admits even while it is draining."""
     unacked_bytes_max: int = 1_048_576
-    """Frames sent and not yet acknowledged are kept up to this size; more wait in the queue until the server has
-    reported. So a resume never fails on this side for want of a frame."""
+    """The size of the resume buffer. Further frames wait for acknowledgements, so a resume never lacks a frame."""
     queue_frames_max: int = 10_000
-    """Frames that wait for a connection or for acknowledgements; beyond it a call fails with ``Full``."""
+    """The limit on frames waiting in the send queue. Beyond it, sending raises ``Full``."""
     queue_bytes_max: int = 8_388_608
-    """The same in bytes of bodies, names and fields."""
+    """The limit on the total size of the frames in the send queue."""
     pending_max: int = 10_000
-    """Requests waiting for their answer; beyond it a call fails with ``Full``."""
+    """The limit on requests awaiting a response. Beyond it, a request raises ``Full``."""
     calls_max: int = 1_000
-    """Calls being answered at once; a pull beyond it is refused with ``limit``, temporarily."""
+    """The limit on concurrent incoming calls. Further calls are rejected with a temporary ``limit`` error."""
     events_max: int = 10_000
-    """Events and replies that one iterator holds for a slow consumer; beyond it the iterator ends with ``Full``."""
+    """The limit on events or replies that one iterator buffers. Beyond it, the iterator ends with ``Full``."""
     held_s_max: float = 3600.0
-    """A message of a queue that a handler is at, or that waits for one, is kept from others for so long by renewing its
-    lease; 0: its lease runs out."""
+    """How long to keep renewing the lease of a queue message that is being handled or buffered; 0 disables renewal."""
     positions_max: int = 10_000
-    """Channels with history whose position is remembered, so that what was missed can be asked for."""
+    """The number of channels whose history position is tracked for recovering missed events."""
     position_check_s: float = 60.0
-    """A channel with history that was quiet for so long is asked whether something was missed; 0: never."""
+    """Check for missed events after a channel with history has been idle this long; 0 disables the check."""
     frame_bytes_max: int = 16_777_216
-    """The largest frame or line that is taken from the server."""
+    """The largest frame or line accepted from the server."""
     addresses_max: int = 32
-    """Addresses kept, those that the server names included."""
+    """The limit on known server addresses, including those that the server advertises."""
     filters: tuple[str, ...] = ()
-    """Transfer filters that this client undoes: what it may be sent without the server undoing them."""
+    """The transfer filters that this client can decode, so that the server need not decode them for it."""
     tls: TlsFiles = TlsFiles()
     secure: SecureChannel = msgspec.field(default_factory=SecureChannel)
     kcp: KcpSettings = KcpSettings()
     direct: DirectSettings = DirectSettings()
     tracing: Traced | None = None
-    """Makes messages and handlers parts of the application's traces: ``relay.client.tracing.Tracing()``."""
+    """Set this to ``relay.client.tracing.Tracing()`` to propagate OpenTelemetry traces through messages."""
 
     def traced(self, handler: Function) -> Function:
-        """``handler`` as ``tracing`` wants it."""
+        """Wrap ``handler`` for tracing, if tracing is enabled."""
         if handler is None or self.tracing is None:
             return handler
-        return self.tracing.handler(handler)  # type: ignore[return-value]  # it may be called as that one
+        return self.tracing.handler(handler)  # type: ignore[return-value]  # The wrapper has the same signature.
 
     def __post_init__(self) -> None:
         for name in ("connect_timeout_s", "fallback_delay_s", "backoff_s_min", "backoff_s_max", "request_timeout_s"):

@@ -1,14 +1,15 @@
-"""What one consumer was given and has not settled, and the renewal of its leases.
+"""Tracks a consumer's unsettled messages, renews their leases and suppresses duplicates.
 
-    delivered ─▶ waiting ─▶ in hand ─┬─▶ settled, remembered as done for a while
-                     │         │     │
-                     └────▶ at work ─┘       in hand: taken by an iterator, until it is asked for the next one
-                               │             at work: a handler runs, or the body of ``async with``
-                               └───▶ loose   neither, and not settled: its lease runs out
+A delivery is in one of these stages until it is settled:
 
-While somebody here deals with a message its lease is renewed, for ``held_s_max`` at most. Still it may come again: the
-server does not know how to renew, the event loop stood still, the session was lost. Then it is not given to the
-application once more; what becomes of the work under way counts for the new delivery. What was done is acknowledged.
+    WAITING   buffered for an iterator or a handler
+    IN_HAND   returned by an iterator that has not requested the next message yet
+    AT_WORK   in a running handler or an ``async with`` block
+    LOOSE     none of these; its lease is allowed to expire
+
+Leases are renewed for at most ``held_s_max``. A message can still be redelivered if the server cannot renew leases, the
+event loop stalls or the session is lost. The duplicate is not passed to the application: the work in progress settles
+it, and a recently finished message is acknowledged again.
 """
 
 from __future__ import annotations
@@ -31,18 +32,20 @@ AT_WORK: Final = 2
 LOOSE: Final = 3
 
 DONE_MAX: Final = 1000
-"""Messages that are remembered as done: those whose acknowledgement the server may not have seen."""
+"""How many finished messages are remembered, in case the server missed their acknowledgements."""
 
 
 class ExpiredLeases(msgspec.Struct, frozen=True):
-    """Body of the answer to renew: what is not held here any more."""
+    """The response to a renew request. ``missing`` lists the offsets that this consumer no longer holds."""
 
     missing: tuple[int, ...] = ()
 
 
 class LeaseTracker:
-    """Of one consumption. A delivery is known by its number and when it was accepted: numbers begin anew where a server
-    has lost its data."""
+    """Tracks the leases of one consumer.
+
+    A message is identified by its offset and acceptance time, because offsets restart if a server loses its data.
+    """
 
     def __init__(self, driver: Driver, consumption: Consumption) -> None:
         self._driver = driver
@@ -53,7 +56,7 @@ class LeaseTracker:
         self._planned = False
 
     def again(self, message: Message) -> bool:
-        """Whether a message that has come is dealt with here already, or done."""
+        """Return True if ``message`` duplicates one that is in progress or finished, after dealing with it."""
         offset, accepted_at = message.get(kinds.OFFSET, 0), message.get(kinds.ACCEPTED_AT, 0)
         entry = self._consumption.entry
         known = self._deliveries.get(offset)
@@ -68,7 +71,7 @@ class LeaseTracker:
         return True
 
     def add(self, delivery: Delivery) -> None:
-        """It was delivered."""
+        """Start tracking a new delivery."""
         self._deliveries[delivery.offset] = delivery
         self._lease_s = delivery.message.get(kinds.LEASE_MS, 0) / 1000
         delivery.since = self._driver.runtime.now()
@@ -76,7 +79,7 @@ class LeaseTracker:
         self._plan(delivery.since)
 
     def drop(self, delivery: Delivery, done: bool) -> None:
-        """It is settled. ``done``: it was acknowledged."""
+        """Stop tracking a delivery. ``done`` means that it was acknowledged."""
         if self._deliveries.get(delivery.offset) is delivery:
             del self._deliveries[delivery.offset]
         if done:
@@ -85,7 +88,7 @@ class LeaseTracker:
                 del self._done[next(iter(self._done))]
 
     async def keeps(self, delivery: Delivery) -> bool:
-        """Whether a message that has waited here is still this client's to deal with; if not it comes again."""
+        """Return whether this client still holds the lease of a buffered message. If not, it will be redelivered."""
         if delivery.generation == self._consumption.entry.generation:
             if self._driver.runtime.now() < delivery.until or not self._driver.core.consumers.renews:
                 return True
@@ -99,7 +102,7 @@ class LeaseTracker:
         return False
 
     async def renew(self, delivery: Delivery) -> None:
-        """Begin its lease anew. Raises ``NotFound``, ``Unsupported``, ``ConnectionClosed``."""
+        """Renew one lease. Raises ``NotFound``, ``Unsupported`` or ``ConnectionClosed``."""
         core = self._driver.core
         if not core.consumers.renews:
             raise Unsupported("the server does not renew leases")
@@ -112,7 +115,7 @@ class LeaseTracker:
             raise NotFound(f"message {delivery.offset} of the queue is not held here any more")
         delivery.until = began + self._lease_s
 
-    # --- by itself ------------------------------------------------------------------------------------------------
+    # --- automatic renewal ------------------------------------------------------------------------------------------
 
     def _plan(self, now: float) -> None:
         if not self._planned and self._lease_s > 0:
@@ -120,8 +123,10 @@ class LeaseTracker:
             self._driver.core.deadlines.add(now + self._lease_s / 3, self._renew_all)
 
     def _renew_all(self, now: float) -> None:
-        """Renew what has less than about two thirds of its lease left. That is looked at three times in a lease:
-        nothing gets near the end, and of what is done in a moment nothing is said."""
+        """Renew the leases that have less than about two thirds of their time left.
+
+        This runs three times per lease period, so no lease comes close to expiring and quick jobs need no renewal.
+        """
         self._planned = False
         core = self._driver.core
         generation, most_s = self._consumption.entry.generation, core.options.held_s_max

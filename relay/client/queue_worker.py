@@ -1,10 +1,10 @@
-"""Calls an application's handler for the messages of a queue, and settles them by what becomes of it.
+"""Runs the application's handler for queue messages, and settles each according to the result.
 
-    take ─▶ handler ─┬─ returns ─▶ acknowledged          a coroutine: several are under way at once
-                     └─ raises ──▶ given back            a plain function: one after the other
+A message is acknowledged if the handler returns, and returned to the queue if it raises. In ``explicit`` mode the
+handler settles messages itself.
 
-A plain handler holds up the event loop. When it took long the loop has a turn before the next: acknowledgements and
-renewals leave, and answers come in. With ``explicit`` the handler settles its messages itself.
+Coroutine handlers run concurrently. A synchronous handler blocks the event loop, so after a slow call the worker yields
+to the loop, which lets acknowledgements, renewals and responses through.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ if TYPE_CHECKING:
     from relay.client.driver import Driver
 
 TURN_S: Final = 0.05
-"""So long a plain handler may take before others have to wait for the event loop's next turn."""
+"""If a synchronous handler takes longer than this, the next message waits for another event loop iteration."""
 
 Worker = Callable[["Delivery"], Any]
 
 
 class QueueWorker:
-    """Of one consumption. ``behind``: messages that wait for a slow plain handler."""
+    """Runs the handler of one consumer. ``behind`` holds the messages that wait for a slow synchronous handler."""
 
     def __init__(self, driver: Driver, consumption: Consumption, handler: Worker, explicit: bool) -> None:
         self._driver = driver
@@ -40,7 +40,7 @@ class QueueWorker:
         self.behind: deque[Delivery] = deque()
 
     def take(self, delivery: Delivery) -> None:
-        """One more message."""
+        """Handle a message now, or buffer it if the worker is catching up."""
         if self._catching_up:
             self.behind.append(delivery)
             return
@@ -69,7 +69,7 @@ class QueueWorker:
         delivery.stage = AT_WORK
         try:
             result = self._handler(delivery)
-        except RAISED as error:  # the handler may raise anything; the message comes again
+        except RAISED as error:  # The message will be redelivered.
             self._failed(delivery, error)
             return
         if not inspect.isawaitable(result):
@@ -87,12 +87,12 @@ class QueueWorker:
         try:
             await result
         finally:
-            delivery.stage = LOOSE  # what it has not settled is up to the application
+            delivery.stage = LOOSE  # The application is now responsible for settling it.
 
     async def _finish(self, result: Awaitable[Any], delivery: Delivery) -> None:
         try:
             await result
-        except Exception as error:  # noqa: BLE001 - the same
+        except Exception as error:  # noqa: BLE001 - the handler may raise anything
             self._failed(delivery, error)
         except BaseException:
             self._consumption.give_back(delivery, "the handler was cancelled")
@@ -101,7 +101,7 @@ class QueueWorker:
             self._done(delivery)
         finally:
             self._driver.core.consumers.busy -= 1
-            self._driver.run(lambda now: None)  # a close may wait for it
+            self._driver.run(lambda now: None)  # A graceful close may be waiting for this handler.
 
     def _done(self, delivery: Delivery) -> None:
         if self._explicit:

@@ -1,10 +1,10 @@
-"""Queues as an application uses them: put, consume, look after.
+"""The client's work queue API: enqueue, consume and manage.
 
-async with await client.consume("jobs", handler):        acknowledged when the handler is done, else again
-    ...
-async for delivery in client.consume("jobs", ack="explicit"):
-    async with delivery:                                  the same, by hand
+    async with await client.consume("jobs", handler):        # acknowledged when the handler returns
         ...
+    async for delivery in client.consume("jobs", ack="explicit"):
+        async with delivery:                                  # acknowledged when the block ends
+            ...
 """
 
 from __future__ import annotations
@@ -29,22 +29,26 @@ if TYPE_CHECKING:
     from relay.client.protocol.core import ClientCore
 
 INBOX: Final = "$inbox"
-"""The queue of the session's own user."""
+"""The name of the current user's inbox queue."""
 CREDITS: Final = 8
 
 __all__ = ["INBOX", "REASON_CHARS_MAX", "Consumption", "Delivery", "QueueCalls", "Queued"]
 
 
 class Queued(msgspec.Struct, frozen=True):
-    """The result of putting a message into a queue: it is stored under this number. ``repeated``: since an earlier put
-    with the same idempotency key."""
+    """The result of ``Client.enqueue``.
+
+    Attributes:
+        offset: The message's sequence number in the queue.
+        repeated: Whether a message with the same idempotency key had already been stored.
+    """
 
     offset: int
     repeated: bool = False
 
 
 class QueueCalls:
-    """What a client can do with queues."""
+    """The queue methods of ``Client``."""
 
     _driver: Driver
     _core: ClientCore
@@ -62,11 +66,22 @@ class QueueCalls:
         timeout_s: float | None = None,
         **extras: Unpack[Extras],
     ) -> Queued:
-        """Put a message into ``queue``, under the route ``name`` (default: the queue's); returns when it is stored.
+        """Add a message to a queue, and return once it is stored.
 
-        ``deliver_at``: not before this time, a ``datetime`` with a time zone or Unix time in ms; ``delay_s``: not
-        before so many seconds from now, by this machine's clock. With ``idempotency_key`` it is stored once, however
-        often it is sent: the client then sends it again by itself when a session was lost before the answer.
+        Args:
+            name: The message name that the consumer sees. The default is the queue's name.
+            deliver_at: Do not deliver before this time, a timezone-aware ``datetime`` or Unix time in ms.
+            delay_s: Do not deliver for this many seconds, measured on this host's clock.
+            extras: Optional message fields (see ``Extras``). With an ``idempotency_key`` the message is stored only
+                once, and the client resends it if the session is lost before the response.
+
+        Returns:
+            The message's offset, and whether it was a duplicate.
+
+        Raises:
+            BadBody: If both ``deliver_at`` and ``delay_s`` are given.
+            Denied: If the client may not enqueue to the queue.
+            Full: If the queue is full.
         """
         check_name(queue)
         check_name(name or queue)
@@ -91,13 +106,26 @@ class QueueCalls:
         ack: Literal["auto", "explicit"] = "auto",
         on_end: Callable[[RelayError | None], Any] | None = None,
     ) -> Consumption:
-        """Take messages from ``queue`` (``$inbox``: one's own). Await the result for the server's confirmation.
+        """Consume messages from a queue.
 
-        ``handler(delivery)``: plain, or a coroutine; up to ``credits`` of them are under way at once (1: one after the
-        other). When it is done the message is acknowledged, when it raises it is delivered again later; with ``ack``
-        ``explicit`` the handler does that. Without a handler, iterate over the result and settle each delivery.
-        ``lease_s``: how long one message may take; None: the queue's. A lost session is no end: the queue is consumed
-        again, and what was held comes again.
+        The consumer survives a lost session: it is restored, and unsettled messages are redelivered.
+
+        Args:
+            queue: The queue name, or ``$inbox`` for the user's own inbox.
+            handler: A function or coroutine function to call with each ``Delivery``. If omitted, iterate over the
+                result and settle each delivery yourself.
+            credits: The prefetch count, which limits unsettled messages and so concurrent handlers. Use 1 to
+                process messages in order.
+            lease_s: The ack timeout for one message. The default is the queue's.
+            ack: With ``auto``, a message is acknowledged when the handler returns and redelivered later if it
+                raises. With ``explicit``, the handler must settle it.
+            on_end: Called with None or the error when the consumer ends.
+
+        Returns:
+            The consumer. Await it for the server's confirmation.
+
+        Raises:
+            ConfigError: If this client is already consuming ``queue``.
         """
         if queue != INBOX:
             check_name(queue)
@@ -122,8 +150,16 @@ class QueueCalls:
         timeout_s: float | None = None,
         **keys: Any,
     ) -> dict[str, Any]:
-        """Look after a queue: ``info``, ``peek``, ``dead``, ``requeue``, ``remove``, ``purge``, ``pause``, ``resume``;
-        keys and results: ``docs/protocol.md`` section 9."""
+        """Inspect or manage a queue.
+
+        Args:
+            op: ``info``, ``peek``, ``dead`` (list the dead letters), ``requeue``, ``remove``, ``purge``, ``pause``
+                or ``resume``.
+            keys: The operation's arguments.
+
+        Returns:
+            The operation's result. Arguments and results are listed in ``docs/protocol.md`` section 9.
+        """
         message = handshake.write(kinds.QUEUE_KIND, {"op": op, **keys}, name=name)
         reply = await self._ask_queue(message, timeout_s, op in ("info", "peek", "dead"))
         found: dict[str, Any] = handshake.read(reply, dict)

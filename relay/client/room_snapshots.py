@@ -1,4 +1,4 @@
-"""The states of a room as a client has them, and the room's time. Source: ``relay.wire.rooms``."""
+"""Buffers a game room's state snapshots and estimates the room's clock. The format is in ``relay.wire.rooms``."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Final, NamedTuple
 from relay.wire.rooms import UNCONFIRMED_MAX, State, StateUpdate, changed
 
 KEPT: Final = 2 * UNCONFIRMED_MAX
-"""More than a room may build on."""
+"""The number of snapshots kept, which covers every base that the room may use for a delta."""
 DRIFT: Final = 0.01
-"""The room's time is judged by the picture that came fastest; by so much of its delay each later one corrects that."""
+"""The clock estimate follows the fastest update. Each slower one corrects it by this fraction of its extra delay."""
 
 
 class RoomSnapshot(NamedTuple):
-    """The state at one tick; not to be changed."""
+    """The room's state at one tick. Do not modify it."""
 
     tick: int
     time: float
@@ -22,7 +22,12 @@ class RoomSnapshot(NamedTuple):
 
 
 class SnapshotBuffer:
-    """``stills``: the oldest first. ``input``: the last input that the room has taken."""
+    """The recent snapshots of one room.
+
+    Attributes:
+        stills: The snapshots, oldest first.
+        input: The sequence number of the last input that the room has processed.
+    """
 
     def __init__(self) -> None:
         self.stills: deque[RoomSnapshot] = deque(maxlen=KEPT)
@@ -30,7 +35,7 @@ class SnapshotBuffer:
         self._behind = float("inf")
 
     def add(self, picture: StateUpdate, now: float) -> bool:
-        """Whether it is news; one that is old, or builds on what is not here, is not."""
+        """Apply a state update. Return False if it is outdated or its base snapshot is missing."""
         stills, state = self.stills, picture.state
         if stills and picture.tick <= stills[-1].tick:
             return False
@@ -46,11 +51,11 @@ class SnapshotBuffer:
         return True
 
     def time(self, now: float) -> float:
-        """The room's time of a picture that would arrive at ``now``."""
+        """Estimate the room time of an update that would arrive at ``now``."""
         return now - self._behind
 
     def around(self, time: float) -> tuple[State, State, float]:
-        """The states before and after ``time``, and how far it is from one to the other, from 0 to 1."""
+        """Return the states before and after ``time``, and the interpolation factor between them, from 0 to 1."""
         after = self.stills[-1]
         for before in reversed(self.stills):
             if before.time <= time:

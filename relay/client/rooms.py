@@ -1,6 +1,6 @@
-"""Rooms, as a client has them: ``client.rooms.join_or_create("arena.*")``. See ``docs/rooms.md``.
+"""The client API for game rooms, as in ``client.rooms.join_or_create("arena.*")``. See ``docs/rooms.md``.
 
-A room's first picture and events may overtake the answer to a join; they wait in ``Rooms`` until it is there.
+A room's first snapshot and events can arrive before the response to the join, so ``Rooms`` buffers them.
 """
 
 from __future__ import annotations
@@ -26,22 +26,29 @@ if TYPE_CHECKING:
     from relay.client.driver import Driver
 
 CONFIRM_S: Final = 0.1
-"""Pictures are confirmed at most so often."""
+"""The minimum interval between snapshot acknowledgements."""
 LOOK_S: Final = 0.25
-"""So often an input is said again that the room has not taken, and a new session takes up its seats."""
+"""The poll interval for resending unprocessed input and for rejoining after a new session."""
 AGAIN_S: Final = 0.01
 LOSSY: Final = ("udp", "quic")
-"""Over these an input is said a second time after ``AGAIN_S``."""
+"""On these transports, each input is sent a second time after ``AGAIN_S``."""
 EARLY_MAX: Final = 1000
 FIRST_S: Final = 30.0
-"""For the first picture."""
+"""How long to wait for the first snapshot."""
 
 _picture: Final = msgspec.json.Decoder(StateUpdate).decode
 _told: Final = msgspec.json.Decoder(RoomEvent).decode
 
 
 class JoinOptions(TypedDict, total=False):
-    """``info``: for the room's ``admit``. ``on_state(state)``, ``on_event(name, value)``, ``on_left(reason)``."""
+    """Keyword arguments for joining a room.
+
+    Attributes:
+        info: A JSON value for the room's ``admit`` method.
+        on_state: Called with each new state.
+        on_event: Called with the name and value of each room event.
+        on_left: Called with the reason when the membership ends.
+    """
 
     info: Any
     on_state: Callable[[State], Any] | None
@@ -50,7 +57,10 @@ class JoinOptions(TypedDict, total=False):
 
 
 class Rooms:
-    """Those of one client. What joins returns when the first state is there, and raises ``RelayError``."""
+    """Finds, creates and joins game rooms. Use it through ``Client.rooms``.
+
+    The methods that join return once the first state has arrived, and raise ``RelayError`` on failure.
+    """
 
     def __init__(self, driver: Driver, pull: Pulling) -> None:
         self.driver = driver
@@ -65,15 +75,25 @@ class Rooms:
     async def join_or_create(
         self, room: str, properties: Properties | None = None, **more: Unpack[JoinOptions]
     ) -> JoinedRoom:
-        """The fullest room of the pattern ``room`` with these properties and a free seat, or that of this name; else a
-        new one."""
+        """Join the fullest room that matches ``room`` and ``properties`` and has a free seat, or else create one.
+
+        ``room`` is a room name or a pattern.
+        """
         return await self._join(JoinCriteria(room, create=True, properties=properties or {}), more)
 
     async def join(
         self, room: str, properties: Properties | None = None, *, code: str = "", spectator: bool = False,
         key: str = "", **more: Unpack[JoinOptions],
     ) -> JoinedRoom:  # fmt: skip
-        """One that exists. ``code``: of a private one; ``key``: of a seat that is held."""
+        """Join an existing room.
+
+        Args:
+            room: A room name or a pattern.
+            properties: Properties that the room must have.
+            code: The code of a private room.
+            spectator: Watch without playing.
+            key: The key of a reserved seat.
+        """
         return await self._join(
             JoinCriteria(room, properties=properties or {}, code=code, spectator=spectator, key=key), more
         )
@@ -81,18 +101,18 @@ class Rooms:
     async def create(
         self, room: str, properties: Properties | None = None, *, private: bool = False, **more: Unpack[JoinOptions]
     ) -> JoinedRoom:
-        """A new one. Others come into a private one by its ``name`` and ``code`` only."""
+        """Create a room and join it. Others can join a ``private`` room only with its ``name`` and ``code``."""
         return await self._join(
             JoinCriteria(room, join=False, create=True, properties=properties or {}, private=private), more
         )
 
     async def list(self, pattern: str, properties: Properties | None = None) -> list[RoomListing]:
-        """Those that are not private, the fullest first."""
+        """List the public rooms that match ``pattern`` and ``properties``, fullest first."""
         reply = await self.pull(rooms.LIST, {"room": pattern, "properties": properties})
         return msgspec.json.decode(reply.body, type=list[RoomListing])
 
     async def seat(self, wish: JoinCriteria, seated: Callable[[Seat], JoinedRoom]) -> JoinedRoom:
-        """Ask for a seat; what ``seated`` makes of it gets what came before the answer."""
+        """Request a seat, wrap it with ``seated``, and deliver the updates that arrived before the response."""
         self._asking += 1
         try:
             joined = seated(msgspec.json.decode((await self.pull(rooms.JOIN, wish)).body, type=Seat))
@@ -110,7 +130,7 @@ class Rooms:
         try:
             await joined.first.wait()
         except BaseException:
-            joined.end("left")  # the room hears of it with its next picture
+            joined.end("left")  # The room is notified when its next snapshot arrives.
             raise
         return joined
 
@@ -128,16 +148,23 @@ class Rooms:
         elif self._asking:
             self._early.append(said)
         elif isinstance(said, StateUpdate) and about.member != self._abandoned:
-            # Of a join that was given up: the seat is not to stay taken.
+            # This belongs to an abandoned join, so free the seat.
             self._abandoned = about.member
             leaving = self.pull(rooms.LEAVE, {"room": about.room, "member": about.member})
             self.driver.callbacks.spawn(leaving, f"leaving {about.room}")
 
 
 class JoinedRoom:
-    """A seat in a room. ``member``: one's id there. ``reason``: why it has ended; '' while it lasts.
+    """The client's membership of a game room.
 
-    ``async for state in room`` gives the newest state whenever there is a newer one, until the seat ends.
+    ``async for state in room`` yields the newest state whenever it changes, until the membership ends.
+
+    Attributes:
+        name: The room's name.
+        member: This client's member ID in the room.
+        key: The key for reclaiming this seat.
+        code: The code with which others can join a private room.
+        reason: Why the membership ended, or "" while it is active.
     """
 
     def __init__(self, owner: Rooms, seat: Seat, more: JoinOptions) -> None:
@@ -160,29 +187,32 @@ class JoinedRoom:
 
     @property
     def state(self) -> State:
-        """The newest; not to be changed."""
+        """The newest state. Do not modify it."""
         return self._pictures.stills[-1].state
 
     @property
     def tick(self) -> int:
-        """Of ``state``."""
+        """The tick number of ``state``."""
         return self._pictures.stills[-1].tick
 
     @property
     def taken(self) -> int:
-        """The number of the last input that ``state`` follows from."""
+        """The sequence number of the last input that ``state`` reflects."""
         return self._pictures.input
 
     def now(self) -> float:
-        """The room's time, as its ``step`` has it, of a state that would arrive at this moment."""
+        """Estimate the room time, as its ``step`` method sees it, of a state that would arrive now."""
         return self._pictures.time(self._driver.runtime.now())
 
     def around(self, delay_s: float) -> tuple[State, State, float]:
-        """For drawing smoothly: the states before and after ``now() - delay_s``, and how far between them that is."""
+        """Return the states before and after ``now() - delay_s`` and the factor for interpolating between them."""
         return self._pictures.around(self.now() - delay_s)
 
     def input(self, value: object) -> int:
-        """What the player wants from now on; the room gets this, or a newer one. Returns its number."""
+        """Set the player's current input, and return its sequence number.
+
+        The room receives this input or a newer one. Raises ``Denied`` for a spectator.
+        """
         if self.spectator:
             raise errors.Denied("a spectator has no input")
         self._value = msgspec.Raw(encode_body(value, kinds.JSON))
@@ -194,11 +224,11 @@ class JoinedRoom:
         return self._seq
 
     async def ask(self, name: str, value: object = None) -> Any:
-        """What the room's ``asked`` answers. Raises ``RelayError``."""
+        """Call the room's ``asked`` method and return its result. Raises ``RelayError``."""
         return (await self._owner.pull(rooms.ASK, {"room": self.name, "name": name, "value": value})).value
 
     async def leave(self) -> None:
-        """Give up the seat. Raises ``RelayError``."""
+        """Leave the room and free the seat. Raises ``RelayError``."""
         if not self.reason:
             try:
                 await self._owner.pull(rooms.LEAVE, {"room": self.name, "member": self.member})
@@ -217,7 +247,7 @@ class JoinedRoom:
     # --- for Rooms --------------------------------------------------------------------------------------------------
 
     def take(self, said: StateUpdate | tuple[str, RoomEvent]) -> None:
-        """What the room has sent. Events wait for the first state."""
+        """Handle a state update or an event from the room. Events are buffered until the first state arrives."""
         call, now = self._driver.callbacks.call, self._driver.runtime.now()
         if isinstance(said, StateUpdate):
             if not self._pictures.add(said, now):
@@ -237,7 +267,7 @@ class JoinedRoom:
             call(self._more.get("on_event"), event.name, event.value)
 
     def end(self, reason: str) -> None:
-        """The seat is no more."""
+        """End the membership locally."""
         if self.reason:
             return
         self.reason = reason
@@ -249,15 +279,15 @@ class JoinedRoom:
         if self._pictures.stills:
             self._driver.callbacks.call(self._more.get("on_left"), reason)
 
-    # --- inside -----------------------------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------------------------
 
     def _session_now(self) -> str:
-        """'' while the client is not connected."""
+        """Return the session ID, or "" while the client is disconnected."""
         state, welcome = self._driver.state, self._driver.core.link.welcome
         return welcome.session if welcome is not None and state is not None and state.state == "ready" else ""
 
     def _say(self) -> None:
-        """Confirm the newest picture, and say the input that the room has not taken."""
+        """Acknowledge the newest snapshot, and send the current input if the room has not processed it."""
         core, pictures = self._driver.core, self._pictures
         if self.reason or not self._session_now() or core.requests.closed is not None or not core.outbound.roomy:
             return
@@ -286,7 +316,8 @@ class JoinedRoom:
         try:
             await self._owner.seat(JoinCriteria(self.name, key=self.key), lambda seat: self)
         except errors.RelayError as error:
-            if not error.temporary and not isinstance(error, errors.Conflict):  # that: an earlier try has come through
+            # Conflict means that an earlier attempt succeeded.
+            if not error.temporary and not isinstance(error, errors.Conflict):
                 self.end("expired")
             session = "" if error.temporary else session
         self._session = session

@@ -1,4 +1,4 @@
-"""What the client needs of an event loop: the contract of the shells, and futures that many may await."""
+"""The event loop interface that ``relay.client.aio`` and ``relay.client.tx`` implement, and an event built on it."""
 
 from __future__ import annotations
 
@@ -12,71 +12,72 @@ if TYPE_CHECKING:
 
 
 class Waiter(Protocol):
-    """A future of the event loop in use: awaited once, settled once; settling it again does nothing."""
+    """A future that is awaited once. Only the first result counts."""
 
     def succeed(self, value: Any) -> None:
-        """Let the one who awaits go on with ``value``."""
+        """Complete with ``value``."""
 
     def fail(self, error: BaseException) -> None:
-        """Let the one who awaits go on with ``error`` raised."""
+        """Complete by raising ``error``."""
 
     def __await__(self) -> Generator[Any, Any, Any]:
-        """Wait."""
+        """Wait for the result."""
 
 
 class Task(Protocol):
-    """Something under way that can be cancelled."""
+    """A timer or background operation that can be cancelled."""
 
     def cancel(self) -> object:
-        """Stop it; nothing happens when it is over."""
+        """Cancel it, unless it has already finished."""
 
 
 class Transport(Protocol):
-    """An open connection of the event loop."""
+    """An open connection."""
 
     def write(self, data: bytes) -> object:
-        """Send, or buffer."""
+        """Send ``data``, buffering it if necessary."""
 
     def close(self) -> object:
-        """Close once everything is sent."""
+        """Close after sending all buffered data."""
 
     def abort(self) -> object:
-        """Close now."""
+        """Close immediately."""
 
 
 class Runtime(Protocol):
-    """What the event loop in use has to offer."""
+    """The services that the client needs from an event loop."""
 
     def now(self) -> float:
-        """Seconds; never runs backwards."""
+        """Return the time in seconds on a monotonic clock."""
 
     def call_at(self, at: float, call: Callable[[], None]) -> Task:
-        """``call()`` at that time."""
+        """Schedule ``call()`` for the time ``at``."""
 
     def waiter(self) -> Waiter:
-        """A new future."""
+        """Create a future."""
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> Task:
-        """Run in the background; it raises nothing but its cancellation."""
+        """Run ``coroutine`` in the background. It must not raise anything except cancellation."""
 
     def open(self, address: Address, line: TransportAdapter) -> Task:
-        """Connect; the outcome goes to ``line``. Cancelling it ends the attempt, ``line`` hears nothing more."""
+        """Connect to ``address`` and report the outcome to the adapter. Cancelling the task ends the attempt silently.
+        """
 
     def watch(self, descriptor: int, readable: Callable[[], None]) -> Task:
-        """``readable()`` whenever there is something to read, until this is cancelled."""
+        """Call ``readable()`` whenever ``descriptor`` is readable, until the task is cancelled."""
 
     async def resolve(self, host: str) -> list[str]:
-        """The addresses of a name. Raises ``Unavailable``."""
+        """Return the IP addresses of ``host``. Raises ``Unavailable``."""
 
     def random_bytes(self, size: int) -> bytes:
-        """Unpredictable bytes."""
+        """Return ``size`` cryptographically secure random bytes."""
 
     def report(self, what: str, error: BaseException) -> None:
-        """Something failed that nobody waits for: log it."""
+        """Log an error that no caller is waiting for."""
 
 
 class OneShotEvent:
-    """Something that happens once and that several may wait for."""
+    """An event that fires once and can have many waiters."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
@@ -85,7 +86,7 @@ class OneShotEvent:
         self._error: BaseException | None = None
 
     def happen(self, error: BaseException | None = None) -> None:
-        """Let all go on, with ``error`` raised when there is one; also who comes later. Only the first time counts."""
+        """Resume all current and future waiters, raising ``error`` in them if given. Later calls do nothing."""
         if not self._over:
             self._over, self._error = True, error
             waiters, self._waiters = self._waiters, []
@@ -96,7 +97,7 @@ class OneShotEvent:
                     waiter.fail(error)
 
     async def wait(self) -> None:
-        """Wait for it. Raises its error."""
+        """Wait for the event, and raise its error if it has one."""
         if not self._over:
             waiter = self._runtime.waiter()
             self._waiters.append(waiter)

@@ -1,7 +1,7 @@
-"""What an application holds while messages come: subscriptions, streams of replies, pushes, registrations.
+"""The application's handles for subscriptions, reply streams, push streams and registrations.
 
-All of them are objects that the core hands back in its effects; the driver calls their ``succeed``, ``fail``,
-``progress``, ``deliver`` and ``end``. Iterators hold at most ``events_max`` messages for a slow consumer.
+The core refers to these objects in its effects, and the driver calls their ``succeed``, ``fail``, ``progress``,
+``deliver`` and ``end`` methods. Each iterator buffers at most ``events_max`` messages.
 """
 
 from __future__ import annotations
@@ -29,23 +29,22 @@ Handler = Callable[[Pull], Any]
 
 
 class MessageStream(MessageIterator[Event]):
-    """Messages for one consumer: ``async for``, or a callback. Ends by :meth:`end`, or with ``Full`` when it holds
-    more than ``events_max``."""
+    """Delivers messages to a callback or an ``async for`` loop. It ends with ``Full`` if ``events_max`` is exceeded."""
 
     def __init__(self, driver: Driver, callback: Callback | None) -> None:
         MessageIterator.__init__(self, driver)
         self._callback = callback
         self._running: dict[Event, None] = {}
-        """Events whose callback has returned something to be awaited that is not done."""
+        """Events whose callback returned an awaitable that has not completed."""
         self._loops = False
-        """It is taken from by ``async for``, whose body deals with what it has in hand."""
+        """Whether ``async for`` is in use, in which case the most recent event is still being handled."""
         if callback is not None and inspect.iscoroutinefunction(callback):
-            # One after the other, as the messages came; a plain function is called at once.
+            # Run coroutine callbacks one at a time, in order. Synchronous ones are called immediately.
             self._callback = None
             driver.callbacks.spawn(self._consume(callback), f"the callback of {self!r}")
 
     def deliver(self, event: Event) -> None:
-        """One more message."""
+        """Pass an event to the callback, or buffer it for the iterator."""
         if self._ended:
             return
         if self._callback is not None:
@@ -61,7 +60,7 @@ class MessageStream(MessageIterator[Event]):
             self._wake()
 
     def end(self, error: RelayError | None) -> None:
-        """No more messages will come. ``error``: why, when the application did not wish it."""
+        """End the stream. ``error`` is the cause, or None if the application requested it."""
         if not self._ended:
             self._ended = True
             self._error = error
@@ -72,10 +71,10 @@ class MessageStream(MessageIterator[Event]):
                 self._driver.callbacks.report(f"{self!r} has ended", error)
 
     def cancel(self) -> None:
-        """Stop the messages at their source."""
+        """Stop the messages at their source. Subclasses override this."""
 
     def waiting(self, name: str) -> Message | None:
-        """The first event of the channel ``name`` that the application has not handled yet."""
+        """Return the first event of channel ``name`` that the application has not handled yet."""
         in_hand = (self._in_hand,) if self._loops and self._in_hand is not None else ()
         return first_of(name, chain(self._running, in_hand, self._items))
 
@@ -95,25 +94,25 @@ class MessageStream(MessageIterator[Event]):
 
 
 class Confirmable:
-    """Something that the server confirms or refuses first, and that may end later."""
+    """An awaitable for a request that the server confirms or rejects, such as a subscription."""
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
         self._answered = OneShotEvent(driver.runtime)
 
     def succeed(self, message: Message | None) -> None:
-        """The server has confirmed."""
+        """Handle the server's confirmation."""
         self._answered.happen()
 
     def fail(self, error: RelayError) -> None:
-        """The server has refused, or could not be asked."""
+        """Handle a rejection, or a failure to send the request."""
         self._answered.happen(error)
 
     def renew(self, message: Message) -> None:
-        """The server has confirmed it again, in a new session."""
+        """Handle the server's confirmation in a new session."""
 
     async def confirmed(self) -> Self:
-        """Wait for the server's answer. Raises what it refused with."""
+        """Wait for the server's confirmation and return ``self``. Raises ``RelayError`` if it was rejected."""
         await self._answered.wait()
         return self
 
@@ -122,12 +121,17 @@ class Confirmable:
 
 
 class Subscription(MessageStream, Confirmable):
-    """One subscription: await it for the server's confirmation, iterate over it for the events.
+    """A subscription, as returned by ``Client.subscribe``.
 
-    Once it is confirmed: ``members``: who is there, when presence was asked for, kept up to date by ``joined`` and
-    ``left``; ``user``: likewise of ``$user.NAME``. After a new session the same events tell what is different since.
-    ``recovered``: whether what was asked for of the history follows; None when nothing was. ``since``: the position
-    behind which its events begin, where the channel keeps history.
+    Await it for the server's confirmation, and iterate over it for the events. As an async context manager, it
+    unsubscribes on exit. After a new session starts, presence changes that were missed are delivered as ordinary
+    presence events. The attributes are set on confirmation.
+
+    Attributes:
+        name: The channel name or pattern.
+        user: The user's current presence, for a subscription to ``$user.NAME``.
+        recovered: Whether the requested history is being replayed, or None if none was requested.
+        since: The position after which the events start, if the channel keeps history.
     """
 
     def __init__(
@@ -144,7 +148,7 @@ class Subscription(MessageStream, Confirmable):
         MessageStream.__init__(self, driver, callback)
 
     def deliver(self, event: Event) -> None:
-        """One more event; ``members`` is as it says before the application hears of it."""
+        """Update the presence state, then deliver the event."""
         kind = event.message.kind
         if kind != kinds.EVENT and event.name == self.name:
             if kind == kinds.JOINED:
@@ -157,11 +161,11 @@ class Subscription(MessageStream, Confirmable):
 
     @property
     def members(self) -> tuple[handshake.Member, ...]:
-        """Who is there now, as far as a list holds them (``limits.presence_list_max``)."""
+        """The channel's current members, if presence was requested, up to ``limits.presence_list_max`` initially."""
         return tuple(self._members.values())
 
     def renew(self, message: Message) -> None:
-        """There is a new session: what it says of who is there is told as if it had happened now."""
+        """Compare the new session's presence list with the old one, and deliver the differences as events."""
         before, user, whole = self._members, self.user, self._whole
         self._read(message)
         if user is not None and self.user is not None:
@@ -169,10 +173,10 @@ class Subscription(MessageStream, Confirmable):
                 self._tell(kinds.OCCUPIED if self.user.online else kinds.VACATED, None)
             return
         if is_pattern(self.name) or not (whole and self._whole):
-            return  # the lists say who subscribed to the pattern, or not all
+            return  # The lists describe the pattern's subscribers, or are truncated.
         now = self._members
         self._members = dict(before)
-        # Who is there under another id is not away for a moment.
+        # Report joins first, so that a user who reconnected under a new ID never appears absent.
         for key in now.keys() - before.keys():
             self._tell(kinds.JOINED, now[key])
         for key in before.keys() - now.keys():
@@ -184,7 +188,7 @@ class Subscription(MessageStream, Confirmable):
         self.deliver(Event(message))
 
     def succeed(self, message: Message | None) -> None:
-        """The server has confirmed, and says who is there when it was asked."""
+        """Handle the server's confirmation, which may include the presence list and position."""
         if message is not None:
             self._read(message)
         Confirmable.succeed(self, message)
@@ -206,23 +210,23 @@ class Subscription(MessageStream, Confirmable):
                 self._driver.callbacks.report(f"{self!r}: the server's answer", error)
 
     def fail(self, error: RelayError) -> None:
-        """The server has refused."""
+        """End the subscription because the server rejected it."""
         Confirmable.fail(self, error)
         self.end(error)
 
     def end(self, error: RelayError | None) -> None:
-        """It is over."""
+        """End the subscription and call ``on_end``."""
         over = self._ended
         MessageStream.end(self, error)
         if not over and self._on_end is not None:
             self._driver.callbacks.call(self._on_end, error)
 
     def cancel(self) -> None:
-        """Unsubscribe without waiting for it."""
+        """Unsubscribe without waiting for the server's response."""
         self._driver.run(lambda now: self._driver.core.subscriptions.leave(self.name, self, None, now))
 
     async def unsubscribe(self) -> None:
-        """End the subscription; iterators end after the events that they hold."""
+        """Unsubscribe and wait for the server's response. Iterators end after yielding their buffered events."""
         self.end(None)
         await self._driver.wait(lambda waiter, now: self._driver.core.subscriptions.leave(self.name, self, waiter, now))
 
@@ -242,7 +246,7 @@ class _SubscribeReply(handshake.Members, frozen=True):
 
 
 class Replies(MessageStream):
-    """The answers to one pull: ``async for`` gives each; an error ends it."""
+    """An async iterator over the replies to one call. It raises the error if the call fails."""
 
     def __init__(self, driver: Driver, name: str) -> None:
         self.name = name
@@ -250,22 +254,22 @@ class Replies(MessageStream):
         super().__init__(driver, None)
 
     def progress(self, message: Message) -> None:
-        """One of several answers."""
+        """Deliver an intermediate reply."""
         self._progressed = True
         self.deliver(Event(message))
 
     def succeed(self, message: Message) -> None:
-        """The last answer. An empty one after others only says that they were all."""
+        """Deliver the final reply, unless it is an empty one that only marks the end of the stream."""
         if message.body or message.codec != kinds.RAW or not self._progressed:
             self.deliver(Event(message))
         self.end(None)
 
     def fail(self, error: RelayError) -> None:
-        """The pull failed."""
+        """End the stream with the call's error."""
         self.end(error)
 
     def cancel(self) -> None:
-        """Take the pull back: the provider stops."""
+        """Cancel the call, which stops the provider's handler."""
         self._driver.run(lambda now: self._driver.core.requests.abandon(self, now))
 
     async def __aenter__(self) -> Self:
@@ -280,7 +284,7 @@ class Replies(MessageStream):
 
 
 class Pushes(MessageStream):
-    """Pushes whose name belongs to a pattern; local to this client, the server is not told."""
+    """The stream of pushes whose names match a pattern. It is local: the server does not know about it."""
 
     def __init__(self, driver: Driver, pattern: str, callback: Callback | None) -> None:
         self.pattern = pattern
@@ -289,11 +293,11 @@ class Pushes(MessageStream):
         super().__init__(driver, callback)
 
     def cancel(self) -> None:
-        """Take no more."""
+        """Remove the route, so that no more pushes arrive."""
         self._driver.core.calls.ignore(self._route)
 
     def stop(self) -> None:
-        """Take no more; iterators end after what they hold."""
+        """Stop receiving pushes. Iterators end after yielding their buffered messages."""
         self.end(None)
         self.cancel()
 
@@ -302,7 +306,7 @@ class Pushes(MessageStream):
 
 
 class Registration(Confirmable):
-    """One procedure that this client provides. ``handler``: see ``Client.register``."""
+    """A procedure that this client provides, as returned by ``Client.register``."""
 
     def __init__(
         self, driver: Driver, name: str, handler: Handler, on_end: Callable[[RelayError | None], Any] | None
@@ -314,7 +318,7 @@ class Registration(Confirmable):
         self._ended = False
 
     def end(self, error: RelayError | None) -> None:
-        """The server takes it no more, or the client is closed."""
+        """End the registration because the server dropped it or the client closed."""
         if not self._ended:
             self._ended = True
             if self._on_end is not None:
@@ -323,11 +327,11 @@ class Registration(Confirmable):
                 self._driver.callbacks.report(f"{self!r} has ended", error)
 
     def deliver(self, event: Event) -> None:
-        """A push under the procedure's name: the handler hears it, nobody hears the handler."""
+        """Run the handler for a push to the procedure's name, and discard its result."""
         self._driver.callbacks.call(self.handler, Pull(event.message, float("inf")))
 
     async def unregister(self) -> None:
-        """Answer no more pulls; those under way go on."""
+        """Stop providing the procedure. Calls in progress continue."""
         self._ended = True
         await self._driver.wait(lambda waiter, now: self._driver.core.registrations.leave(self.name, self, waiter, now))
 

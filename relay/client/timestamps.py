@@ -1,4 +1,4 @@
-"""Times of day as applications say them, as the protocol has them: Unix time in ms."""
+"""Converts the application's times and durations to the protocol's milliseconds."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from relay.errors import BadBody
 
 
 def ms_of(name: str, at: int | datetime) -> int:
-    """``at`` in ms. Raises ``BadBody`` for a ``datetime`` without a time zone."""
+    """Convert the argument ``name`` to Unix time in ms. Raises ``BadBody`` for a naive ``datetime``."""
     if not isinstance(at, datetime):
         return at
     if at.tzinfo is None:
@@ -19,8 +19,10 @@ def ms_of(name: str, at: int | datetime) -> int:
 
 
 def set_due(fields: dict[str, Any]) -> None:
-    """Say when a message for a queue is due: ``deliver_at`` in ms, also for ``delay_s``, by this machine's clock.
-    Raises ``BadBody``."""
+    """Normalize ``deliver_at`` or ``delay_s`` in ``fields`` to ``deliver_at`` in ms. Raises ``BadBody``.
+
+    A delay is measured on this host's clock.
+    """
     delay_s = fields.pop("delay_s", None)
     at = fields.get("deliver_at")
     if at is not None:
@@ -34,7 +36,7 @@ def set_due(fields: dict[str, Any]) -> None:
 
 
 def duration_ms(name: str, seconds: float) -> int:
-    """So many seconds in ms. Raises ``BadBody``."""
+    """Convert seconds to milliseconds. Raises ``BadBody`` unless the value is finite and not negative."""
     if not 0 <= seconds < float("inf"):
         raise BadBody(f"{name} must be 0 or more seconds, not {seconds}")
     return int(seconds * 1000)

@@ -1,9 +1,9 @@
-"""Traces of an application that uses OpenTelemetry go through its client: ``ClientOptions(tracing=Tracing())``.
+"""OpenTelemetry trace propagation for the client. Enable it with ``ClientOptions(tracing=Tracing())``.
 
-    span of the application ─▶ traceparent of what it sends ─▶ the node's spans ─▶ a span around the handler there
+    sender's span ─▶ traceparent field ─▶ the node's spans ─▶ a span around the receiver's handler
 
-Needs ``opentelemetry-api``; where spans go is what the application has set up. Without this a client leaves
-``traceparent`` to its application, as any other field.
+It requires ``opentelemetry-api``, and uses the exporters that the application has configured. Without it, the client
+treats ``traceparent`` like any other field.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ _PROPAGATOR = TraceContextTextMapPropagator()
 
 
 class Tracing:
-    """``tracer``: whose spans handlers get; None: that of the application's provider."""
+    """Propagates trace context and creates spans for handlers. ``tracer`` defaults to the global provider's."""
 
     def __init__(self, tracer: Tracer | None = None) -> None:
         self._tracer = tracer or get_tracer("relay.client")
 
     def send(self, message: Message) -> None:
-        """``message`` is sent now: a part of the span that is current, unless it names another."""
+        """Add the current span's context to ``message``, unless it already has a ``traceparent``."""
         if message.fields is not None and kinds.TRACEPARENT in message.fields:
             return
         carrier: dict[str, str] = {}
@@ -45,7 +45,7 @@ class Tracing:
 
     @contextmanager
     def span(self, event: Event) -> Iterator[None]:
-        """What is done within is about ``event``: for the body of ``async for``."""
+        """Create a span for handling ``event``. Use this in the body of an ``async for`` loop."""
         with use_span(self._start(event), end_on_exit=True):
             yield
 
@@ -57,7 +57,7 @@ class Tracing:
         return self._tracer.start_span(f"handler {event.kind}", context, SpanKind.CONSUMER, attributes)
 
     def handler(self, function: Handler) -> Handler:
-        """``function`` with a span around each call, of the same kind: plain, a coroutine or a generator."""
+        """Wrap a function, coroutine function or async generator function so that each call has a span."""
         if inspect.iscoroutinefunction(function):
 
             async def coroutine(event: Event) -> Any:
@@ -87,6 +87,6 @@ class Tracing:
 
 
 async def _rest(span: Span, result: Awaitable[Any]) -> Any:
-    """What a handler that has returned still does."""
+    """Await a handler's result, then end its span."""
     with use_span(span, end_on_exit=True):
         return await result

@@ -1,10 +1,11 @@
-"""The client on Twisted.
+"""The relay client for Twisted.
 
     client = await connect(reactor, "tcp://127.0.0.1:8000", user="ann")
     await client.publish("room.1", {"text": "hello"})
 
-Coroutines that use it run under ``Deferred.fromCoroutine`` (or ``twisted.internet.task.react``). The reactor gets a
-steady clock (``relay.util.monotonic_clock``): with Twisted's own no time-out would end after the machine's is set back.
+Run coroutines that use it with ``Deferred.fromCoroutine`` or ``twisted.internet.task.react``. Connecting installs a
+monotonic clock on the reactor (``relay.util.monotonic_clock``), because Twisted's own timeouts stall when the system
+clock is set back.
 """
 
 from __future__ import annotations
@@ -39,17 +40,20 @@ __all__ = ["Client", "ClientOptions", "connect"]
 log = Logger()
 
 CONNECT_TIMEOUT_S = 600
-"""Of the endpoints: longer than any attempt, which the client's own ``connect_timeout_s`` ends."""
+"""The timeout given to Twisted's endpoints. It is long so that the client's own ``connect_timeout_s`` expires first."""
 
 
 async def connect(reactor: Any, *urls: str, **settings: Unpack[Settings]) -> Client:
-    """A client connected to one of ``urls``; keywords, callbacks and errors: :func:`relay.client.api.open_client`."""
+    """Connect to one of ``urls`` using ``reactor``, and return the client once it has a session.
+
+    See :func:`relay.client.api.open_client` for the keyword arguments and errors.
+    """
     options = settings.get("options") or ClientOptions()
     return await open_client(TwistedRuntime(reactor, options), random.random, urls, **settings)
 
 
 class _DeferredWaiter:
-    """``relay.client.runtime.Waiter``."""
+    """A ``Waiter`` backed by a Deferred."""
 
     __slots__ = ("_deferred",)
 
@@ -57,12 +61,10 @@ class _DeferredWaiter:
         self._deferred: Deferred[Any] = Deferred()
 
     def succeed(self, value: Any) -> None:
-        """Fire the Deferred."""
         if not self._deferred.called:
             self._deferred.callback(value)
 
     def fail(self, error: BaseException) -> None:
-        """Fail the Deferred."""
         if not self._deferred.called:
             self._deferred.errback(error)
 
@@ -72,7 +74,7 @@ class _DeferredWaiter:
 
 @implementer(IPushProducer)
 class _LineProtocol(Protocol):
-    """One connection: bytes to the line, and whether the transport takes more."""
+    """Forwards a stream connection's data and flow control events to a ``TransportAdapter``."""
 
     def __init__(self, line: TransportAdapter) -> None:
         self._line = line
@@ -80,53 +82,47 @@ class _LineProtocol(Protocol):
     # --- IProtocol ------------------------------------------------------------------------------------------------
 
     def connectionMade(self) -> None:
-        """The transport is open."""
         assert self.transport is not None
         IConsumer(self.transport).registerProducer(self, True)
         self._line.opened(_Closable(self.transport))
 
     def dataReceived(self, data: bytes) -> None:
-        """Bytes came."""
         self._line.received(data)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """The transport is gone."""
         self._line.lost(reason.getErrorMessage())
 
-    # --- IPushProducer: what fills the transport's buffer is the client -------------------------------------------
+    # --- IPushProducer ----------------------------------------------------------------------------------------------
 
     def pauseProducing(self) -> None:
-        """The buffer is full."""
         self._line.writable(False)
 
     def resumeProducing(self) -> None:
-        """The buffer is low."""
         self._line.writable(True)
 
     def stopProducing(self) -> None:
-        """The transport is going; connectionLost follows."""
+        """Do nothing: ``connectionLost`` follows."""
 
 
 class _Closable:
-    """``relay.client.runtime.Transport`` on a Twisted transport."""
+    """Adapts a Twisted transport to ``relay.client.runtime.Transport``."""
 
     def __init__(self, transport: ITransport) -> None:
         self._transport = transport
         self.write = transport.write
 
     def close(self) -> None:
-        """Close once everything is sent: a registered producer would keep a TLS connection open."""
+        """Close after flushing. The producer is unregistered first, because it would keep a TLS connection open."""
         IConsumer(self._transport).unregisterProducer()
         self._transport.loseConnection()
 
     def abort(self) -> None:
-        """Close now."""
         abort = getattr(self._transport, "abortConnection", self._transport.loseConnection)
         abort()
 
 
 class _DatagramProtocol(DatagramProtocol):
-    """A UDP socket, connected to the server."""
+    """Forwards the events of a connected UDP socket to a ``DatagramConnection``."""
 
     noisy = False
 
@@ -135,24 +131,21 @@ class _DatagramProtocol(DatagramProtocol):
         self.connection = make(self._send, self._shut)
 
     def startProtocol(self) -> None:
-        """The socket is there."""
         transport: Any = self.transport
         transport.getHandle().setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, DATAGRAM_BUFFER_BYTES)
         transport.connect(*self._place)
         self.connection.start()
 
     def datagramReceived(self, datagram: bytes, addr: object) -> None:
-        """One came."""
         self.connection.datagram(datagram)
 
     def connectionRefused(self) -> None:
-        """Nobody listens there."""
         self.connection.refused("Connection was refused by other side")
 
     def _send(self, datagrams: Sequence[bytes]) -> None:
         transport: Any = self.transport
         if transport is None:
-            return  # closed: another address has answered, say
+            return  # Already closed, for example because another address responded first.
         for datagram in datagrams:
             transport.write(datagram)
 
@@ -164,21 +157,19 @@ class _DatagramProtocol(DatagramProtocol):
 
 @implementer(IResolutionReceiver)
 class _Places:
-    """``found`` fires with the addresses of a name, or fails with ``DNSLookupError``."""
+    """Collects the results of a DNS lookup. ``found`` fires with the addresses, or fails with ``DNSLookupError``."""
 
     def __init__(self) -> None:
         self.found: Deferred[list[str]] = Deferred()
         self._hosts: list[str] = []
 
     def resolutionBegan(self, resolutionInProgress: object) -> None:  # noqa: N802, N803 - Twisted's names
-        """It runs."""
+        """Do nothing."""
 
     def addressResolved(self, address: Any) -> None:  # noqa: N802 - Twisted's name; Any: IPv4Address or IPv6Address
-        """One was found."""
         self._hosts.append(address.host)
 
     def resolutionComplete(self) -> None:  # noqa: N802 - Twisted's name
-        """No more will be."""
         if self._hosts:
             self.found.callback(self._hosts)
         else:
@@ -186,7 +177,7 @@ class _Places:
 
 
 class TwistedRuntime:
-    """``relay.client.runtime.Runtime`` on one reactor."""
+    """Implements ``relay.client.runtime.Runtime`` on a Twisted reactor."""
 
     def __init__(self, reactor: Any, options: ClientOptions) -> None:
         make_steady(reactor)
@@ -195,19 +186,16 @@ class TwistedRuntime:
         self._tls = options.tls
 
     def now(self) -> float:
-        """The reactor's clock."""
         return float(self._reactor.seconds())
 
     def call_at(self, at: float, call: Callable[[], None]) -> Task:
-        """A delayed call of the reactor."""
         return _Timer(self._reactor.callLater(max(0.0, at - self.now()), call))
 
     def waiter(self) -> Waiter:
-        """A Deferred."""
         return _DeferredWaiter()
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> Task:
-        """A coroutine under a Deferred; its first step runs at once."""
+        """Run ``coroutine`` in the background. It starts synchronously."""
         deferred = Deferred.fromCoroutine(coroutine)
         deferred.addErrback(self._unhandled)
         return deferred
@@ -217,13 +205,11 @@ class TwistedRuntime:
             log.failure("a background task", failure)
 
     def watch(self, descriptor: int, readable: Callable[[], None]) -> Task:
-        """A reader of the reactor."""
         reader = _Reader(self._reactor, descriptor, readable)
         self._reactor.addReader(reader)
         return reader
 
     async def resolve(self, host: str) -> list[str]:
-        """By the reactor's resolver."""
         receiver = _Places()
         self._reactor.nameResolver.resolveHostName(receiver, host, transportSemantics="UDP")
         try:
@@ -232,25 +218,22 @@ class TwistedRuntime:
             raise Unavailable(f"{host}: {error}") from None
 
     def random_bytes(self, size: int) -> bytes:
-        """From the operating system."""
         return os.urandom(size)
 
     def report(self, what: str, error: BaseException) -> None:
-        """To the log."""
         log.failure("{what}", Failure(error), what=what)
 
     def open(self, address: Address, line: TransportAdapter) -> Task:
-        """Connect by an endpoint."""
         if address.scheme in SCHEMES:
             opening = DatagramOpening()
             opening.task = self.spawn(self._open_datagrams(address, line, opening))
             return opening
         try:
             endpoint = self._endpoint(address)
-        except OSError as error:  # a certificate that cannot be read
+        except OSError as error:  # A certificate file cannot be read.
             return self.spawn(self._refuse(line, str(error)))
         factory = Factory.forProtocol(lambda: _LineProtocol(line))
-        factory.noisy = False  # Twisted would log two lines for each attempt, all through an outage
+        factory.noisy = False  # Otherwise Twisted logs two lines per attempt throughout an outage.
         deferred: Deferred[Any] = endpoint.connect(factory)
         deferred.addErrback(lambda failure: line.lost(failure.getErrorMessage()))
         return deferred
@@ -294,22 +277,18 @@ class _Reader:
         self._readable = readable
 
     def cancel(self) -> None:
-        """Read no more."""
         self._reactor.removeReader(self)
 
     def fileno(self) -> int:
-        """The descriptor."""
         return self._descriptor
 
     def doRead(self) -> None:  # noqa: N802 - Twisted's name
-        """There is something."""
         self._readable()
 
     def connectionLost(self, reason: Failure) -> None:
-        """The reactor stops; the descriptor is its owner's."""
+        """Do nothing: the descriptor's owner closes it."""
 
     def logPrefix(self) -> str:
-        """In the log."""
         return "udp"
 
 
@@ -318,13 +297,12 @@ class _Timer:
         self._call = call
 
     def cancel(self) -> None:
-        """Take the delayed call back."""
         if self._call.active():
             self._call.cancel()
 
 
 def tls_options(files: TlsFiles, host: str) -> Any:
-    """Verifying TLS options for ``host``. Raises ``OSError`` when a file cannot be read."""
+    """Create TLS options that verify ``host``. Raises ``OSError`` if a file cannot be read."""
     trust = None
     if files.ca:
         end = b"-----END CERTIFICATE-----"

@@ -1,8 +1,10 @@
-"""Which events the application has not handled yet, so that ``Client.position`` does not count them.
+"""Finds events that the application has not handled yet, so that ``Client.position`` does not count them.
 
-An event is handled when its callback has returned, or what that returned to be awaited is done; in ``async for`` when
-the loop asks for the next one; taken by ``anext`` at once. Nothing is recorded for it: the rare call for a position
-looks at what waits, and what an application has thrown away waits no more.
+An event is handled when its callback returns, or when the awaitable that the callback returned completes. In an ``async
+for`` loop it is handled when the loop requests the next event, and with ``anext`` immediately.
+
+Nothing is recorded per event. Position queries are rare, so they inspect the buffers instead. An event in a buffer that
+the application has discarded no longer counts as unhandled.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ if TYPE_CHECKING:
 
 
 def first_of(name: str, events: Iterable[Event]) -> Message | None:
-    """The first of ``events`` that has a place in the history of the channel ``name``."""
+    """Return the first of ``events`` that has an offset in the history of channel ``name``."""
     return next((each.message for each in events if _counts(name, each.message)), None)
 
 
@@ -33,8 +35,12 @@ def _counts(name: str, message: Message) -> bool:
 
 
 class UnhandledEvents:
-    """Of one client. ``current``: the message whose listeners are being called; ``ended``: subscriptions that ended
-    while events waited in them."""
+    """Computes one client's handled position in a channel.
+
+    Attributes:
+        current: The message whose listeners are being called.
+        ended: Subscriptions that ended with events still buffered.
+    """
 
     def __init__(self) -> None:
         self.current: Message | None = None
@@ -42,15 +48,17 @@ class UnhandledEvents:
         self._woken: list[Waiter] = []
 
     def wake(self, waiter: Waiter) -> None:
-        """Go on with who waits for a message, when all listeners have the current one: a Deferred resumes him at once,
-        and he may ask for the position."""
+        """Resume an iterator, but only after every listener has received the current message.
+
+        A Deferred resumes its coroutine synchronously, and that coroutine might query the position.
+        """
         if self.current is None:
             waiter.succeed(None)
         else:
             self._woken.append(waiter)
 
     def told(self) -> None:
-        """All listeners have the current message."""
+        """Resume the waiting iterators, now that every listener has received the current message."""
         self.current = None
         if self._woken:
             woken, self._woken = self._woken, []
@@ -60,8 +68,10 @@ class UnhandledEvents:
     def behind(
         self, found: Position | None, name: str, listeners: Iterable[Any], queue: Iterable[Effect]
     ) -> Position | None:
-        """``found``, what has arrived of the channel, without what is not handled: that of ``listeners``, and of the
-        ``queue`` of effects that are not performed yet."""
+        """Move the received position ``found`` back to just before the first unhandled event.
+
+        Unhandled events are those buffered by ``listeners`` and those still in the effect ``queue``.
+        """
         waiting = [each.waiting(name) for each in (*listeners, *self.ended)]
         messages = [each for each in waiting if each is not None]
         if not messages:
@@ -72,7 +82,7 @@ class UnhandledEvents:
                 messages = list(islice(told, 1))
         if not messages:
             return found
-        # What belongs to another log than the newest event is older.
+        # An event from a different epoch than the newest one is older than it.
         newest = "" if found is None else found.epoch
         first = min(messages, key=lambda each: (each.get(kinds.EPOCH, "") == newest, each.get(kinds.OFFSET)))
         return Position(first.get(kinds.OFFSET) - 1, first.get(kinds.EPOCH, ""))

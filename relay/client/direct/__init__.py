@@ -1,15 +1,13 @@
-"""Conversations between two clients that leave the node's way when the network has a direct one (``docs/nat.md``).
+"""Peer-to-peer conversations between two clients, relayed by the node until a direct path opens (``docs/nat.md``).
 
-    conversations ─▶ conversation ─▶ counted ─▶ paths ─┬─▶ by_node ─▶ the session
-                                                       ├─▶ punched ─▶ sockets, link       to a client in Python
-                                                       └─▶ webrtc                         to a browser
+    manager ─▶ conversation ─▶ path_selection ─┬─▶ relayed_path   through the node
+                                               ├─▶ hole_punch     to a Python client
+                                               └─▶ webrtc         to a browser
 
-==============  ========================================================================================================
-conversations   those of one client: calls, rings, and what the node says of them
-conversation    ``Direct``, what an application holds: push, pull, room
-counted         frames numbered above the paths, in two forms; without I/O
-paths           which way is used, and when the next attempt begins
-by_node         lines in batches through the node
-punched         one attempt with ``relay.nat.ice``; ``link``: the sealed, reliable stream over what it found
-==============  ========================================================================================================
+- ``manager``: invitations, and routing of the node's notifications to conversations.
+- ``conversation``: ``Direct``, the object that applications use.
+- ``sequencing``: exactly-once, in-order delivery across path changes.
+- ``path_selection``: chooses the path and schedules attempts; ``interfaces`` defines a path.
+- ``kcp_link``, ``sockets``, ``signaling``, ``timers``: support for hole punching.
+- ``nat_report``: NAT diagnostics for users.
 """

@@ -1,4 +1,4 @@
-"""One conversation with one other client, as an application holds it."""
+"""The application's API for a peer-to-peer conversation with another client."""
 
 from __future__ import annotations
 
@@ -34,10 +34,18 @@ from relay.wire.signaling import CallInvite
 
 
 class Direct:
-    """Messages arrive once and in order, whichever path they take. Give it its callbacks before the first ``await``.
+    """A conversation with another client. Messages arrive exactly once and in order, whichever path they take.
 
-    ``user``, ``session``, ``device``: of the other side. ``info``: what the caller gave, at the callee.
-    All that sends raises ``ConnectionClosed`` when the conversation is over, and ``FrameTooLarge``.
+    Set its callbacks before your next ``await``, or early messages may be missed. Every method that sends raises
+    ``ConnectionClosed`` if the conversation has ended, and ``FrameTooLarge`` if the message exceeds
+    ``message_bytes_max``.
+
+    Attributes:
+        user: The other client's user.
+        session: The other client's session ID.
+        device: The other client's device name.
+        info: On the invited side, the value that the caller passed to ``Client.direct``.
+        calling: Whether this client started the conversation.
     """
 
     def __init__(
@@ -60,86 +68,98 @@ class Direct:
 
     @property
     def path(self) -> str:
-        """By which way this side sends: ``node`` or ``direct``."""
+        """The path that this side sends on: ``node`` or ``direct``."""
         return "direct" if self.paths.direct else "node"
 
     @property
     def attempts(self) -> tuple[AttemptResult, ...]:
-        """How the last attempts at a direct path ended, the oldest first."""
+        """The results of recent attempts to open a direct path, oldest first."""
         return tuple(self.paths.attempts)
 
     @property
     def message_bytes_max(self) -> int:
-        """Of one message with its name; bytes for a browser take a third more."""
+        """The maximum size of a message, including its name. Binary data sent to a browser grows by a third."""
         return self.paths.node.frame_bytes_max
 
     def tell(self, name: str, value: Any = b"", *, codec: str | int | None = None) -> bool:
-        """Send a push without waiting. False: await ``room`` before the next; who does not gets ``Full`` in the end."""
+        """Send a one-way message without waiting.
+
+        Returns:
+            False if the send window is full. Await :meth:`room` before sending more, or sending eventually
+            raises ``Full``.
+        """
         check_name(name)
         self._talk.send(compose(kinds.PUSH, name, value, {}, codec))
         return self.paths.counted.roomy
 
     async def room(self) -> None:
-        """Wait until nothing waits for the other side to take it."""
+        """Wait until the send window has space."""
         await self._talk.room()
 
     async def push(
         self, name: str, value: Any = b"", *, codec: str | int | None = None, ack: bool = True
     ) -> None:
-        """Send a push, and wait until the other side has taken it; without ``ack`` only until there is room."""
+        """Send a one-way message and wait until it is received or, if ``ack`` is False, until the window has space."""
         self.tell(name, value, codec=codec)
         await (self._talk.confirmed() if ack else self._talk.room())
 
     async def pull(
         self, name: str, value: Any = b"", *, codec: str | int | None = None, timeout_s: float | None = None
     ) -> Event:
-        """Ask the other side, which answers by ``register``. Raises its error, or ``DeadlineExceeded``."""
+        """Call a procedure that the other client has registered with :meth:`register`, and return the reply.
+
+        Raises:
+            NoProvider: If the other client has no handler for ``name``.
+            DeadlineExceeded: If there is no reply within ``timeout_s``.
+            RelayError: If the handler raised it.
+        """
         check_name(name)
         return Event(await self._talk.ask(compose(kinds.PULL, name, value, {}, codec), timeout_s))
 
     def on_push(self, name: str, callback: Callback) -> None:
-        """``callback(event)`` for pushes of that name; ``**`` takes those that no other does."""
+        """Call ``callback(event)`` for each push named ``name``. The name ``**`` matches all otherwise unhandled ones.
+        """
         self._talk.pushes[name] = callback
 
     def register(self, name: str, handler: Handler) -> None:
-        """Answer pulls of that name: ``handler(pull)`` returns a value or an ``Answer``, also as a coroutine."""
+        """Handle calls to ``name``. ``handler(call)`` returns a value or an ``Answer``, and may be async."""
         self._talk.handlers[name] = handler
 
     def on_path(self, callback: Callable[[str], Any]) -> None:
-        """``callback(path)`` whenever the path changes."""
+        """Call ``callback(path)`` whenever :attr:`path` changes."""
         self._talk.watchers.append(callback)
 
     def pause(self) -> None:
-        """Take no messages, answers neither, until ``resume``: the other side runs out of room."""
+        """Stop receiving messages, including replies, until :meth:`resume`. This applies backpressure to the sender."""
         self._talk.hold("application")
 
     def resume(self) -> None:
-        """Take messages again."""
+        """Resume receiving messages after :meth:`pause`."""
         self._talk.release("application")
 
     def begin(self) -> None:
-        """The application has it: messages are handed on from the next turn of the event loop."""
+        """Start delivering messages in the next event loop iteration, after the application has set its callbacks."""
         runtime = self._driver.runtime
         runtime.call_at(runtime.now(), partial(self._talk.release, "new"))
 
     async def close(self) -> None:
-        """End it for both sides, when the other has all that was sent or ``close_timeout_s`` have passed."""
+        """End the conversation once the other client has received everything, or after ``close_timeout_s``."""
         runtime = self._driver.runtime
         late = runtime.call_at(runtime.now() + self._driver.core.options.close_timeout_s, self.abort)
         try:
             await self._talk.confirmed()
         except ConnectionClosed:
-            return  # it is over, as was wished
+            return  # Already closed, which is what the caller wanted.
         finally:
             late.cancel()
             self.abort()
 
     def abort(self) -> None:
-        """End it now."""
+        """End the conversation immediately."""
         self.paths.end(None)
 
     async def wait_closed(self) -> RelayError | None:
-        """Wait until it is over; the error, unless a side has closed it or left."""
+        """Wait until the conversation ends. Return the error, or None if either side closed it or left."""
         await self._talk.gone.wait()
         return self._talk.error
 
@@ -151,7 +171,7 @@ class Direct:
 
 
 class ConversationListener:
-    """``relay.client.direct.path_selection.PathListener``: frames as messages, and all who wait for something."""
+    """The ``PathListener`` of a conversation. It dispatches incoming messages and tracks pending calls and sends."""
 
     def __init__(
         self, driver: Driver, ring: CallInvite, form: FrameEncoding, paths: Callable[[], PathSelector]
@@ -173,7 +193,7 @@ class ConversationListener:
         self._cramped: list[Waiter] = []
 
     def send(self, message: Message) -> None:
-        """Send it. Raises ``RelayError``."""
+        """Encode and send a message. Raises ``ConnectionClosed``, ``FrameTooLarge`` or ``Full``."""
         paths, limit = self._paths(), self._driver.core.options.direct.queue_bytes_max
         if paths.over:
             raise self._closed("not_done")
@@ -185,7 +205,7 @@ class ConversationListener:
         paths.counted.send(frame)
 
     async def confirmed(self) -> None:
-        """Wait until the other side has all that was sent so far."""
+        """Wait until the other client has acknowledged everything sent so far."""
         counted = self._paths().counted
         if counted.confirmed < counted.sent:
             waiter = self._waiter()
@@ -193,13 +213,13 @@ class ConversationListener:
             await waiter
 
     async def room(self) -> None:
-        """Wait until nothing waits for the window."""
+        """Wait until the send window has space."""
         if not self._paths().counted.roomy:
             self._cramped.append(waiter := self._waiter())
             await waiter
 
     async def ask(self, message: Message, timeout_s: float | None) -> Message:
-        """Send a pull; its answer."""
+        """Send a call and return its reply."""
         runtime, options = self._driver.runtime, self._driver.core.options
         if len(self._asked) >= options.pending_max:
             raise Full(f"{options.pending_max} pulls wait for their answers, the limit (pending_max)")
@@ -216,21 +236,21 @@ class ConversationListener:
         return reply
 
     def hold(self, reason: str) -> None:
-        """Hand on no frames."""
+        """Pause delivery until ``reason`` is released."""
         self._held.add(reason)
         self._paths().counted.paused = True
 
     def release(self, reason: str) -> None:
-        """That reason is gone."""
+        """Remove one reason for pausing, and resume delivery if it was the last."""
         self._held.discard(reason)
         paths = self._paths()
         paths.counted.paused = bool(self._held) or paths.over
         paths.heard([])
 
-    # --- ``Listener`` ---------------------------------------------------------------------------------------------
+    # --- PathListener -----------------------------------------------------------------------------------------------
 
     def frame(self, frame: bytes) -> None:
-        """The next one of the other side."""
+        """Dispatch an incoming push, call or reply."""
         message = self._form.decode(frame)
         message.fields = {**message.fields, **self._from} if message.fields else self._from
         if message.kind == kinds.PUSH:
@@ -248,7 +268,7 @@ class ConversationListener:
                 waiter.succeed(message)
 
     def progressed(self) -> None:
-        """Frames may have been confirmed, and there may be room."""
+        """Resume the senders that were waiting for acknowledgements or window space."""
         counted = self._paths().counted
         while self._unconfirmed and self._unconfirmed[0][0] <= counted.confirmed:
             self._unconfirmed.popleft()[1].succeed(None)
@@ -258,12 +278,12 @@ class ConversationListener:
                 waiter.succeed(None)
 
     def moved(self) -> None:
-        """The path has changed."""
+        """Notify the ``on_path`` callbacks."""
         for watcher in self.watchers:
             self._driver.callbacks.call(watcher, "direct" if self._paths().direct else "node")
 
     def ended(self, error: RelayError | None) -> None:
-        """It is over."""
+        """Fail all pending operations and cancel running handlers."""
         self.error = error
         self.hold("over")
         self.progressed()
@@ -277,7 +297,7 @@ class ConversationListener:
                 task.cancel()
         self.gone.happen()
 
-    # --- inside ---------------------------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------------------------
 
     def _waiter(self) -> Waiter:
         if self._paths().over:
@@ -292,14 +312,14 @@ class ConversationListener:
         try:
             try:
                 self.send(await self._reply(pull))
-            except Exception as error:  # noqa: BLE001 - the handler may raise anything; the caller hears of it
+            except Exception as error:  # noqa: BLE001 - reported to the caller
                 if self._paths().over:
                     return
                 if not isinstance(error, RelayError):
                     self._driver.callbacks.report(f"the provider of {pull.name}", error)
                 told = error if isinstance(error, RelayError) else InternalError("the provider failed")
                 self.send(error_message(pull.seq, told))
-        except Full as error:  # the other side asks and takes no answers
+        except Full as error:  # The other client keeps calling but does not read the replies.
             self._answering.pop(key)
             self._paths().end(error)
         finally:

@@ -1,13 +1,13 @@
-"""One attempt at a direct way between two clients in Python, with sockets and keys of its own.
+"""UDP hole punching between two Python clients. Each attempt has its own sockets and keys.
 
 ::
 
-    caller     survey ─ offer ─▶                    $direct.plan ─ method ─▶ punch ─ found ─ "?" ─▶
-    callee                       survey ─ offer ─▶                           punch                  "!" ─ the way stands
+    caller     detect NAT ─ offer ─▶                        $direct.plan ─ method ─▶ punch ─ found ─ "?" ─▶
+    callee                           detect NAT ─ offer ─▶                           punch             "!" ─ path open
 
-Offers carry ephemeral keys (X25519), from which those of probes and records follow. They are as true as the node that
-hands them on: it says who the other side is. The caller chooses the path; the callee takes the one on which the first
-record comes. The socket that found the path carries it.
+Offers carry ephemeral X25519 keys, from which the probe and record keys are derived. They are only as trustworthy as
+the node that forwards them, because the node vouches for each side's identity. The caller chooses the path, and the
+callee uses the one on which the first record arrives. Data then flows on the socket that found the path.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ from relay.nat.ice.stun import Place
 from relay.wire.secure import KEY_BYTES, agree, ephemeral_public, expand
 
 ATTEMPT_TICKS_MAX: Final = 1000
-"""25 s: NATs forget a port after 30."""
+"""Limits an attempt to 25 s, because NATs drop an idle mapping after 30 s."""
 ASK_TICKS: Final = 4
 RESEND_S_MIN: Final = 0.005
 
 
 class Offer(msgspec.Struct, frozen=True):
-    """What one side tells the other of itself."""
+    """One side's public key, NAT profile and local addresses."""
 
     key: Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
     profile: NatProfile
@@ -45,7 +45,7 @@ class Offer(msgspec.Struct, frozen=True):
 
 
 class Signal(msgspec.Struct, frozen=True):
-    """One of these at a time."""
+    """A signaling message. Exactly one field is set."""
 
     offer: Offer | None = None
     method: Method | None = None
@@ -53,44 +53,43 @@ class Signal(msgspec.Struct, frozen=True):
 
 
 class PunchSignaling(Protocol):
-    """What an attempt needs of the node and the call. ``seen``: see ``PunchPlan``."""
+    """The services that an attempt needs from the node. ``seen`` is described at ``PunchPlan``."""
 
     calling: bool
     seen: str
     held_bytes_max: int
 
     async def places(self) -> tuple[list[str], list[Place]]:
-        """The node's addresses, and STUN servers."""
+        """Return the node's IP addresses and the addresses of the STUN servers."""
 
     async def method(self, caller: Kind, callee: Kind) -> Method:
-        """What to try now. Raises ``RelayError``."""
+        """Choose the punching method to try next. Raises ``RelayError``."""
 
     def result(self, caller: Kind, callee: Kind, method: Method, opened: bool) -> None:
-        """For the node's experience."""
+        """Report the outcome to the node, which uses it to rank the methods."""
 
 
 class PunchSockets:
-    """``relay.nat.ice.hole_punch.PunchIO``."""
+    """Implements ``relay.nat.ice.hole_punch.PunchIO`` with real sockets."""
 
     def __init__(self, sockets: Sockets, owner: PathOwner) -> None:
         self._sockets = sockets
         self._owner = owner
 
     def send(self, socket: int, datagram: bytes, place: Place, life: int) -> None:
-        """Send."""
         self._sockets.send(socket, datagram, place, life)
 
     def more(self, count: int) -> range:
-        """Open sockets."""
+        """Open ``count`` more sockets and return their numbers."""
         return self._sockets.add(count)
 
     def say(self, word: Word) -> None:
-        """Tell the other side."""
+        """Signal the other client through the node."""
         self._owner.signal({"word": word})
 
 
 class HolePunchPath:
-    """``relay.client.direct.interfaces.DirectPath``."""
+    """A ``DirectPath`` that punches a hole through NATs and then runs an encrypted KCP link over it."""
 
     def __init__(self, runtime: Runtime, guide: PunchSignaling, owner: PathOwner) -> None:
         self._runtime = runtime
@@ -115,12 +114,12 @@ class HolePunchPath:
         self._closed = False
 
     def start(self) -> None:
-        """Begin."""
+        """Start NAT detection."""
         self._timers.after("tick", TICK_S, self._tick)
         self._timers.keep("survey", self._runtime.spawn(self._begin()))
 
     def signalled(self, signal: dict[str, Any]) -> None:
-        """The other side says so. Raises ``RemoteProtocolError``."""
+        """Handle a signal from the other client. Raises ``RemoteProtocolError``."""
         try:
             said = msgspec.convert(signal, Signal)
         except msgspec.ValidationError as error:
@@ -135,13 +134,13 @@ class HolePunchPath:
             self._puncher.told(said.word)
 
     def write(self, line: Line) -> bool:
-        """Send it with the next ``flush``."""
+        """Buffer a record until the next ``flush``."""
         assert self._link is not None
         self._link.write(line)
         return True
 
     def flush(self) -> None:
-        """Send what is due."""
+        """Send buffered data and any retransmissions that are due."""
         if self._closed or self._link is None or self._path is None:
             return
         now = int(self._runtime.now() * 1000)
@@ -155,7 +154,7 @@ class HolePunchPath:
             self._timers.after("resend", max(RESEND_S_MIN, (at - now) / 1000), self._resend)
 
     def close(self) -> None:
-        """End it."""
+        """Notify the other client and close the sockets."""
         if not self._closed:
             self._closed = True
             if self._link is not None and self._path is not None:
@@ -169,7 +168,7 @@ class HolePunchPath:
         try:
             hosts, servers = await self._guide.places()
             self._sockets.add(1)
-        except (RelayError, OSError):  # no name service or no socket now: the next attempt may have them
+        except (RelayError, OSError):  # DNS or sockets are unavailable; the next attempt may succeed.
             self._timers.after("tick", 0, self._fail)
             return
         self._local = self._sockets.local(hosts)
@@ -182,7 +181,7 @@ class HolePunchPath:
             method = await self._guide.method(own.kind, other.kind)
             self._owner.signal({"method": method})
             self._punch(method)
-        except RelayError:  # the node is away, or the other side's key is none
+        except RelayError:  # The node is unreachable, or the other client's key is invalid.
             self._timers.after("tick", 0, self._fail)
 
     def _punch(self, method: Method) -> None:
@@ -219,7 +218,7 @@ class HolePunchPath:
         self._advance()
 
     def _advance(self) -> None:
-        """Take the next step if it is due."""
+        """Move to the next phase of the attempt if the current one has finished."""
         puncher = self._puncher
         if self._ticks > ATTEMPT_TICKS_MAX or (puncher is not None and puncher.missed and self._path is None):
             self._fail()
@@ -293,7 +292,7 @@ class HolePunchPath:
                 self._tell(False)
 
     def _kinds(self) -> tuple[Kind, Kind]:
-        """Of caller and callee."""
+        """Return the NAT kinds of the caller and the callee."""
         own, other = (NatProfile().kind if each is None else each.profile.kind for each in (self._own, self._other))
         return (own, other) if self._guide.calling else (other, own)
 

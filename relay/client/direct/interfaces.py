@@ -1,4 +1,4 @@
-"""The border between a conversation and one attempt at a direct way."""
+"""The interfaces between a conversation and an attempt to open a direct path."""
 
 from __future__ import annotations
 
@@ -9,14 +9,21 @@ import msgspec
 from relay.client.direct.sequencing import Line
 
 BEAT_S: Final = 0.5
-"""Between two questions whether a way stands; they also keep the NATs open."""
+"""The interval between keepalive probes, which also keep NAT mappings open."""
 SILENT_BEATS: Final = 8
-"""So many without an answer: it does not."""
+"""A path is considered broken after this many unanswered probes."""
 
 
 class AttemptResult(msgspec.Struct, frozen=True):
-    """How an attempt ended. ``method``: what opened the way, or what was planned when it was not ``opened``: dial,
-    predict, birthday, or webrtc. ``own`` and ``other``: the kinds of NAT, where they are known."""
+    """The outcome of an attempt to open a direct path.
+
+    Attributes:
+        opened: Whether the attempt succeeded.
+        method: The method that succeeded or was tried: ``dial``, ``predict``, ``birthday`` or ``webrtc``.
+        seconds: How long the attempt took.
+        own: This client's NAT kind, if known.
+        other: The other client's NAT kind, if known.
+    """
 
     opened: bool
     method: str
@@ -26,38 +33,38 @@ class AttemptResult(msgspec.Struct, frozen=True):
 
 
 class DirectPath(Protocol):
-    """One attempt, and the way that it has opened. After ``close`` its owner hears nothing more."""
+    """An attempt to open a direct path, and then the path itself. It does not call its owner after ``close``."""
 
     def start(self) -> None:
-        """Begin."""
+        """Start the attempt."""
 
     def signalled(self, signal: dict[str, Any]) -> None:
-        """The other side says so. Raises ``RemoteProtocolError``."""
+        """Handle a signal from the other client. Raises ``RemoteProtocolError``."""
 
     def write(self, line: Line) -> bool:
-        """Send it with the next ``flush``; False when it has to go through the node."""
+        """Buffer a record until the next ``flush``. Return False if it must go through the node instead."""
 
     def flush(self) -> None:
-        """Send what waits."""
+        """Send the buffered records."""
 
     def close(self) -> None:
-        """End it, and let the other side know if that is possible."""
+        """Close the path, notifying the other client if possible."""
 
 
 class PathOwner(Protocol):
-    """Whom a way tells."""
+    """Receives the events of a ``DirectPath``."""
 
     def signal(self, signal: dict[str, Any]) -> None:
-        """Tell the other side's way, through the node."""
+        """Send a signal to the other client's ``DirectPath`` through the node."""
 
     def tried(self, attempt: AttemptResult) -> None:
-        """The way stands, or will not."""
+        """Called when the attempt has succeeded or failed."""
 
     def broken(self) -> None:
-        """It stood, and does no more."""
+        """Called when an open path stops working."""
 
     def heard(self, lines: list[Line]) -> None:
-        """They came by it."""
+        """Called with the records that arrived on the path."""
 
     def soon(self) -> None:
-        """Call ``flush`` when what runs now has returned."""
+        """Schedule a call to ``flush`` for the next event loop iteration."""

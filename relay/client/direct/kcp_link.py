@@ -1,13 +1,13 @@
-"""Lines over a path that was punched: KCP for order and repair, each datagram a record of the secure channel.
+"""A reliable, encrypted link over a punched UDP path.
 
-::
+KCP provides ordering and retransmission, and each datagram is a record of the secure channel::
 
-    datagram = 0xD3 · record (``relay.wire.secure_records``)         in the record:  "?"  does the path stand?
-                                                                                     "!"  it does
-                                                                                     "."  this side has closed
-                                                                                     else segments of KCP
+    datagram = 0xD3 · record (``relay.wire.secure_records``)         payload:  "?"  keepalive probe
+                                                                               "!"  probe response
+                                                                               "."  the sender has closed
+                                                                               anything else: KCP segments
 
-Without I/O; ``now`` is in milliseconds.
+This module does no I/O. ``now`` is in milliseconds.
 """
 
 from __future__ import annotations
@@ -23,18 +23,23 @@ from relay.wire.secure import AES_256_GCM
 from relay.wire.secure_records import OVERHEAD_BYTES, DatagramOpener, DatagramSealer
 
 MARK: Final = b"\xd3"
-"""No STUN message begins so."""
+"""The first byte of each datagram. No STUN message starts with it."""
 DATAGRAM_BYTES: Final = 1232
-"""Fits every path of IPv6, and tunnels over IPv4."""
+"""Fits the minimum IPv6 MTU, and IPv4 paths through tunnels."""
 ASK: Final = b"?"
 YES: Final = b"!"
 END: Final = b"."
 
 
 class SecureKcpLink:
-    """``held_bytes_max``: of a line that is not whole yet, and of what the other side has not acknowledged.
+    """Sends and receives a conversation's records over encrypted KCP.
 
-    ``answered``: the other side has shown that it hears this one; who looks sets it back. ``ended``: it has closed.
+    Args:
+        held_bytes_max: The limit for a partially received record, and for unacknowledged outgoing data.
+
+    Attributes:
+        answered: Set when the other side responds. The keepalive check resets it.
+        ended: Whether the other side has closed the link.
     """
 
     def __init__(self, sending: bytes, receiving: bytes, send: Callable[[bytes], object], held_bytes_max: int) -> None:
@@ -51,15 +56,15 @@ class SecureKcpLink:
         self._lacking = 0
 
     def write(self, line: Line) -> None:
-        """Send it with the next ``flush``."""
+        """Buffer a record until the next ``flush``."""
         self._lines.append(line)
 
     def say(self, payload: bytes) -> None:
-        """Send one datagram."""
+        """Encrypt ``payload`` and send it as one datagram."""
         self._send(MARK + self._sealer.seal(payload))
 
     def flush(self, now: int) -> int | None:
-        """Send what is due; when to do so again. Raises ``RemoteProtocolError`` when the other side takes nothing."""
+        """Send pending data and return when to flush next. Raises ``RemoteProtocolError`` if the peer is stalled."""
         kcp = self._kcp
         if self._lines:
             kcp.send(self._form.join(self._lines))
@@ -71,11 +76,11 @@ class SecureKcpLink:
         return kcp.next_timer()
 
     def open(self, datagram: bytes) -> bytes | None:
-        """What is in it; None when it is not of the other side, or was here before."""
+        """Decrypt a datagram. Return None if it is forged or replayed."""
         return self._opener.open(datagram[1:])
 
     def take(self, payload: bytes, now: int) -> list[Line]:
-        """The lines that what was opened completes. Raises ``RemoteProtocolError``."""
+        """Process a decrypted payload and return the records that it completes. Raises ``RemoteProtocolError``."""
         if len(payload) == 1:
             if payload == ASK:
                 self.say(YES)

@@ -1,4 +1,4 @@
-"""The conversations of one client: it makes them, and takes what the node says of them."""
+"""Creates a client's peer-to-peer conversations and routes the node's notifications to them."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ if TYPE_CHECKING:
     from relay.client.api import Pulling
 
 EARLY_MAX: Final = 8192
-"""Pushes that are kept for calls whose answer the caller has not seen yet."""
+"""The maximum number of notifications buffered for invitations whose response has not been processed yet."""
 
 
 class ConversationManager:
-    """As a listener of the client's core it gets the node's pushes, and hears of the client's end."""
+    """Owns one client's conversations. The core delivers ``$direct.*`` pushes to it, and calls ``end`` on close."""
 
     def __init__(self, driver: Driver, pull: Pulling) -> None:
         self._driver = driver
@@ -44,7 +44,7 @@ class ConversationManager:
             driver.core.calls.listen(LocalRoute(f"$direct.{name}", self))
 
     async def call(self, target: dict[str, Any], timeout_s: float) -> Direct:
-        """Ring, and wait until a client accepts."""
+        """Invite another client and wait until it accepts."""
         self._ringing += 1
         try:
             reply = await self._pull("$direct.call", {**target, "ways": [PUNCH]}, timeout_s=timeout_s)
@@ -54,14 +54,14 @@ class ConversationManager:
             if not self._ringing:
                 self._early.clear()
         direct = self._begin(handshake.read(reply.message, CallInvite), True)
-        self._early.clear()  # what is for calls that still ring comes back
+        self._early.clear()  # deliver() buffers the events of other pending invitations again.
         for event in early:
             self.deliver(event)
         direct.begin()
         return direct
 
     def take(self, handler: Callable[[Direct], Any], accept: Callable[[CallInvite], Any] | None) -> Callable[[], None]:
-        """Answer rings; what stops it."""
+        """Start accepting invitations, and return a function that stops it."""
         if self._taking is not None:
             raise ConfigError("this client takes conversations already: on_direct has one handler at a time")
         pulls = self._driver.core.calls.pulls
@@ -77,7 +77,7 @@ class ConversationManager:
         return stop
 
     def deliver(self, event: Event) -> None:
-        """The node says something of a call."""
+        """Route a notification from the node to its conversation."""
         call, _, rest = event.message.body.partition(b" ")
         found = self._open.get(call.decode("ascii", "replace"))
         if found is None:
@@ -100,7 +100,7 @@ class ConversationManager:
                 paths.heard(lines)
 
     def end(self, error: RelayError | None) -> None:
-        """The client is closed."""
+        """End all conversations because the client has closed."""
         for direct, _ in list(self._open.values()):
             direct.paths.end(error)
 
@@ -112,13 +112,13 @@ class ConversationManager:
         if (await verdict if inspect.isawaitable(verdict) else verdict) is False:
             raise Refused("declined")
         direct, runtime = self._begin(ring, False), self._driver.runtime
-        # After this answer: before it the node takes nothing for the call.
+        # Deferred until this reply is sent, because the node rejects the conversation's messages before that.
         runtime.call_at(runtime.now(), lambda: self._spawn(self._hand_over(handler, direct)))
         return CallAccepted((PUNCH,))
 
     async def _hand_over(self, handler: Callable[[Direct], Any], direct: Direct) -> None:
         if direct.paths.over:
-            return  # another client of this user was quicker
+            return  # Another client of this user accepted first.
         direct.begin()
         result = handler(direct)
         if inspect.isawaitable(result):
@@ -134,7 +134,7 @@ class ConversationManager:
         return direct
 
     def _maker(self, ring: CallInvite, calling: bool) -> Callable[[PathOwner], DirectPath] | None:
-        """What makes attempts at a direct way to that client, if there can be any."""
+        """Return a factory for direct path attempts, or None if they are disabled or unsupported."""
         driver = self._driver
         if not driver.core.options.direct.attempts:
             return None

@@ -1,4 +1,4 @@
-"""What this client's network is like, as the node's STUN servers see it: for people, not for an attempt."""
+"""Diagnoses the client's NAT with the node's STUN servers. The report is for users; hole punching does not use it."""
 
 from __future__ import annotations
 
@@ -23,16 +23,24 @@ Admits = Literal["everybody", "known addresses", "known addresses and ports", "u
 
 
 class StunServers(msgspec.Struct, frozen=True):
-    """The answer of ``$direct.servers``."""
+    """The reply to ``$direct.servers``."""
 
     stun: tuple[str, ...] = ()
     turn: bool = False
 
 
 class NatReport(msgspec.Struct, frozen=True):
-    """``kind``: see ``relay.nat.ice.nat_detection``. ``translated``: there is a NAT. ``admits``: from whom datagrams
-    come in; known is who was sent one. ``servers``: how many STUN servers the node names; ``turn``: whether it has
-    TURN."""
+    """A description of the client's network.
+
+    Attributes:
+        kind: The NAT kind; see ``relay.nat.ice.nat_detection``.
+        local: The client's local IP addresses.
+        outside: The external IP address, or "" if it is unknown.
+        translated: Whether the client is behind a NAT.
+        admits: The senders whose datagrams get through. "Known" means that the client has sent to them.
+        servers: The number of STUN servers that the node advertises.
+        turn: Whether the node offers a TURN server.
+    """
 
     kind: Kind
     local: tuple[str, ...]
@@ -44,7 +52,7 @@ class NatReport(msgspec.Struct, frozen=True):
 
 
 async def examine(runtime: Runtime, host: str, servers: StunServers) -> NatReport:
-    """Ask the servers of the node at ``host``; it takes up to four seconds."""
+    """Probe the STUN servers of the node at ``host``. This takes up to four seconds."""
     hosts = await runtime.resolve(host)
     places = await stun_servers(runtime, servers.stun, hosts)
     with closing(Sockets(runtime, lambda _, datagram, source: survey.receive(datagram, source))) as sockets:
@@ -63,7 +71,7 @@ async def examine(runtime: Runtime, host: str, servers: StunServers) -> NatRepor
 
 
 async def _admits(runtime: Runtime, server: Place, other: Place) -> Admits:
-    """RFC 5780 section 4.4, on a socket that has sent to nobody else."""
+    """Test the NAT's filtering behaviour (RFC 5780 section 4.4) on a fresh socket."""
     heard: set[Place] = set()
     transactions = {
         change: runtime.random_bytes(stun.TRANSACTION_BYTES) for change in (CHANGE_PORT, CHANGE_PORT | CHANGE_HOST)

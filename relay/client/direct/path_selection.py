@@ -1,11 +1,11 @@
-"""Which way a conversation's lines take, and when the next attempt at a direct one begins.
+"""Switches a conversation between the relayed and direct paths, and schedules attempts to open a direct one.
 
 ::
 
-    node ── an attempt opens a way ──▶ direct ── silent, or closed ──▶ node ── the caller waits, and tries again
+    node ── an attempt succeeds ──▶ direct ── silent or closed ──▶ node ── the caller backs off and retries
 
-The caller numbers its attempts (``generation``); at a higher number the callee begins anew. A conversation is over when
-the node has forgotten the call and no direct way stands.
+The caller numbers its attempts (``generation``), and the callee restarts when it sees a higher number. A conversation
+ends when the node no longer knows it and no direct path is open.
 """
 
 from __future__ import annotations
@@ -26,32 +26,41 @@ from relay.wire import kinds
 from relay.wire.message import Message
 
 AGAIN_S: Final = (0.5, 2.0, 4.0, 8.0, 15.0, 30.0, 60.0, 120.0, 300.0)
-"""Before the next attempt, by how many have failed in a row."""
+"""The delay before the next attempt, indexed by the number of consecutive failures."""
 REPEAT_S: Final = 1.0
-"""After the node has refused a batch for the moment; also between two looks at the session."""
+"""The retry delay after the node temporarily rejects a batch, and the interval for polling the session ID."""
 ATTEMPTS_KEPT: Final = 16
 HASTE_S: Final = 4.0
-"""No caller that keeps its pauses begins ``ATTEMPTS_KEPT`` in this time; each costs the callee sockets and probes."""
+"""A caller that starts ``ATTEMPTS_KEPT`` attempts within this time is not backing off, and is rejected. Each attempt
+costs the callee sockets and probes.
+"""
 
 
 class PathListener(Protocol):
-    """The conversation above."""
+    """Receives the events of a ``PathSelector``."""
 
     def frame(self, frame: bytes) -> None:
-        """The next one of the other side. Raises ``RemoteProtocolError``."""
+        """Handle the next frame from the other client. Raises ``RemoteProtocolError``."""
 
     def progressed(self) -> None:
-        """Frames may have been confirmed, and there may be room."""
+        """Called when frames may have been acknowledged or the window may have space."""
 
     def moved(self) -> None:
-        """``PathSelector.direct`` has changed."""
+        """Called when ``PathSelector.direct`` changes."""
 
     def ended(self, error: RelayError | None) -> None:
-        """It is over; None when one side has closed it."""
+        """Called when the conversation ends. ``error`` is None if either side closed it."""
 
 
 class PathSelector:
-    """``make`` makes an attempt; None: there can be no direct way. ``attempts``: how the last ones ended."""
+    """Sends a conversation's frames on the best available path.
+
+    Args:
+        make: Creates a direct path attempt, or None if only the relayed path can be used.
+
+    Attributes:
+        attempts: The results of recent attempts.
+    """
 
     def __init__(
         self,
@@ -75,7 +84,7 @@ class PathSelector:
         self._to = to
         self._timers = Timers(driver.runtime)
         self._session = self._session_now()
-        self._relayed = True  # the node knows the call
+        self._relayed = True  # Whether the node still knows the conversation.
         self._way: DirectPath | None = None
         self._generation = 0
         self._begun: deque[float] = deque(maxlen=ATTEMPTS_KEPT)
@@ -83,13 +92,13 @@ class PathSelector:
         self._flushing = False
 
     def start(self) -> None:
-        """Begin."""
+        """Start monitoring the session and, on the calling side, start the first attempt."""
         self._watch()
         if self._calling:
             self._attempt()
 
     def signalled(self, text: bytes) -> None:
-        """A signal has come through the node."""
+        """Handle a signal that the node forwarded from the other client."""
         try:
             signal = msgspec.json.decode(text, type=dict[str, Any])
             generation = msgspec.convert(signal.get("generation"), int)
@@ -105,14 +114,14 @@ class PathSelector:
             self.end(RemoteProtocolError(f"the other side's signals are refused: {error}"))
 
     def unreachable(self, error: RelayError | None = None) -> None:
-        """The node has forgotten the call."""
+        """Stop using the relayed path because the node no longer knows the conversation."""
         self._relayed = False
         self.node.clear()
         if not self.direct:
             self.end(error)
 
     def end(self, error: RelayError | None) -> None:
-        """End it here; the other side is told what has arrived, and of the end."""
+        """End the conversation, sending a final acknowledgement and notifying the other client."""
         if self.over:
             return
         self.over = True
@@ -129,15 +138,15 @@ class PathSelector:
         self._timers.stop()
         self._to.ended(error)
 
-    # --- ``way.Owner`` --------------------------------------------------------------------------------------------
+    # --- PathOwner --------------------------------------------------------------------------------------------------
 
     def signal(self, signal: dict[str, Any]) -> None:
-        """Tell the other side's way. One that is lost costs this attempt."""
+        """Send a signal to the other client. If it is lost, the current attempt fails."""
         body = f"{self._call} ".encode() + msgspec.json.encode({"generation": self._generation, **signal})
         relayed_path.ask(self._driver, Message(kinds.PULL, "$direct.signal", body, kinds.TEXT))
 
     def tried(self, attempt: AttemptResult) -> None:
-        """The way stands, or will not."""
+        """Record the result of an attempt, and switch to the direct path if it opened."""
         self.attempts.append(attempt)
         if attempt.opened:
             self._failures = 0
@@ -146,7 +155,7 @@ class PathSelector:
             self.broken()
 
     def broken(self) -> None:
-        """There is no direct way."""
+        """Fall back to the relayed path and, on the calling side, schedule another attempt."""
         self._way = None
         if not self._relayed:
             self.end(None)
@@ -157,7 +166,7 @@ class PathSelector:
             self._failures += 1
 
     def heard(self, lines: list[Line]) -> None:
-        """They came, by either way; with none, what was held for a pause is handed on."""
+        """Process records from either path. An empty list delivers the frames buffered during a pause."""
         try:
             for line in lines:
                 if not self.over:
@@ -169,12 +178,12 @@ class PathSelector:
         self._to.progressed()
 
     def soon(self) -> None:
-        """Report and send when what runs now has returned."""
+        """Schedule an acknowledgement and a flush for the next event loop iteration."""
         if not self._flushing:
             self._flushing = True
             self._timers.after("flush", 0, self._flush)
 
-    # --- inside ---------------------------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------------------------
 
     def _attempt(self) -> None:
         if self._make is None or not self._relayed:
@@ -225,7 +234,7 @@ class PathSelector:
         return "" if welcome is None else welcome.session
 
     def _watch(self) -> None:
-        """A call ends with the session, and the node cannot say so to the next."""
+        """Poll for a session change. It ends the relayed path, but the node cannot tell the new session so."""
         if self._session_now() == self._session:
             self._timers.after("watch", REPEAT_S, self._watch)
         else:

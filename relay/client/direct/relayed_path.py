@@ -1,4 +1,4 @@
-"""The way of a conversation through the node: lines in batches, each a pull of ``$direct.send``."""
+"""Relays a conversation through the node, sending its records in batches with ``$direct.send`` calls."""
 
 from __future__ import annotations
 
@@ -13,28 +13,27 @@ from relay.wire import kinds
 from relay.wire.message import Message
 
 WINDOW_BYTES: Final = 393_216
-"""Under way through the node, which by default keeps 1 MiB for a receiver: also when all of it is sent again."""
+"""The send window. Even when fully retransmitted, it fits the 1 MiB that the node buffers per receiver by default."""
 BATCH_BYTES: Final = 131_072
 BATCHES_MAX: Final = 4
 LINE_BYTES: Final = 33
-"""What a line has besides its frame, at most."""
+"""The maximum overhead of a record, excluding its frame."""
 ENVELOPE_BYTES: Final = 512
-"""Of the frame that carries a batch."""
+"""The space reserved for the frame that carries a batch."""
 
 
 class ReplyWaiter:
-    """As a waiter of the client's core: ``done(None)`` for an answer, else ``done(error)``."""
+    """A waiter that calls ``done(None)`` on success and ``done(error)`` on failure."""
 
     def __init__(self, done: Callable[[RelayError | None], object]) -> None:
         self.fail = done
 
     def succeed(self, reply: Message) -> None:
-        """The node has answered."""
         self.fail(None)
 
 
 def ask(driver: Driver, message: Message, done: Callable[[RelayError | None], object] = lambda _: None) -> None:
-    """Ask the node, now and in order with all else, without a task."""
+    """Send a request to the node immediately, without creating a task, so that it keeps its order."""
     try:
         driver.run(lambda now: driver.core.requests.ask(message, ReplyWaiter(done), now))
     except RelayError as error:
@@ -42,7 +41,14 @@ def ask(driver: Driver, message: Message, done: Callable[[RelayError | None], ob
 
 
 class RelayedPath:
-    """``failed(error)``: a batch has not arrived, or may not have. ``frame_bytes_max``: the largest that fits."""
+    """The path through the node.
+
+    Args:
+        failed: Called with the error when a batch was, or may have been, lost.
+
+    Attributes:
+        frame_bytes_max: The size of the largest frame that fits in a batch.
+    """
 
     def __init__(self, driver: Driver, call: str, form: FrameEncoding, failed: Callable[[RelayError], object]) -> None:
         welcome = driver.core.link.welcome
@@ -57,17 +63,17 @@ class RelayedPath:
         self._batches = 0
 
     def write(self, line: Line) -> None:
-        """Send it with the next ``flush``."""
+        """Buffer a record until the next ``flush``."""
         if self._lines and not self._lines[-1][0]:
-            self._lines.pop()  # each line says what a report does
+            self._lines.pop()  # Every record carries an acknowledgement, so a bare one is redundant.
         self._lines.append(line)
 
     def clear(self) -> None:
-        """What waits need not be sent."""
+        """Discard the buffered records."""
         self._lines.clear()
 
     def flush(self, everything: bool = False) -> None:
-        """Send what waits, ``BATCHES_MAX`` batches at a time unless ``everything`` is to go."""
+        """Send the buffered records, with at most ``BATCHES_MAX`` batches in flight unless ``everything`` is true."""
         lines, most = self._lines, min(BATCH_BYTES, self.frame_bytes_max)
         while lines and (everything or self._batches < BATCHES_MAX):
             batch = [lines.popleft()]

@@ -1,13 +1,13 @@
-"""One conversation over two ways that come and go: frames are numbered above them, kept until the other side has them,
-and handed on once and in order, whichever way they took. Source: ``docs/nat.md``, "Frames of a call".
+"""Exactly-once, in-order delivery of a conversation's frames over paths that can fail at any time.
 
-::
+Frames are numbered independently of the path and buffered until they are acknowledged. See "Frames of a call" in
+``docs/nat.md``::
 
-    send ─▶ waiting ─▶ under way ─▶ confirmed            take ─▶ early ─▶ deliver ─▶ reported
-                  ◀── again ──┘
+    send ─▶ waiting ─▶ in flight ─▶ acknowledged         receive ─▶ reorder buffer ─▶ deliver ─▶ acknowledge
+                  ◀─ path change ─┘
 
-A frame counts as received when it is delivered. So a receiver that pauses confirms nothing, and the sender's window
-fills: that is all the back-pressure there is.
+A frame is acknowledged only when it is delivered. A paused receiver therefore fills the sender's window, which is the
+only backpressure mechanism.
 """
 
 from __future__ import annotations
@@ -23,47 +23,46 @@ from relay.wire import binary, text
 from relay.wire.message import Message
 
 FRAMES_MAX: Final = 4096
-"""Under way in one direction; browsers count on the same number."""
+"""The maximum number of frames in flight in one direction. The browser client assumes the same value."""
 
 Line = tuple[int, int, bytes]
-"""The frame's number, how many of the other side's have arrived, and the frame; 0 and nothing for a mere report."""
+"""A record: the frame's sequence number, the count of frames received, and the frame. A bare acknowledgement has the
+number 0 and an empty frame.
+"""
 
 
 class FrameEncoding(Protocol):
-    """How frames and lines are written. Reading raises ``RemoteProtocolError``."""
+    """Serializes frames and records. The decoding methods raise ``RemoteProtocolError``."""
 
     def encode(self, message: Message) -> bytes:
-        """One frame."""
+        """Encode a message as a frame."""
 
     def decode(self, frame: bytes) -> Message:
-        """The opposite."""
+        """Decode a frame."""
 
     def join(self, lines: Sequence[Line]) -> bytes:
-        """Several lines as one piece."""
+        """Encode a batch of records."""
 
     def split(self, data: bytes) -> list[Line]:
-        """The opposite."""
+        """Decode a batch of records."""
 
 
 class TextEncoding:
-    """``FrameEncoding`` for browsers: ``NUMBER RECEIVED JSON``, joined by line feeds."""
+    """The ``FrameEncoding`` for browsers: ``NUMBER RECEIVED JSON`` records separated by line feeds."""
 
     _LINE: Final = re.compile(rb"(\d{1,15}) (\d{1,15})(?: (.*))?", re.DOTALL)
 
     def encode(self, message: Message) -> bytes:
-        """One frame, without a line feed in it."""
+        """Encode a message as JSON that contains no line feed."""
         return text.encode_line(message)[:-1]
 
     def decode(self, frame: bytes) -> Message:
-        """The opposite."""
         return text.decode_json(frame)
 
     def join(self, lines: Sequence[Line]) -> bytes:
-        """Several lines as one piece."""
         return b"\n".join(b"%d %d %b" % line if line[0] else b"0 %d" % line[1] for line in lines)
 
     def split(self, data: bytes) -> list[Line]:
-        """The opposite."""
         found = [self._LINE.fullmatch(line) for line in data.split(b"\n")]
         if None in found:
             raise RemoteProtocolError("a line of the conversation is damaged")
@@ -71,32 +70,28 @@ class TextEncoding:
 
 
 class BinaryEncoding:
-    """``FrameEncoding`` between clients in Python: ``length u32 · number u64 · received u64 · binary frame``."""
+    """The ``FrameEncoding`` between Python clients: ``length u32 · number u64 · received u64 · binary frame``."""
 
     HEAD: Final = struct.Struct(">IQQ")
 
     def encode(self, message: Message) -> bytes:
-        """One frame."""
         return binary.encode_frame(message)
 
     def decode(self, frame: bytes) -> Message:
-        """The opposite."""
         return binary.decode_frame(frame)
 
     def join(self, lines: Sequence[Line]) -> bytes:
-        """Several lines as one piece."""
         pack = self.HEAD.pack
         return b"".join([part for number, got, frame in lines for part in (pack(len(frame), number, got), frame)])
 
     def split(self, data: bytes) -> list[Line]:
-        """The opposite."""
         lines, used, _ = self.whole(data)
         if used < len(data):
             raise RemoteProtocolError("a line of the conversation is cut off")
         return lines
 
     def whole(self, data: bytes) -> tuple[list[Line], int, int]:
-        """The whole lines at the beginning of a stream, their size, and the least size of the next."""
+        """Return the complete records at the start of ``data``, their total size, and the minimum size of the next."""
         lines: list[Line] = []
         at, size = 0, self.HEAD.size
         while len(data) - at >= size:
@@ -109,10 +104,19 @@ class BinaryEncoding:
 
 
 class SequencedChannel:
-    """``write(line)`` sends by the way that is there now, ``deliver(frame)`` takes what arrives. ``window_bytes``: so
-    much is under way at most, or one frame. ``early_bytes_max``: so much is held for a gap or a pause.
+    """Numbers, acknowledges, reorders and retransmits a conversation's frames. It does no I/O.
 
-    ``sent``, ``confirmed``, ``received``: frames so far. ``kept_bytes``: of those that are not confirmed.
+    Args:
+        write: Sends a record on the current path.
+        deliver: Receives each incoming frame, in order.
+        window_bytes: The limit on bytes in flight. A single larger frame is allowed.
+        early_bytes_max: The limit on bytes buffered because of a gap or a pause.
+
+    Attributes:
+        sent: The number of frames passed to ``send``.
+        confirmed: The number of those that the other side has acknowledged.
+        received: The number of frames delivered.
+        kept_bytes: The total size of the unacknowledged frames.
     """
 
     def __init__(
@@ -138,11 +142,11 @@ class SequencedChannel:
 
     @property
     def roomy(self) -> bool:
-        """Whether nothing waits for the window."""
+        """Whether no frame is waiting for window space."""
         return not self._waiting
 
     def send(self, frame: bytes) -> int:
-        """Send it, now or when there is room; its number."""
+        """Send a frame as soon as the window allows, and return its sequence number."""
         self.sent += 1
         self.kept_bytes += len(frame)
         self._waiting.append(frame)
@@ -150,7 +154,7 @@ class SequencedChannel:
         return self.sent
 
     def take(self, line: Line) -> None:
-        """A line has come. Raises ``RemoteProtocolError`` for what the other side cannot have sent."""
+        """Process an incoming record. Raises ``RemoteProtocolError`` if its numbers are impossible."""
         number, received, frame = line
         if received > self.sent or number > self.received + FRAMES_MAX or (number and not frame):
             raise RemoteProtocolError("a line of the conversation has impossible numbers")
@@ -164,10 +168,10 @@ class SequencedChannel:
                     raise RemoteProtocolError(f"the other side has sent more than {self._early_bytes_max} bytes ahead")
             self.hand_on()
         elif number:
-            self._reported = -1  # it comes again: the report may have been lost
+            self._reported = -1  # A duplicate suggests that our acknowledgement was lost.
 
     def hand_on(self) -> None:
-        """Deliver what is next, unless ``paused``."""
+        """Deliver the frames that are next in sequence, unless paused."""
         if self._delivering:
             return
         self._delivering = True
@@ -180,13 +184,13 @@ class SequencedChannel:
             self._delivering = False
 
     def report(self) -> None:
-        """Tell the other side what has arrived, unless it knows."""
+        """Send an acknowledgement if there is anything new to acknowledge."""
         if self._reported != self.received:
             self._reported = self.received
             self._write((0, self.received, b""))
 
     def again(self, window_bytes: int) -> None:
-        """Another way is used from now on, with that window: what may have been lost on the last one goes again."""
+        """Switch to a new path's window size and retransmit every unacknowledged frame."""
         self._window_bytes = window_bytes
         self._waiting.extendleft(reversed(self._under_way))
         self._under_way.clear()
@@ -201,7 +205,7 @@ class SequencedChannel:
                 size = len(self._under_way.popleft())
                 self._under_way_bytes -= size
             else:
-                size = len(self._waiting.popleft())  # it had arrived by the last way
+                size = len(self._waiting.popleft())  # It had arrived on the previous path.
             self.kept_bytes -= size
         self.confirmed = received
         self._fill()

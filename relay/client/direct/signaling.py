@@ -1,4 +1,4 @@
-"""What the attempts of one call ask the node: where it is, what to try next; and what they tell it."""
+"""Requests that direct path attempts make to the node: STUN and TURN servers, the next method, and results."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ if TYPE_CHECKING:
 
 
 def node_host(driver: Driver) -> str:
-    """The name or address under which the client reaches its node."""
+    """Return the host name or IP address at which the client reaches its node."""
     assert driver.state is not None
     address = driver.state.address
     return address.at or address.host or "localhost"
 
 
 class NodeSignaling:
-    """``relay.client.direct.hole_punch.PunchSignaling``."""
+    """Implements ``relay.client.direct.hole_punch.PunchSignaling`` for one conversation."""
 
     def __init__(self, driver: Driver, pull: Pulling, ring: CallInvite, calling: bool) -> None:
         self.calling = calling
@@ -38,12 +38,12 @@ class NodeSignaling:
         self._missed: list[Method] = []
 
     async def places(self) -> tuple[list[str], list[Place]]:
-        """The node's addresses, and STUN servers."""
+        """Return the node's IP addresses and the addresses of the STUN servers."""
         hosts = await self._driver.runtime.resolve(node_host(self._driver))
         return hosts, await stun_servers(self._driver.runtime, self._ring.stun, hosts)
 
     async def ice_servers(self) -> list[dict[str, Any]]:
-        """The same for WebRTC, and the node's TURN server."""
+        """Return the STUN servers and the node's TURN server as WebRTC ``RTCIceServer`` dictionaries."""
         host = node_host(self._driver)
         host = f"[{host}]" if ":" in host else host
         servers: list[dict[str, Any]] = [{"urls": _at(url, host)} for url in self._ring.stun]
@@ -54,7 +54,7 @@ class NodeSignaling:
         return servers
 
     async def method(self, caller: Kind, callee: Kind) -> Method:
-        """The first in the node's order of those that have missed least often since a way stood."""
+        """Choose the method with the fewest failures since the last success. The node's ranking breaks ties."""
         methods = methods_for(caller, callee) if self.seen else ("dial",)
         if len(methods) > 1:
             order = (await self._pull("$direct.plan", {"caller": caller, "callee": callee})).value
@@ -62,13 +62,13 @@ class NodeSignaling:
         return min(methods, key=self._missed.count)
 
     def result(self, caller: Kind, callee: Kind, method: Method, opened: bool) -> None:
-        """For the node's experience."""
+        """Record the outcome and report it to the node, which uses it to rank the methods."""
         self._missed = [] if opened else [*self._missed[-8:], method]
         told = {"call": self._ring.call, "caller": caller, "callee": callee, "method": method, "opened": opened}
         ask(self._driver, compose(kinds.PULL, "$direct.result", told, {}))
 
 
 def _at(url: str, host: str) -> str:
-    """``SCHEME::PORT`` stands for the node's host."""
+    """Insert the node's host into a URL of the form ``SCHEME::PORT``."""
     scheme, _, rest = url.partition(":")
     return f"{scheme}:{host}{rest}" if rest.startswith(":") else url

@@ -1,4 +1,4 @@
-"""UDP sockets that are connected to nobody, on any event loop; each takes IPv4 and, where the machine has it, IPv6."""
+"""Unconnected UDP sockets for hole punching, on any event loop. They are dual-stack if the host supports IPv6."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from relay.nat.ice.nat_detection import SERVERS_MAX
 from relay.nat.ice.stun import Place
 
 READS_MAX: Final = 256
-"""Of one wake-up."""
+"""The maximum number of datagrams read per readiness event."""
 DATAGRAM_BYTES_MAX: Final = 2048
 SPARE_DESCRIPTORS: Final = 32
-"""Given back to the application when sockets have taken all."""
+"""The number of file descriptors released for the application if the sockets exhaust them."""
 STUN_PORT: Final = 3478
 _MAPPED: Final = "::ffff:"
 
 
 class Sockets:
-    """Numbered from 0. ``receive(number, datagram, source)`` is called for each datagram."""
+    """A set of UDP sockets, numbered from 0. ``receive(number, datagram, source)`` is called for each datagram."""
 
     def __init__(self, runtime: Runtime, receive: Callable[[int, bytes, Place], object]) -> None:
         self._runtime = runtime
@@ -33,7 +33,7 @@ class Sockets:
         self._open: dict[int, tuple[socket.socket, Task]] = {}
 
     def add(self, count: int) -> range:
-        """Open so many more, or fewer when descriptors run out. Raises ``OSError`` when there can be none at all."""
+        """Open ``count`` more sockets, or fewer if descriptors run out. Raises ``OSError`` if not even one is open."""
         first = len(self._open)
         for number in range(first, first + count):
             try:
@@ -48,7 +48,7 @@ class Sockets:
         return range(first, len(self._open))
 
     def local(self, hosts: Sequence[str]) -> tuple[Place, ...]:
-        """The addresses of socket 0 on the ways to ``hosts``. Nothing is sent."""
+        """Return the local addresses that socket 0 would use to reach ``hosts``, without sending anything."""
         port = self._open[0][0].getsockname()[1]
         found: dict[Place, None] = {}
         for host in hosts:
@@ -59,7 +59,7 @@ class Sockets:
         return tuple(found)
 
     def send(self, number: int, datagram: bytes, place: Place, life: int = 0) -> None:
-        """Send; ``life`` is the TTL, 0 the usual one. What cannot leave is lost, as on the way."""
+        """Send a datagram with the TTL ``life`` (0 for the default). Send errors count as packet loss."""
         made = self._open[number][0]
         old = ":" not in place[0]
         to = (_MAPPED + place[0], place[1]) if old and made.family == socket.AF_INET6 else place
@@ -76,7 +76,7 @@ class Sockets:
                 made.setsockopt(*option, usual)
 
     def keep(self, kept: int) -> None:
-        """Close all but one, which carries data from now on."""
+        """Close all sockets except ``kept``, and enlarge its buffers for carrying data."""
         for number in [each for each in self._open if each != kept]:
             self._shut(number)
         for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
@@ -84,7 +84,7 @@ class Sockets:
                 self._open[kept][0].setsockopt(socket.SOL_SOCKET, option, DATAGRAM_BUFFER_BYTES)
 
     def close(self) -> None:
-        """Close all."""
+        """Close all sockets."""
         for number in list(self._open):
             self._shut(number)
 
@@ -92,7 +92,7 @@ class Sockets:
         for _ in range(READS_MAX):
             try:
                 datagram, source = made.recvfrom(DATAGRAM_BYTES_MAX)
-            except OSError:  # nothing more, or closed by who took the last
+            except OSError:  # There is no more data, or the receiver closed the socket.
                 return
             self._receive(number, datagram, (source[0].removeprefix(_MAPPED), source[1]))
 
@@ -103,8 +103,11 @@ class Sockets:
 
 
 async def stun_servers(runtime: Runtime, urls: Sequence[str], hosts: Sequence[str]) -> list[Place]:
-    """The places of ``stun:HOST:PORT``, where no host stands for the node, which has ``hosts``. All are of one family,
-    IPv4 if there is any: what they see is compared. Names that cannot be found are left out."""
+    """Resolve ``stun:HOST:PORT`` URLs. An empty host means the node, whose addresses are ``hosts``.
+
+    The results all have the same address family, preferably IPv4, because NAT detection compares what the servers
+    observe. Names that do not resolve are skipped.
+    """
     places: list[Place] = []
     for url in [each for each in urls if each.startswith("stun:")][:SERVERS_MAX]:
         host, colon, port = url.removeprefix("stun:").rpartition(":")

@@ -1,4 +1,4 @@
-"""What waits for one object of a conversation, and ends with it."""
+"""Named timers and tasks that are cancelled together when their owner closes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from relay.client.runtime import Runtime, Task
 
 
 class Timers:
-    """Timers and tasks by name: a new one takes the place of the last."""
+    """A set of named timers and tasks. Adding one cancels the previous one with the same name."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
@@ -16,18 +16,18 @@ class Timers:
         self._over = False
 
     def after(self, name: str, seconds: float, call: Callable[[], None]) -> None:
-        """``call()`` then."""
+        """Schedule ``call()`` to run in ``seconds``."""
         self.keep(name, self._runtime.call_at(self._runtime.now() + seconds, call))
 
     def keep(self, name: str, task: Task) -> None:
-        """Cancel it with the others."""
+        """Add a running task under ``name``."""
         last = task if self._over else self._tasks.get(name)
         self._tasks[name] = task
         if last is not None:
             last.cancel()
 
     def stop(self) -> None:
-        """Cancel all, also those to come."""
+        """Cancel all timers and tasks, including any that are added later."""
         self._over = True
         for task in list(self._tasks.values()):
             task.cancel()

@@ -1,7 +1,7 @@
-"""One attempt at a direct way to a browser: ICE and a data channel by aiortc, with the signals of ``relay-direct.js``.
+"""A direct path to a browser over a WebRTC data channel, using aiortc and the signaling of ``relay-direct.js``.
 
-aiortc needs asyncio, and much of the processor. So each attempt has a thread with an event loop of its own (``Peer``),
-whatever the client runs on; what happens there comes back through a pair of sockets.
+aiortc requires asyncio and is CPU-intensive, so each attempt runs in its own thread and event loop (``Peer``),
+whichever loop the client uses. A socket pair wakes the client's loop when that thread has events.
 """
 
 from __future__ import annotations
@@ -22,24 +22,27 @@ from relay.errors import RelayError, RemoteProtocolError
 from relay.nat.ice.address_policy import scope_of
 
 LINE_BYTES_MAX: Final = 60_000
-"""Longer lines go through the node: not every browser takes them in one message."""
+"""Larger records go through the node, because some browsers cannot receive them in one message."""
 ATTEMPT_BEATS_MAX: Final = 60
 SIGNALS_MAX: Final = 256
-"""Of one attempt; a browser has some dozen candidates at most."""
+"""The limit per attempt. A browser has a few dozen candidates at most."""
 
 Json = dict[str, Any]
 Servers = Callable[[], Awaitable[list[Json]]]
-"""Gives ``RTCIceServer``s."""
+"""A coroutine function that returns ``RTCIceServer`` dictionaries."""
 
 
 def may_probe(candidate: str) -> bool:
-    """Whether a candidate, as SDP has it, names an address that may be sent to: as for the own puncher."""
+    """Return whether an SDP candidate has an address that is safe to probe, by the same rule as hole punching."""
     words = candidate.split()
     return len(words) >= 8 and (words[4].endswith(".local") or scope_of(words[4]) in ("public", "private"))
 
 
 class Peer:
-    """The ``RTCPeerConnection`` in its thread. ``back(what, value)`` is called there: signal, message or failed."""
+    """Runs an ``RTCPeerConnection`` in its own thread.
+
+    ``back(what, value)`` is called in that thread, where ``what`` is ``signal``, ``message`` or ``failed``.
+    """
 
     def __init__(self, calling: bool, back: Callable[[str, Any], None]) -> None:
         self._calling = calling
@@ -50,22 +53,22 @@ class Peer:
         self._task: asyncio.Task[None] | None = None
 
     def start(self, servers: list[Json]) -> None:
-        """Begin."""
+        """Start the thread."""
         self._task = self._loop.create_task(self._run(servers))
         threading.Thread(target=self._main, name="relay webrtc", daemon=True).start()
 
     def signal(self, signal: Json | None) -> None:
-        """One of the browser; None: close."""
+        """Pass on a signal from the browser, or None to close the connection."""
         self._call(self._signals.put_nowait, signal)
         if signal is None and self._task is None:
             self._loop.close()
 
     def send(self, texts: list[str]) -> None:
-        """Messages for the channel, if it is open."""
+        """Send messages on the data channel, if it is open."""
         self._call(self._send, texts)
 
     def _call(self, function: Callable[[Any], object], argument: object) -> None:
-        with suppress(RuntimeError):  # the loop is closed: the attempt has failed, and says so
+        with suppress(RuntimeError):  # The loop is closed, so the failure has already been reported.
             self._loop.call_soon_threadsafe(function, argument)
 
     def _main(self) -> None:
@@ -83,7 +86,7 @@ class Peer:
         try:
             from aiortc import RTCConfiguration, RTCIceServer, RTCPeerConnection
 
-            # Without a list, even an empty one, aiortc asks a public server.
+            # Always pass a list, even an empty one. Otherwise aiortc contacts a public STUN server.
             connection = RTCPeerConnection(RTCConfiguration([RTCIceServer(**each) for each in servers]))
             self._channel = channel = connection.createDataChannel("relay", negotiated=True, id=0)
             channel.on("open", lambda: self._send(["?"]))
@@ -92,7 +95,7 @@ class Peer:
             if self._calling:
                 await self._describe(connection, await connection.createOffer())
             await self._follow(connection)
-        except Exception as error:  # noqa: BLE001 - aiortc raises anything for signals that it dislikes; it is reported
+        except Exception as error:  # noqa: BLE001 - aiortc raises arbitrary exceptions for invalid signals
             self._back("failed", error)
         finally:
             if connection is not None:
@@ -125,7 +128,7 @@ class Peer:
 
 
 class WebRtcPath:
-    """``relay.client.direct.interfaces.DirectPath``."""
+    """A ``DirectPath`` over a WebRTC data channel."""
 
     def __init__(self, runtime: Runtime, calling: bool, servers: Servers, owner: PathOwner) -> None:
         self._runtime = runtime
@@ -144,7 +147,6 @@ class WebRtcPath:
         self._closed = False
 
     def start(self) -> None:
-        """Begin."""
         self._bell.setblocking(False)
         self._rope.setblocking(False)
         self._timers.keep("bell", self._runtime.watch(self._bell.fileno(), self._rung))
@@ -152,27 +154,25 @@ class WebRtcPath:
         self._timers.keep("begin", self._runtime.spawn(self._begin()))
 
     def signalled(self, signal: Json) -> None:
-        """The browser says so."""
+        """Handle a signal from the browser. Raises ``RemoteProtocolError`` if there are too many."""
         self._signals += 1
         if self._signals > SIGNALS_MAX:
             raise RemoteProtocolError(f"more than {SIGNALS_MAX} signals in one attempt")
         self._peer.signal(signal)
 
     def write(self, line: Line) -> bool:
-        """Send it with the next ``flush``, unless it is too long."""
+        """Buffer a record until the next ``flush``. Return False if it is too large for the data channel."""
         if len(line[2]) > LINE_BYTES_MAX:
             return False
         self._texts.append(self._form.join([line]).decode())
         return True
 
     def flush(self) -> None:
-        """Send what waits."""
         if self._texts:
             self._peer.send(self._texts)
             self._texts = []
 
     def close(self) -> None:
-        """End it."""
         if not self._closed:
             self._closed = True
             self._timers.stop()
@@ -183,15 +183,15 @@ class WebRtcPath:
     async def _begin(self) -> None:
         try:
             servers = await self._servers()
-        except RelayError:  # the node is away: the next attempt asks again
+        except RelayError:  # The node is unreachable; the next attempt retries.
             self._timers.after("beat", 0, self._fail)
         else:
             self._peer.start(servers)
 
     def _back(self, what: str, value: Any) -> None:
-        """In the peer's thread."""
+        """Queue an event and wake the client's loop. This runs in the ``Peer`` thread."""
         self._happened.append((what, value))
-        with suppress(OSError):  # it has been rung often enough, or is closed
+        with suppress(OSError):  # A wake-up is already pending, or the socket is closed.
             self._rope.send(b"!")
 
     def _rung(self) -> None:

@@ -1,7 +1,7 @@
-"""Receive files into one folder: from clients that offer them, and from the node's store.
+"""Receives files into a directory, from other clients and from the node's file store.
 
-A file arrives as ``NAME.MARK.part``, where the mark stands for its sender and content, and gets its name when all of it
-is verified and on the disk. Nothing that is in the folder is ever replaced, and no link is followed.
+A file is written to ``NAME.ID.part``, where the ID is derived from its sender and content, and is renamed once it has
+been verified and synced to disk. Existing files are never overwritten, and symbolic links are never followed.
 """
 
 from __future__ import annotations
@@ -33,16 +33,16 @@ if TYPE_CHECKING:
     from relay.client.direct.conversation import Direct
 
 TRANSFERS_MAX: Final = 16
-"""Files that arrive or wait to be accepted, at once."""
+"""The maximum number of files that are being received or awaiting acceptance."""
 SENDER_TRANSFERS_MAX: Final = 8
-"""Of these, from one user."""
+"""The maximum number of those from a single user."""
 IDLE_S: Final = 30.0
-"""A transfer that gets nothing for so long gives way to another."""
+"""A transfer that has been idle this long may be evicted by a new one."""
 DIRECT_WINDOW_BYTES: Final = 4_194_304
 
 
 class Incoming(NamedTuple):
-    """A file that is offered. ``resumed``: a part of it is here, so it was accepted before."""
+    """An offered file. ``resumed`` is true if part of it is already on disk, so it was accepted before."""
 
     user: str
     name: str
@@ -51,7 +51,7 @@ class Incoming(NamedTuple):
 
 
 class Received(NamedTuple):
-    """A file that has arrived."""
+    """A completely received file."""
 
     user: str
     path: Path
@@ -68,9 +68,16 @@ class _Transfer:
 
 
 class Receiver:
-    """To be used with ``async with``. ``accept(incoming)`` decides on each file, also as a coroutine.
-    ``on_received(received)``: one is there. ``direct``: take direct paths, by ``Client.on_direct``. ``window_bytes``:
-    what all senders together may have under way through the node."""
+    """Receives files while its ``async with`` block is active.
+
+    Args:
+        folder: The directory to save files in.
+        accept: Returns whether to accept an offered file. It may be a coroutine function.
+        on_received: Called for each completed file.
+        on_progress: Called as data arrives.
+        direct: Whether to accept direct paths, which uses ``Client.on_direct``.
+        window_bytes: The limit on bytes in flight through the node, shared by all senders.
+    """
 
     def __init__(
         self,
@@ -92,7 +99,7 @@ class Receiver:
         self._transfers: dict[str, _Transfer] = {}
         self._opening: dict[str, asyncio.Task[_Transfer | None]] = {}
         self._offered_by: dict[str, str] = {}
-        """The sender of each that is opening."""
+        """The sender of each transfer in ``_opening``."""
         self._stops: list[Callable[[], object]] = []
 
     async def __aenter__(self) -> Self:
@@ -118,23 +125,23 @@ class Receiver:
             transfer.part.close()
 
     async def waiting(self) -> list[StoredFileInfo]:
-        """The files that the node has stored for this user; none if it stores none."""
+        """Return the files that the node has stored for this user, or an empty list if it has no file store."""
         try:
             return read_answer(await self._client.pull(f"{STORE}.waiting"), list[StoredFileInfo])
         except errors.Unsupported:
             return []
 
     async def fetch(self, stored: StoredFileInfo) -> None:
-        """Receive one of them, if it is accepted, and delete it there. Raises ``RelayError``."""
+        """Download a stored file if ``accept`` allows it, then delete it from the node. Raises ``RelayError``."""
         client, source = self._client, _StoredSource(self._client, stored)
         await source.load()
         here = _Here(self, stored.sender, piece_bytes(client))
         await FileTransfer(source, here, lambda progress: None, lambda: client.state == "closed").run()
-        with suppress(errors.NotFound):  # another client of this user was quicker
+        with suppress(errors.NotFound):  # Another client of this user deleted it first.
             await client.pull(f"{STORE}.remove", stored.id)
 
     async def offered(self, user: str, offer: Offer) -> OfferAccepted:
-        """``file.offer``. Raises ``RelayError``."""
+        """Handle ``file.offer`` by starting or resuming a transfer. Raises ``RelayError``."""
         files.check_file_name(offer.name)
         mark = hashlib.sha256(f"{user}\0{offer.name}\0{offer.size}\0{offer.root}".encode()).hexdigest()[:16]
         transfer = self._transfers.get(mark)
@@ -147,7 +154,7 @@ class Receiver:
                 self._offered_by[mark] = user
                 task = self._opening[mark] = asyncio.create_task(self._open(mark, user, offer))
                 task.add_done_callback(lambda _: self._opened(mark))
-            # A sender that breaks off meanwhile and offers again gets the same answer.
+            # Shielded, so that a sender that disconnects and offers again gets the same response.
             transfer = await asyncio.shield(self._opening[mark])
         session = self._client.welcome.session
         if transfer is None:
@@ -156,7 +163,7 @@ class Receiver:
         return OfferAccepted(mark, transfer.part.have(), self._window(), False, session)
 
     def take(self, user: str, piece: ChunkPart, path: str) -> int:
-        """``file.data``. Raises ``RelayError``."""
+        """Handle ``file.data`` by writing the piece, and return the sender's new window. Raises ``RelayError``."""
         transfer = self._find(user, piece.transfer)
         if transfer.finishing is None:
             transfer.part.write(piece)
@@ -164,7 +171,7 @@ class Receiver:
         return DIRECT_WINDOW_BYTES if path == "direct" else self._window()
 
     async def finish(self, user: str, mark: str) -> None:
-        """``file.done``. Raises ``RelayError``."""
+        """Handle ``file.done`` by verifying and renaming the file. Raises ``RelayError``."""
         transfer = self._find(user, mark)
         if transfer.finishing is None:
             transfer.finishing = asyncio.create_task(self._finish(mark, transfer))
@@ -195,7 +202,7 @@ class Receiver:
         del self._offered_by[mark]
         task = self._opening.pop(mark)
         if not task.cancelled():
-            task.exception()  # it is for the sender, who may have gone
+            task.exception()  # Mark it as retrieved: it is meant for the sender, which may have left.
 
     def _make_room(self, user: str) -> None:
         oldest = time.monotonic() - IDLE_S
@@ -209,7 +216,7 @@ class Receiver:
             raise errors.LimitExceeded(text, temporary=True)
 
     async def _open(self, mark: str, user: str, offer: Offer) -> _Transfer | None:
-        """None: the file is here already."""
+        """Accept an offer and open the partial file. Return None if the complete file already exists."""
         final = self._folder / offer.name
         path = self._folder / f"{offer.name}.{mark}.part"
         verdict = self._accept(Incoming(user, offer.name, offer.size, await asyncio.to_thread(os.path.lexists, path)))
@@ -239,7 +246,7 @@ class Receiver:
 
 
 def _prepare(path: Path, final: Path, offer: Offer) -> PartialFile | None:
-    """The partial file; None when ``final`` is the file. Raises ``RelayError``."""
+    """Open the partial file, or return None if ``final`` already has the offered content. Raises ``RelayError``."""
     with disk():
         if os.path.lexists(final):
             if not _is(final, offer):
@@ -247,7 +254,7 @@ def _prepare(path: Path, final: Path, offer: Offer) -> PartialFile | None:
             path.unlink(missing_ok=True)
             return None
         if offer.size and os.path.lexists(path) and _is(path, offer):
-            _name(path, final)  # it broke off between ``strip`` and this
+            _name(path, final)  # The previous transfer was interrupted just before the rename.
             return None
         held = path.lstat().st_blocks * 512 if os.path.lexists(path) else 0
     check_room(path.parent, offer.size - held)
@@ -263,7 +270,7 @@ def _is(path: Path, offer: Offer) -> bool:
 
 
 def _name(path: Path, final: Path) -> None:
-    """Rename without replacing. Raises ``RelayError``."""
+    """Rename ``path`` to ``final`` without overwriting. Raises ``RelayError``."""
     with disk():
         try:
             os.link(path, final)
@@ -272,13 +279,13 @@ def _name(path: Path, final: Path) -> None:
                 raise errors.Conflict(f"another {final.name} has appeared at the receiver meanwhile") from None
             if error.errno not in (errno.EPERM, errno.ENOTSUP):
                 raise
-            path.rename(final)  # a file system without links, as FAT
+            path.rename(final)  # The file system has no hard links (FAT, for example).
         path.unlink(missing_ok=True)
         sync_directory(final.parent)
 
 
 class _StoredSource:
-    """``Source`` in the node's store."""
+    """A ``Source`` that reads from the node's file store."""
 
     def __init__(self, client: Client, stored: StoredFileInfo) -> None:
         self.offer = Offer(stored.name, stored.size, stored.root)
@@ -297,7 +304,7 @@ class _StoredSource:
 
 
 class _Here:
-    """``Destination`` that is a receiver in this process."""
+    """A ``Destination`` that writes to a ``Receiver`` in this process."""
 
     def __init__(self, receiver: Receiver, user: str, size: int) -> None:
         self._receiver = receiver

@@ -1,4 +1,4 @@
-"""Send a file to a user: to one of its clients, directly where a path stands, or into the node's store."""
+"""Sends a file to one of a user's clients, over a direct path if possible, or to the node's file store."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ if TYPE_CHECKING:
     from relay.client.direct.conversation import Direct
 
 LONG_S: Final = 600.0
-"""For a person to accept, and for a disk to verify or flush a large file."""
+"""The timeout for steps that wait for a person to accept, or for a large file to be verified and synced."""
 DIRECT_PIECE_BYTES: Final = 32_768
-"""In base64 it still fits a message of a browser's data channel."""
+"""Small enough to fit in a browser's data channel message after base64 encoding."""
 ENVELOPE_BYTES: Final = 1024
 
 
@@ -55,11 +55,25 @@ async def send(
     patience_s: float = PATIENCE_S,
     on_progress: Callable[[Progress], object] = lambda progress: None,
 ) -> StoredFileInfo | None:
-    """Send the file to the user ``to``; returns when that has it on the disk, or the node has: then what it stored.
+    """Send a file to a user, and return once it is on the recipient's disk or in the node's file store.
 
-    ``store``: when the node is to keep it, for ``keep_s``. ``direct``: use a direct path if there is one. ``wait``: for
-    a receiver that is not there yet, as for one that breaks off: up to ``patience_s``. Raises ``RelayError``, and
-    ``OSError`` when the file cannot be opened.
+    Args:
+        to: The recipient's user name.
+        name: The file name that the recipient sees. The default is the name of ``path``.
+        device: Send only to this device of the user.
+        store: When to leave the file on the node: ``never``, ``away`` (if no client is receiving) or ``always``.
+        keep_s: How long the node keeps a stored file; 0 for the node's default.
+        direct: Whether to use a direct path if one can be opened.
+        wait: Whether to wait for a recipient that is not online yet.
+        patience_s: How long to keep retrying without progress.
+        on_progress: Called as data is acknowledged.
+
+    Returns:
+        A description of the stored file, or None if a client received it.
+
+    Raises:
+        OSError: If the file cannot be opened.
+        RelayError: If the transfer fails or is declined.
     """
     check_file_name(name or path.name)
     descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
@@ -92,7 +106,9 @@ async def send(
 
 
 class FileSource:
-    """``Source`` of an open file; to make it reads all of it. Raises ``ConfigError``."""
+    """A ``Source`` for an open file. The constructor hashes the whole file, and raises ``ConfigError`` if it is not a
+    regular file.
+    """
 
     def __init__(self, descriptor: int, name: str) -> None:
         found = os.fstat(descriptor)
@@ -103,7 +119,6 @@ class FileSource:
         self.offer = Offer(name, found.st_size, root_of(self.hashes))
 
     async def read(self, offset: int, size: int) -> bytes:
-        """As ``Source``."""
         return os.pread(self._descriptor, size, offset)
 
 
@@ -115,13 +130,13 @@ def _way(path: str, piece_bytes: int, pull: Callable[[bytes], Awaitable[Event]])
 
 
 def piece_bytes(client: Client) -> int:
-    """The largest piece that the node passes, also in base64."""
+    """Return the largest piece size that fits in the node's frame limit, even after base64 encoding."""
     most = client.welcome.limits.frame_bytes_max or 4 * PIECE_BYTES
     return max(1, min(PIECE_BYTES, most * 3 // 4 - min(ENVELOPE_BYTES, most // 2)))
 
 
 class _Store:
-    """``Destination`` that is the node."""
+    """A ``Destination`` that uploads to the node's file store."""
 
     def __init__(self, client: Client) -> None:
         self.stored: StoredFileInfo | None = None
@@ -138,7 +153,7 @@ class _Store:
 
 
 class _Peer:
-    """``Destination`` that is a client. The session that has accepted gets all until the next offer."""
+    """A ``Destination`` that sends to another client. All data goes to the session that accepted the latest offer."""
 
     def __init__(self, client: Client, user: str, device: str, direct: bool) -> None:
         self._client = client
@@ -155,7 +170,8 @@ class _Peer:
         try:
             answer = await (ask(user=self._user, device=self._device) if self._device else ask(user=self._user))
         except errors.NoProvider:
-            # That was the user's newest session. A call rings at all of them, and who takes files answers.
+            # The offer went only to the user's newest session. An invitation reaches all of them, and one that receives
+            # files will accept it.
             await self._call("")
             if self._direct is None:
                 raise
@@ -187,5 +203,5 @@ class _Peer:
     async def _call(self, session: str) -> None:
         if self._wants_direct:
             user, device = ("", "") if session else (self._user, self._device)
-            with suppress(RelayError):  # no permission for it, or the other side has none: the node carries all
+            with suppress(RelayError):  # If either side cannot use direct paths, the node relays everything.
                 self._direct = await self._client.direct(user, session=session, device=device, info={PEER: True})

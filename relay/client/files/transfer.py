@@ -1,7 +1,7 @@
-"""Moves the chunks of one file from a source to a destination, and begins again after whatever breaks.
+"""Copies a file's chunks from a source to a destination, resuming after interruptions.
 
-It keeps no state across a break: the destination says what it has with each offer. So a break costs the chunks that
-were under way, whichever side it was on, and also when the program is started anew.
+The sender keeps no state across an interruption, because the destination responds to each offer with the chunks that it
+has. Only chunks in flight are lost, whichever side failed and even if the program restarts.
 """
 
 from __future__ import annotations
@@ -26,15 +26,20 @@ PATIENCE_S: Final = 60.0
 AGAIN_S_MIN: Final = 0.05
 AGAIN_S_MAX: Final = 1.0
 DAMAGED_MAX: Final = 3
-"""Times in a row that a chunk may arrive damaged; then it is not the way's fault."""
+"""Give up after this many consecutive corrupt chunks, since the network is then unlikely to be the cause."""
 WINDOW_BYTES_MAX: Final = 4_194_304
-"""Whatever the other side allows: half of what a client lets wait."""
+"""Caps the window that the receiver grants, at half of the client's default send queue."""
 PIECE_BYTES_MIN: Final = 16_384
 
 
 class Progress(NamedTuple):
-    """``done`` of ``size`` bytes are at the receiver. ``path``: ``node``, ``direct`` or ``store``; ``waiting`` during a
-    break, with ``why``."""
+    """The progress of a transfer.
+
+    Attributes:
+        done: How many of the ``size`` bytes the receiver has.
+        path: ``node``, ``direct`` or ``store``, or ``waiting`` during an interruption.
+        why: The cause of the interruption.
+    """
 
     name: str
     done: int
@@ -44,17 +49,17 @@ class Progress(NamedTuple):
 
 
 class Source(Protocol):
-    """A file with the ``hashes`` of its chunks."""
+    """A readable file, with the hashes of its chunks."""
 
     offer: Offer
     hashes: bytes
 
     async def read(self, offset: int, size: int) -> bytes:
-        """So many bytes; several reads end in the order in which they began."""
+        """Read ``size`` bytes at ``offset``. Concurrent reads complete in the order in which they started."""
 
 
 class ChunkSender(NamedTuple):
-    """For the pieces of one chunk. ``send`` gives the window from then on."""
+    """Sends the pieces of one chunk on one path. ``send`` returns the receiver's new window size."""
 
     path: str
     piece_bytes: int
@@ -62,20 +67,20 @@ class ChunkSender(NamedTuple):
 
 
 class Destination(Protocol):
-    """Takes the calls of ``relay.wire.files``."""
+    """The receiving end of the protocol in ``relay.wire.files``."""
 
     async def offer(self, offer: Offer) -> OfferAccepted:
-        """Begin, or go on."""
+        """Start or resume a transfer."""
 
     def way(self) -> ChunkSender:
-        """The best one now."""
+        """Return a sender for the best path currently available."""
 
     async def done(self, transfer: str) -> None:
-        """All was sent."""
+        """Complete the transfer after all chunks have been sent."""
 
 
 def read_answer(event: Event, kind: type[T]) -> T:
-    """Its body, as JSON. Raises ``BadBody``."""
+    """Decode the event's JSON body as ``kind``. Raises ``BadBody``."""
     try:
         return msgspec.json.decode(event.body, type=kind)
     except msgspec.DecodeError as error:
@@ -83,8 +88,13 @@ def read_answer(event: Event, kind: type[T]) -> T:
 
 
 class FileTransfer:
-    """``patience_s``: for how long it tries without any progress. ``wait``: also for the first answer.
-    ``over()``: whether the client is closed, so that trying is of no use."""
+    """Transfers one file, retrying after temporary errors.
+
+    Args:
+        over: Returns whether the client is closed, in which case retrying is pointless.
+        patience_s: How long to keep retrying without progress.
+        wait: Whether to retry even if the first offer fails.
+    """
 
     def __init__(
         self,
@@ -106,7 +116,7 @@ class FileTransfer:
         self._window = 0
 
     async def run(self) -> None:
-        """Until the destination has the file. Raises ``RelayError``."""
+        """Run until the destination has the whole file. Raises ``RelayError``."""
         most, stuck_at, damaged = -1, time.monotonic(), 0
         backoff = Backoff(AGAIN_S_MIN, AGAIN_S_MAX)
         while True:

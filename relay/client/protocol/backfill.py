@@ -1,4 +1,4 @@
-"""Asking for the history of channels, page by page, a few channels at a time."""
+"""Fetches missed events from channel histories, page by page and a few channels at a time."""
 
 from __future__ import annotations
 
@@ -16,19 +16,23 @@ from relay.wire.handshake import HistoryEnd, HistoryOptions
 from relay.wire.message import Message
 
 FILLS_MAX: Final = 4
-"""Channels asked for at once; the server answers some at once, and others wait here."""
+"""The number of channels fetched concurrently. The server limits concurrent requests, so the rest wait here."""
 PAGE: Final = 1000
 TRIES_MAX: Final = 5
-"""How often a temporary refusal is met by asking again."""
+"""The number of attempts when the server returns a temporary error."""
 RETRY_S: Final = 1.0
 
 
 class BackfillCursor(msgspec.Struct, eq=False):
-    """One channel, and behind which of its publications the client is.
+    """The client's position in one channel, and the state of its backfill.
 
-    ``held``: events behind a gap, while ``filling``; ``again``: some of them were thrown away. ``away``: a session was
-    lost since, and whether that left a gap is not known yet. ``partial``: its subscription leaves events out.
-    ``number``: of the fill under way, so that one that is over is known.
+    Attributes:
+        filling: Whether a backfill is queued or running.
+        away: Whether a session was lost and it is not yet known if that caused a gap.
+        again: Whether ``held`` overflowed, so that another backfill is needed.
+        partial: Whether the subscription filters events.
+        number: Identifies the current backfill, so that stale responses can be ignored.
+        held: Live events buffered until the gap before them is filled.
     """
 
     name: str
@@ -44,7 +48,7 @@ class BackfillCursor(msgspec.Struct, eq=False):
     held: list[Message] = []
 
     def stop_filling(self) -> None:
-        """Whatever is under way is over."""
+        """Abandon the current backfill and discard the buffered events."""
         self.filling = self.again = False
         self.tries = 0
         self.number += 1
@@ -52,8 +56,12 @@ class BackfillCursor(msgspec.Struct, eq=False):
 
 
 class HistoryBackfill:
-    """The fills of one client. ``on_page(track, page, end, now)``: a page behind the track's position; whether to ask
-    on. ``on_failure(track, now)``: the server does not give it."""
+    """Schedules one client's history requests.
+
+    Args:
+        on_page: Called with each page after the cursor's position. It returns whether to fetch the next page.
+        on_failure: Called if the history cannot be fetched.
+    """
 
     def __init__(
         self,
@@ -71,13 +79,13 @@ class HistoryBackfill:
         self._sessions = 0
 
     def fresh(self) -> None:
-        """There is a new session: nothing is under way."""
+        """Abandon all backfills because a new session has started."""
         self._sessions += 1
         self._active = 0
         self._waiting.clear()
 
     def begin(self, track: BackfillCursor, now: float) -> None:
-        """Ask for what is behind the track's position, when it is its turn."""
+        """Queue a backfill of the events after the cursor's position."""
         track.filling = True
         self._waiting.append((track, track.number))
         self._go_on(now)
@@ -110,7 +118,7 @@ class HistoryBackfill:
     def _answered(
         self, track: BackfillCursor, page: dict[int, Message], result: Message | RelayError, now: float
     ) -> bool:
-        """Whether the next page was asked for."""
+        """Handle a history response, and return whether the next page was requested."""
         if isinstance(result, RelayError):
             track.tries += 1
             if result.temporary and track.tries < TRIES_MAX:

@@ -1,14 +1,14 @@
-"""Several ways to one server, tried together: the best first, the next a little later, until the server has answered.
+"""Races several transports to one server with staggered starts, as in RFC 8305 ("Happy Eyeballs").
 
-    waiting ── begin ──▶ running ── the server answers on one ──▶ won; what ran besides waits again
-                           └── lost, time-out ──▶ out
+    waiting ── begin ──▶ running ── the server responds ──▶ winner; the other attempts return to waiting
+                           └── lost or timed out ──▶ out
 
-Source: RFC 8305 ("Happy Eyeballs"), for transports instead of addresses: a network may let UDP through or not, and says
-nothing when it does not. The hello is sent to the winner alone, so that there are never two sessions; only a transport
-that has no handshake of its own (KCP) is given the hello to find out whether anybody is there.
+Transports are raced because a network may silently block UDP. The hello is sent only on the winner, so that two
+sessions are never created. The exception is a transport without its own handshake (KCP), where the hello is the only
+way to get a response.
 
-While a client looks for a connection that it has lost, the path may be dead and come back at any moment. TCP asks less
-and less often then; so a stream is begun once more beside the first every ``AGAIN_S``.
+During a reconnect the network may recover at any moment, but TCP retransmits less and less often. So an additional
+stream attempt is started every ``AGAIN_S``.
 """
 
 from __future__ import annotations
@@ -29,8 +29,15 @@ _INF = float("inf")
 
 
 class ConnectRace:
-    """The attempts of one link. ``running``: ways by the number of their attempt; ``attempt``, ``way``: the newest, or
-    the winner; ``next_at``: when another is to be begun; ``deadline``: when all that run are given up."""
+    """The concurrent connection attempts of one client.
+
+    Attributes:
+        running: The address of each running attempt, by attempt number.
+        attempt: The number of the newest attempt, or of the winner.
+        way: The address of that attempt.
+        next_at: When to start another attempt.
+        deadline: When to abandon all running attempts.
+    """
 
     __slots__ = ("_again", "_due", "_effects", "_number", "_options", "_waiting", "_why", "attempt", "deadline",
                  "greeted", "next_at", "running", "way")  # fmt: skip
@@ -40,12 +47,12 @@ class ConnectRace:
         self.way = way
         self.running: dict[int, Address] = {}
         self.greeted: set[int] = set()
-        """Attempts that were given the hello before the server has answered there."""
+        """Attempts on which the hello was sent before the server responded."""
         self.next_at = _INF
         self.deadline = _INF
         self._again = False
         self._due: dict[int, float] = {}
-        """By when each attempt must have led to a welcome."""
+        """The deadline for the welcome on each attempt."""
         self._number = 0
         self._options = options
         self._effects = effects
@@ -53,7 +60,7 @@ class ConnectRace:
         self._why: list[str] = []
 
     def open(self, ways: Iterable[Address], now: float, again: bool = False) -> None:
-        """Begin with the first of ``ways``; there is at least one. ``again``: a path that is dead may come back."""
+        """Start a race over ``ways``, which must not be empty. ``again`` enables repeated stream attempts."""
         self._again = again
         self._waiting = deque(ways)
         self._due.clear()
@@ -61,7 +68,7 @@ class ConnectRace:
         self.begin(now)
 
     def begin(self, now: float) -> None:
-        """Begin with the next, or with the last one once more."""
+        """Start an attempt on the next address, or another on the last one."""
         self._number += 1
         self.attempt = self._number
         due = self._due[self.attempt] = now + self._options.connect_timeout_s
@@ -78,7 +85,7 @@ class ConnectRace:
         self._effects.append(Connect(self.attempt, self.way))
 
     def spread(self, attempt: int, places: Sequence[str], now: float) -> None:
-        """The host of that attempt has several addresses: the others are begun after the first, one by one."""
+        """Queue attempts for the remaining IP addresses of a host that resolved to several."""
         way = self.running.get(attempt)
         if way is not None and not way.at:
             first, *others = (msgspec.structs.replace(way, at=place) for place in places)
@@ -89,7 +96,7 @@ class ConnectRace:
             self.next_at = now + self._options.fallback_delay_s
 
     def win(self, attempt: int) -> None:
-        """The server has answered there. The others are given up; they are begun again should this one disappoint."""
+        """Choose ``attempt`` and abort the others, which are retried if its handshake fails."""
         self.way = self.running.pop(attempt)
         self.attempt = attempt
         self.deadline = self._due[attempt]
@@ -101,19 +108,19 @@ class ConnectRace:
         self.next_at = _INF
 
     def out(self, attempt: int, reason: str) -> None:
-        """That attempt, a running one or the winner, led nowhere."""
+        """Record the failure of a running attempt or of the winner."""
         way = self.running.pop(attempt, self.way)
         self.greeted.discard(attempt)
         self._why.append(f"{way}{f' ({way.at})' if way.at else ''}: {reason}")
 
     def give_up(self, reason: str) -> None:
-        """None of those that run is waited for any longer."""
+        """Abort all running attempts."""
         for attempt in list(self.running):
             self._effects.append(Hangup(attempt, True))
             self.out(attempt, reason)
 
     def go_on(self, now: float) -> str:
-        """After one is out: '' when there are others, of which the next is begun; else why there are none."""
+        """Start the next attempt after a failure. Return "" if the race continues, or else why it failed."""
         if self._waiting:
             self.begin(now)
         elif not self.running:

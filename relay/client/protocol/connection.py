@@ -1,14 +1,15 @@
-"""The connection of a client as a machine without I/O: attempts, handshake, heartbeats, resume, goodbye.
+"""The client's connection state machine: connecting, handshake, heartbeats, resume and close. It does no I/O.
 
     idle ─start─▶ [token] ─▶ connecting ─reached─▶ greeting ─welcome─▶ ready
                     ▲          ▲ │ all lost          │ refused            │ lost, goodbye, idle
-                    │          └─┼── lost, time-out ─┤                    │
+                    │          └─┼── lost, timeout ──┤                    │
                     └── waiting ◀┴───────────────────┴────────────────────┘
-    and from every state to closed: by ``finish``, a goodbye that forbids to come back, or no attempts left.
 
-``token`` is passed through when the application makes tokens and there is none to show. Each attempt has a number;
-what the shell reports of an older one is ignored. While ``connecting`` several attempts may run, one for each way to
-the address (``relay.client.protocol.connect_race``). Section numbers are those of ``docs/protocol.md``.
+Any state moves to ``closed`` on ``finish``, on a goodbye that forbids reconnecting, or when no attempts remain. The
+``token`` state is entered only if the application has a token callback and there is no valid token.
+
+Attempts are numbered, and events from old attempts are ignored. In ``connecting``, one attempt per transport may be
+running (``relay.client.protocol.connect_race``). Section numbers refer to ``docs/protocol.md``.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from relay.wire import handshake, kinds
 from relay.wire.message import Fields, Message, is_loose
 
 CLIENT_NAME = "relay-python/1"
-IDLE_FACTOR = 2.5  # section 7: who has heard nothing for so many heartbeats closes
+IDLE_FACTOR = 2.5  # Section 7: close after this many heartbeat intervals of silence.
 _INF = float("inf")
 _ERROR_OF_REASON: dict[int, type[RelayError]] = {
     kinds.UNAUTHORIZED: Unauthenticated,
@@ -52,27 +53,27 @@ _NEW_TOKEN = frozenset({kinds.UNAUTHORIZED, kinds.EXPIRED, kinds.REVOKED})
 
 
 class CannotConnect(Unavailable):
-    """No address could be reached, or none let the client in for now."""
+    """No server address could be reached, or every server temporarily rejected the client."""
 
 
 class ConnectionDelegate(Protocol):
-    """What rides on the link."""
+    """The session layer above a ``ClientConnection``."""
 
     def fresh(self, welcome: handshake.Welcome, now: float) -> None:
-        """There is a new session: say again what it must know. What is offered now leaves before the queue."""
+        """Restore state in a new session. Frames sent from here go out before those already queued."""
 
     def frame(self, message: Message, now: float) -> None:
-        """A session frame arrived. May raise ``RemoteProtocolError``."""
+        """Handle a session frame. May raise ``RemoteProtocolError``."""
 
     def left_out(self, now: float) -> None:
-        """The server has left out frames."""
+        """Called when the server reports that it dropped frames."""
 
     def ended(self, error: RelayError | None) -> None:
-        """The client is closed for good."""
+        """Called when the client has closed permanently."""
 
 
 class ClientConnection:
-    """One client's connection; see the module's drawing. ``state`` is one of its words."""
+    """Keeps one client connected. ``state`` is one of the states in the module's diagram."""
 
     def __init__(
         self,
@@ -102,16 +103,18 @@ class ClientConnection:
         self._welcomed_at = 0.0
         self._lost_at: float | None = None
 
-    # --- what the shell reports -----------------------------------------------------------------------------------
+    # --- events from the I/O layer ----------------------------------------------------------------------------------
 
     def start(self, now: float) -> None:
-        """Begin to connect."""
+        """Start connecting."""
         assert self.state == "idle"
         self._open(now)
 
     def connected(self, attempt: int, now: float, reached: bool = True) -> None:
-        """The transport of that attempt is open. ``reached``: the server has answered there; if not, only what is sent
-        will show that, and this is to be called again when it does."""
+        """Handle an opened transport by sending the hello.
+
+        If ``reached`` is False, the server has not responded yet, and this must be called again when it does.
+        """
         race = self._race
         way = race.running.get(attempt)
         greeted = attempt in race.greeted
@@ -142,15 +145,18 @@ class ClientConnection:
         self._effects.append(Send(handshake.write(kinds.HELLO, hello), 0 if reached else attempt))
 
     def told(self, attempt: int, places: Sequence[str], now: float) -> None:
-        """What the network says of that attempt's address: it has several ``places``, and the first is being tried; or
-        with none, nobody listens there any more."""
+        """Handle a hint from the network about an attempt.
+
+        ``places`` lists the host's IP addresses, the first of which is being tried. If it is empty, the network
+        reported that the port is unreachable.
+        """
         if places:
             self._race.spread(attempt, places, now)
         elif attempt == self.attempt and self.state == "ready" and self._silence.doubt(now):
             self.ping()
 
     def received(self, attempt: int, messages: list[Message], now: float) -> None:
-        """Bytes arrived on that attempt's transport, and completed these messages (or none)."""
+        """Handle data from a transport. ``messages`` is empty if the data did not complete a frame."""
         if attempt in self._race.greeted:
             self.connected(attempt, now)
         if attempt != self.attempt or self.state not in ("greeting", "ready"):
@@ -179,7 +185,8 @@ class ClientConnection:
             self._effects.append(_sign(self, kinds.PONG))
 
     def failed(self, attempt: int, error: RelayError, now: float) -> None:
-        """The server broke the protocol: the session is given up, for its next frame may be the same again."""
+        """Handle a protocol violation by the server. The session is discarded, since resuming could replay the frame.
+        """
         if attempt != self.attempt or self.state not in ("greeting", "ready"):
             return
         goodbye = handshake.Goodbye(kinds.PROTOCOL, "protocol", text=str(error))
@@ -189,7 +196,7 @@ class ClientConnection:
         self._retry(f"the server broke the protocol: {error}", now)
 
     def lost(self, attempt: int, reason: str, now: float) -> None:
-        """The transport of that attempt is gone or could not be opened."""
+        """Handle a transport that was lost or could not be opened."""
         running = attempt in self._race.running
         if running:
             self._race.out(attempt, reason)
@@ -197,13 +204,13 @@ class ClientConnection:
             self._retry(reason, now)
 
     def token(self, token: str, now: float) -> None:
-        """The application's new token."""
+        """Accept a new token from the application."""
         self.credentials.made(token)
         if self.state == "token":
             self._open(now)
 
     def token_failed(self, error: RelayError, now: float) -> None:
-        """The application has no token: for good (``Unauthenticated``), or for now."""
+        """Handle a failed token callback. ``Unauthenticated`` closes the client; other errors cause a retry."""
         self.credentials.not_made()
         if self.state == "token":
             if isinstance(error, Unauthenticated):
@@ -214,7 +221,7 @@ class ClientConnection:
     # --- time -----------------------------------------------------------------------------------------------------
 
     def next_wake(self) -> float:
-        """When ``wake`` is due."""
+        """Return when ``wake`` should next be called."""
         if self.state == "ready":
             return self._silence.next()
         if self.state in ("connecting", "greeting"):
@@ -222,7 +229,7 @@ class ClientConnection:
         return self._deadline
 
     def wake(self, now: float) -> None:
-        """Do what is due."""
+        """Handle any expired timeout."""
         if now < self.next_wake():
             return
         if self.state == "waiting":
@@ -248,21 +255,21 @@ class ClientConnection:
                 self._effects.append(Hangup(self.attempt, True))
                 self._retry(f"the server sent nothing for {now - self._silence.heard_at:.1f} s", now)
 
-    # --- what is above --------------------------------------------------------------------------------------------
+    # --- called by the session layer --------------------------------------------------------------------------------
 
     def ping(self) -> None:
-        """Ask the server for a sign of life and its count."""
+        """Send a ping. The server's pong also acknowledges the frames that it has received."""
         self._pings = self._pings % 0xFFFF_FFFF + 1
         self._effects.append(_sign(self, kinds.PING, self._pings))
 
     def probe(self) -> None:
-        """Ask for the server's count, once until it has answered."""
+        """Request an acknowledgement from the server, unless such a request is already pending."""
         if self.state == "ready" and not self._probed:
             self._probed = True
             self.ping()
 
     def finish(self, error: RelayError | None = None) -> None:
-        """Say goodbye and close for good."""
+        """Send a goodbye and close permanently."""
         if self.state == "ready":
             goodbye = handshake.Goodbye(kinds.NORMAL, "normal")
             self._effects.append(Send(handshake.write(kinds.GOODBYE, goodbye)))
@@ -270,7 +277,7 @@ class ClientConnection:
             self._effects.append(Hangup(self.attempt, self.state != "ready"))
         self._close(error)
 
-    # --- inside ---------------------------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------------------------
 
     def _open(self, now: float) -> None:
         self._deadline = now + self._options.connect_timeout_s
@@ -398,7 +405,7 @@ class ClientConnection:
 
 
 def _sign(link: ClientConnection, kind: int, seq: int = 0) -> Send:
-    """A ping or pong, with what has been received."""
+    """Build a ping or pong that acknowledges the frames received so far."""
     ledger = link._outbound.ledger
     fields: Fields | None = ledger.report() if ledger is not None and link.state == "ready" else None
     return Send(Message(kind, seq=seq, fields=fields))

@@ -1,11 +1,11 @@
-"""The queues that a client takes messages from, as a part of the core.
+"""The protocol state of a client's queue consumers.
 
     join ──consume──▶ confirmed ──push with ``queue``──▶ Deliver ──ack, nack──▶ server
       │ refused           │ new session: consume again
       ▼                   ▼
-    Reject             generation + 1: what was delivered before is not this session's to settle
+    Reject             generation + 1: earlier deliveries can no longer be settled
 
-A message for a queue that nobody takes from any more goes back at once.
+A message from a queue that no longer has a consumer is released immediately.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from relay.wire import handshake, kinds
 from relay.wire.message import Fields, Message
 
 CONSUME_AGAIN_S: Final = 1.0
-"""Wait before a new session asks again for a queue that it could not have for a passing reason."""
+"""The retry delay when restoring a consumer in a new session fails temporarily."""
 
 RENEWED_MAX: Final = 1000
-"""Messages named by one frame; a server has a limit, too."""
+"""The maximum number of offsets in one renew frame. The server has a limit too."""
 
 
 class ConsumerState(msgspec.Struct, eq=False):
-    """One queue. ``listener`` is an object of the shell; ``pending``: until the first answer."""
+    """The state of one consumer. ``listener`` is opaque to the core, and ``pending`` times out the first response."""
 
     queue: str
     listener: Any
@@ -42,7 +42,7 @@ class ConsumerState(msgspec.Struct, eq=False):
 
 
 class Consumers:
-    """All of one client. ``busy``: handlers under way, for which a graceful close waits."""
+    """All consumers of one client. ``busy`` counts the running handlers, which a graceful close waits for."""
 
     def __init__(self, requests: Requests, deadlines: Deadlines, options: ClientOptions, effects: list[Effect]) -> None:
         self._requests = requests
@@ -52,16 +52,16 @@ class Consumers:
         self._entries: dict[str, ConsumerState] = {}
         self.busy = 0
         self.renews = False
-        """The server begins leases anew when it is asked to."""
+        """Whether the server supports lease renewal."""
 
     def welcomed(self, features: tuple[str, ...]) -> None:
-        """There is a new session with a server that can do this."""
+        """Record the features of a new session's server."""
         self.renews = "renew" in features
 
     def join(
         self, queue: str, listener: Any, fields: Fields, now: float
     ) -> ConsumerState:
-        """Take messages. Raises ``ConfigError`` when ``queue`` is consumed here already, ``ConnectionClosed``."""
+        """Start consuming. Raises ``ConfigError`` if ``queue`` already has a consumer here, or ``ConnectionClosed``."""
         if self._requests.closed is not None:
             raise self._requests.closed
         if queue in self._entries:
@@ -72,7 +72,7 @@ class Consumers:
         return entry
 
     def leave(self, entry: ConsumerState, waiter: Any, now: float) -> None:
-        """Take no more; what is held may still be settled. ``waiter`` hears when the server has been told."""
+        """Stop consuming, and resolve ``waiter`` when the server confirms. Delivered messages can still be settled."""
         if not self._remove(entry):
             if waiter is not None:
                 self._effects.append(Resolve(waiter, None))
@@ -90,7 +90,7 @@ class Consumers:
         self._requests.ask(message, waiter, now, fate="done", answer=answered, forced=True)
 
     def push(self, message: Message, now: float) -> None:
-        """A delivery."""
+        """Deliver a queue message to its consumer, or release it if there is none."""
         entry = self._entries.get(message.get(kinds.QUEUE))
         if entry is not None:
             self._effects.append(Deliver((entry.listener,), message))
@@ -103,41 +103,41 @@ class Consumers:
     def settle(
         self, entry: ConsumerState, generation: int, message: Message, waiter: Any, now: float
     ) -> None:
-        """Send an ack or nack of something delivered in ``generation``; of an older one it is the server's again:
-        ``NotFound``."""
+        """Send an ack or nack. If ``generation`` belongs to an earlier session, reject ``waiter`` with ``NotFound``."""
         if generation != entry.generation:
             if waiter is not None:
                 self._effects.append(Reject(waiter, NotFound("the session that received this message has ended")))
         elif waiter is None:
             self._requests.tell(message, now, bound=True, forced=True)
         else:
-            self._requests.ask(message, waiter, now, forced=True)  # also while the client closes
+            # Forced, so that it works while the client is closing.
+            self._requests.ask(message, waiter, now, forced=True)
 
     def acknowledge_again(self, queue: str, offset: int, now: float) -> None:
-        """A message came once more that was done. The first acknowledgement may have crossed it: nobody is told."""
+        """Acknowledge a duplicate of a finished message. Errors are ignored: the first ack may have crossed it."""
         message = Message(kinds.ACK, queue, fields={kinds.OFFSET: offset})
         self._requests.ask(message, None, now, fate="drop", forced=True, answer=_ignore)
 
     def renew(self, queue: str, offsets: list[int], now: float) -> None:
-        """This client is still at work on those; no answer comes."""
+        """Renew the leases of ``offsets``. The server does not respond."""
         for start in range(0, len(offsets), RENEWED_MAX):
             message = handshake.write(kinds.RENEW, {"offsets": offsets[start : start + RENEWED_MAX]}, name=queue)
             self._requests.tell(message, now, bound=True, forced=True)
 
     def renewed(self, now: float) -> None:
-        """There is a new session."""
+        """Restore all consumers in a new session."""
         for entry in self._entries.values():
             entry.generation += 1
             entry.request = None
             self._ask(entry, now)
 
     def release_all(self, now: float) -> None:
-        """No more deliveries: the client is closing. Those that are being handled go on."""
+        """Stop deliveries because the client is closing. Running handlers continue."""
         for queue in self._entries:
             self._requests.ask(Message(kinds.UNCONSUME, queue), None, now, fate="done", forced=True, answer=_ignore)
 
     def close(self, error: RelayError | None) -> None:
-        """The client is closed."""
+        """End all consumers because the client has closed."""
         for entry in list(self._entries.values()):
             first = entry.pending is not None
             self._remove(entry)
@@ -147,7 +147,7 @@ class Consumers:
             else:
                 self._effects.append(Ended(entry.listener, error))
 
-    # --- inside ---------------------------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------------------------
 
     def _ask(self, entry: ConsumerState, now: float) -> None:
         message = Message(kinds.CONSUME, entry.queue, fields=dict(entry.fields))
@@ -195,4 +195,4 @@ class Consumers:
 
 
 def _ignore(result: Message | RelayError, now: float) -> None:
-    """Nobody waits for it."""
+    """Discard a response."""

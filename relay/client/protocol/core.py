@@ -1,19 +1,19 @@
-"""The client as a machine without I/O.
+"""The top-level state machine of the client protocol. It does no I/O.
 
-    shell ── link.connected/received/lost, timer, requests.ask, subscriptions.join … ──▶ core
-    shell ◀── take(): effects, in order ───────────────────────────────────────────────── core
+    driver ── link.connected/received/lost, timer, requests.ask, subscriptions.join … ──▶ core
+    driver ◀── take(): effects, in order ───────────────────────────────────────────────── core
 
-    Core ── Link       attempts, handshake, heartbeats, resume, goodbye
-         ├─ Outbound   queue and window of frames on their way
-         ├─ Requests   questions and their answers
-         ├─ Interests  subscriptions; registrations
-         ├─ Positions  what has been seen of channels with history
-         ├─ Calls      what others ask of this client
-         └─ Consumers  queues that messages are taken from
+    ClientCore ── ClientConnection   connecting, handshake, heartbeats, resume, close
+               ├─ SendQueue          outgoing frames and flow control
+               ├─ Requests           pending requests
+               ├─ InterestRegistry   subscriptions and registrations
+               ├─ Positions          positions in channels with history
+               ├─ IncomingCalls      calls and pushes to this client
+               └─ Consumers          queue consumers
 
-The shell calls into the parts and then performs what ``take`` returns, when everything is consistent. Time comes in as
-``now`` (seconds of any clock that does not run backwards), random numbers as a callable. The core calls nothing of the
-shell's.
+The driver calls these components and then, once their state is consistent, performs the effects that ``take`` returns.
+The core never calls the driver. Time is passed in as ``now``, in seconds on any monotonic clock, and random numbers
+come from a callable.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from relay.wire.message import Message
 
 
 class ClientCore:
-    """One client. ``draw``: a random number in [0, 1) for each call."""
+    """The protocol state of one client. ``draw`` returns a random number in [0, 1)."""
 
     def __init__(
         self,
@@ -87,10 +87,10 @@ class ClientCore:
             kinds.REFRESH: self._refresh_wanted,
         }
 
-    # --- the shell's turn -----------------------------------------------------------------------------------------
+    # --- called by the driver ---------------------------------------------------------------------------------------
 
     def take(self, now: float) -> list[Effect]:
-        """What is to be performed. Call it after every call into the core and its parts."""
+        """Return and clear the pending effects. Call this after every call into the core or its components."""
         if self.outbound.blocked:
             self.link.probe()
         if self._room and (self.outbound.roomy or self.requests.closed is not None):
@@ -108,18 +108,18 @@ class ClientCore:
         return taken
 
     def next_timer(self) -> float:
-        """When ``timer`` is due; infinity: not at all."""
+        """Return when ``timer`` should next be called, or infinity."""
         return min(self.link.next_wake(), self.deadlines.next())
 
     def timer(self, now: float) -> None:
-        """Do what is due."""
+        """Handle all expired timeouts."""
         self.link.wake(now)
         self.deadlines.run(now)
 
-    # --- the application's turn -----------------------------------------------------------------------------------
+    # --- called for the application ---------------------------------------------------------------------------------
 
     def refresh(self, token: str, waiter: Any, now: float) -> None:
-        """Show the server a new token."""
+        """Send the server a new token."""
 
         def answered(result: Message | RelayError, now: float) -> None:
             if isinstance(result, Message):
@@ -133,20 +133,20 @@ class ClientCore:
         self.requests.ask(message, waiter, now, fate="again", answer=answered, forced=waiter is None)
 
     def token(self, token: str, now: float) -> None:
-        """The application's token, as the effect ``WantToken`` asked for."""
+        """Accept the token that a ``WantToken`` effect requested."""
         self.link.token(token, now)
         if self._refresh_due and self.link.state != "closed":
             self._refresh_due = False
             self.refresh(token, None, now)
 
     def token_failed(self, error: RelayError, now: float) -> None:
-        """The application has no token now; ``Unauthenticated``: nor will it have one."""
+        """Handle a failed token callback. ``Unauthenticated`` means that the failure is permanent."""
         self._refresh_due = False
         self._effects.append(Notice("token", error))
         self.link.token_failed(error, now)
 
     def room(self, waiter: Any, now: float) -> None:
-        """``waiter`` hears when the queue is less than half full; ``Full`` when that takes too long."""
+        """Resolve ``waiter`` when the send queue is less than half full, or reject it with ``Full`` on a timeout."""
 
         def expire(now: float) -> None:
             del self._room[waiter]
@@ -158,8 +158,11 @@ class ClientCore:
             self._room[waiter] = self.deadlines.add(now + self.options.request_timeout_s, expire)
 
     def close(self, now: float) -> None:
-        """Close gracefully: no new calls come in, what was asked and is being answered is waited for within
-        ``close_timeout_s``, what was sent is acknowledged. A second call closes at once."""
+        """Close gracefully, or immediately if already closing.
+
+        Incoming calls stop. The client then waits up to ``close_timeout_s`` for pending requests, running handlers and
+        acknowledgements.
+        """
         if self.link.state == "closed":
             return
         if self.closing or self.link.state == "idle":
@@ -174,10 +177,10 @@ class ClientCore:
     def _close_now(self, now: float) -> None:
         self.link.finish()
 
-    # --- Upper: what the link says --------------------------------------------------------------------------------
+    # --- ConnectionDelegate -----------------------------------------------------------------------------------------
 
     def fresh(self, welcome: handshake.Welcome, now: float) -> None:
-        """There is a new session: bind it as the old one was, ask for everything that is wanted."""
+        """Restore the binding, will, subscriptions, registrations, consumers and requests in a new session."""
         self.calls.revoke_all()
         self.consumers.welcomed(welcome.features)
         self.positions.fresh(welcome.session, now)
@@ -190,7 +193,7 @@ class ClientCore:
         self.requests.again(again, now)
 
     def frame(self, message: Message, now: float) -> None:
-        """One session frame of the server."""
+        """Dispatch a session frame from the server."""
         refusal = message.get(0)
         take = self._kinds.get(message.kind)
         if take is None or refusal is not None:
@@ -200,11 +203,11 @@ class ClientCore:
             take(message, now)
 
     def left_out(self, now: float) -> None:
-        """The server has left out frames: perhaps publications."""
+        """Check for missed events, because the server has dropped frames."""
         self.positions.left_out(now)
 
     def ended(self, error: RelayError | None) -> None:
-        """The client is closed for good."""
+        """End all pending operations because the client has closed."""
         if self._close_deadline is not None:
             self._close_deadline.cancel()
         self.calls.close(error)
@@ -248,7 +251,7 @@ class _Expiry(msgspec.Struct, frozen=True):
 
 
 def _expiry(reply: Message, now: float) -> float | None:
-    """When the token of a reply to refresh runs out, on the clock of ``now``."""
+    """Return the token's expiry time from a refresh reply, on the same clock as ``now``."""
     try:
         found = handshake.read(reply, _Expiry).expires_in_ms
     except BadBody as error:

@@ -1,4 +1,4 @@
-"""The token of a client: shown at the next hello, replaced when it runs out or is refused."""
+"""Holds the client's token, and requests a new one when it expires or is rejected."""
 
 from __future__ import annotations
 
@@ -9,8 +9,12 @@ _INF = float("inf")
 
 
 class Credentials:
-    """``token``: to be shown; '' when there is none. ``fresh``: it was made since the last welcome, so that a refusal
-    is a refusal of the application's best."""
+    """The token state of one client.
+
+    Attributes:
+        token: The token for the next hello, or "".
+        fresh: Whether the token was obtained since the last welcome. If so, a rejection is final.
+    """
 
     def __init__(self, identity: Identity, effects: list[Effect]) -> None:
         self.token = identity.token
@@ -21,28 +25,28 @@ class Credentials:
         self._effects = effects
 
     def missing(self, now: float) -> bool:
-        """Whether the application has to make a token before a hello is said."""
+        """Return whether a new token must be obtained before connecting."""
         return self._made_when_wanted and (not self.token or now >= self._until)
 
     def want(self) -> None:
-        """Ask the application for a token, unless it makes none or is being asked."""
+        """Request a token, unless there is no token callback or a request is already pending."""
         if self._made_when_wanted and not self._asked:
             self._asked = True
             self._effects.append(WantToken())
 
     def made(self, token: str) -> None:
-        """The application's new token."""
+        """Store a new token from the application."""
         self.token = token
         self.fresh = True
         self._asked = False
         self._until = _INF
 
     def not_made(self) -> None:
-        """The application has none now."""
+        """Record that the token callback failed."""
         self._asked = False
 
     def accepted(self, until: float | None, token: str | None = None) -> None:
-        """The server took the token (or ``token``, by refresh); ``until``: when it runs out, if that was said."""
+        """Record that the server accepted the current or a refreshed ``token``, which expires at ``until`` if given."""
         if token is not None:
             self.token = token
             self._until = _INF
@@ -51,7 +55,7 @@ class Credentials:
             self._until = until
 
     def refused(self) -> bool:
-        """The server did not take the token, or no longer: whether the application may have a better one."""
+        """Handle a rejected token, and return whether it is worth retrying with a new one."""
         if self.fresh or not self._made_when_wanted:
             return False
         self.token = ""

@@ -1,15 +1,15 @@
-"""Deadlines as a heap: one timer of the shell serves all of them."""
+"""A heap of deadlines, so that the client needs only one event loop timer."""
 
 from __future__ import annotations
 
 import heapq
 from collections.abc import Callable
 
-_COMPACT_FROM = 64  # cancelled entries tolerated before the heap is looked through
+_COMPACT_FROM = 64  # The number of cancelled entries tolerated before compacting the heap.
 
 
 class Deadline:
-    """One deadline; ``cancel`` takes it back."""
+    """A scheduled callback that can be cancelled."""
 
     __slots__ = ("_deadlines", "at", "expire", "order")
 
@@ -23,14 +23,14 @@ class Deadline:
         return (self.at, self.order) < (other.at, other.order)
 
     def cancel(self) -> None:
-        """It will not expire. May be called again, and after it expired."""
+        """Cancel the deadline. This does nothing if it has already expired or been cancelled."""
         if self.expire is not None:
             self.expire = None
             self._deadlines.cancelled()
 
 
 class Deadlines:
-    """All deadlines of one client. Cost of adding and expiring: logarithmic; of cancelling: constant on average."""
+    """All deadlines of one client. Adding and expiring take O(log n), and cancelling takes amortized O(1)."""
 
     def __init__(self) -> None:
         self._heap: list[Deadline] = []
@@ -38,7 +38,7 @@ class Deadlines:
         self._live = 0
 
     def add(self, at: float, expire: Callable[[float], None]) -> Deadline:
-        """``expire(now)`` is called by the first ``run`` at or after ``at``."""
+        """Schedule ``expire(now)`` for the first ``run`` at or after ``at``."""
         self._order += 1
         deadline = Deadline(self, at, self._order, expire)
         self._live += 1
@@ -47,20 +47,20 @@ class Deadlines:
         return deadline
 
     def cancelled(self) -> None:
-        """Called by a deadline that was taken back: keeps the heap within twice the live ones."""
+        """Count a cancellation, and compact the heap if more than about half of it is cancelled."""
         self._live -= 1
         if len(self._heap) > 2 * self._live + _COMPACT_FROM:
             self._heap = [each for each in self._heap if each.expire is not None]
             heapq.heapify(self._heap)
 
     def next(self) -> float:
-        """When ``run`` is due; infinity when there is no deadline."""
+        """Return the earliest deadline, or infinity if there is none."""
         while self._heap and self._heap[0].expire is None:
             heapq.heappop(self._heap)
         return self._heap[0].at if self._heap else float("inf")
 
     def run(self, now: float) -> None:
-        """Let what is due expire, the earliest first."""
+        """Run the callbacks of all expired deadlines, earliest first."""
         while self.next() <= now:
             deadline = heapq.heappop(self._heap)
             expire, deadline.expire = deadline.expire, None

@@ -1,6 +1,6 @@
-"""What the client's core asks its shell to do, in order, after a call into the core has returned.
+"""The actions that the client's core returns for the driver to perform, in order.
 
-``waiter``, ``listener`` and ``provider`` are objects of the shell; the core hands them back and never looks inside.
+``waiter``, ``listener`` and ``provider`` are the driver's objects, which the core treats as opaque.
 """
 
 from __future__ import annotations
@@ -15,73 +15,73 @@ from relay.wire.message import Message
 
 
 class Connect(msgspec.Struct, frozen=True):
-    """Open a transport, beside others that may be opening; report ``connected(attempt)`` or ``lost(attempt)``."""
+    """Open a transport, possibly alongside others, and report ``connected(attempt)`` or ``lost(attempt)``."""
 
     attempt: int
     address: Address
 
 
 class Chosen(msgspec.Struct, frozen=True):
-    """Of the transports that were asked for, this one is used from now on; a ``Hangup`` comes for each other."""
+    """Use this attempt's transport from now on. A ``Hangup`` follows for each of the others."""
 
     attempt: int
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Send a message on the chosen transport, or on that of ``attempt`` when it is not 0."""
+    """Send a message on the chosen transport, or on that of ``attempt`` if it is not 0."""
 
     message: Message
     attempt: int = 0
 
 
 class Hangup(msgspec.Struct, frozen=True):
-    """Close the transport, whatever its state. ``abort``: do not wait for what is buffered."""
+    """Close a transport in any state. If ``abort`` is true, discard its buffered data."""
 
     attempt: int
     abort: bool
 
 
 class WantToken(msgspec.Struct, frozen=True):
-    """Get a token from the application; report ``token`` or ``token_failed``."""
+    """Get a token from the application, and report ``token`` or ``token_failed``."""
 
 
 class Resolve(msgspec.Struct, frozen=True):
-    """What was asked has been answered with ``value``: a Message, or None when there is nothing to say."""
+    """Complete a request with its response, or with None if no response was needed."""
 
     waiter: Any
     value: Message | None
 
 
 class Reject(msgspec.Struct, frozen=True):
-    """What was asked failed."""
+    """Fail a request."""
 
     waiter: Any
     error: RelayError
 
 
 class Renewed(msgspec.Struct, frozen=True):
-    """A subscription or registration that was confirmed before is there again in a new session, with this answer."""
+    """Notify a subscription or registration that it was restored in a new session. ``message`` is the response."""
 
     listener: Any
     message: Message
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """One of several answers; others follow."""
+    """Deliver a streamed reply that is not the last."""
 
     waiter: Any
     message: Message
 
 
 class Deliver(msgspec.Struct, frozen=True):
-    """An event, push or who comes and goes, for each of ``listeners``; with none, for the client's default callback."""
+    """Deliver an event, push or presence change to ``listeners``, or to ``on_unclaimed`` if there are none."""
 
     listeners: tuple[Any, ...]
     message: Message
 
 
 class Call(msgspec.Struct, eq=False):
-    """A pull that this client is answering. ``deadline``: on the core's clock."""
+    """An incoming call that this client is handling. ``deadline`` is on the core's clock."""
 
     message: Message
     provider: Any
@@ -90,30 +90,34 @@ class Call(msgspec.Struct, eq=False):
 
 
 class Invoke(msgspec.Struct, frozen=True):
-    """Start answering ``call``."""
+    """Run the handler for ``call``."""
 
     call: Call
 
 
 class Revoke(msgspec.Struct, frozen=True):
-    """Stop answering ``call``: nobody waits for it any more."""
+    """Cancel the handler for ``call``, because the caller is no longer waiting."""
 
     call: Call
 
 
 class Ended(msgspec.Struct, frozen=True):
-    """A subscription or registration is over without the shell having asked; ``error`` None: the client closed."""
+    """Notify a listener that it has ended without unsubscribing. ``error`` is None if the client closed normally."""
 
     listener: Any
     error: RelayError | None
 
 
 class Changed(msgspec.Struct, frozen=True):
-    """The connection changed. ``state``: ``connecting``, ``ready`` or ``waiting``.
+    """A change of the connection state, as passed to ``on_state``.
 
-    With ``ready``: ``resumed`` says whether the session went on. If not, and it is not the first, it is a new session:
-    ``lost`` frames that nobody waits for were sent and may not have arrived. With ``waiting``: ``reason`` and
-    ``wait_s`` until the next attempt.
+    Attributes:
+        state: ``connecting``, ``ready`` or ``waiting`` (to reconnect).
+        address: The server address.
+        resumed: When ready, whether the previous session was resumed.
+        lost: In a new session, the number of fire-and-forget frames from the old one that may not have arrived.
+        reason: When waiting, why the connection was lost or failed.
+        wait_s: When waiting, the delay until the next attempt.
     """
 
     state: str
@@ -125,27 +129,27 @@ class Changed(msgspec.Struct, frozen=True):
 
 
 class Recovered(msgspec.Struct, frozen=True):
-    """After a new session, or when events were missing: whether what ``channel`` published meanwhile is delivered."""
+    """Report whether the events missed in ``channel``, across sessions or in a gap, are being delivered."""
 
     channel: str
     recovered: bool
 
 
 class Gap(msgspec.Struct, frozen=True):
-    """The server left out ``frames`` messages because this client was too slow."""
+    """Report that the server dropped ``frames`` messages because this client was too slow."""
 
     frames: int
 
 
 class Notice(msgspec.Struct, frozen=True):
-    """Something failed that nobody waits for: a publish without answer, a bind after a reconnect. ``name``: what."""
+    """Report a failure that no caller is waiting for, such as an unacknowledged publish or a rebind."""
 
     name: str
     error: RelayError
 
 
 class Closed(msgspec.Struct, frozen=True):
-    """The client is closed for good; ``error`` None: because the application wished it. The last effect."""
+    """Report that the client has closed permanently. This is the last effect; ``error`` is None on a normal close."""
 
     error: RelayError | None
 

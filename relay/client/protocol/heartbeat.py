@@ -1,13 +1,13 @@
-"""The server's silence: when a client asks for a sign of life, and when it gives the connection up.
+"""Decides when to ping a silent server and when to consider the connection lost.
 
-    heard ── heartbeat ──▶ ping ── 1.5 heartbeats ──▶ lost
+    data received ── one heartbeat interval ──▶ ping ── 1.5 intervals ──▶ lost
 
-A stream ends when the other side's process does. Over datagrams nothing does, so there it is asked sooner, first after
-``QUIET_S``, then after twice as long each time until something happens, and an answer is waited for no longer than
-``ANSWER_S``. Where the network says that nobody listens any more, ``DOUBT_S`` decide: anybody can say so.
+A stream closes when the server process exits, but a datagram transport gives no such signal. It is therefore pinged
+after ``QUIET_S``, with the interval doubling until there is real traffic, and the response must arrive within
+``ANSWER_S``. An ICMP "port unreachable" can be forged, so it only triggers a ping with a timeout of ``DOUBT_S``.
 
-A stream that was busy, as a game's, and falls silent is asked after ``QUIET_S``, too: over a path that was dead for a
-while TCP itself says nothing for as long again, while a new connection is there within seconds.
+A busy stream, such as a game's, is also pinged after ``QUIET_S`` of silence. After an outage, TCP's backoff can stay
+silent for as long as the outage lasted, whereas reconnecting takes seconds.
 """
 
 from __future__ import annotations
@@ -18,15 +18,22 @@ QUIET_S: Final = 2.0
 ANSWER_S: Final = 10.0
 DOUBT_S: Final = 1.0
 BUSY_S: Final = 10.0
-"""When something has come at least every ``EVERY_S`` for so long, its silence means something …"""
+"""A connection is busy if data has arrived at least every ``EVERY_S`` for this long."""
 EVERY_S: Final = 1.0
 BUSY_ANSWER_S: Final = 5.0
-"""… and the answer is waited for no longer than this."""
+"""The ping timeout on a busy connection."""
 _INF: Final = float("inf")
 
 
 class HeartbeatMonitor:
-    """Of one connection. ``heard_at``: when anything came; ``factor``: so many heartbeats of it are the end."""
+    """Tracks the liveness of one connection.
+
+    Args:
+        factor: The number of silent heartbeat intervals after which the connection is lost.
+
+    Attributes:
+        heard_at: When data last arrived.
+    """
 
     __slots__ = ("_answer_s", "_began", "_first_s", "_heartbeat_s", "_quiet_s", "_until", "heard_at")
 
@@ -34,25 +41,25 @@ class HeartbeatMonitor:
         self, now: float = 0.0, heartbeat_s: float = 0.0, factor: float = 1.0, datagrams: bool = False
     ) -> None:
         self.heard_at = now
-        self._began = now  # of the time in which something came every EVERY_S
+        self._began = now  # The start of the current busy period.
         self._heartbeat_s = heartbeat_s
         self._quiet_s = self._first_s = min(heartbeat_s, QUIET_S if datagrams else _INF)
         self._answer_s = min(heartbeat_s * (factor - 1.0), ANSWER_S if datagrams else _INF)
-        self._until: float | None = None  # an answer is waited for
+        self._until: float | None = None  # The deadline for a pending ping.
 
     def heard(self, now: float) -> None:
-        """Anything came."""
+        """Record that data arrived."""
         if now - self.heard_at > EVERY_S:
             self._began = now
         self.heard_at = now
         self._until = None
 
     def happened(self) -> None:
-        """It was more than a sign of life."""
+        """Reset the ping interval, because a session frame arrived rather than just a heartbeat."""
         self._quiet_s = self._first_s
 
     def next(self) -> float:
-        """When ``ask`` is due."""
+        """Return when ``ask`` should next be called."""
         if self._until is not None:
             return self._until
         return self.heard_at + (min(self._quiet_s, QUIET_S) if self._busy() else self._quiet_s)
@@ -61,16 +68,16 @@ class HeartbeatMonitor:
         return self.heard_at - self._began >= BUSY_S
 
     def ask(self, now: float) -> bool:
-        """Whether to send a ping; if not, the server is lost."""
+        """Return True if a ping should be sent, or False if the previous one has timed out."""
         if self._until is not None:
             return False
         answer_s = min(self._answer_s, BUSY_ANSWER_S) if self._busy() else self._answer_s
-        self._until = now + answer_s  # not from when it was due: after a suspended night it gets its time, too
+        self._until = now + answer_s  # Measured from now, so that it also works after a system suspend.
         self._quiet_s = min(2 * self._quiet_s, self._heartbeat_s)
         return True
 
     def doubt(self, now: float) -> bool:
-        """The network says that nobody listens there any more: whether to send a ping."""
+        """Shorten the timeout after a "port unreachable" error, and return whether to send a ping."""
         if self._until is not None and self._until <= now + DOUBT_S:
             return False
         self._until = now + DOUBT_S

@@ -1,8 +1,8 @@
-"""What others ask of this client: pulls to answer, pushes to take.
+"""Routes incoming calls and pushes to the client's handlers.
 
-A pull goes to the registration of its name, else to the registered pattern with the most literal segments, else to
-a local route (an answerer for what is addressed to this user or session, unknown to the server), else it is refused
-with ``no_provider``.
+A call goes to the registration with its exact name, or else to the matching pattern with the most literal segments, or
+else to a local route. Local routes handle calls addressed to this user or session, and the server does not know about
+them. If nothing matches, the call is rejected with ``no_provider``.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from relay.wire.names import PatternTable
 
 
 class LocalRoute:
-    """A local interest in pushes or pulls whose name belongs to ``pattern``; ``target`` is an object of the shell."""
+    """A local handler for the pushes or calls whose names match ``pattern``. ``target`` is opaque to the core."""
 
     __slots__ = ("pattern", "target")
 
@@ -31,7 +31,7 @@ class LocalRoute:
 
 
 class IncomingCalls:
-    """The calls that one client is answering, and its local routes."""
+    """Tracks one client's local routes and the calls that it is handling."""
 
     def __init__(
         self,
@@ -55,26 +55,26 @@ class IncomingCalls:
         return len(self._open)
 
     def listen(self, route: LocalRoute) -> None:
-        """From now on ``route`` hears pushes. Raises ``ConnectionClosed`` when the client is closed."""
+        """Add a route for pushes. Raises ``ConnectionClosed`` if the client is closed."""
         if self._requests.closed is not None:
             raise self._requests.closed
         self._pushes.add(route.pattern, route)
         self._push_routes[route] = None
 
     def ignore(self, route: LocalRoute) -> None:
-        """No longer."""
+        """Remove a route for pushes."""
         self._pushes.remove(route.pattern, route)
         self._push_routes.pop(route, None)
 
     def close(self, error: RelayError | None) -> None:
-        """The client is closed: nobody can be answered, no pushes come."""
+        """Cancel all calls and end all push routes because the client has closed."""
         self.revoke_all()
         for route in self._push_routes:
             self._effects.append(Ended(route.target, error))
         self._push_routes = {}
 
     def provider(self, name: str) -> Any:
-        """Who answers pulls of that name here, or None."""
+        """Return the provider for calls to ``name``, or None."""
         registered = self._registrations.best(name)
         if registered is not None:
             return registered
@@ -82,7 +82,7 @@ class IncomingCalls:
         return max(routes, key=lambda route: rank(route.pattern)).target if routes else None
 
     def pull(self, message: Message, now: float) -> None:
-        """The server asks. Raises ``RemoteProtocolError`` for a ``seq`` that is missing or taken."""
+        """Handle an incoming call. Raises ``RemoteProtocolError`` if its ``seq`` is missing or in use."""
         if not message.seq or message.seq in self._open:
             raise RemoteProtocolError(f"{message.describe()}: its seq is 0 or in use")
         provider = self.provider(message.name)
@@ -101,14 +101,14 @@ class IncomingCalls:
             self._effects.append(Invoke(call))
 
     def cancel(self, message: Message, now: float) -> None:
-        """The server takes a question back: it is answered by ``cancelled``."""
+        """Cancel a call at the server's request, and respond with a ``cancelled`` error."""
         found = self._open.get(message.seq)
         if found is not None:
             self._effects.append(Revoke(found[0]))
             self.fail(found[0], Cancelled("the caller cancelled the call"), now)
 
     def push(self, message: Message, now: float) -> None:
-        """The server tells something: all routes that match hear it."""
+        """Deliver a push to all matching routes, or else to the provider of its name."""
         listeners = tuple(route.target for route in self._pushes.match(message.name))
         if not listeners:
             provider = self.provider(message.name)
@@ -121,8 +121,12 @@ class IncomingCalls:
     def reply(
         self, call: Call, body: bytes, codec: int, now: float, *, more: bool = False, fields: Fields | None = None
     ) -> None:
-        """Answer; with ``more`` others follow. Does nothing when the call is over. Raises ``Full`` for a ``more``
-        that finds the queue full, ``BadBody`` for fields that cannot be written."""
+        """Send a reply, unless the call has finished. ``more`` means that further replies follow.
+
+        Raises:
+            Full: If ``more`` is true and the send queue is full.
+            BadBody: If ``fields`` cannot be encoded.
+        """
         if call.done:
             return
         flags = kinds.MORE if more else 0
@@ -132,18 +136,18 @@ class IncomingCalls:
             self._finish(call)
 
     def fail(self, call: Call, error: RelayError, now: float) -> None:
-        """Answer with an error. Does nothing when the call is over."""
+        """Respond with an error, unless the call has finished."""
         if not call.done:
             self._refuse(call.message.seq, error, now)
             self._finish(call)
 
     def unsupported(self, message: Message, error: RelayError, now: float) -> None:
-        """Refuse a frame that this client does not know, when it wants an answer."""
+        """Reject an unsupported frame, if it expects a response."""
         if message.seq:
             self._refuse(message.seq, error, now)
 
     def revoke_all(self) -> None:
-        """The session is over: nobody can hear the answers."""
+        """Cancel all calls, because their session has ended."""
         for call, _ in list(self._open.values()):
             self._finish(call)
             self._effects.append(Revoke(call))

@@ -1,15 +1,14 @@
-"""Positions in channels that keep history: what has been seen of each, and how what is missing is fetched.
+"""Tracks the client's position in channels with history, and recovers missed events.
 
-    event at position + 1    delivered, the position moves
-          at most position   seen already: dropped
-          beyond             a gap: held back, while ``history`` is asked for what is between
-    a new session            subscriptions to a name ask for what they missed themselves (``since``); for channels
-                             seen through a pattern ``history`` is asked
-    left out, or long quiet  ``history`` behind the position tells whether there is more
+    offset == position + 1        deliver the event and advance
+    offset <= position            drop it as a duplicate
+    offset > position + 1         buffer it and fetch the gap with ``history``
+    new session                   exact subscriptions pass ``since``; channels matched by a pattern use ``history``
+    dropped frames, or long idle  check for newer events with ``history``
 
-What is fetched is delivered in order, once, before what is held back. Where it cannot be had (trimmed, lost, refused),
-nothing of it is delivered: the effect ``Recovered`` says so, and the channel goes on from what is newest. Subscriptions
-with tags or a rate get a part of the events: their gaps mean nothing, and only their last position is kept.
+Fetched events are delivered once, in order, before the buffered ones. If the gap cannot be filled (the history was
+trimmed, lost or denied), none of it is delivered: a ``Recovered`` effect reports this, and the channel continues from
+the newest event. Subscriptions with tags or a rate limit skip events by design, so only their last position is tracked.
 """
 
 from __future__ import annotations
@@ -32,21 +31,21 @@ from relay.wire.message import Message
 from relay.wire.names import matches
 
 SESSIONS_MAX: Final = 16
-"""Sessions of this client that are remembered, for what it asked not to be sent itself."""
+"""The number of this client's past session IDs that are kept for filtering out its own events."""
 
 
 def is_part(options: SubscribeOptions) -> bool:
-    """Whether a subscription with these options gets some of the events alone."""
+    """Return whether a subscription with these options receives only some of the events."""
     return bool(options.tags or options.max_rate or options.skip_own)
 
 
 def _is_whole(subscriptions: InterestRegistry[SubscribeOptions], name: str) -> bool:
-    """Whether some subscription gets every event of the channel."""
+    """Return whether any subscription receives every event of the channel."""
     return bool(subscriptions.chosen(name, lambda options: not is_part(options)))
 
 
 class Positions:
-    """All positions of one client, and the delivery of events. Follows ``subscriptions``."""
+    """Delivers one client's events in order and tracks its positions. It is the subscriptions' ``InterestObserver``."""
 
     def __init__(
         self,
@@ -69,16 +68,16 @@ class Positions:
         self._checking = False
 
     def position(self, name: str) -> Position | None:
-        """Behind which publication of the channel this client is."""
+        """Return the position up to which the channel's events have been received."""
         track = self._tracks.get(name)
         return None if track is None else Position(track.offset, track.epoch)
 
     # --- events ---------------------------------------------------------------------------------------------------
 
     def event(self, message: Message, now: float) -> None:
-        """One event of the server."""
+        """Deliver, buffer or drop an incoming event."""
         if message.fields is not None and kinds.GROUP in message.fields:
-            # For one member of a group, which gets some of the channel's events: it has no position.
+            # A shared subscription receives only some of the channel's events, so it has no position.
             self._effects.append(Deliver(tuple(self._subscriptions.listeners(message.fields[kinds.GROUP])), message))
             return
         # Fast path: a channel without history.
@@ -95,7 +94,7 @@ class Positions:
             self._take(track, message, now)
 
     def published(self, sent: Message | None, reply: Message) -> None:
-        """The answer to ``sent`` has an offset. If that is of a publication which does not come back, it is no gap."""
+        """Advance past this client's own ``no_echo`` publication, so that its absence is not mistaken for a gap."""
         if sent is None or sent.kind != kinds.PUBLISH or not sent.flags & kinds.NO_ECHO or reply.get(kinds.REPEATED):
             return
         track = self._tracks.get(sent.name)
@@ -104,12 +103,12 @@ class Positions:
             track.offset += 1
 
     def left_out(self, now: float) -> None:
-        """The server left out frames; whether events were among them is to be seen."""
+        """Check every channel for missed events, because the server has dropped frames."""
         for track in self._tracks.values():
             self._check(track, now)
 
     def fresh(self, session: str, now: float) -> None:
-        """There is a new session: what was under way is over, and everything may have a gap."""
+        """Abandon all backfills and mark every channel as possibly having a gap, because a new session has started."""
         self._sessions.append(session)
         self._fills.fresh()
         for track in list(self._tracks.values()):
@@ -139,14 +138,14 @@ class Positions:
         if track.filling:
             if len(track.held) >= self._options.events_max:
                 track.held.clear()
-                track.again = True  # what is thrown away is fetched once more
+                track.again = True  # The discarded events will be fetched later.
             track.held.append(message)
         elif epoch != track.epoch and (track.offset or not track.epoch.startswith("-")):
-            self._tell(track, False)  # the log that the position belongs to is lost
+            self._tell(track, False)  # The epoch changed, so the old history is lost.
             track.epoch, track.offset = epoch, offset
             self._deliver(message)
         elif offset == track.offset + 1 or (offset > track.offset and not _is_whole(self._subscriptions, track.name)):
-            # The first publication gives a channel its epoch.
+            # A channel gets its real epoch with its first publication.
             track.epoch, track.offset = epoch, offset
             self._deliver(message)
         elif offset > track.offset:
@@ -157,10 +156,10 @@ class Positions:
         track.away = False
         self._effects.append(Recovered(track.name, recovered))
 
-    # --- Follower: what the subscriptions say ---------------------------------------------------------------------
+    # --- InterestObserver -------------------------------------------------------------------------------------------
 
     def asking(self, name: str, options: SubscribeOptions, first: bool) -> SubscribeOptions:
-        """The options as they are sent. What is to be recovered is asked for once: later it is what was missed."""
+        """Return the options to send. The original replay is requested only once; a new session uses the position."""
         track = self._tracks.get(name)
         if first and (track is None or not track.away):
             return options
@@ -168,7 +167,7 @@ class Positions:
         return msgspec.structs.replace(options, since=since, last=0, since_time=0, retained=False)
 
     def confirmed(self, name: str, sent: SubscribeOptions, reply: Message, now: float) -> None:
-        """The server's answer to a subscribe."""
+        """Update the position from the server's response to a subscribe request."""
         try:
             said = handshake.read(reply, Subscribed)
         except BadBody as error:
@@ -188,25 +187,25 @@ class Positions:
                 self._tell(track, bool(said.recovered))
             track.epoch, track.offset, track.heard_at = said.epoch, said.offset, now
         elif track.partial and track.epoch == said.epoch and not track.filling:
-            track.offset = max(track.offset, said.offset)  # what is before was left out on purpose
+            track.offset = max(track.offset, said.offset)  # Earlier events were filtered out deliberately.
         track.partial = is_part(sent)
 
     def released(self, pattern: str) -> None:
-        """Nobody wants that name or pattern any more: what nobody hears of is not followed."""
+        """Stop tracking the channels that match ``pattern`` and have no listeners left."""
         for track in [each for each in self._tracks.values() if matches(pattern, each.name)]:
             if not self._subscriptions.listeners(track.name):
                 self._drop(track)
 
     def _seen_through(self, pattern: str, now: float) -> None:
-        """The channels seen through a pattern that is subscribed again: ask for what they missed."""
+        """Fetch the missed events of the channels that match a restored pattern subscription."""
         for track in self._tracks.values():
             if track.away and track.name not in self._subscriptions and matches(pattern, track.name):
                 self._check(track, now)
 
-    # --- asking for history ---------------------------------------------------------------------------------------
+    # --- backfill ---------------------------------------------------------------------------------------------------
 
     def _check_quiet(self, now: float) -> None:
-        """Time for the position check."""
+        """Check idle channels for missed events, and schedule the next check."""
         period_s = self._options.position_check_s
         self._checking = bool(self._tracks) and self._requests.closed is None
         if self._checking:
@@ -221,9 +220,9 @@ class Positions:
             self._fills.begin(track, now)
 
     def _page(self, track: BackfillCursor, page: dict[int, Message], end: HistoryEnd, now: float) -> bool:
-        """What the server has behind the position; whether to ask on."""
+        """Deliver a page of history, and return whether to fetch the next one."""
         found = [page[offset] for offset in sorted(page) if offset > track.offset]
-        # A channel that had no publication has got its epoch with the first.
+        # A previously empty channel got its real epoch with its first publication.
         begun = track.offset == 0 and track.epoch.startswith("-") and bool(found) and found[0].get(kinds.OFFSET) == 1
         trimmed = end.last > track.offset and end.first > track.offset + 1
         if (end.epoch != track.epoch and not begun) or trimmed or end.last < track.offset:
@@ -243,7 +242,7 @@ class Positions:
         return False
 
     def _lost(self, track: BackfillCursor, epoch: str, offset: int, now: float) -> None:
-        """What is missing cannot be had: go on behind what is newest."""
+        """Report an unrecoverable gap and continue after it."""
         self._tell(track, False)
         known = {track.epoch: track.offset}
         known[epoch] = max(offset, known.get(epoch, 0))
@@ -254,7 +253,7 @@ class Positions:
         self._resume(track, now)
 
     def _resume(self, track: BackfillCursor, now: float) -> None:
-        """The gap is over: what was held back is next."""
+        """Finish a backfill and process the buffered events."""
         held, again = track.held, track.again
         track.stop_filling()
         for message in held:
@@ -264,10 +263,10 @@ class Positions:
 
     def _deliver(self, message: Message) -> None:
         if message.flags & kinds.NO_ECHO and message.get(kinds.FROM_SESSION) in self._sessions:
-            return  # this client's own, in an earlier session perhaps, and it asked not to be sent it
+            return  # This client published it with no_echo, possibly in an earlier session.
         tags = message.get(kinds.TAGS, {})
         own = message.get(kinds.FROM_SESSION) in self._sessions
-        # The subscription on the wire is everybody's: what not all of them want is looked at here.
+        # Listeners share one subscription on the server, so their individual filters are applied here.
         listeners = self._subscriptions.chosen(
             message.name,
             lambda options: (not options.tags or options.tags.items() <= tags.items())

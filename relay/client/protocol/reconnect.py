@@ -1,22 +1,20 @@
-"""Where to connect next and when: addresses in turn, back-off with full jitter.
+"""Parses server URLs, and decides which address to try next and when.
 
     tcp://HOST:PORT   tls://HOST:PORT   unix:PATH   udp://HOST:PORT   kcp://HOST:PORT   quic://HOST:PORT
     ws://HOST[:PORT]/PATH   wss://HOST[:PORT]/PATH   [?form=json]
-    tcp://HOST:PORT?key=SHA256:…      the secure channel (docs/secure.md), to the server that has this key
-    tcp://HOST:PORT?key=first-use     likewise, the server's key being taken at first use; both also with udp://
-    kcp://HOST:PORT?cipher=…&key=…&profile=…&error_correction=…&mtu=…     what is not there is of ClientOptions.kcp
-    auto://HOST:PORT[?key=…]          udp, else tcp, at that port; both in the secure channel with a key
+    tcp://HOST:PORT?key=SHA256:…      the secure channel (docs/secure.md), with a pinned server key
+    tcp://HOST:PORT?key=first-use     the secure channel with trust on first use; both also work with udp://
+    kcp://HOST:PORT?cipher=…&key=…&profile=…&error_correction=…&mtu=…     defaults come from ClientOptions.kcp
+    auto://HOST:PORT[?key=…]          udp with a fallback to tcp on the same port; a key applies to both
 
-An address may have **others** to the same place, less liked ones, for networks that let the best one not through:
-those of ``auto``, or all that follow the first where the caller says ``prefer``. They are tried together, each a little
-after the one before (``relay.client.protocol.connect_race``); the one that the server answered is tried first for
-``REMEMBER_S``.
+An address may have fallbacks to the same server, for networks that block the preferred transport. They come from
+``auto`` or from the ``prefer`` argument, and are raced by ``relay.client.protocol.connect_race``. A fallback that
+worked is tried first for ``REMEMBER_S``.
 
-A client starts at a random address, so that many clients spread over the nodes; a failed attempt goes on to the next
-address at once; after a round over all of them it waits a random part of a span that doubles from round to round
-("full jitter": the attempts of many clients spread evenly, which is what a node that just came back needs). A
-connection that was established and broke is retried at the same address first: that node has the session. A goodbye
-may name an address to prefer and a time to wait.
+A client starts at a random address, which spreads clients over the nodes, and moves to the next immediately after a
+failure. After each full round it waits with exponential backoff and full jitter, so that a restarted node is not hit by
+all clients at once. When an established connection breaks, the same address is tried first, because that node has the
+session. A goodbye may specify an address and a delay.
 """
 
 from __future__ import annotations
@@ -35,27 +33,31 @@ from relay.wire import kinds, udp_link, udp_packets
 DEFAULT_PORTS = {"tcp": 8000, "tls": 8443, "udp": 8000, "kcp": 8000, "quic": 8443, "ws": 80, "wss": 443}
 SECURE = frozenset({"tls", "wss", "unix", "quic"})
 DATAGRAM_HEARTBEAT_S = 15.0
-"""NATs forget a mapping of UDP that was silent for 30 s (RFC 4787 asks for two minutes; many do less)."""
+"""Many NATs drop a UDP mapping after 30 s of silence, although RFC 4787 requires two minutes."""
 REMEMBER_S = 600.0
-"""So long the way that worked goes first; then the best one is tried again, for the network may have changed."""
+"""How long a working fallback is tried first. After that the network may have changed, so the order is reset."""
 FORMS = ("binary", "json")
 KCP_KEYS = frozenset({"cipher", "key", "profile", "error_correction", "mtu"})
-"""What the query of a kcp address may say: fields of ``KcpSettings``."""
+"""The ``KcpSettings`` fields that a kcp URL may set in its query."""
 OPEN, FENCED, PROVED = range(3)
-"""How an address is protected: not at all; by a secret or a key that nobody vouches for; by proof of the server."""
+"""Security levels: unprotected, protected by a shared secret or an unverified key, and server authenticated."""
 FIRST_USE = "first-use"
 AUTO = ("udp", "tcp")
-"""What ``auto`` stands for, the best first; all of them are protected alike."""
+"""The transports that ``auto`` tries, in order of preference. They have the same security level."""
 _FINGERPRINT = re.compile("SHA256:[A-Za-z0-9+/]{43}")
-REDIRECTS_MAX = 4  # attempts in a row that a server may send elsewhere
+REDIRECTS_MAX = 4  # The limit on consecutive redirects.
 
 
 class Address(msgspec.Struct, frozen=True):
-    """One place to connect to. ``path``: of the socket (unix) or of the request with its query (ws, wss).
+    """A parsed server URL.
 
-    ``key``: the fingerprint of the server's key, or ``FIRST_USE``; '' without the secure channel. ``kcp``: names and
-    values that stand for those of ``KcpSettings``. ``others``: to the same place, to be fallen back to, in order.
-    ``at``: which of the host's addresses, where the event loop has found several.
+    Attributes:
+        path: The socket path (unix), or the request path and query (ws, wss).
+        form: The encoding, ``binary`` or ``json``.
+        key: The fingerprint of the server's key, ``FIRST_USE``, or "" if the secure channel is not used.
+        kcp: Overrides for ``KcpSettings``, as name and value pairs.
+        others: Fallback addresses of the same server, in order of preference.
+        at: The IP address to use, if the host resolved to several.
     """
 
     scheme: str
@@ -70,17 +72,17 @@ class Address(msgspec.Struct, frozen=True):
 
     @property
     def ways(self) -> tuple[Address, ...]:
-        """It and the others, in order of preference."""
+        """This address and its fallbacks, in order of preference."""
         return (self, *self.others)
 
     @property
     def known_as(self) -> str:
-        """Under what the server's key is remembered that was taken at first use: the same for every transport."""
+        """The name under which a key trusted on first use is stored. It is the same for every transport."""
         return self.path if self.scheme == "unix" else str(self).partition("://")[2]
 
     @property
     def protection(self) -> int:
-        """``OPEN``, ``FENCED`` or ``PROVED``: of the least protected way."""
+        """The lowest security level among this address and its fallbacks: ``OPEN``, ``FENCED`` or ``PROVED``."""
         own = OPEN
         if self.scheme in SECURE or self.key not in ("", FIRST_USE):
             own = PROVED
@@ -100,7 +102,7 @@ class Address(msgspec.Struct, frozen=True):
 
     @property
     def frame_bytes_max(self) -> int:
-        """The largest frame that the transport takes; 0: of any size."""
+        """The transport's frame size limit, or 0 if it has none."""
         if self.scheme != "udp":
             return 0
         overhead = udp_packets.HEAD_BYTES + udp_link.CONTENT_BYTES + (udp_packets.SEAL_BYTES if self.key else 0)
@@ -108,15 +110,15 @@ class Address(msgspec.Struct, frozen=True):
 
     @property
     def heartbeat_s(self) -> float:
-        """The heartbeat to wish for when the application has no wish; 0: the server's."""
+        """The default heartbeat interval for this transport, or 0 to use the server's."""
         return DATAGRAM_HEARTBEAT_S if self.scheme in ("udp", "kcp", "quic") else 0.0
 
     @property
     def apart(self) -> int:
-        """Flags of messages that the transport carries apart from the session's frames, and outside of their count."""
+        """The flags of the messages that this transport sends out of band, uncounted by the session."""
         if self.scheme == "udp":
             return kinds.UNRELIABLE
-        # In the JSON form all go on the one stream.
+        # The JSON encoding sends everything on one stream.
         return kinds.UNRELIABLE | kinds.INDEPENDENT if self.scheme == "quic" and self.form == "binary" else 0
 
     def __str__(self) -> str:
@@ -126,11 +128,11 @@ class Address(msgspec.Struct, frozen=True):
         return f"{self.scheme}://{host}:{self.port}{self.path}"
 
     def __repr__(self) -> str:
-        return f"<Address {self}>"  # without secrets of ``kcp``
+        return f"<Address {self}>"  # Omits the secrets in ``kcp``.
 
 
 def parse(url: str) -> Address:
-    """The address that ``url`` names; raises ``ConfigError`` with a sentence that says what is wrong."""
+    """Parse a server URL. Raises ``ConfigError`` if it is not valid."""
     scheme, _, rest = url.partition("://")
     if scheme == "auto":
         return preferred([parse(f"{each}://{rest}") for each in AUTO])
@@ -140,7 +142,7 @@ def parse(url: str) -> Address:
 
 
 def preferred(addresses: Sequence[Address]) -> Address:
-    """One address whose ways are all of these, the best first. Raises ``ConfigError`` when there is none."""
+    """Combine addresses into one with fallbacks, in order of preference. Raises ``ConfigError`` if there are none."""
     ways = [way for address in addresses for way in address.ways]
     if not ways:
         raise ConfigError("no address to connect to")
@@ -149,9 +151,9 @@ def preferred(addresses: Sequence[Address]) -> Address:
 
 
 def _kcp(url: str) -> Address:
-    """A kcp address: without its query in any message, for that has secrets."""
+    """Parse a kcp URL. Error messages omit the query, because it contains secrets."""
     plain, _, query = url.partition("?")
-    pairs = dict(parse_qsl(query.replace("+", "%2B"), keep_blank_values=True))  # a pass phrase may have a plus sign
+    pairs = dict(parse_qsl(query.replace("+", "%2B"), keep_blank_values=True))  # A passphrase may contain "+".
     form = pairs.pop("form", "binary")
     for name in pairs:
         if name not in KCP_KEYS:
@@ -165,7 +167,7 @@ def _parse(url: str) -> Address:
     parts = urlsplit(url)
     query = parse_qs(parts.query)
     form = query.pop("form", ["binary"])[-1]
-    # A plus sign is a space in a query; no fingerprint has one.
+    # Query parsing turns "+" into a space, and fingerprints never contain spaces.
     key = query.get("key", [""])[-1].replace(" ", "+") if parts.scheme in ("tcp", "udp", "unix") else ""
     if key and key != FIRST_USE and not _FINGERPRINT.fullmatch(key):
         raise ConfigError(f"{url}: key must be SHA256: and 43 letters, as relay key show prints it, or {FIRST_USE}")
@@ -200,7 +202,7 @@ def _parse(url: str) -> Address:
 
 
 class ReconnectPolicy:
-    """The sequence of attempts. ``draw``: a random number in [0, 1) for each call."""
+    """Chooses the address and delay of each connection attempt. ``draw`` returns a random number in [0, 1)."""
 
     def __init__(self, addresses: Iterable[Address], options: ClientOptions, draw: Callable[[], float]) -> None:
         self.addresses = list(dict.fromkeys(addresses))[: options.addresses_max]
@@ -214,15 +216,15 @@ class ReconnectPolicy:
         self._redirects = 0
         self._preferred: Address | None = None
         self._protection = min(each.protection for each in self.addresses)
-        self._worked: tuple[Address, Address, float] | None = None  # of which address, which way, until when
+        self._worked: tuple[Address, Address, float] | None = None  # The address, its working fallback, and the expiry.
 
     @property
     def address(self) -> Address:
-        """The address of the attempt that is due."""
+        """The address for the next attempt."""
         return self._preferred or self.addresses[self._index]
 
     def ways(self, now: float) -> list[Address]:
-        """Those of the address that is due, in the order in which to try them."""
+        """Return the next address and its fallbacks, in the order in which to try them."""
         address = self.address
         ways = list(address.ways)
         if self._worked is not None and self._worked[0] == address and now < self._worked[2]:
@@ -231,7 +233,7 @@ class ReconnectPolicy:
         return ways
 
     def answered(self, way: Address, now: float) -> None:
-        """The server said welcome this way."""
+        """Record the transport on which the handshake succeeded."""
         way = msgspec.structs.replace(way, at="")
         address = self.address
         known = self._worked
@@ -244,7 +246,7 @@ class ReconnectPolicy:
         return self._draw() * backoff_s(self._options.backoff_s_min, self._options.backoff_s_max, self.rounds)
 
     def failed(self) -> float:
-        """The attempt failed before the welcome: how long to wait, in seconds, until the next one."""
+        """Record a failed attempt, and return the delay in seconds before the next one."""
         if self._preferred is not None:
             self._preferred = None
             return 0.0
@@ -257,9 +259,9 @@ class ReconnectPolicy:
         return self._backoff_s()
 
     def dropped(self, lived_s: float, wait_s: float = 0.0, prefer: str = "") -> float:
-        """An established connection is gone after ``lived_s``: how long to wait, in seconds, until the next attempt.
+        """Record the loss of a connection that lasted ``lived_s``, and return the delay in seconds before reconnecting.
 
-        ``wait_s`` and ``prefer`` are what the server's goodbye asked for.
+        ``wait_s`` and ``prefer`` are the delay and address from the server's goodbye, if any.
         """
         self._tried = self._redirects = 0
         self.rounds = 0 if lived_s >= self._options.stable_s else self.rounds + 1
@@ -267,7 +269,8 @@ class ReconnectPolicy:
         return wait_s + self._backoff_s()
 
     def redirected(self, wait_s: float, prefer: str) -> float:
-        """The attempt was answered by a goodbye that names an address or a time: how long to wait, in seconds."""
+        """Record a goodbye during the handshake that specified an address or a delay, and return the delay in seconds.
+        """
         self._redirects += 1
         address = self._acceptable(prefer)
         if address is None or self._redirects > REDIRECTS_MAX:
@@ -276,7 +279,7 @@ class ReconnectPolicy:
         return wait_s
 
     def learn(self, urls: Iterable[str]) -> None:
-        """Addresses that the server named: tried after those that the caller gave."""
+        """Add the addresses that the server advertised, after those that the application supplied."""
         for url in urls:
             address = self._acceptable(url)
             if address is not None and address not in self.addresses:
@@ -285,13 +288,13 @@ class ReconnectPolicy:
                 self.addresses.append(address)
 
     def _acceptable(self, url: str) -> Address | None:
-        """``url`` as an address, None when it is none or protects less than those that the caller gave."""
+        """Parse a URL from the server. Return None if it is invalid or less secure than the application's addresses."""
         if not url:
             return None
         try:
             address = parse(url)
         except ConfigError:
-            return None  # from a newer server, perhaps: the addresses that are known remain
+            return None  # A newer server may advertise schemes that this client does not know.
         if address.protection < self._protection:
             return None
         form = self.addresses[0].form

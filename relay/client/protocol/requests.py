@@ -1,12 +1,12 @@
-"""Questions to the server and their answers; tellings without one.
+"""Matches the client's requests with their responses, and sends messages that expect no response.
 
-A request is in the table under its ``seq`` until it is answered, its deadline has passed, its caller has given it up,
-or its session has ended. What becomes of it when a session cannot be resumed is its *fate*:
+A request is stored under its ``seq`` until it gets a response, times out or is abandoned, or its session ends. Its
+*fate* determines what happens if the session cannot be resumed:
 
-    fail    sent: fails with ConnectionClosed, outcome unknown; not yet sent: goes to the new session
-    again   asked again (reading has no effect)
-    done    succeeds (the end of the session has done it)
-    drop    forgotten (it is about the session, and whoever set it up does so again)
+    fail    fails with ConnectionClosed and an unknown outcome if it was sent; otherwise moves to the new session
+    again   is sent again, because it is idempotent
+    done    succeeds, because the end of the session had the same effect
+    drop    is discarded, because it sets up session state that its owner will restore
 """
 
 from __future__ import annotations
@@ -32,13 +32,19 @@ Answer = Callable[[Message | RelayError, float], None]
 
 SEQ_MAX: Final = 0xFFFF_FFFF
 ANSWERS: Final = frozenset((kinds.REPLY, kinds.ERROR, kinds.CANCEL))
-"""What is a part of the trace of what it answers."""
-_ADDED_BYTES: Final = 4 + 3 + 8  # the length on streams, and a deadline
+"""Frame kinds that belong to the trace of their request, and so get no trace context of their own."""
+_ADDED_BYTES: Final = 4 + 3 + 8  # The length prefix on streams, and a deadline field.
 
 
 class Request(msgspec.Struct, eq=False):
-    """A question under way. ``answer``: the client's own continuation instead of a ``waiter``; ``stream``: each of
-    several answers is wanted, else the last; ``partial``: the last of them so far; ``more``: takes all but the last."""
+    """A pending request.
+
+    Attributes:
+        answer: An internal callback that receives the result instead of ``waiter``.
+        stream: Whether to deliver every reply, rather than only the last.
+        partial: The most recent intermediate reply.
+        more: A callback that receives the intermediate replies.
+    """
 
     outgoing: UnackedFrame
     waiter: Any
@@ -51,7 +57,7 @@ class Request(msgspec.Struct, eq=False):
 
 
 def error_of(message: Message) -> RelayError:
-    """The error in a frame of the kind error."""
+    """Convert an error frame to an exception."""
     detail = handshake.ErrorDetail()
     if message.codec in (kinds.JSON, kinds.MSGPACK):
         try:
@@ -70,7 +76,7 @@ def error_of(message: Message) -> RelayError:
 
 
 def error_message(seq: int, error: RelayError) -> Message:
-    """``error`` as the answer to the server's request ``seq``."""
+    """Build the error frame that responds to the server's request ``seq``."""
     fields: Fields = {kinds.ERROR_CODE: number_of(error), kinds.OUTCOME: error.outcome}
     if error.temporary:
         fields[kinds.TEMPORARY] = True
@@ -82,7 +88,7 @@ def error_message(seq: int, error: RelayError) -> Message:
 
 
 class Requests:
-    """The requests of one client."""
+    """The pending requests of one client."""
 
     def __init__(
         self, outbound: SendQueue, deadlines: Deadlines, options: ClientOptions, effects: list[Effect]
@@ -112,10 +118,14 @@ class Requests:
         more: Callable[[Message], object] | None = None,
         forced: bool = False,
     ) -> Request:
-        """Send ``message`` under a new ``seq``; the answer is an effect for ``waiter``, or goes to ``answer``.
+        """Send ``message`` as a request with a new ``seq``. The result goes to ``answer`` if given, or to ``waiter``.
 
-        ``timeout_s``: None for ``request_timeout_s``, infinity for no deadline. ``forced``: of the client's own, no
-        limit applies. Raises ``ConnectionClosed``, ``Full``, ``BadName`` or ``BadBody``, all of them ``not_done``.
+        Args:
+            timeout_s: None for ``request_timeout_s``, or infinity for no timeout.
+            forced: Bypass the limits, for the client's internal requests.
+
+        Raises:
+            RelayError: ``ConnectionClosed``, ``Full``, ``BadName`` or ``BadBody``, with the outcome ``not_done``.
         """
         if not forced:
             if self.closed is not None:
@@ -123,7 +133,7 @@ class Requests:
             if len(self._table) >= self._options.pending_max:
                 raise Full(f"{len(self._table)} requests wait for their answers, the limit (pending_max)")
         at = now + (self._options.request_timeout_s if timeout_s is None else timeout_s)
-        if at != at:  # it would never be due, nor anything behind it
+        if at != at:  # NaN would never expire, and would block later deadlines in the heap.
             raise BadBody("timeout_s: expected a number of seconds, got nan")
         message.seq = self._next_seq()
         outgoing = self._outgoing(message, fate != "fail" and fate != "again")
@@ -141,9 +151,9 @@ class Requests:
         return request
 
     def tell(self, message: Message, now: float, *, bound: bool = False, forced: bool = False) -> UnackedFrame:
-        """Send ``message`` without waiting for an answer. ``bound``: it means something in this session only.
+        """Send ``message`` without expecting a response. Raises the same errors as :meth:`ask`.
 
-        Raises as :meth:`ask`.
+        A ``bound`` message is meaningful only in the current session.
         """
         if self.closed is not None and not bound:
             raise self.closed
@@ -153,28 +163,28 @@ class Requests:
         return outgoing
 
     def abandon(self, waiter: Any, now: float) -> None:
-        """Nobody waits any more: a frame that was not sent is taken back, a pull that was is cancelled."""
+        """Abandon the request of ``waiter``. An unsent frame is withdrawn, and a call that was sent is cancelled."""
         request = self._by_waiter.get(waiter)
         if request is not None:
             self._withdraw(request, now)
 
     def forget(self, request: Request) -> bool:
-        """Take back a request of the client's own; whether it had not been sent."""
+        """Withdraw an internal request, and return True if it had not been sent."""
         sent = request.outgoing.sent
         self._outbound.withdraw(request.outgoing)
         self._forget(request)
         return not sent
 
     def asked(self, seq: int) -> Message | None:
-        """The request of that number, while it waits for its answer."""
+        """Return the message of the pending request ``seq``, or None."""
         request = self._table.get(seq)
         return None if request is None else request.outgoing.message
 
     def replied(self, message: Message, now: float) -> None:
-        """A reply or error with a ``seq`` arrived."""
+        """Handle a reply or error frame that has a ``seq``."""
         request = self._table.get(message.seq)
         if request is None:
-            return  # given up here before the answer came
+            return  # The request was abandoned or timed out.
         if message.kind == kinds.REPLY and message.flags & kinds.MORE:
             if request.more is not None:
                 request.more(message)
@@ -192,11 +202,11 @@ class Requests:
             self._settle(request, final, now)
 
     def noticed(self, message: Message) -> None:
-        """An error without a ``seq`` arrived: something told was refused."""
+        """Report an error frame without a ``seq``, which rejects a message that expected no response."""
         self._effects.append(Notice(message.name, error_of(message)))
 
     def refuse(self, outgoing: UnackedFrame, error: RelayError, now: float) -> None:
-        """``outgoing`` cannot be sent at all."""
+        """Fail a frame that cannot be sent."""
         message = outgoing.message
         request = self._table.get(message.seq)
         if request is not None and request.outgoing is outgoing:
@@ -208,7 +218,10 @@ class Requests:
             self._effects.append(Notice(message.name, error))
 
     def renewed(self, now: float) -> list[Request]:
-        """There is a new session; the outbound has set aside what was not sent. Returns what is to be asked again."""
+        """Apply each request's fate in a new session, and return the requests to resend.
+
+        The send queue must already have set its unsent frames aside.
+        """
         again = []
         for request in list(self._table.values()):
             if request.fate == "drop":
@@ -224,17 +237,17 @@ class Requests:
         return again
 
     def again(self, requests: list[Request], now: float) -> None:
-        """Ask again in the new session."""
+        """Resend ``requests`` in the new session."""
         for request in requests:
             request.outgoing = self._outgoing(request.outgoing.message, False)
             self._outbound.offer(request.outgoing, now, forced=True)
 
     def end(self) -> None:
-        """The client is closing: take no more, and wait for the answers that are missing."""
+        """Reject new requests because the client is closing. Pending ones can still complete."""
         self.closed = ConnectionClosed("the client is closing", temporary=False, outcome="not_done")
 
     def close(self, error: RelayError | None) -> None:
-        """The client is closed: everything that waits fails."""
+        """Settle all pending requests because the client has closed."""
         text = "the client is closed" + (f": {error}" if error is not None else "")
         self.closed = ConnectionClosed(text, temporary=False, outcome="not_done")
         for request in list(self._table.values()):
@@ -254,7 +267,7 @@ class Requests:
     def _outgoing(self, message: Message, bound: bool) -> UnackedFrame:
         if self._options.tracing is not None and message.kind not in ANSWERS:
             self._options.tracing.send(message)
-        # Written once without its body: what cannot be written fails here, in the caller's own call.
+        # Encode the header now, so that invalid names or fields raise in the caller's own call.
         bare = Message(message.kind, message.name, b"", message.codec, message.flags, message.seq, message.fields)
         return UnackedFrame(message, _ADDED_BYTES + len(encode_frame(bare)) + len(message.body), bound=bound)
 

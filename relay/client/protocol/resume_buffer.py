@@ -1,10 +1,10 @@
-"""The books of a session for its resume: what was sent and not yet acknowledged, what was received.
+"""The resume buffer: a session's unacknowledged frames and its frame counts.
 
-Both sides count session frames (``docs/protocol.md`` section 6); no frame carries its number. Invariants:
+Frames carry no sequence numbers; both sides count them (``docs/protocol.md`` section 6). The invariants are:
 
-- ``sent`` is the number of session frames given to the transport in this session, ``sent - len(kept)`` of which the
-  server has acknowledged; ``kept`` holds the others in order.
-- ``received`` is the number of session frames taken from the server, gaps that it reported included.
+- ``sent`` is the number of session frames written to the transport in this session. The server has acknowledged
+  ``sent - len(kept)`` of them, and ``kept`` holds the rest in order.
+- ``received`` is the number of session frames received from the server, including those it reported as skipped.
 """
 
 from __future__ import annotations
@@ -23,9 +23,14 @@ _FIELD_BYTES = 3
 
 
 class UnackedFrame(msgspec.Struct, eq=False):
-    """A session frame on its way. ``sent``: the transport had it at least once; ``dropped``: it must not be sent any
-    more; ``bound``: it means something in this session only (an answer, a cancel, a subscription); ``until``: later it
-    is not worth sending, nobody waits for an answer."""
+    """An outgoing session frame.
+
+    Attributes:
+        bound: Whether it is meaningful only in the current session, like a reply, cancel or subscribe.
+        sent: Whether it has been written to a transport at least once.
+        dropped: Whether it has been withdrawn and must not be sent.
+        until: When a frame that expects no response becomes stale.
+    """
 
     message: Message
     size: int
@@ -45,7 +50,7 @@ def _value_bytes(value: Any) -> int:
 
 
 def size_of(message: Message) -> int:
-    """About the bytes of a frame. It bounds memory and paces reports, so it need not be exact."""
+    """Estimate the size of a frame. It only bounds memory and paces acknowledgements, so it need not be exact."""
     size = _FRAME_BYTES + len(message.name) + len(message.body)
     if message.fields:
         for value in message.fields.values():
@@ -54,7 +59,7 @@ def size_of(message: Message) -> int:
 
 
 class ResumeBuffer:
-    """The books of one session. ``report_bytes``: how many bytes may arrive between two reports."""
+    """The resume state of one session. An acknowledgement is due after every ``report_bytes`` received."""
 
     def __init__(self, report_bytes: int) -> None:
         self.sent = 0
@@ -65,15 +70,15 @@ class ResumeBuffer:
         self._unreported_bytes = 0
 
     def keep(self, outgoing: UnackedFrame) -> None:
-        """One more frame was sent."""
+        """Buffer a frame that has been sent."""
         self.sent += 1
         self.kept.append(outgoing)
         self.kept_bytes += outgoing.size
 
     def acknowledge(self, received: int) -> bool:
-        """The server has so many of our frames; whether that is news.
+        """Discard the frames covered by the server's ``received`` count, and return whether there were any.
 
-        Raises ``RemoteProtocolError`` when it claims frames that were never sent, or takes back what it said.
+        Raises ``RemoteProtocolError`` if the count decreases or exceeds the number of frames sent.
         """
         acknowledged = self.sent - len(self.kept)
         if not acknowledged <= received <= self.sent:
@@ -85,7 +90,7 @@ class ResumeBuffer:
         return received > acknowledged
 
     def heard(self, message: Message) -> bool:
-        """One more session frame arrived; whether a report is due."""
+        """Count a received frame, and return whether an acknowledgement is due."""
         self.received += 1
         if not self._report_bytes:
             return False
@@ -93,10 +98,10 @@ class ResumeBuffer:
         return self._unreported_bytes >= self._report_bytes
 
     def skip(self, frames: int) -> None:
-        """The server left out so many frames; they count as received."""
+        """Count frames that the server skipped as received."""
         self.received += frames
 
     def report(self) -> dict[int, Any]:
-        """The fields of a ping or pong that tell the server the count."""
+        """Return the acknowledgement fields for a ping or pong."""
         self._unreported_bytes = 0
         return {kinds.RECEIVED: self.received}

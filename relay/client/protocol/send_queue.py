@@ -1,13 +1,11 @@
-"""The way out: session frames wait here for a connection, for the transport and for acknowledgements.
+"""Queues outgoing session frames until the connection and the send window are ready for them.
 
     offer ──▶ queue ──▶ transmit ──▶ transport
-                           └──▶ ledger (until acknowledged; sent again after a resume)
+                           └──▶ resume buffer (until acknowledged; resent after a resume)
 
-What is told without an answer and is not worth sending any more (``relay.client.protocol.stale_messages``) is left out
-of both.
-
-A frame is transmitted in the call that offers it whenever nothing stands before it. The ledger's size is the window:
-when ``unacked_bytes_max`` are unacknowledged, further frames wait, so that nothing needed for a resume is thrown away.
+A frame is transmitted synchronously if nothing is queued ahead of it. The resume buffer acts as the send window: once
+it holds ``unacked_bytes_max``, further frames wait, so nothing needed for a resume is discarded. Stale messages
+(``relay.client.protocol.stale_messages``) are dropped from both the queue and the buffer.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ from relay.errors import FrameTooLarge, Full
 from relay.wire import binary, kinds, text
 from relay.wire.message import Message, counted, is_loose
 
-_COMPACT_FROM = 64  # withdrawn frames tolerated in the queue before it is looked through
+_COMPACT_FROM = 64  # The number of withdrawn frames tolerated before compacting the queue.
 _INF = float("inf")
 QUEUE_FULL: Final = "too many messages wait to be sent to the server (queue_frames_max, queue_bytes_max)"
 
@@ -32,14 +30,14 @@ TooLarge = Callable[[UnackedFrame, FrameTooLarge, float], None]
 
 
 class SendQueue:
-    """Queue and window of one client. ``too_large`` is called for a frame over the server's limit."""
+    """The send queue and window of one client. ``too_large`` is called for a frame that exceeds the server's limit."""
 
     def __init__(self, options: ClientOptions, effects: list[Effect], too_large: TooLarge) -> None:
         self.ledger: ResumeBuffer | None = None
         self.frame_bytes_max = 0
         self.form = "binary"
         self.apart = 0
-        """Flags of messages that the transport carries apart, and may lose: they are neither counted nor kept."""
+        """The flags of messages that the transport sends out of band and may lose. They are not counted or buffered."""
         self.blocked = False
         self.queued_frames = 0
         self.queued_bytes = 0
@@ -53,7 +51,7 @@ class SendQueue:
 
     @property
     def idle(self) -> bool:
-        """Whether nothing waits, neither to be sent nor to be acknowledged."""
+        """Whether every frame has been sent and acknowledged."""
         return not self.queued_frames and not (self.ledger and self.ledger.kept)
 
     @property
@@ -63,8 +61,11 @@ class SendQueue:
         return self.queued_frames * 2 < options.queue_frames_max and self.queued_bytes * 2 < options.queue_bytes_max
 
     def offer(self, outgoing: UnackedFrame, now: float, *, forced: bool = False) -> None:
-        """Send ``outgoing`` now or as soon as it may go. Raises ``Full`` when the queue is at a limit, except for a
-        ``forced`` frame: those of the client's own, whose number is bounded elsewhere."""
+        """Send ``outgoing`` now, or queue it.
+
+        Raises ``Full`` if the queue is at its limit, unless ``forced`` is true. Forced frames are internal, and their
+        number is bounded elsewhere.
+        """
         if self._ready and self._writable and not self._queue and self._window(outgoing):
             self._transmit(outgoing, now)
             return
@@ -82,7 +83,7 @@ class SendQueue:
         self.queued_bytes += outgoing.size
 
     def withdraw(self, outgoing: UnackedFrame) -> None:
-        """Take back a frame that was not sent."""
+        """Withdraw a frame unless it has already been sent."""
         if outgoing.sent or outgoing.dropped:
             return
         outgoing.dropped = True
@@ -92,7 +93,7 @@ class SendQueue:
             self._queue = deque(each for each in self._queue if not each.dropped)
 
     def flush(self, now: float) -> None:
-        """Send what may go."""
+        """Send as many queued frames as the transport and the window allow."""
         self.blocked = False
         while self._ready and self._writable and self._queue:
             outgoing = self._queue[0]
@@ -111,21 +112,21 @@ class SendQueue:
             self._transmit(outgoing, now)
 
     def writable(self, yes: bool, now: float) -> None:
-        """The transport takes more, or has enough for now."""
+        """Pause or resume sending for the transport's flow control."""
         self._writable = yes
         if yes:
             self.flush(now)
 
     def detach(self) -> None:
-        """The transport is gone."""
+        """Stop sending because the transport is gone."""
         self._ready = False
         self._writable = True
         self.blocked = False
 
     def resume(self, received: int, now: float) -> None:
-        """The session goes on, and the server has ``received`` frames: the others are sent again, then the queue.
+        """Resume the session: resend the frames after the server's ``received`` count, then the queue.
 
-        Raises ``RemoteProtocolError`` for an impossible number.
+        Raises ``RemoteProtocolError`` if the count is impossible.
         """
         assert self.ledger is not None
         self.ledger.acknowledge(received)
@@ -137,26 +138,29 @@ class SendQueue:
                 continue
             self._skip(skipped)
             skipped = 0
-            # Those that another transport would have carried apart are counted already.
+            # These frames are already counted, so they must not go out of band on the new transport.
             self._effects.append(Send(counted(outgoing.message, self.apart)))
         self._skip(skipped)
         self._begin(over, now)
 
     def _skip(self, frames: int) -> None:
-        """So many that the server has not counted are left out here."""
+        """Tell the server to count ``frames`` stale frames that will not be resent."""
         if frames:
             self._effects.append(Send(Message(kinds.PONG, fields={kinds.SKIPPED: frames})))
 
     def _begin(self, over: set[UnackedFrame], now: float) -> None:
-        """Send the queue, without those in ``over``."""
+        """Withdraw the frames in ``over`` and start sending."""
         for outgoing in over:
             self.withdraw(outgoing)
         self._ready = True
         self.flush(now)
 
     def renew(self, ledger: ResumeBuffer | None) -> int:
-        """A new session: what was sent is over, what means something in the old one only is dropped, the rest is set
-        aside until :meth:`restore`. Returns how many sent frames were unacknowledged and are not answered for."""
+        """Switch to a new session, dropping session-bound frames and setting the rest aside until :meth:`restore`.
+
+        Returns:
+            The number of unacknowledged fire-and-forget frames, which may have been lost.
+        """
         lost = 0
         if self.ledger is not None:
             lost = sum(1 for outgoing in self.ledger.kept if not outgoing.bound and not outgoing.message.seq)
@@ -170,7 +174,7 @@ class SendQueue:
         return lost
 
     def restore(self, now: float) -> None:
-        """Put what was set aside behind what has been offered since, and start sending."""
+        """Requeue the frames that were set aside, after those offered since, and start sending."""
         for outgoing in self._aside:
             if not outgoing.dropped:
                 self._append(outgoing)
@@ -189,7 +193,7 @@ class SendQueue:
         if message.kind == kinds.PULL and outgoing.deadline != _INF:
             message.fields = message.fields or {}
             message.fields[kinds.DEADLINE_MS] = max(1, int((outgoing.deadline - now) * 1000))
-        if self.frame_bytes_max and 8 * outgoing.size > self.frame_bytes_max:  # 8: the worst that JSON makes of a body
+        if self.frame_bytes_max and 8 * outgoing.size > self.frame_bytes_max:  # JSON expands a body at most 8 times.
             size = self._exact_size(message)
             if size > self.frame_bytes_max:
                 outgoing.dropped = True

@@ -1,4 +1,4 @@
-"""What a client has said of itself once, and a new session has to hear again: whom it speaks for, and its will."""
+"""Restores the client's bound user and last will in each new session."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from relay.wire.message import Message
 
 
 class SessionRestorer:
-    """One client's."""
+    """Remembers the most recent bind and will that the server accepted."""
 
     def __init__(self, requests: Requests, effects: list[Effect]) -> None:
         self._requests = requests
@@ -23,7 +23,7 @@ class SessionRestorer:
         self._will: Message | None = None
 
     def bind(self, options: handshake.BindOptions, waiter: Any, now: float) -> None:
-        """Bind the session to another user, or unbind it; a new session after a reconnect is bound again."""
+        """Bind the session to another user, or unbind it."""
 
         def answered(result: Message | RelayError, now: float) -> None:
             if isinstance(result, Message):
@@ -35,7 +35,7 @@ class SessionRestorer:
         self._requests.ask(handshake.write(kinds.BIND, options), waiter, now, fate="again", answer=answered)
 
     def will(self, message: Message, waiter: Any, now: float, timeout_s: float | None) -> None:
-        """Leave ``message`` to be published when this client is lost; a new session has it, too."""
+        """Set the last will, or remove it if ``message`` has no name."""
 
         def answered(result: Message | RelayError, now: float) -> None:
             if isinstance(result, Message):
@@ -47,7 +47,7 @@ class SessionRestorer:
         self._requests.ask(message, waiter, now, timeout_s=timeout_s, fate="again", answer=answered)
 
     def again(self, now: float) -> None:
-        """There is a new session."""
+        """Send the remembered bind and will in a new session."""
         if self._bound is not None:
             self._ask(handshake.write(kinds.BIND, self._bound), "bind", now)
         if self._will is not None:

@@ -1,7 +1,8 @@
-"""What of the messages that wait for a connection, or for their acknowledgement, is not worth sending any more.
+"""Finds queued or unacknowledged messages that are no longer worth sending.
 
-Only what nobody waits for an answer to: past its ``ttl_ms``, or with the flag ``latest`` and replaced by a newer one
-of the same name and conflation key. A key alone is not enough on the way up: a channel may keep each in its history.
+Only messages that expect no response can be stale. Such a message is stale if its ``ttl_ms`` has passed, or if it has
+the ``latest`` flag and a newer one has the same name and conflation key. A conflation key alone is not enough, because
+the channel may store every message in its history.
 """
 
 from __future__ import annotations
@@ -18,14 +19,14 @@ _TOLD: Final = (kinds.PUBLISH, kinds.PUSH)
 
 
 def worth_until(message: Message, now: float) -> float:
-    """Until when ``message``, which is told now, is to be sent at all."""
+    """Return the time at which ``message``, sent at ``now``, expires."""
     if message.fields is None or kinds.TTL_MS not in message.fields or message.kind not in _TOLD:
         return INF
     return now + float(message.fields[kinds.TTL_MS]) / 1000
 
 
 def stale(frames: Reversible[UnackedFrame], now: float) -> set[UnackedFrame]:
-    """Those of ``frames``, the oldest first, that are not worth sending."""
+    """Return the stale frames among ``frames``, which must be ordered oldest first."""
     found: set[UnackedFrame] = set()
     newer: set[str] = set()
     for outgoing in reversed(frames):

@@ -1,13 +1,13 @@
-"""What the server must know as long as the client lives: subscriptions and registrations.
+"""Keeps the server's view of a client's subscriptions and registrations in sync, across sessions.
 
-Several local listeners of one name share one entry here and one subscription on the wire. An entry:
+Local listeners of the same name share one entry and one subscription on the server. An entry has:
 
-    wanted   listeners with their options, merged: what the server should know
-    asked    the request under way, if any, and whom its answer is for
-    known    the merged options that the server has confirmed in this session, or None
+    wanted   the listeners and their options, which are merged into the desired state
+    asked    the options of the pending request, if any
+    known    the options that the server has confirmed in this session, or None
 
-and moves ``known`` to ``wanted``, one request at a time. A new session sets ``known`` to None for all entries and asks
-again; the listeners notice only when that is refused. A node that cannot answer yet is asked again.
+It sends one request at a time until ``known`` matches ``wanted``. A new session resets ``known`` and resubscribes,
+which listeners notice only if it is rejected. The request is retried while the node is temporarily unavailable.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from relay.wire.names import GROUP_PREFIX, PatternTable
 
 Options = TypeVar("Options", handshake.SubscribeOptions, handshake.RegisterOptions)
 AGAIN_S: Final = 0.25
-"""Until a renewal is asked for again: the nodes of a cluster elect a leader in less."""
+"""The retry delay for resubscribing. A cluster elects a leader in less time than this."""
 
 
 class _Wanted(msgspec.Struct, Generic[Options], eq=False):
     listener: Any
     options: Options
-    pending: Deadline | None = None  # until the first confirmation or refusal
+    pending: Deadline | None = None  # Set until the first confirmation or rejection.
 
 
 class _Entry(msgspec.Struct, Generic[Options], eq=False):
@@ -47,16 +47,21 @@ class _Entry(msgspec.Struct, Generic[Options], eq=False):
 
 
 def rank(pattern: str) -> tuple[bool, int, bool]:
-    """Orders patterns that match the same name: plain names first, then more literal segments, then ``*`` before
-    ``**`` (``docs/protocol.md`` section 4, "Providers")."""
+    """Return a sort key for how specific a pattern is (``docs/protocol.md`` section 4, "Providers").
+
+    Plain names rank highest, then patterns with more literal segments, and ``*`` ranks above ``**``.
+    """
     segments = pattern.split(".")
     literal = sum(segment not in ("*", "**") for segment in segments)
     return literal == len(segments), literal, segments[-1] != "**"
 
 
 def merge_subscriptions(options: list[handshake.SubscribeOptions]) -> handshake.SubscribeOptions:
-    """The one subscription that serves all: presence if one wants it, the latest role and info given, tags where all
-    agree, the highest rate, the latest token. What is to be recovered is the first one's wish."""
+    """Merge the options of several listeners into one subscription that serves them all.
+
+    The result has presence if any listener wants it, tags if all agree, the highest rate, and the most recent role,
+    info and token. The replay options are the first listener's.
+    """
     first = options[0]
     rates = [each.max_rate for each in options]
     return handshake.SubscribeOptions(
@@ -76,28 +81,28 @@ def merge_subscriptions(options: list[handshake.SubscribeOptions]) -> handshake.
 
 
 def latest_registration(options: list[handshake.RegisterOptions]) -> handshake.RegisterOptions:
-    """Registrations are not shared: there is one."""
+    """Return the options of the only listener, since registrations are not shared."""
     return options[-1]
 
 
 class InterestObserver(Protocol[Options]):
-    """Follows what the server knows, and adds to what it is asked for."""
+    """Observes an ``InterestRegistry`` and can adjust the requests that it sends."""
 
     def asking(self, name: str, options: Options, first: bool) -> Options:
-        """What is sent for the merged ``options``; ``first``: this session has not heard of them yet."""
+        """Return the options to send for the merged ``options``. ``first`` is true for a session's first request."""
 
     def confirmed(self, name: str, sent: Options, reply: Message, now: float) -> None:
-        """The server has answered what was sent."""
+        """Called when the server has confirmed the options ``sent``."""
 
     def released(self, name: str) -> None:
-        """Nobody wants the name or pattern any more."""
+        """Called when the name or pattern has lost its last listener."""
 
 
 class InterestRegistry(Generic[Options]):
-    """All subscriptions (``kinds.SUBSCRIBE``, ``kinds.UNSUBSCRIBE``) or all registrations of one client.
+    """Holds either all subscriptions or all registrations of one client.
 
-    A listener is its own waiter: ``Resolve`` and ``Reject`` are the first answer, ``Ended`` comes later, at most once.
-    ``follower`` gives who follows them, or None; it is asked from the first listener on.
+    A listener is also its own waiter. It gets ``Resolve`` or ``Reject`` for the first response, and later at most one
+    ``Ended``. ``follower`` returns the observer or None, and is not called before the first listener joins.
     """
 
     def __init__(
@@ -129,25 +134,27 @@ class InterestRegistry(Generic[Options]):
         return name in self._entries
 
     def listeners(self, name: str) -> list[Any]:
-        """All listeners whose name or pattern ``name`` belongs to, each once; of a group those that share in it."""
+        """Return each listener whose pattern matches ``name`` once, or the listeners of the shared subscription
+        ``name``.
+        """
         if name.startswith(GROUP_PREFIX):
             entry = self._entries.get(name)
             return [] if entry is None else list(entry.wanted)
         return [listener for entry in self._table.match(name) for listener in entry.wanted]
 
     def chosen(self, name: str, wants: Callable[[Options], bool]) -> list[Any]:
-        """Those of :meth:`listeners` whose options are as ``wants`` says."""
+        """Return the matching listeners whose options satisfy ``wants``."""
         found = (each for entry in self._table.match(name) for each in entry.wanted.values())
         return [each.listener for each in found if wants(each.options)]
 
     def best(self, name: str) -> Any:
-        """The listener of the name itself, else of the pattern with the most literal segments, else None."""
+        """Return the listener of the most specific pattern that matches ``name``, or None."""
         found = self._table.match(name)
         return next(iter(max(found, key=lambda entry: rank(entry.name)).wanted)) if found else None
 
     @property
     def pending(self) -> bool:
-        """Whether anybody waits for a first answer."""
+        """Whether any request is awaiting a response."""
         return any(entry.request is not None for entry in self._entries.values())
 
     def join(self, name: str, listener: Any, options: Options, now: float) -> None:
@@ -163,7 +170,7 @@ class InterestRegistry(Generic[Options]):
         self._pursue(entry, now)
 
     def leave(self, name: str, listener: Any, waiter: Any, now: float) -> None:
-        """Remove ``listener``; ``waiter`` (or None) hears when the server has been told, if it has to be."""
+        """Remove ``listener``. ``waiter``, if given, is resolved once any necessary request to the server completes."""
         entry = self._entries.get(name)
         if entry is None or listener not in entry.wanted:
             if waiter is not None:
@@ -176,7 +183,7 @@ class InterestRegistry(Generic[Options]):
             self._effects.append(Resolve(waiter, None))
 
     def over(self, name: str, error: RelayError) -> None:
-        """The server has ended it. One that is just being asked for again goes on, if that is granted."""
+        """End an entry at the server's request. If a request for it is pending, that request's response decides."""
         entry = self._entries.get(name)
         if entry is None:
             return
@@ -187,21 +194,21 @@ class InterestRegistry(Generic[Options]):
             self._release(entry, None, 0.0)
 
     def renewed(self, now: float) -> None:
-        """There is a new session, which knows nothing."""
+        """Restore all entries in a new session."""
         for entry in list(self._entries.values()):
             entry.known = entry.request = None
             entry.covers = ()
             self._pursue(entry, now)
 
     def release_all(self, now: float) -> None:
-        """Tell the server that nothing is wanted any more, without waiting; listeners stay until :meth:`close`."""
+        """Release all entries on the server without waiting. The listeners remain until :meth:`close`."""
         for entry in self._entries.values():
             if entry.known is not None:
                 entry.known = None
                 self._ask_release(entry.name, None, now)
 
     def close(self, error: RelayError | None) -> None:
-        """The client is closed: every listener ends."""
+        """End every listener because the client has closed."""
         for entry in self._entries.values():
             for wanted in entry.wanted.values():
                 if wanted.pending is not None:
@@ -213,7 +220,7 @@ class InterestRegistry(Generic[Options]):
         self._entries = {}
         self._table = PatternTable()
 
-    # --- inside ---------------------------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------------------------
 
     def _pursue(self, entry: _Entry[Options], now: float) -> None:
         if entry.request is not None or not entry.wanted:
@@ -257,7 +264,7 @@ class InterestRegistry(Generic[Options]):
             for each in here:
                 self._refuse(entry, each, result)
             if not here:
-                entry.known = entry.asked  # an option that nobody needs could not be taken back: let it be
+                entry.known = entry.asked  # Removing an unneeded option failed; do not retry.
         if entry.wanted:
             self._pursue(entry, now)
         elif self._entries.get(entry.name) is entry:
@@ -275,7 +282,7 @@ class InterestRegistry(Generic[Options]):
         self._effects.append(Reject(wanted.listener, error) if first else Ended(wanted.listener, error))
 
     def _release(self, entry: _Entry[Options], waiter: Any, now: float) -> None:
-        """The last listener of ``entry`` is gone."""
+        """Remove an entry that has lost its last listener, and notify the server if necessary."""
         del self._entries[entry.name]
         self._table.remove(entry.name, entry)
         follower = self._follower()
@@ -327,7 +334,7 @@ def subscriptions(
     effects: list[Effect],
     follower: Callable[[], InterestObserver[handshake.SubscribeOptions]],
 ) -> InterestRegistry[handshake.SubscribeOptions]:
-    """The table of subscriptions."""
+    """Create the registry for subscriptions."""
     join, leave = kinds.SUBSCRIBE, kinds.UNSUBSCRIBE
     return InterestRegistry(join, leave, merge_subscriptions, requests, deadlines, options, effects, follower)
 
@@ -335,6 +342,6 @@ def subscriptions(
 def registrations(
     requests: Requests, deadlines: Deadlines, options: ClientOptions, effects: list[Effect]
 ) -> InterestRegistry[handshake.RegisterOptions]:
-    """The table of registrations."""
+    """Create the registry for procedure registrations."""
     join, leave = kinds.REGISTER, kinds.UNREGISTER
     return InterestRegistry(join, leave, latest_registration, requests, deadlines, options, effects, lambda: None)

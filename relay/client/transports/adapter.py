@@ -1,4 +1,4 @@
-"""One connection of a client, between the event loop's transport and the core's link."""
+"""Connects one event loop transport to the client's connection state machine."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ if TYPE_CHECKING:
     from relay.wire.message import Message
 
 LINGER_S = 2.0
-"""A closed transport that does not get rid of its last bytes is cut off after this."""
+"""How long a closing transport may take to flush before it is aborted."""
 
 
 class TransportAdapter:
-    """One connection as the event loop sees it; what comes after ``drop`` is ignored."""
+    """Frames the data of one connection and reports its events to the core. Events after ``drop`` are ignored."""
 
     def __init__(self, driver: Driver, attempt: int, framing: Framing) -> None:
         self.framing = framing
@@ -29,10 +29,10 @@ class TransportAdapter:
         self.dropped = False
         self._linger: Task | None = None
 
-    # --- the event loop calls -------------------------------------------------------------------------------------
+    # --- called by the event loop -----------------------------------------------------------------------------------
 
     def opened(self, transport: Transport, reached: bool = True) -> None:
-        """The transport is open. ``reached``: the server has answered already; else there follows a ``reached``."""
+        """Handle an opened transport. If ``reached`` is False, :meth:`reached` is called when the server responds."""
         if self.dropped:
             transport.abort()
             return
@@ -43,18 +43,17 @@ class TransportAdapter:
             self._driver.run(lambda now: self._driver.core.link.connected(self.attempt, now, reached))
 
     def reached(self) -> None:
-        """The server has answered on a transport that was opened without an answer."""
+        """Handle the server's first response on a transport that was opened optimistically."""
         if not self.dropped and self.framing.ready:
             self._driver.run(lambda now: self._driver.core.link.connected(self.attempt, now))
 
     def told(self, places: Sequence[str] = ()) -> None:
-        """What the network says: the address's host has several ``places``, and the transport is to the first; or with
-        none, nobody listens there any more."""
+        """Report the host's IP addresses, the first of which is in use, or with none a "port unreachable" error."""
         if not self.dropped:
             self._driver.run(lambda now: self._driver.core.link.told(self.attempt, places, now))
 
     def received(self, data: bytes) -> None:
-        """Bytes came."""
+        """Decode incoming bytes and pass the messages to the core."""
         if self.dropped:
             return
         framing, link = self.framing, self._driver.core.link
@@ -80,21 +79,21 @@ class TransportAdapter:
 
     @property
     def ready(self) -> bool:
-        """Whether the session's messages may come: the welcome has."""
+        """Whether the handshake has completed, so that session frames are allowed."""
         return self._driver.core.link.state == "ready"
 
     def apart(self, message: Message) -> None:
-        """A message came that the transport carries apart from the frames of the stream."""
+        """Handle a message that arrived out of band."""
         if not self.dropped:
             self._driver.run(lambda now: self._driver.core.link.received(self.attempt, [message], now))
 
     def writable(self, yes: bool) -> None:
-        """The transport's buffer is low (or full)."""
+        """Resume or pause sending for the transport's flow control."""
         if not self.dropped:
             self._driver.run(lambda now: self._driver.core.outbound.writable(yes, now))
 
     def lost(self, reason: str) -> None:
-        """The transport is gone, or could not be opened."""
+        """Handle a transport that was lost or could not be opened."""
         self.transport = self.opening = None
         if self._linger is not None:
             self._linger.cancel()
@@ -104,21 +103,21 @@ class TransportAdapter:
             self.dropped = True
             self._driver.run(lambda now: self._driver.core.link.lost(self.attempt, reason, now))
 
-    # --- the driver calls -----------------------------------------------------------------------------------------
+    # --- called by the driver ---------------------------------------------------------------------------------------
 
     def send(self, frame: bytes) -> None:
-        """Send with the next flush."""
+        """Buffer a frame until the next ``flush``."""
         self._out.append(frame)
 
     def flush(self) -> None:
-        """One write for what was sent."""
+        """Send all buffered frames in one write."""
         if self._out and self.transport is not None:
             data = b"".join(self._out)
             self._out = []
             self.transport.write(data)
 
     def drop(self, abort: bool) -> None:
-        """Close; nothing more is heard of it."""
+        """Close the connection and ignore its further events."""
         self.dropped = True
         if self.transport is not None:
             self._out.append(self.framing.closing())

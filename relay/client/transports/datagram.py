@@ -1,4 +1,4 @@
-"""Transports over datagrams under a client: which one an address names, and what the event loop's shell needs of it."""
+"""The common interface of the client's datagram transports (UDP, KCP and QUIC), and the factory that selects one."""
 
 from __future__ import annotations
 
@@ -18,25 +18,24 @@ if TYPE_CHECKING:
 
 SCHEMES = frozenset({"udp", "kcp", "quic"})
 PLACES_MAX = 8
-"""Addresses of one host that are tried."""
+"""The maximum number of a host's IP addresses to try."""
 
 
 class DatagramConnection(Transport, Protocol):
-    """A connection over a UDP socket that the shell has connected to the server."""
+    """A transport over a UDP socket that the runtime has connected to the server."""
 
     def start(self) -> None:
-        """The socket is there."""
+        """Start the connection once the socket is ready."""
 
     def datagram(self, datagram: bytes) -> None:
-        """One came."""
+        """Handle an incoming datagram."""
 
     def refused(self, reason: str) -> None:
-        """Nobody listens there, as the network says."""
+        """Handle an ICMP error such as "port unreachable"."""
 
 
 def in_turn(places: Iterable[str]) -> list[str]:
-    """The addresses of a host in the order in which to try them: as they were found, of one family after the other
-    (RFC 8305 section 4), at most ``PLACES_MAX``."""
+    """Return up to ``PLACES_MAX`` addresses in resolver order, alternating IP families (RFC 8305 section 4)."""
     found = list(dict.fromkeys(places))
     first = [each for each in found if (":" in each) == (":" in found[0])]
     others = [each for each in found if each not in first]
@@ -45,15 +44,17 @@ def in_turn(places: Iterable[str]) -> list[str]:
 
 
 class DatagramOpening:
-    """What is under way between asking for a connection and its being open. ``task`` makes the socket and then is over,
-    long before the server has answered: who gives up cancels this."""
+    """A cancellable handle for a datagram connection attempt.
+
+    ``task`` only creates the socket and finishes long before the server responds, so cancelling it is not enough.
+    """
 
     def __init__(self) -> None:
         self.task: Task | None = None
         self.connection: DatagramConnection | None = None
 
     def cancel(self) -> None:
-        """Stop it, and close the socket."""
+        """Abort the attempt and close its socket."""
         if self.connection is not None:
             self.connection.abort()
         elif self.task is not None:
@@ -61,12 +62,12 @@ class DatagramOpening:
 
 
 Make = Callable[[Callable[[Sequence[bytes]], object], Callable[[], object]], DatagramConnection]
-"""Makes the connection, given what sends datagrams and what closes the socket."""
+"""A connection factory. Its arguments are a function that sends datagrams and one that closes the socket."""
 
 
 def maker(address: Address, options: ClientOptions, runtime: Runtime, line: TransportAdapter) -> Make:
-    """What makes connections to ``address``. Making one raises ``ConfigError`` for options that do not fit."""
-    # Both import cryptography: only for who needs it.
+    """Return the connection factory for ``address``. The factory raises ``ConfigError`` for invalid options."""
+    # Imported lazily, because these modules import cryptography.
     if address.scheme == "kcp":
         from relay.client.transports.kcp import KcpConnection
 

@@ -1,10 +1,9 @@
-"""KCP under a client: a session over datagrams as the transport of a line, on any event loop.
+"""The client's KCP transport, for any event loop.
 
-    line ◀─received── KcpConnection ◀─datagram── the shell's UDP socket
-    line ──write────▶ KcpConnection ──send─────▶
+    TransportAdapter ◀─received── KcpConnection ◀─datagram── the runtime's UDP socket
+    TransportAdapter ──write────▶ KcpConnection ──send─────▶
 
-The shell opens a UDP socket that is connected to the server and gives it what arrives. There is a timer only while
-something is not acknowledged.
+A timer runs only while data is unacknowledged.
 """
 
 from __future__ import annotations
@@ -23,23 +22,24 @@ if TYPE_CHECKING:
     from relay.client.transports.adapter import TransportAdapter
 
 RESEND_S_MIN: Final = 0.005
-"""Timers are not set closer than this: a retransmission is not worth more."""
+"""The minimum timer delay. Retransmissions do not need more precision."""
 
 
 def options_of(settings: KcpSettings) -> KcpOptions:
-    """The options of a session. Raises ``ConfigError``."""
+    """Convert ``settings`` to KCP session options. Raises ``ConfigError``."""
     return options_for(settings.profile, settings.error_correction, settings.mtu)
 
 
 def cipher_for(settings: KcpSettings) -> DatagramCipher:
-    """The cipher with its key. Raises ``ConfigError``."""
+    """Create the cipher that ``settings`` specifies. Raises ``ConfigError``."""
     if settings.cipher not in KEYLESS and not settings.key:
         raise ConfigError(f"kcp: the cipher {settings.cipher} needs a key")
     return cipher_of(settings.cipher, key_of(settings.key) if settings.key else b"")
 
 
 class KcpConnection:
-    """``relay.client.runtime.Transport``. ``send(datagrams)`` sends; ``shut()`` closes the socket, once."""
+    """A ``DatagramConnection`` over KCP. ``send`` transmits datagrams, and ``shut`` is called once to close the socket.
+    """
 
     def __init__(
         self,
@@ -66,14 +66,13 @@ class KcpConnection:
         self._zero = int.from_bytes(runtime.random_bytes(4), "little")
         self._flushing: Task | None = None
 
-    # --- the shell ------------------------------------------------------------------------------------------------
+    # --- called by the runtime --------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """The socket is there. KCP has no handshake: the first answer is that to the line's first bytes."""
+        """Report the transport as open. KCP has no handshake, so the server first responds to the client's data."""
         self._line.opened(self, reached=False)
 
     def datagram(self, datagram: bytes) -> None:
-        """One came."""
         if self._over:
             return
         session = self.session
@@ -87,20 +86,19 @@ class KcpConnection:
         if self._over:
             return
         if self._flushing is None:
-            # After what else is there to read: one answer for all of it.
+            # Flush after the other pending reads, so that one acknowledgement covers them all.
             self._flushing = self._runtime.call_at(self._runtime.now(), self._flush)
 
     def refused(self, reason: str) -> None:
-        """Nobody listens there, as the network says: an end only before anything was heard, for it may be forged."""
+        """Handle an ICMP error. It may be forged, so it closes the connection only before the server has responded."""
         if not self._reached:
             self._end(reason)
         else:
             self._line.told()
 
-    # --- the line -------------------------------------------------------------------------------------------------
+    # --- called by the adapter --------------------------------------------------------------------------------------
 
     def write(self, data: bytes) -> None:
-        """Send."""
         if self._over or self._closing:
             return
         self.session.send(data)
@@ -111,16 +109,15 @@ class KcpConnection:
             self._line.writable(False)
 
     def close(self) -> None:
-        """End once everything is acknowledged."""
+        """Close once all data has been acknowledged."""
         self._closing = True
         if not self.session.kcp.queued_bytes:
             self._end("closed")
 
     def abort(self) -> None:
-        """End now."""
         self._end("closed")
 
-    # --- inside ---------------------------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------------------------
 
     def _now(self) -> int:
         return int(self._runtime.now() * 1000) + self._zero
@@ -151,7 +148,7 @@ class KcpConnection:
             return
         if self._timer is not None:
             if self._timer_at <= at:
-                return  # it looks again then
+                return  # The earlier timer will reschedule.
             self._timer.cancel()
         self._timer_at = at
         wait_s = max(RESEND_S_MIN, (at - now) / 1000)
@@ -171,5 +168,5 @@ class KcpConnection:
                 task.cancel()
         self._timer = self._flushing = None
         self._shut()
-        # Not from inside a call of the line.
+        # Deferred, so that the adapter is not re-entered.
         self._runtime.call_at(self._runtime.now(), lambda: self._line.lost(reason))

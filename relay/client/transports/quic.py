@@ -1,13 +1,12 @@
-"""QUIC under a client: a connection over datagrams as the transport of a line, on any event loop.
+"""The client's QUIC transport, for any event loop.
 
-    line ◀─ session's stream, messages apart ── QuicConnection ◀─datagram── the shell's UDP socket
-    line ── preface and frames, or lines ─────▶ QuicConnection ──send─────▶
+    TransportAdapter ◀─ stream data, out-of-band messages ── QuicConnection ◀─datagram── the runtime's UDP socket
+    TransportAdapter ── preface and frames, or JSON lines ─▶ QuicConnection ──send─────▶
 
-The shell opens a UDP socket that is connected to the server and gives it what arrives. With a ticket of an earlier
-connection of this process to the same server the hello goes out with the first datagram (0-RTT) and the server knows
-the client without certificates; each ticket is used once.
+If this process has a session ticket for the server, the hello is sent in the first datagram (0-RTT) and no certificates
+are exchanged. Each ticket is used once.
 
-The clock is not the event loop's, which some cache and count in milliseconds: the pacer of QUIC needs a fine one.
+QUIC's pacer needs a fine clock, so this does not use the event loop's, which may be cached and rounded to milliseconds.
 """
 
 from __future__ import annotations
@@ -34,25 +33,25 @@ if TYPE_CHECKING:
 
 IDLE_TIMEOUT_S: Final = 60.0
 QUEUE_BYTES_MAX: Final = 1_048_576
-"""What is not acknowledged by the server before the line has to wait."""
+"""The amount of unacknowledged data at which sending pauses."""
 STREAMS_MAX: Final = 64
 STREAM_BYTES_MAX: Final = 1_048_576
-"""Messages that the server may have on streams of their own at a time, and how large."""
+"""The limits on the number and size of messages that the server sends on separate streams."""
 DATAGRAM_FRAME_BYTES_MAX: Final = 65_535
 HELD_MAX: Final = 1024
-"""Messages apart that came before the welcome, which was lost and is sent again."""
+"""The limit on out-of-band messages buffered while a lost welcome is being retransmitted."""
 TICKETS_MAX: Final = 256
 TICKETS_EACH_MAX: Final = 4
 TIMER_S_MIN: Final = 0.0005
 ANSWER_AFTER: Final = 8
-"""Datagrams that are acknowledged together, when there is nothing else to be sent."""
+"""The number of datagrams to acknowledge together when there is nothing else to send."""
 
 _tickets: dict[str, list[SessionTicket]] = {}
-"""Of this process, by address, server name and who vouches for it; forgotten with it."""
+"""This process's session tickets, keyed by address, server name, CA file and client certificate."""
 
 
 def forget_tickets() -> None:
-    """The next connections begin anew, everywhere."""
+    """Discard all session tickets, so that the next connections use a full handshake."""
     _tickets.clear()
 
 
@@ -74,7 +73,7 @@ def _ticket(place: str) -> SessionTicket | None:
 
 
 def configuration_of(files: TlsFiles, host: str) -> QuicConfiguration:
-    """A verifying configuration. Raises ``ConfigError`` when a file cannot be used."""
+    """Create a QUIC configuration that verifies the server. Raises ``ConfigError`` if a file cannot be used."""
     made = QuicConfiguration(
         is_client=True, alpn_protocols=[ALPN], connection_id_length=CONNECTION_ID_BYTES, idle_timeout=IDLE_TIMEOUT_S,
         max_datagram_frame_size=DATAGRAM_FRAME_BYTES_MAX, max_stream_data=WINDOW_BYTES,
@@ -97,9 +96,10 @@ def configuration_of(files: TlsFiles, host: str) -> QuicConfiguration:
 
 
 class QuicConnection:
-    """``relay.client.runtime.Transport``. ``send(datagrams)`` sends; ``shut()`` closes the socket, once.
+    """A ``DatagramConnection`` over QUIC. ``send`` transmits datagrams, and ``shut`` is called once to close the
+    socket.
 
-    ``resumed`` and ``early``: how the handshake went, known once it is complete.
+    After the handshake, ``resumed`` and ``early`` say whether it used a session ticket and 0-RTT data.
     """
 
     def __init__(
@@ -113,7 +113,7 @@ class QuicConnection:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         made = configuration_of(files, address.host)
-        # Who shows a ticket sees no certificate: the ticket is worth what the one was that it came after.
+        # Resumption skips certificate checks, so a ticket is valid only for the trust settings that obtained it.
         self._place = f"{address.host}:{address.port} {made.server_name} {files.ca} {files.certificate}"
         made.session_ticket = _ticket(self._place)
         self._apart = address.apart
@@ -123,7 +123,7 @@ class QuicConnection:
         self._send = send
         self._shut = shut
         self._clock = clock
-        self._peer = ("server", 0)  # the socket is connected: the address is a name
+        self._peer = ("server", 0)  # A placeholder, since the socket is connected.
         place = self._place
         self.link = QuicLink(
             BoundedConnection(
@@ -142,24 +142,23 @@ class QuicConnection:
         self._timer_at = 0.0
         self._flushing: Task | None = None
 
-    # --- the shell --------------------------------------------------------------------------------------------------
+    # --- called by the runtime --------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """The socket is there: begin, and with a ticket say hello at once."""
+        """Start the handshake. With a session ticket, the hello is sent immediately."""
         self.link.connection.connect(self._peer, self._clock())
         if self._early:
             self._line.opened(self, reached=False)
         self._flush()
 
     def datagram(self, datagram: bytes) -> None:
-        """One came."""
         if self._over:
             return
         connection = self.link.connection
         connection.receive_datagram(datagram, self._peer, self._clock())
         self.link.take()
-        # An event loop hands over one at a time: an answer to each would cost both sides more than what it answers.
-        # A single one waits for aioquic's timer, a millisecond.
+        # The event loop delivers datagrams one at a time, and acknowledging each would cost more than processing it. A
+        # lone datagram is acknowledged by aioquic's 1 ms timer.
         self._unanswered += 1
         if self._unanswered >= ANSWER_AFTER or not connection.confirmed or connection.queued_bytes():
             self._flush_soon()
@@ -167,16 +166,16 @@ class QuicConnection:
             self._arm()
 
     def refused(self, reason: str) -> None:
-        """Nobody listens there, as the network says: an end only before anything was heard, for it may be forged."""
+        """Handle an ICMP error. It may be forged, so it closes the connection only before the server has responded."""
         if not self.link.connection.begun:
             self._end(reason)
         else:
             self._line.told()
 
-    # --- the line ---------------------------------------------------------------------------------------------------
+    # --- called by the adapter --------------------------------------------------------------------------------------
 
     def write(self, data: bytes) -> None:
-        """Send what the framing made; it leaves soon, together."""
+        """Queue framed data, to be sent together in the next event loop iteration."""
         if self._over or self._closing:
             return
         link = self.link
@@ -193,20 +192,19 @@ class QuicConnection:
             self._line.writable(False)
 
     def close(self) -> None:
-        """End once everything is acknowledged."""
+        """Close once all data has been acknowledged."""
         if not self._closing and not self._over:
             self._closing = True
             self.link.finish()
             self._flush_soon()
 
     def abort(self) -> None:
-        """End now."""
         self._end("closed")
 
     # --- relay.wire.quic_link.Sink ----------------------------------------------------------------------------------
 
     def received(self, data: bytes) -> None:
-        """Bytes of the session's stream."""
+        """Handle data from the session's stream."""
         self._line.received(data)
         if self._held and self._line.ready:
             held, self._held = self._held, []
@@ -214,7 +212,7 @@ class QuicConnection:
                 self._line.apart(message)
 
     def apart(self, message: Message) -> None:
-        """A message beside it; one that overtook the welcome waits."""
+        """Handle an out-of-band message, buffering it if it arrived before the welcome."""
         if self._held or not self._line.ready:
             if len(self._held) < HELD_MAX:
                 self._held.append(message)
@@ -224,7 +222,7 @@ class QuicConnection:
         self._line.apart(message)
 
     def confirmed(self, resumed: bool, early: bool) -> None:
-        """The server is who it should be."""
+        """Handle the completed handshake, which has authenticated the server."""
         self.resumed, self.early = resumed, early
         if self._apart and not self.link.connection.datagram_bytes_max:
             self._end("the server accepts no QUIC datagrams; add ?form=json to the address, which needs none")
@@ -234,16 +232,15 @@ class QuicConnection:
             self._line.opened(self)
 
     def ended(self, reason: str, clean: bool) -> None:
-        """The connection is over."""
         self._end(reason)
 
     def named(self, connection_id: bytes, yes: bool) -> None:
-        """There is one connection on this socket."""
+        """Ignore connection IDs, since the socket has only one connection."""
 
-    # --- inside -----------------------------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------------------------
 
     def _write_frames(self, data: bytes) -> None:
-        """Frames with their lengths: those that travel apart are taken out of the rest."""
+        """Write length-prefixed frames to the stream, extracting those that are sent out of band."""
         link, apart = self.link, self._apart
         start = at = 0
         end = len(data)
@@ -251,7 +248,7 @@ class QuicConnection:
             frame = at
             flags = int.from_bytes(data[at + LENGTH_BYTES + FLAGS_AT : at + LENGTH_BYTES + FLAGS_AT + 2])
             at += LENGTH_BYTES + int.from_bytes(data[at : at + LENGTH_BYTES])
-            # Fast path: hardly any has one of the flags.
+            # Fast path: few frames have these flags, so the rest are not decoded.
             if flags & apart:
                 message = decode_frame(data[frame + LENGTH_BYTES : at])
                 if is_loose(message, apart):
@@ -263,7 +260,7 @@ class QuicConnection:
 
     def _flush_soon(self) -> None:
         if self._flushing is None and not self._over:
-            # After what else is there to read and to write: one datagram where one is enough.
+            # Flush after the other pending reads and writes, so that they can share a datagram.
             self._flushing = self._runtime.call_at(self._runtime.now(), self._flush)
 
     def _flush(self) -> None:
@@ -298,7 +295,7 @@ class QuicConnection:
             return
         if self._timer is not None:
             if self._timer_at <= at:
-                return  # it looks again then
+                return  # The earlier timer will reschedule.
             self._timer.cancel()
         self._timer_at = at
         wait_s = max(TIMER_S_MIN, at - self._clock())
@@ -322,5 +319,5 @@ class QuicConnection:
                 task.cancel()
         self._timer = self._flushing = None
         self._shut()
-        # Not from inside a call of the line.
+        # Deferred, so that the adapter is not re-entered.
         self._runtime.call_at(self._runtime.now(), lambda: self._line.lost(reason))

@@ -1,6 +1,6 @@
-"""The framing of a client's connection in the secure channel (``docs/secure.md``): a stream's, sealed.
+"""The client's framing for the secure channel (``docs/secure.md``), which encrypts a stream framing.
 
-opening: preface, hello ─▶ answer comes: finish goes out, ``ready`` ─▶ records, which hold the stream's bytes
+    send preface and hello ─▶ receive response, send finish, ``ready`` ─▶ encrypted records
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ LENGTH_BYTES = 2
 
 
 class SecureFraming:
-    """``stream`` is the framing inside. ``random_bytes``: so many unpredictable bytes."""
+    """Wraps the framing ``stream`` in the secure channel. ``random_bytes`` must be cryptographically secure."""
 
     def __init__(
         self, stream: StreamFraming, address: Address, options: SecureChannel, random_bytes: Callable[[int], bytes]
@@ -39,16 +39,16 @@ class SecureFraming:
 
     @property
     def failed(self) -> RelayError | None:
-        """What the server, or somebody on the way, did wrong."""
+        """The protocol or authentication error, if one has occurred."""
         return self._failed or self._stream.failed
 
     def encode(self, message: Message) -> bytes:
-        """``message`` in a record."""
+        """Encode ``message`` as an encrypted record."""
         assert self._sealer is not None
         return self._sealer.seal(self._stream.encode(message))
 
     def receive(self, data: bytes) -> list[Message]:
-        """The messages that ``data`` completes; ``failed`` is set when it cannot go on."""
+        """Return the messages that ``data`` completes. An error sets ``failed``."""
         if self._failed is not None:
             return []
         messages: list[Message] = []
@@ -63,11 +63,11 @@ class SecureFraming:
         return messages
 
     def closing(self) -> bytes:
-        """The word that nothing follows."""
+        """Return the record that marks the end of the stream."""
         return b"" if self._sealer is None else self._sealer.end()
 
     def _answered(self, data: bytes) -> bytes:
-        """Reads the answer; returns what follows it."""
+        """Parse the server's handshake response, and return the data after it."""
         self._held += data
         length = int.from_bytes(self._held[:LENGTH_BYTES])
         if len(self._held) < LENGTH_BYTES + length or len(self._held) < LENGTH_BYTES:

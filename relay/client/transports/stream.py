@@ -1,4 +1,4 @@
-"""Messages as frames or lines on a stream: the framing of a client's TCP, TLS and Unix socket connections."""
+"""The client's framing for TCP, TLS and Unix socket connections."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from relay.wire.message import Message
 
 
 class StreamFraming:
-    """Frames or lines on a stream."""
+    """Encodes messages on a byte stream, as length-prefixed binary frames or JSON lines."""
 
     def __init__(self, form: str, frame_bytes_max: int) -> None:
         self.ready = True
@@ -27,20 +27,20 @@ class StreamFraming:
 
     @property
     def failed(self) -> RelayError | None:
-        """What the server did wrong, once it did."""
+        """The server's protocol error, if one has occurred."""
         return self._decoder.failed
 
     def receive(self, data: bytes) -> list[Message]:
-        """The messages that ``data`` completes."""
+        """Return the messages that ``data`` completes."""
         return self._decoder.receive(data)
 
     def closing(self) -> bytes:
-        """The last bytes."""
+        """Return the bytes to send before closing."""
         return b""
 
 
 class FrameFraming(StreamFraming):
-    """Frames with their lengths for a transport that keeps them apart: no preface, and the binary form alone."""
+    """Length-prefixed binary frames without a preface, for a transport that preserves message boundaries."""
 
     def __init__(self, frame_bytes_max: int) -> None:
         super().__init__("binary", frame_bytes_max)

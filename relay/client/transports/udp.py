@@ -1,9 +1,8 @@
-"""relay over UDP under a client: a connection over datagrams as the transport of a line, on any event loop.
+"""The client's transport for relay's own UDP protocol (``docs/udp.md``), for any event loop.
 
-    hello ─▶ retry ─▶ hello with cookie ─▶ accept ─▶ (secure: finish) ─▶ open: the line begins
+    hello ─▶ retry ─▶ hello with cookie ─▶ accept ─▶ finish (secure channel only) ─▶ open
 
-Source: ``docs/udp.md``. The shell opens a UDP socket that is connected to the server and gives it what arrives. Frames
-pass with their lengths, as on a stream: that is how the line writes and reads them.
+Frames are exchanged with the ``TransportAdapter`` with length prefixes, as on a stream.
 """
 
 from __future__ import annotations
@@ -29,15 +28,16 @@ if TYPE_CHECKING:
     from relay.client.transports.adapter import TransportAdapter
 
 HELLO_AGAIN_S: Final = 0.25
-"""After this without an answer the hello is sent again, then after twice as long each time."""
+"""The initial retransmission delay for the hello. It doubles with each retry."""
 GIVE_UP_S: Final = 10.0
-"""A server that has frames to acknowledge and says nothing for this long is lost."""
+"""The connection is lost if the server is silent this long while frames are unacknowledged."""
 QUEUE_BYTES_MAX: Final = 65_536
 TIMER_S_MIN: Final = 0.001
 
 
 class UdpConnection:
-    """``relay.client.runtime.Transport``. ``send(datagrams)`` sends; ``shut()`` closes the socket, once."""
+    """A ``DatagramConnection`` over UDP. ``send`` transmits datagrams, and ``shut`` is called once to close the socket.
+    """
 
     def __init__(
         self,
@@ -73,14 +73,14 @@ class UdpConnection:
         self._timer: Task | None = None
         self._flushing: Task | None = None
 
-    # --- the shell ----------------------------------------------------------------------------------------------------
+    # --- called by the runtime --------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """The socket is there: say hello."""
+        """Start the handshake."""
         self._say()
 
     def datagram(self, datagram: bytes) -> None:
-        """One came. What makes no sense is ignored: anybody can send it."""
+        """Handle a datagram. Invalid ones are ignored, because anyone could have sent them."""
         if self._over or not datagram:
             return
         what = datagram[0]
@@ -98,20 +98,20 @@ class UdpConnection:
                 self._end("the server does not know this connection any more")
         except RemoteProtocolError:
             return
-        except RelayError as error:  # another identity than the one expected
+        except RelayError as error:  # The server's key is not the expected one.
             self._end(str(error))
 
     def refused(self, reason: str) -> None:
-        """Nobody listens there, as the network says: an end only before anything was heard, for it may be forged."""
+        """Handle an ICMP error. It may be forged, so it closes the connection only before the server has responded."""
         if not self._heard:
             self._end(reason)
         else:
             self._line.told()
 
-    # --- the line -----------------------------------------------------------------------------------------------------
+    # --- called by the adapter --------------------------------------------------------------------------------------
 
     def write(self, data: bytes) -> None:
-        """Send the frames in ``data``; they leave together, soon."""
+        """Queue the frames in ``data``, to be sent together in the next event loop iteration."""
         link = self.link
         if self._over or self._closing or link is None:
             return
@@ -127,18 +127,17 @@ class UdpConnection:
             self._line.writable(False)
 
     def close(self) -> None:
-        """End once everything is acknowledged."""
+        """Close once all data has been acknowledged."""
         self._closing = True
         self._flush_soon()
 
     def abort(self) -> None:
-        """End now."""
         self._end("closed")
 
     # --- opening ------------------------------------------------------------------------------------------------------
 
     def _say(self) -> None:
-        """Hello, or finish, once more; and again later."""
+        """Send the pending handshake packet (hello or finish), if any, and schedule its retransmission."""
         if self._timer is not None:
             self._timer.cancel()
         if self.link is None:
@@ -197,7 +196,7 @@ class UdpConnection:
         frames = link.receive(content, self._runtime.now())
         if not self._heard:
             self._heard = True
-            self._say()  # finish has arrived
+            self._say()  # The server has received the finish, so this cancels its retransmission.
         self._flush_soon()
         data = b"".join(
             len(frame).to_bytes(LENGTH_BYTES) + frame for frame, reliable in frames if reliable or is_loose_frame(frame)
@@ -218,12 +217,12 @@ class UdpConnection:
             else:
                 link.send_latest(frame, zlib.crc32((latest_key(message) or "").encode()) & 0xFFFF)
         except FrameTooLarge as error:
-            # The client's core asks before; what is left is a hello, which has to be shorter.
+            # The core checks the size of session frames, so this can only be an oversized hello.
             self._runtime.call_at(now, lambda error=error: self._end(str(error)))  # type: ignore[misc]
 
     def _flush_soon(self) -> None:
         if self._flushing is None and not self._over:
-            # After what else is there to read and to write: one datagram where one is enough.
+            # Flush after the other pending reads and writes, so that they can share a datagram.
             self._flushing = self._runtime.call_at(self._runtime.now(), self._flush)
 
     def _flush(self) -> None:
@@ -253,7 +252,7 @@ class UdpConnection:
     def _arm(self, link: UdpLink, now: float) -> None:
         at = link.next_timer()
         if not self._heard:
-            return  # the timer is finish's; frames go out with what the server answers
+            return  # The timer is retransmitting the finish. Frames are sent when the server responds.
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -267,7 +266,7 @@ class UdpConnection:
             return
         now = self._runtime.now()
         link.timer(now)
-        # Whatever is under way has a timer: it is enough to look here.
+        # A timer is always set while frames are in flight, so this is the only check needed.
         if is_lost(link, now, GIVE_UP_S):
             self._end("the server does not answer")
         else:
@@ -284,5 +283,5 @@ class UdpConnection:
                 task.cancel()
         self._timer = self._flushing = None
         self._shut()
-        # Not from inside a call of the line.
+        # Deferred, so that the adapter is not re-entered.
         self._runtime.call_at(self._runtime.now(), lambda: self._line.lost(reason))

@@ -1,9 +1,10 @@
-"""Messages as the bytes of a client's connection and back, without I/O: WebSocket here, streams beside.
+"""The client's WebSocket framing, and the choice of framing for an address. It does no I/O.
 
-A framing is made for one connection. ``opening`` is sent first; ``receive`` takes any chunk; when ``ready`` is True
-messages may be encoded; ``output`` has bytes that must go out by themselves (WebSocket pongs, closes).
+Every framing serves one connection and has the same interface. ``opening`` is sent first, ``receive`` accepts arbitrary
+chunks, and messages may be encoded once ``ready`` is true. ``output`` holds control data to send, such as WebSocket
+pongs and close frames.
 
-The WebSocket handshake is that of RFC 6455 section 4.1: one GET, answered by 101 with the subprotocol asked for.
+The handshake follows RFC 6455 section 4.1: a GET request, and a 101 response with the requested subprotocol.
 """
 
 from __future__ import annotations
@@ -23,12 +24,12 @@ from relay.wire.message import Message
 if TYPE_CHECKING:
     from relay.client.transports.secure import SecureFraming
 
-HEAD_BYTES_MAX = 16_384  # of the answer to the WebSocket request
+HEAD_BYTES_MAX = 16_384  # The limit on the handshake response's headers.
 _GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"  # RFC 6455 section 1.3
 
 
 class WebSocketFraming:
-    """Messages on a WebSocket. ``random_bytes``: so many unpredictable bytes, for the key and the masks."""
+    """Encodes messages on a WebSocket. ``random_bytes`` supplies the handshake key and masks, and must be secure."""
 
     def __init__(self, address: Address, frame_bytes_max: int, random_bytes: Callable[[int], bytes]) -> None:
         self.ready = False
@@ -62,11 +63,11 @@ class WebSocketFraming:
         return "\r\n".join(lines).encode()
 
     def encode(self, message: Message) -> bytes:
-        """``message`` as one masked WebSocket message."""
+        """Encode ``message`` as one masked WebSocket message."""
         return websocket.client_frame(self._opcode, self._write(message), self._random_bytes(4))
 
     def receive(self, data: bytes) -> list[Message]:
-        """The messages that ``data`` completes; ``failed`` is set when the server broke a rule."""
+        """Return the messages that ``data`` completes. A protocol error sets ``failed``."""
         messages: list[Message] = []
         if self._closed:
             return messages
@@ -80,7 +81,7 @@ class WebSocketFraming:
         return messages
 
     def closing(self) -> bytes:
-        """The close frame, unless the server has had one."""
+        """Return a close frame, unless one has already been sent."""
         if self._closed or not self.ready:
             return b""
         self._closed = True
@@ -104,7 +105,7 @@ class WebSocketFraming:
             raise self._machine.failed
 
     def _handshake(self, data: bytes) -> bytes:
-        """Reads the answer's head; returns what follows it."""
+        """Parse the headers of the handshake response, and return the data after them."""
         self._head += data
         head, end, rest = self._head.partition(b"\r\n\r\n")
         if not end:
@@ -138,7 +139,7 @@ Framing = Union[StreamFraming, WebSocketFraming, "SecureFraming"]
 
 
 def framing_for(address: Address, options: ClientOptions, random_bytes: Callable[[int], bytes]) -> Framing:
-    """The framing of a new connection to ``address``."""
+    """Create the framing for a new connection to ``address``."""
     if address.websocket:
         return WebSocketFraming(address, options.frame_bytes_max, random_bytes)
     if address.scheme == "udp":
@@ -146,6 +147,6 @@ def framing_for(address: Address, options: ClientOptions, random_bytes: Callable
     stream = StreamFraming(address.form, options.frame_bytes_max)
     if not address.key:
         return stream
-    from relay.client.transports.secure import SecureFraming  # imports cryptography: only for who needs it
+    from relay.client.transports.secure import SecureFraming  # Lazy: it imports cryptography.
 
     return SecureFraming(stream, address, options.secure, random_bytes)

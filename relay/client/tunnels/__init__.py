@@ -1,4 +1,4 @@
-"""The client's end of tunnels, on asyncio.
+"""The client side of tunnels and port forwarding, for the asyncio client.
 
 ::
 
@@ -7,7 +7,9 @@
         print(tunnel.url)
         await tunnel.wait_closed()
 
-``options`` says what can be asked for, ``tunnels`` keeps it open at the node, ``carrier`` is the connection for the
-bytes, ``service`` what stands behind a tunnel, ``local`` one connection to it, ``flows`` its datagrams.
-``forward`` has the ports that are forwarded from client to client.
+- ``options``: describes the services to expose and the ports to forward.
+- ``tunnels``: keeps tunnels open on the node.
+- ``mux_session``: the multiplexed connection that carries their traffic.
+- ``service``, ``local_connection``, ``udp_flows``: TCP and UDP traffic to the local service.
+- ``forward``: port forwarding from client to client.
 """

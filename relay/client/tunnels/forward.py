@@ -1,7 +1,7 @@
-"""Ports forwarded from client to client: the streams of a carrier, inside of a conversation (``docs/nat.md``).
+"""Client-to-client port forwarding, with streams multiplexed over a peer-to-peer conversation (``docs/nat.md``).
 
-The conversation begins through the node and takes a direct path where there is one, and loses nothing when the path
-changes; so the multiplexer has one connection for its whole life. The caller names the service in the call's ``info``.
+A conversation starts through the node and switches to a direct path without losing data, so the multiplexer never has
+to reconnect. The caller names the service in the invitation's ``info``.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ if TYPE_CHECKING:
     from relay.wire.signaling import CallInvite
 
 PUSH: Final = "tunnel"
-"""The name of the pushes that have the carrier's bytes, and the key in ``info``."""
+"""The name of the pushes that carry multiplexer data, and the key of the service name in ``info``."""
 ENVELOPE_BYTES: Final = 64
 
 
 class DirectMuxSession:
-    """A carrier in ``direct``. ``service``: where streams of the other side go; None: it may open none."""
+    """A multiplexer over a conversation. Incoming streams go to ``service``, or are forbidden if it is None."""
 
     def __init__(self, direct: Direct, service: LocalService | None, tasks: Tasks) -> None:
         self.direct = direct
@@ -46,23 +46,23 @@ class DirectMuxSession:
         tasks.spawn(self._watch())
 
     async def close(self) -> None:
-        """End it for both sides."""
+        """Close the multiplexer and the conversation."""
         self.mux.close("the other client has stopped")
         await self.direct.close()
 
-    # --- Listening --------------------------------------------------------------------------------------------------
+    # --- StreamAcceptor ---------------------------------------------------------------------------------------------
 
     def opened(self, stream: Stream, opening: StreamOpenInfo) -> None:
-        """What the other side says of its visitor is not believed."""
+        """Connect a new stream to the service. The client address in ``opening`` is untrusted and ignored."""
         if self._service is None:
             raise errors.RemoteProtocolError("only the caller opens streams")
         self._service.take(stream, StreamOpenInfo(0), self.direct.user)
 
     def datagram(self, number: int, flow: int, data: bytes) -> None:
-        """There are none."""
+        """Ignore datagrams, since only TCP is forwarded."""
 
     def left(self, why: str) -> None:
-        """The conversation ends, too."""
+        """End the conversation because the other side closed the multiplexer."""
         self.direct.abort()
 
     def _received(self, event: Event) -> None:
@@ -102,8 +102,12 @@ class DirectMuxSession:
 
 
 class Forwards:
-    """To be used with ``async with``. ``on_visit(name, visit)``: see ``AccessRecord``. ``on_path(forward, path)``: its
-    bytes go by ``node`` or ``direct`` from now on."""
+    """Offers services to other clients and forwards local ports to theirs. Use it with ``async with``.
+
+    Args:
+        on_visit: Called with the service name and an ``AccessRecord`` for each connection or failure.
+        on_path: Called with the ``Forward`` and ``node`` or ``direct`` when its path changes.
+    """
 
     def __init__(
         self,
@@ -129,11 +133,12 @@ class Forwards:
 
     @property
     def streams(self) -> int:
-        """Connections that are open."""
+        """The number of open connections."""
         return sum(len(each.mux.streams) for each in self._joined)
 
     def offer(self, exposure: Exposure) -> str:
-        """Let the users ``exposure.to`` (``**``: all) forward to a service; its name. Raises ``ConfigError``."""
+        """Offer a service to the users in ``exposure.to`` (``**`` for all) and return its name. Raises ``ConfigError``.
+        """
         name = exposure.wanted().name or str(target_of(exposure.target).port)
         if name in self._services:
             raise errors.ConfigError(f"two services have the name {name}")
@@ -143,8 +148,18 @@ class Forwards:
         return name
 
     async def forward(self, forward: Forward, port: int | None = None) -> int:
-        """Listen, once the other side has agreed; the port. ``port``: instead of that of ``forward.listen``, 0 for any.
-        Raises ``RelayError``."""
+        """Connect to the other client's service, then listen locally.
+
+        Args:
+            port: Overrides the port of ``forward.listen``; 0 picks a free one.
+
+        Returns:
+            The listening port, or 0 for a Unix socket.
+
+        Raises:
+            Refused: If the other client does not offer the service to this user.
+            ConfigError: If the local address cannot be bound.
+        """
         loop, (host, given) = asyncio.get_running_loop(), target_of(forward.listen)
         caller = _Caller(lambda: self._call(forward), lambda visit: self._on_visit(str(forward.name), visit))
         await caller.joined()
@@ -163,7 +178,7 @@ class Forwards:
         return int(server.sockets[0].getsockname()[1]) if given else 0
 
     def stop_accepting(self) -> None:
-        """Take no more calls and connections; open ones go on."""
+        """Stop accepting conversations and connections. Open ones continue."""
         stops, self._stops, self._services = self._stops, [], {}
         for stop in stops:
             stop()
@@ -200,7 +215,7 @@ class Forwards:
 
 
 class _Caller:
-    """The conversation of one forwarded port; a new one is called for when the last has ended."""
+    """Holds the conversation for one forwarded port, and opens a new one on demand if it has ended."""
 
     def __init__(self, call: Callable[[], Awaitable[DirectMuxSession]], seen: Callable[[AccessRecord], object]) -> None:
         self.seen = seen
@@ -216,7 +231,7 @@ class _Caller:
 
 
 class _Accepted(asyncio.Protocol):
-    """A connection to a forwarded port, until it has a stream. The loop may read once more after it was paused."""
+    """Buffers a connection to a forwarded port until it has a stream. The loop may read once more after pausing."""
 
     def __init__(self, caller: _Caller, tasks: Tasks) -> None:
         self._caller = caller

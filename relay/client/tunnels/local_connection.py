@@ -1,4 +1,4 @@
-"""A connection on this machine joined to a stream, in both directions and with half-close."""
+"""Copies data between a local connection and a tunnel stream, with flow control and half-close."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ _LINGER_NONE: Final = struct.pack("ii", 1, 0)
 
 
 class TrafficObserver(Protocol):
-    """Looks at the bytes of one connection."""
+    """Observes the traffic of one connection."""
 
     def inwards(self, data: bytes) -> None:
-        """They go to this machine."""
+        """Called with data for the local service."""
 
     def outwards(self, data: bytes) -> None:
-        """They come from it."""
+        """Called with data from the local service."""
 
 
 class LocalConnection(asyncio.Protocol):
-    """The sink of ``stream``, which waits until there is a connection; that gets ``first`` before all else."""
+    """Connects ``stream`` to a local socket. The stream is paused until the socket opens and ``first`` is written."""
 
     __slots__ = ("_eof", "_first", "_stream", "_transport", "_watcher")
 
@@ -40,39 +40,38 @@ class LocalConnection(asyncio.Protocol):
     # --- Sink -------------------------------------------------------------------------------------------------------
 
     def data(self, data: bytes) -> None:
-        """For this machine."""
+        """Write data from the stream to the local socket."""
         if self._watcher is not None:
             self._watcher.inwards(data)
         if self._transport is not None and not self._transport.is_closing():
             self._transport.write(data)
 
     def ended(self) -> None:
-        """The other side writes no more."""
+        """Half-close the local socket because the stream's sender has finished."""
         if self._transport is not None and not self._transport.is_closing() and not self._eof:
-            with suppress(OSError):  # it is gone, which ``connection_lost`` says
+            with suppress(OSError):  # connection_lost will report it.
                 self._transport.write_eof()
 
     def closed(self, why: str) -> None:
-        """What was cut off ends with a reset, so that nobody takes it for whole."""
+        """Close the local socket. After an error it is reset, so that truncated data is not mistaken for complete."""
         transport, self._transport = self._transport, None
         if transport is None or transport.is_closing():
             return
         if why:
-            with suppress(OSError):  # as above
+            with suppress(OSError):  # The socket may already be closed.
                 transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_NONE)
             transport.abort()
         else:
             transport.close()
 
     def writable(self, yes: bool) -> None:
-        """Read the connection, or not."""
+        """Resume or pause reading from the local socket."""
         if self._transport is not None and not self._eof:
             (self._transport.resume_reading if yes else self._transport.pause_reading)()
 
     # --- asyncio.Protocol -------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """``asyncio.Protocol``."""
         self._transport = cast(asyncio.Transport, transport)
         if self._stream.over:
             self.closed("the stream has ended meanwhile")
@@ -82,26 +81,22 @@ class LocalConnection(asyncio.Protocol):
         self._stream.resume()
 
     def data_received(self, data: bytes) -> None:
-        """``asyncio.Protocol``."""
         if self._watcher is not None:
             self._watcher.outwards(data)
         self._stream.write(data)
 
     def eof_received(self) -> bool:
-        """``asyncio.Protocol``."""
         self._eof = True
         self._stream.end()
         return True
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """``asyncio.Protocol``."""
         self._transport = None
         self._stream.reset("the connection at the client has broken")
 
     def pause_writing(self) -> None:
-        """``asyncio.Protocol``."""
         self._stream.pause()
 
     def resume_writing(self) -> None:
-        """``asyncio.Protocol``. Not at once: what the stream has may end with a close, inside of a write."""
+        """Resume the stream in the next loop iteration, because it might close the socket from inside this write."""
         asyncio.get_running_loop().call_soon(self._stream.resume)

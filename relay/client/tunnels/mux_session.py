@@ -1,4 +1,4 @@
-"""A client's carrier: its streams, and one connection after the other to the port that its session uses."""
+"""The multiplexed connection that carries a client's tunnel traffic. It uses the same port as the session."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ STREAMS = ("tcp", "tls", "unix", "ws", "wss")
 
 
 class ClientMuxSession:
-    """``mux`` has the streams; it is ``over`` when the carrier is."""
+    """A multiplexer session with the node, whose streams survive reconnects. ``mux.over`` is true once it has ended."""
 
     def __init__(self, lease: Lease, listening: StreamAcceptor, options: ClientOptions) -> None:
         self.lease = lease
@@ -36,11 +36,11 @@ class ClientMuxSession:
 
     @property
     def attached(self) -> bool:
-        """Whether it has a connection."""
+        """Whether the session currently has a connection."""
         return self.mux.pipe.attached
 
     async def connect(self, address: Address) -> None:
-        """Get a connection. Raises ``Gone`` when the node does not take the ticket, else ``RelayError``."""
+        """Connect or reconnect. Raises ``Gone`` if the node rejects the ticket, or another ``RelayError``."""
         if address.scheme not in STREAMS:
             raise ConfigError(f"tunnels need a URL with tcp, tls, unix, ws or wss, not {address}")
         self.cut()
@@ -64,13 +64,13 @@ class ClientMuxSession:
             raise line.refusal
 
     def cut(self) -> None:
-        """Be without a connection."""
+        """Abort the current connection, but keep the session."""
         line, self._line = self._line, None
         if line is not None:
             line.abort()
 
     async def close(self, why: str) -> None:
-        """End it. The node closes the connection when it has read everything."""
+        """End the session, and wait for the node to read the remaining data and close the connection."""
         attached, line = self.attached, self._line
         self.mux.close(why)
         try:
@@ -81,7 +81,7 @@ class ClientMuxSession:
             self.cut()
 
     def tick(self) -> None:
-        """Look at the time."""
+        """Send keepalive pings and enforce timeouts. Call this periodically."""
         now = time.monotonic()
         if not self.attached:
             if now - self._attached_at > self.lease.away_s:
@@ -96,7 +96,7 @@ class ClientMuxSession:
 
 
 class _Raw(StreamFraming):
-    """For the secure channel, which is made for messages: bytes as the bodies of such."""
+    """Passes raw bytes through ``SecureFraming`` by wrapping them as message bodies."""
 
     def __init__(self, opening: bytes) -> None:
         super().__init__("binary", 0)
@@ -108,7 +108,7 @@ class _Raw(StreamFraming):
 
 
 class _Line(asyncio.Protocol):
-    """One connection. ``greeted``: the node has answered, or ``refusal`` says why not."""
+    """One connection of a mux session. ``greeted`` is set when the handshake ends, and ``refusal`` if it failed."""
 
     def __init__(self, mux: Mux, hello: bytes, address: Address, options: ClientOptions) -> None:
         self.greeted = asyncio.Event()
@@ -118,7 +118,7 @@ class _Line(asyncio.Protocol):
         self._address = address
         self._hello = hello
         self._answer: bytes | None = b""
-        """What has come of the node's greeting; None: all."""
+        """The part of the node's handshake response received so far, or None once it is complete."""
         self._transport: asyncio.Transport | None = None
         self._secure = None
         if address.key:
@@ -127,7 +127,7 @@ class _Line(asyncio.Protocol):
             self._secure = SecureFraming(_Raw(hello), address, options.secure, os.urandom)
 
     def abort(self, why: RelayError | None = None) -> None:
-        """Close it now; the multiplexer hears nothing more."""
+        """Abort the connection and detach it from the multiplexer."""
         transport, self._transport = self._transport, None
         if transport is not None:
             transport.abort()
@@ -142,7 +142,7 @@ class _Line(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        with suppress(AttributeError, OSError):  # it is no TCP, or the system has no such option
+        with suppress(AttributeError, OSError):  # Not a TCP socket, or the option is unsupported.
             handle = transport.get_extra_info("socket")
             handle.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
         self._transport.write(self._hello if self._secure is None else self._secure.opening)
@@ -179,7 +179,7 @@ class _Line(asyncio.Protocol):
             self._mux.writable(True)
 
     def _welcome(self, data: bytes) -> bytes:
-        """Reads the node's greeting; what follows it."""
+        """Parse the node's handshake response, and return the data after it."""
         self._answer = data
         if data[:1] > b"\x01":
             self.abort()

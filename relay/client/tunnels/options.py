@@ -1,4 +1,4 @@
-"""What a client exposes and forwards, as the command line, a file and programs say it."""
+"""Descriptions of exposed services and forwarded ports, shared by the API, the command line and the tunnels file."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _PATH: Final = "a path such as /api"
 
 
 class Target(NamedTuple):
-    """A host and a port, or with port 0 the path of a Unix socket."""
+    """A host and port, or a Unix socket path if the port is 0."""
 
     host: str
     port: int
@@ -31,7 +31,7 @@ class Target(NamedTuple):
 
 
 def target_of(text: str | int) -> Target:
-    """Of ``PORT``, ``HOST:PORT`` or ``unix:PATH``. Raises ``ConfigError``."""
+    """Parse ``PORT``, ``HOST:PORT`` or ``unix:PATH``. Raises ``ConfigError``."""
     text = str(text)
     if text.startswith(UNIX) and text != UNIX:
         return Target(text.removeprefix(UNIX), 0)
@@ -42,21 +42,24 @@ def target_of(text: str | int) -> Target:
 
 
 class Exposure(TunnelRequest, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A service and its tunnel; the fields of ``TunnelRequest`` are for the node.
+    """A local service to expose. The fields inherited from ``TunnelRequest`` are sent to the node.
 
-    ``proxy_protocol``: version of the header that the service gets first on each connection; 0: none. ``health_s``: how
-    often the service is checked, by a connection or a GET of ``health_path``; 0: never. ``to``: the tunnel has no
-    public door; these users may forward a port to it.
+    Attributes:
+        target: The service's address: ``PORT``, ``HOST:PORT`` or ``unix:PATH``.
+        proxy_protocol: The version of the PROXY protocol header to send on each connection, or 0 for none.
+        health_s: The interval between health checks. If 0, checks run only if ``health_path`` is set.
+        health_path: The path to GET for a health check. If empty, the check only connects.
+        to: If set, the service is not public, and only these users may forward a port to it.
     """
 
-    target: str | int  # type: ignore[assignment]  # a file may give a port as a number; ``wanted`` has text
+    target: str | int  # type: ignore[assignment]  # A file may give a port as a number; ``wanted`` converts it.
     proxy_protocol: Literal[0, 1, 2] = 0
     health_s: Annotated[float, Meta(ge=0, le=3600)] = 0.0
     health_path: Annotated[str, Meta(pattern=r"^(/[!-~]*)?\Z")] = ""
     to: tuple[str, ...] = ()
 
     def wanted(self) -> TunnelRequest:
-        """What the node is asked for. Raises ``ConfigError`` for what makes no sense."""
+        """Build the request to send to the node. Raises ``ConfigError`` if the options are invalid or conflict."""
         target = target_of(self.target)
         if self.kind == "udp" and (self.proxy_protocol or self.health_s or self.health_path or not target.port):
             raise ConfigError("udp has no PROXY protocol, no health checks and no Unix sockets")
@@ -72,14 +75,14 @@ class Exposure(TunnelRequest, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 def mistake(error: msgspec.ValidationError, fields: Mapping[str, object]) -> ConfigError:
-    """``error`` in the fields of an ``Exposure``, for a person: without the regular expression."""
+    """Convert an ``Exposure`` validation error to a readable message, without the regular expression."""
     field = str(error).rpartition("$.")[2].rstrip("`")
     expected = {"name": _NAME, "host": _NAME, "path": _PATH, "health_path": _PATH}.get(field)
     return ConfigError(str(error) if expected is None else f"{field}: expected {expected}, got {fields[field]!r}")
 
 
 class Forward(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Connections to ``listen`` here go to the service that ``user`` has exposed under ``name``."""
+    """Forwards connections from the local address ``listen`` to the service ``name`` of ``user``."""
 
     listen: str | int
     user: str
@@ -87,7 +90,7 @@ class Forward(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class TunnelsFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """All of one client. ``allow``: targets to which the node's operators may open tunnels."""
+    """The contents of a tunnels file. ``allow`` lists the targets to which the node's operators may open tunnels."""
 
     expose: tuple[Exposure, ...] = ()
     forward: tuple[Forward, ...] = ()

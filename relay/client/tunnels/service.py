@@ -1,4 +1,4 @@
-"""The service behind a tunnel: connections to it, checks of its health, and the requests that it gets."""
+"""Connects tunnel streams to the local service, checks its health and produces access records."""
 
 from __future__ import annotations
 
@@ -23,8 +23,15 @@ _FORWARDED: Final = re.compile(rb"\r\nx-forwarded-for: *([0-9a-f.:]{1,45})[,\r]"
 
 
 class AccessRecord(NamedTuple):
-    """Something that a tunnel was used for. ``what``: method and path of a request, '' for a connection. ``status`` and
-    ``seconds``: of the head of the answer. ``error``: why the service could not be reached."""
+    """An access log entry for a tunnel.
+
+    Attributes:
+        visitor: The external client's address, or a user name.
+        what: The method and path of an HTTP request, or "" for a plain connection.
+        status: The HTTP response status.
+        seconds: The time until the response headers arrived.
+        error: Why the service could not be reached.
+    """
 
     visitor: str
     what: str = ""
@@ -37,25 +44,28 @@ Spawn = Callable[[Coroutine[Any, Any, None]], object]
 
 
 class Tasks:
-    """What runs in the background for one object, which the event loop alone would not keep."""
+    """Holds references to background tasks, because the event loop keeps only weak ones."""
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        """Run it."""
+        """Run ``coroutine`` in the background."""
         task = asyncio.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     def cancel(self) -> None:
-        """End all."""
+        """Cancel all running tasks."""
         for task in self._tasks:
             task.cancel()
 
 
 class LocalService:
-    """``seen`` hears of each request of HTTP, each connection otherwise, and each failure. Raises ``ConfigError``."""
+    """The local service of a tunnel. Raises ``ConfigError`` if the exposure's target is invalid.
+
+    ``seen`` is called for each HTTP request, each connection of another kind, and each failure to connect.
+    """
 
     def __init__(self, exposure: Exposure, spawn: Spawn, seen: Callable[[AccessRecord], object] | None) -> None:
         self.exposure = exposure
@@ -64,7 +74,7 @@ class LocalService:
         self._seen = seen
 
     def take(self, stream: Stream, opening: StreamOpenInfo, visitor: str = "") -> None:
-        """Join a new stream to a new connection. ``visitor``: who it is from, if not from an address."""
+        """Connect a new stream to the service. ``visitor`` replaces the client's address in the access record."""
         exposure, watcher = self.exposure, None
         if self._seen is not None and exposure.kind == "http":
             watcher = _Requests(self._seen, opening.host)
@@ -72,7 +82,7 @@ class LocalService:
         self._spawn(self._join(stream, LocalConnection(stream, first, watcher), visitor or opening.host))
 
     async def answers(self) -> bool:
-        """One check of its health."""
+        """Run one health check, and return whether it passed."""
         exposure, (host, port) = self.exposure, self.target
         writer = None
         try:
@@ -111,8 +121,11 @@ class LocalService:
 
 
 class _Requests:
-    """Tells of the requests on one connection, for people to see; nothing depends on it. The proxy sends the next one
-    only behind an answer, and heads in one piece, so it is enough to look at where the direction changes."""
+    """Extracts access records from the HTTP traffic of one connection. They are only used for display.
+
+    The node's proxy does not pipeline requests and sends headers in one piece, so it is enough to inspect the first
+    chunk after each change of direction.
+    """
 
     def __init__(self, seen: Callable[[AccessRecord], object], visitor: str) -> None:
         self._seen = seen
@@ -135,7 +148,7 @@ class _Requests:
 
 
 def reason_of(error: OSError) -> str:
-    """The system's words for it."""
+    """Describe ``error`` with the operating system's message."""
     if error.errno and error.errno > 0 and isinstance(error, ConnectionError | TimeoutError):
         return os.strerror(error.errno)
     return error.strerror or str(error) or "no answer in time"

@@ -1,8 +1,8 @@
-"""The tunnels of one client, kept open whatever happens to its connections and to the node.
+"""Keeps a client's tunnels open across lost connections and node restarts.
 
-One task does it (``_keep``): it compares what is with what should be, and takes the next step. A lost connection is
-replaced and no stream notices. A node that knows nothing of the client gets all tunnels again, under their names and
-ports; streams on the carrier to the former one go on until they end.
+One task (``_keep``) repeatedly reconciles the actual state with the desired one. A lost connection is replaced without
+affecting streams. On a node that does not know the client, all tunnels are reopened with the same names and ports,
+while streams to the previous node continue until they end.
 """
 
 from __future__ import annotations
@@ -36,14 +36,19 @@ T = TypeVar("T")
 
 LOOK_S: Final = 0.1
 AGAIN_S_MAX: Final = 2.0
-"""After a failure the next step waits twice as long as the one before, up to this."""
+"""The maximum backoff after a failure."""
 HEALTH_S: Final = 5.0
 FAILED_CHECKS: Final = 2
-"""So many in a row, and a service is down."""
+"""A service is unhealthy after this many consecutive failed checks."""
 
 
 class Tunnel:
-    """One that a client wants open. ``url``: where visitors go. ``healthy``: by the last checks."""
+    """A tunnel, as returned by ``Tunnels.expose``.
+
+    Attributes:
+        url: The public address.
+        healthy: Whether the local service is passing its health checks.
+    """
 
     def __init__(self, number: int, wanted: TunnelRequest, service: LocalService) -> None:
         self.number = number
@@ -53,21 +58,25 @@ class Tunnel:
         self.healthy = self.told_healthy = True
         self.flows: UdpFlows | None = None
         self.carrier: ClientMuxSession | None = None
-        """The one on which it is open."""
+        """The mux session on which the tunnel is open."""
         self.error: RelayError | None = None
         self.opened = asyncio.Event()
         self.closed = asyncio.Event()
 
     async def wait_closed(self) -> RelayError | None:
-        """Wait until it takes no more visitors; why, unless the client has closed it."""
+        """Wait until the tunnel closes. Return the error, or None if this client closed it."""
         await self.closed.wait()
         return self.error
 
 
 class Tunnels:
-    """To be used with ``async with``. ``allow``: targets to which the node's operators may open tunnels.
-    ``on_visit(tunnel, visit)``: see ``AccessRecord``. ``on_change(tunnel)``: it was opened, again too, or closed, or
-    its health has changed. Raises ``ConfigError``."""
+    """Manages a client's tunnels. Use it with ``async with``.
+
+    Args:
+        allow: The targets to which the node's operators may open tunnels. An invalid one raises ``ConfigError``.
+        on_visit: Called with the tunnel and an ``AccessRecord`` for each request or connection.
+        on_change: Called when a tunnel opens, reopens or closes, or its health changes.
+    """
 
     def __init__(
         self,
@@ -86,7 +95,7 @@ class Tunnels:
         self._carrier: ClientMuxSession | None = None
         self._former: list[ClientMuxSession] = []
         self._leased_in: object = None
-        """The session that answers for the carrier."""
+        """The session ID and node that own the current mux session."""
         self._tasks = Tasks()
         self._stepping = asyncio.Lock()
         self._stops: list[Callable[[], object]] = []
@@ -111,11 +120,11 @@ class Tunnels:
 
     @property
     def streams(self) -> int:
-        """Connections that are open."""
+        """The number of open connections."""
         return sum(len(each.mux.streams) for each in self._carriers())
 
     async def expose(self, exposure: Exposure) -> Tunnel:
-        """Open a tunnel, and keep it open. Raises ``RelayError``."""
+        """Open a tunnel and keep it open. Raises ``RelayError`` if the node rejects it or does not respond."""
         if exposure.to:
             raise errors.ConfigError("a service for certain users has no tunnel: Forwards.offer takes it")
         number = next(self._numbers)
@@ -134,7 +143,7 @@ class Tunnels:
         return tunnel
 
     async def withdraw(self, tunnel: Tunnel) -> None:
-        """Take no more visitors for it; open connections go on. Raises ``RelayError``."""
+        """Close a tunnel to new connections. Open ones continue. Raises ``RelayError``."""
         async with self._stepping:
             self.tunnels.pop(tunnel.number, None)
             try:
@@ -142,7 +151,7 @@ class Tunnels:
             finally:
                 self._end(tunnel, None)
 
-    # --- keeping it up ----------------------------------------------------------------------------------------------
+    # --- reconciliation ---------------------------------------------------------------------------------------------
 
     async def _keep(self) -> None:
         backoff = Backoff(LOOK_S, AGAIN_S_MAX)
@@ -213,7 +222,7 @@ class Tunnels:
             tunnel.error = error
             if isinstance(error, errors.NotFound):
                 self._leased_in = None
-            # What it had before may still be held by a node that is stopping.
+            # A node that is shutting down may still hold the tunnel's previous name or port.
             held = tunnel.url and isinstance(error, errors.Conflict)
             if not (held or error.temporary or error.outcome == "unknown"):
                 self._end(tunnel, error)
@@ -250,14 +259,14 @@ class Tunnels:
                     tunnel.flows.tick()
 
     async def _check(self, tunnel: Tunnel) -> None:
-        failed = FAILED_CHECKS - 1  # the first check counts at once
+        failed = FAILED_CHECKS - 1  # A failure of the first check counts immediately.
         while not tunnel.closed.is_set():
             failed = 0 if await tunnel.service.answers() else failed + 1
             tunnel.healthy = failed < FAILED_CHECKS
             with suppress(TimeoutError):
                 await asyncio.wait_for(tunnel.closed.wait(), tunnel.service.exposure.health_s or HEALTH_S)
 
-    # --- what the node says -----------------------------------------------------------------------------------------
+    # --- messages from the node -------------------------------------------------------------------------------------
 
     def _closed_by_node(self, event: Event) -> None:
         if event.sender_session:
@@ -281,7 +290,7 @@ class Tunnels:
             tunnel.flows = None
         if tunnel.closed.is_set():
             return
-        # Streams that the node has opened before may still be on their way.
+        # Keep the route briefly, because streams that the node has already opened may still be in flight.
         asyncio.get_running_loop().call_later(AGAIN_S_MAX, self._services.tunnels.pop, tunnel.number, None)
         tunnel.error = error
         tunnel.closed.set()
@@ -294,7 +303,7 @@ class Tunnels:
 
 
 class _Services:
-    """What the node begins on a carrier goes to the tunnel that it names, and nowhere else."""
+    """Routes the node's streams and datagrams by tunnel number, so that it can reach only exposed services."""
 
     def __init__(self) -> None:
         self.tunnels: dict[int, Tunnel] = {}

@@ -1,4 +1,4 @@
-"""The datagrams of one UDP tunnel at its client: a socket to the service for each visitor, and the shortcut."""
+"""The client side of a UDP tunnel, with one local socket per external client and a direct UDP path to the node."""
 
 from __future__ import annotations
 
@@ -14,23 +14,27 @@ from relay.client.options import DATAGRAM_BUFFER_BYTES
 from relay.wire.tunnels.datagram_path import PROBE, PROBE_S, SILENCE_S, DatagramPath
 
 FLOWS_MAX: Final = 1024
-"""Beyond it the one that was silent for longest gives way."""
+"""Beyond this number of flows, the least recently used one is evicted."""
 IDLE_S: Final = 120.0
 READS_MAX: Final = 256
-"""Of one socket in one turn."""
+"""The maximum number of datagrams read from one socket per event loop iteration."""
 
 Place = tuple[Any, ...]
-"""Family and address, as ``getaddrinfo`` has them."""
+"""An address family and socket address, as returned by ``getaddrinfo``."""
 
 
 async def place_of(host: str, port: int) -> Place:
-    """Where datagrams for a host go. Raises ``OSError``."""
+    """Resolve a UDP destination. Raises ``OSError``."""
     family, _, _, _, address = (await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_DGRAM))[0]
     return family, address
 
 
 class _Socket:
-    """A connected socket. Not asyncio's: that is there a turn later, queues without end, and drops empty datagrams."""
+    """A connected UDP socket.
+
+    asyncio's datagram transport is unsuitable: it opens one loop iteration later, buffers without limit and drops empty
+    datagrams.
+    """
 
     def __init__(self, place: Place, received: Callable[[bytes], None]) -> None:
         self.used_at = time.monotonic()
@@ -48,7 +52,7 @@ class _Socket:
 
     def send(self, data: bytes) -> None:
         self.used_at = time.monotonic()
-        with suppress(OSError):  # a full buffer, or nobody listens: it is lost, as datagrams are
+        with suppress(OSError):  # A full buffer or an unreachable port counts as packet loss.
             self._socket.send(data)
 
     def close(self) -> None:
@@ -59,15 +63,20 @@ class _Socket:
         for _ in range(READS_MAX):
             try:
                 data = self._socket.recv(65_535)
-            except OSError:  # nothing more, or the network's answer to one that was sent
+            except OSError:  # There is no more data, or an earlier send caused an ICMP error.
                 return
             self.used_at = time.monotonic()
             self._received(data)
 
 
 class UdpFlows:
-    """``service``, ``node``: the service's place, and that of the tunnel's port. ``through(flow, data)`` sends by the
-    carrier."""
+    """Forwards the datagrams of one UDP tunnel.
+
+    Args:
+        service: The address of the local service.
+        node: The address of the tunnel's port on the node.
+        through: Sends a flow's datagram over the mux session, when the direct UDP path is down.
+    """
 
     def __init__(self, service: Place, node: Place, secret: bytes, through: Callable[[int, bytes], object]) -> None:
         self._service = service
@@ -76,29 +85,29 @@ class UdpFlows:
         self._shortcut = DatagramPath(secret, at_node=False)
         self._heard_at = self._probed_at = -inf
         self._beside: _Socket | None = None
-        with suppress(OSError):  # no route for UDP: the carrier does it
+        with suppress(OSError):  # Without a UDP route, everything goes over the mux session.
             self._beside = _Socket(node, self._from_node)
         self.tick()
 
     @property
     def beside(self) -> bool:
-        """Whether datagrams take the shortcut."""
+        """Whether the direct UDP path to the node is working."""
         return time.monotonic() - self._heard_at < SILENCE_S
 
     def receive(self, flow: int, data: bytes) -> None:
-        """A visitor's datagram has come, by either way."""
+        """Forward an external client's datagram to the service."""
         found = self._flows.get(flow)
         if found is None:
             if len(self._flows) >= FLOWS_MAX:
                 self._flows.pop(min(self._flows, key=lambda each: self._flows[each].used_at)).close()
             try:
                 found = self._flows[flow] = _Socket(self._service, lambda answer: self._answer(flow, answer))
-            except OSError:  # no descriptor is left, or no route: it is lost, and the next one tries again
+            except OSError:  # Out of descriptors, or no route. Drop it; the next datagram retries.
                 return
         found.send(data)
 
     def tick(self) -> None:
-        """Probe when it is time, and forget flows that are silent."""
+        """Periodically probe the direct path and expire idle flows."""
         now = time.monotonic()
         if now - self._probed_at >= PROBE_S:
             self._probe()
