@@ -1,17 +1,19 @@
-// One conversation over two ways that come and go: frames are numbered above them, kept until the other side has them,
-// and handed on once and in order, whichever way they took. A part of relay-direct.js; without I/O.
+// Exactly-once, in-order delivery for relay-direct.js, over paths that can fail at any time. Frames are numbered
+// independently of the path and buffered until they are acknowledged. This module does no I/O.
 //
-//   line = NUMBER " " RECEIVED " " TEXT        a frame, and how many of the other side's have arrived
-//        | "0 " RECEIVED                       only that
+//   line = NUMBER " " RECEIVED " " TEXT        a frame, with the count of frames received
+//        | "0 " RECEIVED                       a bare acknowledgement
 //
-// Source: docs/nat.md, "Frames of a call".
+// See "Frames of a call" in docs/nat.md.
 
 import { RelayError } from "./relay-form.js";
 
 const LINE = /^(\d{1,15}) (\d{1,15})(?: ([^]*))?$/;
 
-/** `write(line)` sends by the way that is there now; `deliver(text)` takes what arrives. `framesMax`: frames under way,
- * and ahead of a missing one. */
+/**
+ * Numbers, acknowledges and reorders frames. `write(line)` sends on the current path, and `deliver(text)` receives
+ * frames in order. `framesMax` limits the frames in flight and those buffered after a gap.
+ */
 export class Counted {
   constructor({ write, deliver, framesMax = 4096 }) {
     this.write = write;
@@ -19,12 +21,12 @@ export class Counted {
     this.framesMax = framesMax;
     this.sent = 0;
     this.received = 0;
-    this.reported = 0; // of `received`, what the other side was told
-    this.kept = []; // {number, text, resolve}: the other side may not have them
-    this.early = new Map(); // number -> text: something before them is missing
+    this.reported = 0; // The last `received` count that was acknowledged.
+    this.kept = []; // Unacknowledged frames: {number, text, resolve}.
+    this.early = new Map(); // number -> text, for frames that arrived after a gap.
   }
 
-  /** Sends a frame; resolves when the other side has it. */
+  /** Sends a frame, and resolves when it is acknowledged. */
   send(text) {
     if (this.kept.length >= this.framesMax) {
       return Promise.reject(new RelayError(`${this.framesMax} frames are under way (framesMax)`, 41, true, "not_done"));
@@ -36,7 +38,7 @@ export class Counted {
     });
   }
 
-  /** Takes a line. Throws a `RelayError` for what the other side cannot have sent. */
+  /** Processes an incoming line. Throws a `RelayError` if it is invalid. */
   take(line) {
     const found = LINE.exec(line);
     const [number, received] = found ? [Number(found[1]), Number(found[2])] : [NaN, NaN];
@@ -45,7 +47,7 @@ export class Counted {
     }
     while (this.kept.length && this.kept[0].number <= received) this.kept.shift().resolve();
     if (number <= this.received) {
-      if (number > 0) this.reported = -1; // it comes again: the report may have been lost
+      if (number > 0) this.reported = -1; // A duplicate suggests that our acknowledgement was lost.
       return;
     }
     this.early.set(number, found[3]);
@@ -56,21 +58,21 @@ export class Counted {
     }
   }
 
-  /** Tells the other side what has arrived, unless it knows. */
+  /** Sends an acknowledgement if there is anything new to acknowledge. */
   report() {
     if (this.reported === this.received) return;
     this.reported = this.received;
     this.write(`0 ${this.received}`);
   }
 
-  /** Another way is used from now on: what may have been lost on the last one goes again. */
+  /** Retransmits every unacknowledged frame after a path change. */
   again() {
     if (this.received > 0) this.reported = -1;
     for (const frame of this.kept) this._write(frame);
     this.report();
   }
 
-  /** Nothing will arrive any more. */
+  /** Rejects all unacknowledged frames because the conversation has ended. */
   fail(error) {
     for (const { reject } of this.kept.splice(0)) reject(error);
   }

@@ -1,6 +1,6 @@
 import type { Client, Fields, Incoming, Value } from "./relay.js";
 
-/** Who calls. */
+/** An invitation to a conversation, which identifies the caller. */
 export interface Ring {
   call: string;
   session: string;
@@ -9,26 +9,35 @@ export interface Ring {
   info?: Value;
 }
 
-/** A conversation with one other client. Events: path, push (one that no handler takes), track, closed ({reason}). */
+/**
+ * A peer-to-peer conversation with another client. Messages arrive exactly once and in order on either path.
+ *
+ * Events: `path` (the path changed), `push` (a push with no handler), `track` (a media track) and `closed`
+ * (`{reason}`).
+ */
 export class Direct extends EventTarget {
   readonly client: Client;
   readonly call: string;
   readonly user: string;
   readonly session: string;
   readonly device: string;
-  /** What the caller gave. */
+  /** The `info` value that the caller passed to `Client.direct`. */
   readonly info?: Value;
-  /** The way that messages take now. */
+  /** The path that messages currently take. */
   readonly path: "node" | "direct";
   readonly closed: boolean;
-  /** The direct path, for who wants its statistics; another one after it was lost. */
+  /** The WebRTC connection, for example to read statistics. It is replaced if the direct path is lost. */
   readonly connection: RTCPeerConnection | null;
-  /** Resolves when the other side has it. */
+  /** Sends a one-way message. Resolves when the other client has received it. */
   push(name: string, value?: Value, fields?: Fields): Promise<void>;
+  /** Calls a procedure that the other client has registered. Rejects with its error, or after `timeoutMs`. */
   pull(name: string, value?: Value, options?: Fields & { timeoutMs?: number }): Promise<Value>;
+  /** Sets the handler for pushes named `name`. */
   onPush(name: string, handler: (event: Incoming) => void | Promise<void>): void;
+  /** Sets the handler for calls to `name`. Its result is the reply. */
   register(name: string, handler: (value: Value, call: Incoming) => Value | Promise<Value>): void;
-  /** Sound and picture; they need the direct path. */
+  /** Sends an audio or video track, which the other client gets as a `track` event. This needs the direct path. */
   addTrack(track: MediaStreamTrack, ...streams: MediaStream[]): void;
+  /** Ends the conversation for both clients. */
   close(): void;
 }

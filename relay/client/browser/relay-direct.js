@@ -1,30 +1,30 @@
-// Direct paths between two browsers that know each other through a node. A part of relay.js, loaded when it is needed.
+// Peer-to-peer conversations over WebRTC, with the node as the fallback. relay.js loads this module on demand.
 //
 //   relay.onDirect((direct) => direct.onPush("move", ({ value }) => draw(value)));       // on bob's page
 //   const direct = await relay.direct("bob");                                             // on ann's
-//   await direct.push("move", { x: 1 });             // at once: by way of the node until the direct path stands
+//   await direct.push("move", { x: 1 });             // relayed by the node until the direct path opens
 //   direct.addEventListener("path", () => console.log(direct.path));                     // "node" or "direct"
 //
-// Nothing is lost, doubled or reordered when the path changes. Types are in relay-direct.d.ts; docs/nat.md has the rest.
+// No message is lost, duplicated or reordered when the path changes. See relay-direct.d.ts and docs/nat.md.
 
 import { Counted } from "./relay-counted.js";
 import { RelayError, bodyOf, decodeMessage, encodeMessage, errorOf, incoming, valueOf } from "./relay-form.js";
 
-const BEAT_MS = 1000; // between two questions whether the direct path stands
-const SILENCE_MS = 4000; // without an answer: it does not
-const REPORT_MS = 20; // a report joins the frames of so long
-const LINE_MAX = 60_000; // longer lines go by way of the node: not every browser takes them in one message
-const BUFFERED_MAX = 4 * 1024 * 1024; // that the browser holds for the direct path; what is more goes by way of the node
+const BEAT_MS = 1000; // The interval between keepalive probes on the direct path.
+const SILENCE_MS = 4000; // The direct path is considered broken after this long without a response.
+const REPORT_MS = 20; // Acknowledgements are delayed this long, to combine them.
+const LINE_MAX = 60_000; // Longer lines go through the node, because some browsers cannot receive them.
+const BUFFERED_MAX = 4 * 1024 * 1024; // Beyond this much buffered in the data channel, lines go through the node.
 const BATCH_MAX = 60_000;
-const REPEAT_MS = 1000; // after the node refused frames for the moment
-const BATCHES_MAX = 4; // on their way through the node at a time
-const ENVELOPE_BYTES = 512; // of a frame that carries a message through the node
+const REPEAT_MS = 1000; // The retry delay after the node temporarily rejects frames.
+const BATCHES_MAX = 4; // The limit on batches in flight through the node.
+const ENVELOPE_BYTES = 512; // The space reserved for the frame that carries a batch.
 const AGAIN_MS_MIN = 2000;
 const AGAIN_MS_MAX = 60_000;
 
-/** One conversation with one other client. Events: `path`, `push` (one that no handler takes), `track`, `closed`. */
+/** A conversation with another client. Events: `path`, `push` (one with no handler), `track` and `closed`. */
 export class Direct extends EventTarget {
-  /** `ring`: what the node said of the call; `calling`: whether this side began it. */
+  /** `ring` is the node's description of the conversation, and `calling` is true on the side that started it. */
   constructor(client, ring, calling) {
     super();
     this.client = client;
@@ -44,47 +44,47 @@ export class Direct extends EventTarget {
     this._generation = 0;
     this._heardAt = 0;
     this._tracks = [];
-    this._lines = []; // for the node
+    this._lines = []; // Lines waiting to be sent through the node.
     this._batches = 0;
     this._seq = 0;
     this._requests = new Map(); // seq -> {resolve, reject, timer}
     this._pushes = new Map();
     this._procedures = new Map();
     this._againMs = AGAIN_MS_MIN;
-    this.relayed = true; // whether the node still knows the call
+    this.relayed = true; // Whether the node still knows the conversation.
     if (calling) this._attempt(1);
   }
 
-  /** Tells the other side; resolves when it has it. */
+  /** Sends a one-way message, and resolves when the other client has received it. */
   push(name, value, fields = {}) {
     return this._send({ kind: "push", name, ...fields, ...bodyOf(value) });
   }
 
-  /** Asks the other side, which answers by `register`. */
+  /** Calls a procedure that the other client has registered, and resolves with the result. */
   async pull(name, value, { timeoutMs = this.client.options.requestTimeoutMs, ...fields } = {}) {
     const seq = ++this._seq;
     const answered = new Promise((resolve, reject) => {
       const late = () => this._settle(seq, ({ reject }) => reject(new RelayError("no answer in time", 33, true, "unknown")));
       this._requests.set(seq, { resolve, reject, timer: setTimeout(late, Math.min(timeoutMs, 0x7fffffff)) });
     });
-    answered.catch(() => {}); // told below, or by the frame that could not be sent
+    answered.catch(() => {}); // The rejection is handled by the await below.
     await this._send({ kind: "pull", name, seq, ...fields, ...bodyOf(value) }).catch((error) => {
       this._settle(seq, ({ reject }) => reject(error));
     });
     return valueOf(await answered);
   }
 
-  /** Calls `handler(event)` for pushes with that name. */
+  /** Sets the handler for pushes named `name`. */
   onPush(name, handler) {
     this._pushes.set(name, handler);
   }
 
-  /** Answers pulls: `handler(value, call)` returns (a promise of) the answer. */
+  /** Sets the handler for calls to `name`. `handler(value, call)` returns the result or a promise of it. */
   register(name, handler) {
     this._procedures.set(name, handler);
   }
 
-  /** Sends a track of sound or picture; the other side gets a `track` event. It needs the direct path. */
+  /** Sends an audio or video track, which the other client gets as a `track` event. This needs the direct path. */
   addTrack(track, ...streams) {
     this._tracks.push([track, ...streams]);
     this.connection?.addTrack(track, ...streams);
@@ -93,11 +93,11 @@ export class Direct extends EventTarget {
   /** Ends the conversation on both sides. */
   close() {
     if (this.closed) return;
-    this.client.pull("$direct.end", this.call).catch(() => {}); // the node may know already that it is over
+    this.client.pull("$direct.end", this.call).catch(() => {}); // The node may already have ended it.
     this._end("closed here");
   }
 
-  // --- the two ways --------------------------------------------------------------------------------------------------
+  // --- choosing a path -----------------------------------------------------------------------------------------------
 
   _write(line) {
     const channel = this._channel;
@@ -106,7 +106,7 @@ export class Direct extends EventTarget {
         channel.send(line);
         return;
       } catch {
-        this._use("node"); // it has just closed; this line, too, is among those that are sent again
+        this._use("node"); // The channel has just closed. Switching paths retransmits this line too.
         return;
       }
     }
@@ -114,7 +114,7 @@ export class Direct extends EventTarget {
     if (this._lines.length === 1) queueMicrotask(() => this._flush());
   }
 
-  /** Sends what waits by way of the node, several lines at a time. */
+  /** Sends the waiting lines through the node in batches. */
   async _flush() {
     while (this._lines.length && this._batches < BATCHES_MAX && !this.closed) {
       let size = 0;
@@ -138,14 +138,14 @@ export class Direct extends EventTarget {
     }
   }
 
-  /** After a failure that may pass: what the other side lacks goes again. */
+  /** Retransmits the unacknowledged frames after a temporary failure. */
   _repeat() {
     if (this.path !== "node" || this.closed) return;
     this._lines = [];
     this._counted.again();
   }
 
-  /** The way through the node is gone: for good, unless the direct path stands. */
+  /** Stops using the path through the node, which ends the conversation unless the direct path is open. */
   _unreachable(error) {
     this._lines = [];
     this.relayed = false;
@@ -176,7 +176,7 @@ export class Direct extends EventTarget {
 
   // --- the direct path -----------------------------------------------------------------------------------------------
 
-  /** Begins anew. Both sides do the same: the caller's number tells which signals belong to it. */
+  /** Starts a new attempt. Both sides do this, and signals carry the caller's `generation` to identify it. */
   _attempt(generation) {
     this._generation = generation;
     if (!this._turn) {
@@ -186,7 +186,7 @@ export class Direct extends EventTarget {
     this._connecting = this.client
       .pull("$turn.credentials")
       .then(({ urls, username, credential }) => urls.map((url) => ({ urls: atNode(url, this.client), username, credential })))
-      .catch(() => []) // many networks need none
+      .catch(() => []) // Many networks work without TURN.
       .then((turn) => generation === this._generation && !this.closed && this._connect(generation, [...this._stun, ...turn]));
   }
 
@@ -196,7 +196,7 @@ export class Direct extends EventTarget {
     const signal = (what) => {
       if (this.connection !== connection || this.closed) return;
       this.client.pull("$direct.signal", `${this.call} ${JSON.stringify({ generation, ...what })}`).catch(() => {
-        // The call is over, or the session is away: the next attempt has signals of its own.
+        // The conversation has ended or the client is disconnected. The next attempt signals again.
       });
     };
     this._candidates = [];
@@ -204,7 +204,7 @@ export class Direct extends EventTarget {
     connection.onicecandidate = ({ candidate }) => candidate && signal({ candidate });
     connection.ontrack = (event) => this.dispatchEvent(Object.assign(new Event("track"), { track: event.track, streams: event.streams }));
     connection.onnegotiationneeded = async () => {
-      if (!this.calling && !connection.remoteDescription) return; // the caller begins
+      if (!this.calling && !connection.remoteDescription) return; // The caller makes the first offer.
       try {
         this._offering = true;
         await connection.setLocalDescription();
@@ -233,7 +233,7 @@ export class Direct extends EventTarget {
       else this._candidates.push(candidate);
       return;
     }
-    // Both may offer at once when tracks are added: the caller's offer counts.
+    // Both sides may make an offer at once when tracks are added. The caller's offer wins.
     if (description.type === "offer" && this.calling && (this._offering || connection.signalingState !== "stable")) return;
     await connection.setRemoteDescription(description);
     for (const each of this._candidates.splice(0)) await connection.addIceCandidate(each);
@@ -244,7 +244,7 @@ export class Direct extends EventTarget {
     }
   }
 
-  /** Asks again and again whether the path stands: both sides know only by an answer. */
+  /** Sends keepalive probes. A side uses the direct path only while its probes get responses. */
   _beat(channel) {
     if (this.closed || channel !== this._channel || channel.readyState !== "open") return;
     if (this.path === "direct" && performance.now() - this._heardAt > SILENCE_MS) this._use("node");
@@ -347,17 +347,17 @@ export class Direct extends EventTarget {
         text: String(error?.message ?? error),
       };
     }
-    if (!this.closed) this._send(answer).catch(() => {}); // the conversation has ended: nobody waits for the answer
+    if (!this.closed) this._send(answer).catch(() => {}); // If the conversation has ended, the reply is not needed.
   }
 }
 
-/** `SCHEME::PORT` stands for the host under which the client reaches the node. */
+/** Inserts the node's host into a URL of the form `SCHEME::PORT`. */
 function atNode(url, client) {
   const { hostname } = new URL(client.socket?.url ?? client.urls[0]);
   return url.replace(/^(\w+)::/, `$1:${hostname}:`);
 }
 
-/** The conversations of one client: it makes them, and takes what the node says of them. */
+/** Creates one client's conversations and routes the node's notifications to them. */
 export class Directs extends Map {
   constructor(client) {
     super();

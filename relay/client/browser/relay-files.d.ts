@@ -1,18 +1,19 @@
 import type { Client } from "./relay.js";
 
+/** The progress of a transfer. */
 export interface Progress {
   readonly name: string;
-  /** Bytes that the receiver has. */
+  /** The number of bytes that the receiver has. */
   readonly done: number;
   readonly size: number;
   readonly path: "node" | "direct" | "store" | "waiting";
-  /** Of the last three seconds. */
+  /** The average rate over the last three seconds. */
   readonly bytesPerS: number;
-  /** Absent while the rate is not known. */
+  /** The estimated number of seconds left, once the rate is known. */
   readonly leftS?: number;
 }
 
-/** A file in the node's store. */
+/** A file in the node's file store. */
 export interface Stored {
   readonly id: string;
   readonly name: string;
@@ -21,45 +22,51 @@ export interface Stored {
   readonly sender: string;
   readonly to: string;
   readonly expires_at_ms: number;
-  /** For a link: who has it may download the file from the node. */
+  /** The file's HTTP path on the node. Anyone who knows it can download the file. */
   readonly path: string;
 }
 
 export interface SendOptions {
-  /** Default: the file's. */
+  /** The file name that the recipient sees. The default is the file's own name. */
   name?: string;
+  /** Send only to this device of the user. */
   device?: string;
-  /** When the node is to keep the file. Default: never. */
+  /** When to leave the file on the node: `never` (the default), `away` (if no client is receiving) or `always`. */
   store?: "never" | "away" | "always";
+  /** How long the node keeps a stored file. */
   keepMs?: number;
-  /** Use a direct path where there is one. Default: true. */
+  /** Whether to use a direct path if one can be opened. The default is true. */
   direct?: boolean;
-  /** Wait for a receiver that is not there yet. */
+  /** Whether to wait for a recipient that is not online yet. */
   wait?: boolean;
-  /** Give up after so long without progress. Default: 60 000. */
+  /** How long to keep retrying without progress. The default is 60,000. */
   patienceMs?: number;
-  /** Aborting also deletes what the other side has of the file. */
+  /** Aborts the transfer and deletes the recipient's partial copy. */
   signal?: AbortSignal;
   onProgress?: (progress: Progress) => void;
 }
 
 export interface ReceiveOptions {
-  /** `resumed`: a part of it is here, so it was accepted before. */
+  /** Decides whether to accept a file. `resumed` means that part of it is already here, so it was accepted before. */
   accept: (incoming: { user: string; name: string; size: number; resumed: boolean }) => boolean | Promise<boolean>;
-  /** The sender is told that the file has arrived when this has resolved. */
+  /** Called with each complete file. The sender is notified once the result has resolved. */
   onFile: (file: File, user: string) => unknown;
   onProgress?: (progress: Progress) => void;
-  /** Take direct paths, in place of the client's `onDirect`. Default: true. */
+  /** Whether to accept direct paths, which replaces the client's `onDirect` handler. The default is true. */
   direct?: boolean;
 }
 
 export interface Receiver {
-  /** The files that the node has stored for this user. The push `$files.stored` tells of a new one. */
+  /** Lists the files that the node has stored for this user. The push `$files.stored` announces a new one. */
   waiting(): Promise<Stored[]>;
-  /** Receives one of them, if it is accepted, and deletes it there. */
+  /** Downloads a stored file if `accept` allows it, then deletes it from the node. */
   fetch(stored: Stored): Promise<void>;
 }
 
-/** Resolves when the user has the file, or with what the node has stored. */
+/**
+ * Sends a file to the user `to`. Resolves when the user has it, or with its description if the node stored it. Rejects
+ * with a `RelayError` if it is declined or the transfer fails.
+ */
 export function sendFile(client: Client, file: File, to: string, options?: SendOptions): Promise<Stored | undefined>;
+/** Starts receiving files. Partial files are kept in IndexedDB, so transfers survive a page reload. */
 export function receiveFiles(client: Client, options: ReceiveOptions): Promise<Receiver>;

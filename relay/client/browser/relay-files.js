@@ -1,18 +1,18 @@
-// Files for the browser module: send one to a user, receive what others send, fetch what the node has stored.
+// File transfers for the browser client: sending, receiving, and downloading from the node's file store.
 //
 //   import { sendFile, receiveFiles } from "/relay-files.js";
 //   await sendFile(relay, input.files[0], "bob", { onProgress });
 //   await receiveFiles(relay, { accept: ({ user, name, size }) => confirm(`${name} from ${user}?`), onFile });
 //
-// Verified chunks are kept in IndexedDB, so a transfer goes on after a reload of either page. Hashes need a secure
-// context: https, or localhost. Types are in relay-files.d.ts; the calls are in docs/files.md.
+// Verified chunks are stored in IndexedDB, so a transfer resumes after either page reloads. Hashing requires a secure
+// context (HTTPS or localhost). See relay-files.d.ts for the API and docs/files.md for the protocol.
 
 import { RelayError } from "./relay-form.js";
 
 const CHUNK = 1_048_576;
 const PIECE = 131_072;
-const DIRECT_PIECE = 32_768; // in base64 it still fits a message of a data channel
-const WINDOW = 3 * PIECE * 1.5; // base64 makes it 768 KiB
+const DIRECT_PIECE = 32_768; // Fits in a data channel message after base64 encoding.
+const WINDOW = 3 * PIECE * 1.5; // 768 KiB after base64 encoding.
 const HEAD = 48;
 const SIZE_MAX = 2 ** 40;
 const TRANSFERS_MAX = 16;
@@ -32,7 +32,7 @@ const rootOf = async (hashes) => hex(await sha256(await bytesOf(new Blob(hashes)
 const chunksOf = (size) => Math.ceil(size / CHUNK);
 const chunkBytes = (size, chunk) => Math.min(CHUNK, size - chunk * CHUNK);
 
-/** Tells `onProgress` of bytes that have arrived, with the rate of the last seconds and the time left. */
+/** Returns a function that reports progress to `onProgress`, with the recent rate and the time left. */
 function meter(name, size, onProgress) {
   const seen = [];
   return (done, path) => {
@@ -44,7 +44,7 @@ function meter(name, size, onProgress) {
   };
 }
 
-/** Moves the chunks that `to` lacks, and begins again after each break. */
+/** Sends the chunks that `to` lacks, resuming after temporary errors. */
 async function carry(client, source, to, { onProgress, signal, wait = false, patienceMs = 60_000 }) {
   const tell = meter(source.offer.name, source.offer.size, onProgress);
   const state = { transfer: "", done: 0, window: 0, tell, signal };
@@ -56,7 +56,8 @@ async function carry(client, source, to, { onProgress, signal, wait = false, pat
       const whole = Math.floor(state.done / CHUNK);
       if (whole > most) [most, stuckAt, damaged] = [whole, performance.now(), 0];
       damaged += error.code === CODES.badBody;
-      if (signal?.aborted && state.transfer) await to.cancel(state.transfer).catch(() => {}); // it may be away
+      // The receiver may be offline.
+      if (signal?.aborted && state.transfer) await to.cancel(state.transfer).catch(() => {});
       const passing = error instanceof RelayError && (error.temporary || error.outcome === "unknown");
       const over = signal?.aborted || client.state === "closed" || performance.now() - stuckAt > patienceMs;
       if (!passing || over || damaged > DAMAGED_MAX || !(state.transfer || wait)) throw error;
@@ -96,7 +97,7 @@ async function attempt(source, to, state) {
       piece.set(source.hashes[chunk], 16);
       piece.set(data, HEAD);
       const answer = send(piece);
-      answer.catch(() => {}); // `landed` throws the first failure; those behind it say nothing new
+      answer.catch(() => {}); // `landed` throws the first failure; later ones add nothing.
       flying.push({ answer, length: data.length, path });
     }
   }
@@ -116,7 +117,7 @@ function storeOf(client, to, keepMs = 0) {
 
 function peerOf(client, user, device, wantsDirect) {
   let session, direct, calling;
-  // Without the permission for it, on either side, the node carries all.
+  // If either side cannot use direct paths, the node relays everything.
   const call = (target) => wantsDirect && client.direct(target, { info: { file: true } }).catch(() => undefined);
   const close = () => {
     Promise.resolve(calling).then((each) => each && each.close());
@@ -128,7 +129,7 @@ function peerOf(client, user, device, wantsDirect) {
       close();
       const ask = (target) => client.pull("file.offer", offer, { ...target, timeoutMs: LONG_MS });
       const accepted = await ask({ user, device }).catch(async (error) => {
-        // That was the user's newest session. A call rings at all of them, and who takes files answers.
+        // The offer went only to the user's newest session. An invitation reaches all of them.
         const found = error.code === CODES.noProvider && (await (calling = call({ user, device })));
         if (!found) throw error;
         return ask({ session: found.session });
@@ -150,7 +151,7 @@ function peerOf(client, user, device, wantsDirect) {
   };
 }
 
-/** Sends `file` to a user; resolves when that has it, or with what the node has stored. */
+/** Sends `file` to a user. Resolves when the user has it, or with its description if the node stored it. */
 export async function sendFile(client, file, to, options = {}) {
   const { name = file.name, device, store = "never", keepMs, direct = true } = options;
   const read = (chunk) => bytesOf(file.slice(chunk * CHUNK, (chunk + 1) * CHUNK));
@@ -170,7 +171,7 @@ export async function sendFile(client, file, to, options = {}) {
   return carry(client, source, storeOf(client, to, keepMs), { ...options, wait: true });
 }
 
-/** The verified chunks of all transfers of this site, by `[mark, chunk]`. */
+/** Stores the verified chunks of this origin's transfers in IndexedDB, keyed by `[mark, chunk]`. */
 class Chunks {
   static async open() {
     const request = indexedDB.open("relay-files");
@@ -292,12 +293,12 @@ class Receiver {
     await this.chunks.all("delete", mark);
   }
 
-  /** The files that the node has stored for this user. */
+  /** Lists the files that the node has stored for this user. */
   waiting() {
     return this.client.pull("$files.waiting");
   }
 
-  /** Receives one of them, if it is accepted, and deletes it there. */
+  /** Downloads a stored file if `accept` allows it, then deletes it from the node. */
   async fetch({ id, name, size, root, sender }) {
     const { client } = this;
     const hashes = [];
@@ -322,7 +323,7 @@ class Receiver {
   }
 }
 
-/** Takes the files that `accept` agrees to, and gives each to `onFile` when it is whole. */
+/** Starts receiving the files that `accept` allows, and passes each to `onFile` when it is complete. */
 export async function receiveFiles(client, options) {
   const receiver = new Receiver(client, await Chunks.open(), options);
   client.own.set("file.offer", (offer, call) => receiver.offered(call.from.user, offer));

@@ -1,5 +1,5 @@
-// The JSON form of relay's protocol (docs/protocol.md section 2): texts and the objects they stand for. A part of
-// relay.js, which shows the public names of it.
+// Encodes, decodes and validates the protocol's JSON frames (docs/protocol.md section 2). relay.js re-exports the
+// public names.
 
 export const KINDS = {
   hello: 1, welcome: 2, ping: 3, pong: 4, goodbye: 5, push: 16, pull: 17, reply: 18, error: 19, cancel: 20,
@@ -28,7 +28,7 @@ const FIELDS = {
   label: "text",
 };
 
-/** An error of the protocol: `code`, `temporary` and `outcome` ("not_done" or "unknown") are for programs. */
+/** A relay error. Programs can inspect `code`, `temporary` and `outcome` ("not_done" or "unknown"). */
 export class RelayError extends Error {
   constructor(message, code = 1, temporary = false, outcome = "unknown", data = undefined) {
     super(message);
@@ -40,7 +40,7 @@ export class RelayError extends Error {
   }
 }
 
-// --- the JSON form ---------------------------------------------------------------------------------------------------
+// --- the JSON encoding -----------------------------------------------------------------------------------------------
 
 export const isObject = (value) => typeof value === "object" && value !== null && !Array.isArray(value);
 const isUint = (value) => typeof value === "number" && Number.isInteger(value) && value >= 0;
@@ -104,8 +104,10 @@ function checkBody(given, message) {
   message.codec = codec;
 }
 
-/** The message in a line or text message, as an object with the keys of the JSON form; `refused` says why it must be
- * answered with `unsupported`. Throws RelayError for what is no message. */
+/**
+ * Parses a JSON frame, and throws a RelayError if it is invalid. If the frame is valid but must be rejected as
+ * `unsupported`, the result's `refused` property gives the reason.
+ */
 export function decodeMessage(text) {
   let given;
   try {
@@ -137,10 +139,10 @@ export function decodeMessage(text) {
   return message;
 }
 
-const LONG = 20_000; // characters: shorter texts have fields that fit for certain
+const LONG = 20_000; // In characters. The fields of a shorter frame cannot exceed their size limit.
 const FIELDS_BYTES_MAX = 65_535;
 const KEY_BYTES_MAX = 255;
-const DEPTH_MAX = 300; // levels of JSON that every server reads inline
+const DEPTH_MAX = 300; // The JSON nesting depth that every server accepts inline.
 const EXPECTED = {
   uint: "a whole number, not less than 0,", text: "text", present: "true", map: "an object of texts", filters: "a list",
   bytes: "base64", outcome: "not_done or unknown",
@@ -153,7 +155,7 @@ function show(value) {
   return text.length > 60 ? `${text.slice(0, 60)}…` : text;
 }
 
-/** What would break the protocol, so that the server would end the session for it, costs the one call. */
+/** Rejects an invalid outgoing frame, so that only one call fails instead of the server ending the session. */
 function checkWritten(out, long) {
   const wrong = (text) => new RelayError(text, 14, false, "not_done");
   if ("name" in out && typeof out.name !== "string") throw wrong(`name: text expected, ${show(out.name)} given`);
@@ -188,8 +190,10 @@ function isDeep(value, levels) {
   return levels === 0 || Object.values(value).some((each) => isDeep(each, levels - 1));
 }
 
-/** The JSON text of a message. Keys that are no part of the protocol are left out, and fields that are null, undefined
- * or false. Throws a RelayError for what is no message. */
+/**
+ * Serializes a message as JSON, omitting unknown keys and fields that are null, undefined or false. Throws a RelayError
+ * if the message is invalid.
+ */
 export function encodeMessage(message) {
   const out = { kind: message.kind };
   if (message.seq) out.seq = message.seq;
@@ -203,8 +207,8 @@ export function encodeMessage(message) {
     const { body, ...others } = out;
     return encodeMessage({ ...others, codec: "json", data: toBase64(new TextEncoder().encode(JSON.stringify(body))) });
   }
-  // Half a surrogate pair (somebody typed, or cut, half an emoji) is no text: it becomes U+FFFD.
-  // Whole pairs are not escaped, so each escape is of a half; one behind another backslash is the user's own text.
+  // Replace lone surrogates, such as half an emoji, with U+FFFD. JSON.stringify escapes only lone ones. The pattern
+  // consumes other escapes too, so that an escaped backslash in the user's text is not mistaken for one.
   if (!/\\ud[89a-f]/.test(text)) return text;
   return text.replace(/\\(ud[89a-f]..|.)/g, (whole, escaped) => (escaped.length > 1 ? "\\ufffd" : whole));
 }
@@ -215,7 +219,7 @@ function toBase64(bytes) {
   return btoa(text);
 }
 
-/** The body keys for a value: bytes are raw, a string is text, anything else JSON. */
+/** Returns the body keys for a value: bytes are sent raw, a string as text, and anything else as JSON. */
 export function bodyOf(value) {
   if (value === undefined) return {};
   if (typeof value === "string") return { text: value };
@@ -224,8 +228,10 @@ export function bodyOf(value) {
   return { body: value };
 }
 
-/** The value of a message's body: JSON as a value, text as a string, everything else as bytes; of a WAMP client that says
- * more than one value: `{args, kwargs}`. */
+/**
+ * Decodes a message's body to a JSON value, a string or bytes. Several values from a WAMP client become `{args,
+ * kwargs}`.
+ */
 export function valueOf(message) {
   if ("body" in message) return message.body;
   if ("text" in message) return message.text;
@@ -233,13 +239,14 @@ export function valueOf(message) {
   const bytes = Uint8Array.from(atob(message.data), (letter) => letter.charCodeAt(0));
   if (!["json", "wamp"].includes(message.codec) || message.filters) return bytes;
   try {
-    return JSON.parse(new TextDecoder("utf-8", { fatal: true }).decode(bytes)); // nested too deep to go inline
+    // JSON that was nested too deeply to be sent inline.
+    return JSON.parse(new TextDecoder("utf-8", { fatal: true }).decode(bytes));
   } catch {
     return bytes;
   }
 }
 
-/** Whether `name` matches `pattern`: `*` is one segment, a last `**` is one or more. */
+/** Returns whether `name` matches `pattern`, where `*` matches one segment and a final `**` one or more. */
 export function matches(pattern, name) {
   const wanted = pattern.split(".");
   const given = name.split(".");
@@ -260,25 +267,29 @@ export function incoming(message) {
   };
 }
 
-/** `fields` with `deliver_at` in ms: also of a Date, or of how long from now. */
+/** Returns `fields` with `deliver_at` as Unix time in ms, converted from a Date or computed from `delayMs`. */
 export function dueOf(fields, delayMs) {
   if (delayMs) return { ...fields, deliver_at: Date.now() + delayMs };
   return fields.deliver_at instanceof Date ? { ...fields, deliver_at: fields.deliver_at.getTime() } : fields;
 }
 
-/** `result`, with `repeated` when it is that of an earlier message with the same idempotency key. It does not show where
- * results are compared or printed: they are the same. */
+/**
+ * Adds `repeated` to `result`. It is not enumerable, so that a duplicate's result compares and prints the same as the
+ * original's.
+ */
 export function resultOf(reply, result) {
   return Object.defineProperty(result, "repeated", { value: reply.repeated === true });
 }
 
 const TOLD = new Set(["publish", "push"]);
 
-/** Whether nobody waits for an answer to the message. */
+/** Returns whether the frame is a publish or push that expects no response. */
 export const isTold = ({ message }) => TOLD.has(message.kind) && !message.seq;
 
-/** Of `frames` ({message, until}), the oldest first, those that are not worth sending any more: told, and past their
- * `until`, or with the flag `latest` and replaced by a newer one of the same name and conflation key. */
+/**
+ * Returns the stale frames among `frames` (`{message, until}`, oldest first). A frame is stale if it expects no
+ * response and has expired, or is flagged `latest` and a newer one has the same name and conflation key.
+ */
 export function staleOf(frames, now) {
   const found = new Set();
   const newer = new Set();

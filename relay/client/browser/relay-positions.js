@@ -1,15 +1,13 @@
-// Positions in channels that keep history: what has been seen of each, and how what is missing is fetched. A part of
-// relay.js.
+// Tracks the position of a relay.js client in channels with history, and recovers missed events.
 //
-//   event at offset + 1   delivered, the position moves
-//         at most offset  seen already: dropped
-//         beyond          a gap: held back, while history is asked for what is between
-//   a new session         subscriptions to a name ask for what they missed (since); for channels seen through a
-//                         pattern history is asked
-//   left out, long quiet  history tells whether there is more
+//   offset == position + 1        deliver the event and advance
+//   offset <= position            drop it as a duplicate
+//   offset > position + 1         buffer it and fetch the gap from the history
+//   new session                   exact subscriptions pass `since`; channels matched by a pattern use the history
+//   dropped frames, or long idle  check the history for newer events
 //
-// What cannot be had is told by the event "recovered" with {channel, recovered: false}, and the channel goes on from
-// what is newest.
+// If a gap cannot be filled, the client dispatches "recovered" with {channel, recovered: false} and continues from the
+// newest event.
 
 import { matches } from "./relay-form.js";
 
@@ -25,15 +23,15 @@ export class Positions {
   constructor(client) {
     this.client = client;
     this.tracks = new Map(); // channel -> {name, epoch, offset, heardAt, filling, away, again, tries, number, held}
-    this.sessions = []; // of this client, for what it asked not to be sent itself
-    this.waiting = []; // [track, number]: fills that wait for their turn
+    this.sessions = []; // This client's recent session IDs, for filtering out its own events.
+    this.waiting = []; // Queued backfills, as [track, number].
     this.active = 0;
     this.session = 0;
     this.timer = undefined;
-    this.handling = new Map(); // channel -> Set of its messages whose callbacks are not done
+    this.handling = new Map(); // channel -> Set of messages whose callbacks have not finished.
   }
 
-  /** Behind which publication of the channel the application is, for `since`: what is being handled is not counted. */
+  /** Returns the position up to which the application has finished handling the channel's events. */
   of(name) {
     const [first] = this.handling.get(name) ?? [];
     return first ? { offset: first.offset - 1, epoch: first.epoch ?? "" } : this._heard(name);
@@ -66,12 +64,12 @@ export class Positions {
     }
   }
 
-  /** The server left out frames. */
+  /** Checks every channel for missed events, because the server has dropped frames. */
   leftOut() {
     for (const track of this.tracks.values()) this._check(track);
   }
 
-  /** There is a new session. */
+  /** Abandons all backfills and marks every channel as possibly having a gap, because a new session has started. */
   fresh(session) {
     this.sessions = [...this.sessions, session].slice(-SESSIONS_MAX);
     this.session += 1;
@@ -111,15 +109,15 @@ export class Positions {
     if (track.filling) {
       if (track.held.length >= this.client.options.heldMax) {
         track.held = [];
-        track.again = true; // what is thrown away is fetched once more
+        track.again = true; // The discarded events will be fetched later.
       }
       track.held.push(message);
     } else if (epoch !== track.epoch && !unborn(track)) {
-      this._tell(track, false); // the log that the position belongs to is lost
+      this._tell(track, false); // The epoch changed, so the old history is lost.
       Object.assign(track, { epoch, offset });
       this._deliver(message);
     } else if (offset === track.offset + 1 || (offset > track.offset && !this.client._listens(track.name, true))) {
-      Object.assign(track, { epoch, offset }); // the first publication gives a channel its epoch
+      Object.assign(track, { epoch, offset }); // A channel gets its real epoch with its first publication.
       this._deliver(message);
     } else if (offset > track.offset) {
       track.held = [message];
@@ -133,7 +131,7 @@ export class Positions {
   }
 
   _deliver(message) {
-    // This client's own, in an earlier session perhaps, and it asked not to be sent it.
+    // This client published it with no_echo, possibly in an earlier session.
     if (message.flags?.includes("no_echo") && this.sessions.includes(message.from_session)) return;
     if (message.offset === undefined || message.flags?.includes("retained")) {
       this.client._deliver(message);
@@ -153,7 +151,7 @@ export class Positions {
 
   // --- subscribing ---------------------------------------------------------------------------------------------------
 
-  /** The options as they are sent: what is to be recovered is asked for once; later it is what was missed. */
+  /** Returns the options to send. The original replay is requested only once; a new session uses the position. */
   options(name, options, fresh) {
     const track = this.tracks.get(name);
     if (fresh && !track?.away) return options;
@@ -161,7 +159,7 @@ export class Positions {
     return fresh ? { ...others, since: this._heard(name) } : others;
   }
 
-  /** The server's answer to a subscribe. */
+  /** Updates the position from the server's response to a subscribe request. */
   confirmed(name, sent, body = {}) {
     const track = this.tracks.get(name);
     if (body.offset === undefined) {
@@ -182,19 +180,19 @@ export class Positions {
       if (track.away) this._tell(track, body.recovered === true);
       Object.assign(track, { epoch, offset, heardAt: performance.now() });
     } else if (track.partial && track.epoch === epoch && !track.filling) {
-      track.offset = Math.max(track.offset, offset); // what is before was left out on purpose
+      track.offset = Math.max(track.offset, offset); // Earlier events were filtered out deliberately.
     }
     this.tracks.get(name).partial = Boolean(sent.tags || sent.max_rate);
   }
 
-  /** Nobody wants that name or pattern any more: what nobody hears of is not followed. */
+  /** Stops tracking the channels that match `pattern` and have no listeners left. */
   released(pattern) {
     for (const track of [...this.tracks.values()]) {
       if (matches(pattern, track.name) && !this.client._listens(track.name)) this._drop(track);
     }
   }
 
-  // --- asking for history --------------------------------------------------------------------------------------------
+  // --- backfill ------------------------------------------------------------------------------------------------------
 
   _checkQuiet(period) {
     if (this.client.state !== "open") return;
@@ -252,7 +250,7 @@ export class Positions {
     }
   }
 
-  /** What the server has behind the position; whether to ask on. */
+  /** Delivers a page of history, and returns whether to fetch the next one. */
   _page(track, { messages, end }) {
     const found = messages.filter(({ offset }) => offset > track.offset);
     const begun = unborn(track) && found[0]?.offset === 1;

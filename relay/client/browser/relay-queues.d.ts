@@ -1,47 +1,60 @@
 import type { Client, Fields, Incoming, Value } from "./relay.js";
 
+/** A message from a queue. Settle it once, with `ack` or `nack`. */
 export interface Delivery extends Incoming {
   readonly queue: string;
   readonly offset: number;
-  /** 1 for the first delivery of the message. */
+  /** How many times the message has been delivered, including this time. */
   readonly deliveries: number;
-  /** When it was put, Unix time in ms. */
+  /** When the message was enqueued, as Unix time in ms. */
   readonly acceptedAt: number;
   readonly settled: boolean;
-  /** Begins the lease anew; by itself while the handler runs. */
+  /** Renews the lease (ack timeout). This happens automatically while the handler runs. */
   renew(): Promise<void>;
+  /** Acknowledges the message, and resolves when the server has stored that. */
   ack(): Promise<void>;
+  /**
+   * Returns the message for redelivery after `delayMs` (by default the queue's backoff). `dead` moves it to the dead
+   * letters instead. With `counts: false` this delivery does not count towards the queue's limit.
+   */
   nack(options?: { delayMs?: number; dead?: boolean; counts?: boolean; reason?: string }): Promise<void>;
 }
 
 export interface ConsumeOptions {
-  /** Messages that are unsettled at a time; 8. */
+  /** The prefetch count: how many messages may be unsettled at once. The default is 8. */
   credits?: number;
-  /** How soon another consumer gets what this one has fallen silent with; absent: the queue's. */
+  /** The ack timeout, after which another consumer gets the message. The default is the queue's. */
   leaseMs?: number;
-  /** The handler calls `ack` or `nack` itself. */
+  /** If true, the handler must call `ack` or `nack` itself. */
   explicit?: boolean;
 }
 
 export interface EnqueueOptions extends Fields {
-  /** The route that the consumer sees; default: the queue's name. */
+  /** The message name that the consumer sees. The default is the queue's name. */
   name?: string;
-  /** Not before this time; a number is Unix time in ms. */
+  /** Do not deliver before this time. A number is Unix time in ms. */
   deliver_at?: number | Date;
-  /** Not before so long from now. */
+  /** Do not deliver for this many milliseconds. */
   delayMs?: number;
-  /** Stored once, however often it is sent within the queue's window. */
+  /** Messages with the same key are stored only once within the queue's deduplication window. */
   idempotency_key?: string;
 }
 
 export type Op = "info" | "peek" | "dead" | "requeue" | "remove" | "purge" | "pause" | "resume";
 
+/** The work queue API. Create one instance per client. */
 export class Queues {
   constructor(client: Client);
+  /** Adds a message to a queue. Resolves once it is stored; `repeated` is true for a duplicate idempotency key. */
   enqueue(queue: string, value?: Value, options?: EnqueueOptions):
     Promise<{ offset: number; readonly repeated: boolean }>;
+  /**
+   * Consumes a queue, or the user's own `$inbox`. A message is acknowledged when the handler resolves, and redelivered
+   * later if it throws. Rejects if this client is already consuming the queue.
+   */
   consume(queue: string, handler: (delivery: Delivery) => void | Promise<void>, options?: ConsumeOptions):
     Promise<{ stop(): Promise<void> }>;
+  /** Inspects or manages a queue. The operation `dead` lists its dead letters. */
   command(queue: string, op: Op, keys?: { after?: number; limit?: number; offsets?: number[] }):
     Promise<Record<string, Value>>;
 }

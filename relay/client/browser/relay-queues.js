@@ -1,4 +1,4 @@
-// Queues for the browser module (and node): put messages, take them, acknowledge them.
+// Work queues for the JavaScript client: enqueue, consume and acknowledge messages.
 //
 //   import { connect } from "/relay.js";
 //   import { Queues } from "/relay-queues.js";
@@ -6,9 +6,9 @@
 //   await queues.enqueue("jobs", { id: 7 });                          // resolves when it is on the server's disk
 //   await queues.consume("$inbox", async (delivery) => { … });        // acknowledged when the promise resolves
 //
-// What a handler throws is refused and delivered again later. A resumed session goes on with what it holds; a new one
-// consumes again by itself, and gets what was held once more. Types are in relay-queues.d.ts; the protocol is
-// docs/protocol.md, section 9.
+// If a handler throws, its message is redelivered later. A resumed session keeps its unsettled messages. A new session
+// restores its consumers and receives those messages again. See relay-queues.d.ts for the API and docs/protocol.md
+// section 9 for the protocol.
 
 import { RelayError, bodyOf, dueOf, incoming, resultOf } from "./relay-form.js";
 
@@ -18,8 +18,7 @@ const REASON_MAX = 200;
 const HELD_MAX_MS = 3_600_000;
 const DONE_MAX = 1000;
 
-/** One message of a queue: `name`, `value`, `from`, `metadata` as in subscribe, and `queue`, `offset`, `deliveries`.
- * It is settled once, by `ack()` or `nack()`; they resolve when the server has stored that. */
+/** A message from a queue. Settle it once with `ack()` or `nack()`, which resolve when the server has stored that. */
 class Delivery {
   constructor(consumer, message) {
     Object.assign(this, incoming(message));
@@ -30,7 +29,7 @@ class Delivery {
     this.settled = false;
     this._consumer = consumer;
     this._generation = consumer.generation;
-    this._busy = true; // its handler runs
+    this._busy = true; // Whether its handler is running.
     this._since = performance.now();
   }
 
@@ -38,14 +37,16 @@ class Delivery {
     return this._settle({ kind: "ack" }, true);
   }
 
-  /** `delayMs`: when it comes again (absent: the queue's back-off); `dead`: never. `counts: false`: this delivery does
-   * not count, it was not the message's fault; then it comes again at once without `delayMs`. */
+  /**
+   * Returns the message for redelivery after `delayMs` (by default the queue's backoff), or with `dead` moves it to the
+   * dead letters. With `counts: false`, this delivery does not count and the default delay is zero.
+   */
   nack({ delayMs, dead, counts = true, reason } = {}) {
     const body = { delay_ms: delayMs, dead, released: counts ? undefined : true, reason: reason?.slice(0, REASON_MAX) };
     return this._settle({ kind: "nack", body }, true);
   }
 
-  /** Begins the lease anew. That is done by itself while the handler runs; this is for what is settled later. */
+  /** Renews the lease. This is automatic while the handler runs; call it for messages that you settle later. */
   async renew() {
     const { client, generation } = this._consumer;
     if (!client.welcome?.features?.includes("renew")) {
@@ -61,7 +62,8 @@ class Delivery {
     this.settled = true;
     const { client } = this._consumer;
     const done = message.kind === "ack";
-    if (!done || !wait) this._consumer.forget(this, done); // what is refused may come again before the answer
+    // A nacked message may be redelivered before the response arrives.
+    if (!done || !wait) this._consumer.forget(this, done);
     if (this._generation !== this._consumer.generation) {
       if (wait) throw new RelayError("the session that received this message has ended", 35, false, "not_done");
       return;
@@ -89,12 +91,12 @@ class Consumer {
     this.options = options;
     this.generation = 0;
     this.stopped = false;
-    this.held = new Map(); // offset -> Delivery that is not settled
-    this.done = new Set(); // "offset/accepted_at": acknowledged, but the server may not have seen it
+    this.held = new Map(); // offset -> unsettled Delivery
+    this.done = new Set(); // "offset/accepted_at" of messages whose ack the server may have missed.
     this.timer = undefined;
   }
 
-  /** Whether a message that has come is being handled here, or done: then it does not begin again. */
+  /** Returns true if a message duplicates one that is in progress or finished, after dealing with it. */
   again({ offset, accepted_at }) {
     const known = this.held.get(offset);
     if (known?._busy && known.acceptedAt === accepted_at) {
@@ -102,7 +104,8 @@ class Consumer {
       return true;
     }
     if (!this.done.has(`${offset}/${accepted_at}`)) return false;
-    this.client._request({ kind: "ack", name: this.queue, offset }).catch(() => {}); // the first may have crossed it
+    // The first ack may have crossed the redelivery.
+    this.client._request({ kind: "ack", name: this.queue, offset }).catch(() => {});
     return true;
   }
 
@@ -119,7 +122,7 @@ class Consumer {
     this.timer = undefined;
   }
 
-  /** Keeps what is being handled: three times in a lease. */
+  /** Renews the leases of running handlers, three times per lease period. */
   watch(leaseMs) {
     if (this.timer !== undefined || !leaseMs) return;
     this.timer = setTimeout(() => {
@@ -136,7 +139,7 @@ class Consumer {
       }
       this.watch(leaseMs);
     }, Math.min(leaseMs / 3, 2 ** 31 - 1));
-    this.timer.unref?.(); // node need not wait for it
+    this.timer.unref?.(); // Do not keep Node.js running for this timer.
   }
 
   ask() {
@@ -144,7 +147,7 @@ class Consumer {
     return this.client._request({ kind: "consume", name: this.queue, credits, lease_ms: leaseMs });
   }
 
-  /** In a new session: until it is there, or refused for good. */
+  /** Restores the consumer in a new session, retrying after temporary errors. */
   async renew() {
     this.generation += 1;
     const { generation } = this;
@@ -175,7 +178,7 @@ class Consumer {
   }
 }
 
-/** What a client can do with queues; one for each client. */
+/** The work queue API. Create one instance per client. */
 export class Queues {
   constructor(client) {
     this.client = client;
@@ -189,15 +192,14 @@ export class Queues {
     });
   }
 
-  /** Puts a message; resolves with `{offset}` when it is stored. `name`: the route that the consumer sees;
-   * `deliver_at`: not before this time, a Date or Unix time in ms; `delayMs`: not before so long from now. */
+  /** Adds a message to a queue, and resolves with `{offset}` once it is stored. */
   async enqueue(queue, value, { name = queue, delayMs, ...fields } = {}) {
     const level = fields.idempotency_key ? 2 : undefined;
     const reply = await this.client._request({ kind: "push", name, queue, level, ...dueOf(fields, delayMs), ...bodyOf(value) });
     return resultOf(reply, { offset: reply.offset });
   }
 
-  /** Takes messages: `handler(delivery)` for each, at most `credits` unsettled. With `explicit` the handler settles. */
+  /** Consumes a queue, calling `handler(delivery)` with at most `credits` messages unsettled. */
   async consume(queue, handler, { credits = CREDITS, leaseMs, explicit = false } = {}) {
     if (this.consumers.has(queue)) throw new RelayError(`${queue} is consumed already`, 36, false, "not_done");
     const consumer = new Consumer(this.client, queue, handler, { credits, leaseMs, explicit });
@@ -218,7 +220,7 @@ export class Queues {
     };
   }
 
-  /** Looks after a queue: `info`, `peek`, `dead`, `requeue`, `remove`, `purge`, `pause`, `resume`. */
+  /** Inspects or manages a queue: `info`, `peek`, `dead`, `requeue`, `remove`, `purge`, `pause` or `resume`. */
   async command(queue, op, keys = {}) {
     return (await this.client._request({ kind: "queue", name: queue, body: { op, ...keys } })).body;
   }

@@ -4,41 +4,44 @@ export type Properties = Record<string, string | number | boolean | null>;
 export type Reason = "left" | "kicked" | "expired" | "closed" | "replaced" | "lost";
 
 export interface JoinOptions {
-  /** What the room must have; a new one gets them. */
+  /** Properties that an existing room must have, or that a new room is given. */
   properties?: Properties;
-  /** For the room's `admit`. */
+  /** A JSON value for the room's `admit` method. */
   info?: Value;
   onState?(state: Value): void;
   onEvent?(name: string, value: Value): void;
   onLeft?(reason: Reason): void;
 }
 
+/** The client's membership of a game room. */
 export interface Joined {
   readonly name: string;
-  /** One's own id in the room. */
+  /** This client's member ID in the room. */
   readonly member: string;
-  /** Takes up the seat while it is held, as after a reload of the page. */
+  /** The key for reclaiming this seat while it is reserved, for example after a page reload. */
   readonly key: string;
-  /** Lets others into a private room. */
+  /** The code with which others can join a private room. */
   readonly code: string;
   readonly spectator: boolean;
-  /** States a second. */
+  /** The number of state updates per second. */
   readonly rate: number;
   readonly properties: Properties;
-  /** The newest; not to be changed. */
+  /** The newest state. Do not modify it. */
   readonly state: Value;
   readonly tick: number;
-  /** The number of the last input that `state` follows from. */
+  /** The sequence number of the last input that `state` reflects. */
   readonly taken: number;
-  /** Why the seat has ended; empty while it lasts. */
+  /** Why the membership ended, or "" while it is active. */
   readonly reason: Reason | "";
-  /** The room's time, in seconds, of a state that would arrive at this moment. */
+  /** Estimates the room time, in seconds, of a state that would arrive now. */
   now(): number;
-  /** The states before and after `now() - delayS`, and how far between them that is, from 0 to 1. */
+  /** Returns the states before and after `now() - delayS`, and the interpolation factor between them, from 0 to 1. */
   around(delayS: number): { before: Value; after: Value; part: number };
-  /** The room gets this, or a newer one. Returns its number. */
+  /** Sets the player's current input and returns its sequence number. The room receives it or a newer one. */
   input(value: Value): number;
+  /** Calls the room's `asked` method and resolves with its result. */
   ask(name: string, value?: Value): Promise<Value>;
+  /** Leaves the room and frees the seat. */
   leave(): Promise<void>;
 }
 
@@ -51,11 +54,15 @@ export interface Listed {
   properties: Properties;
 }
 
-/** The rooms of one client; make one for each. What joins resolves when the first state is there. */
+/** The game room API. Create one instance per client. The methods that join resolve once the first state arrives. */
 export class Rooms {
   constructor(client: Client);
+  /** Joins the fullest room that matches the name or pattern and has a free seat, or else creates one. */
   joinOrCreate(room: string, options?: JoinOptions): Promise<Joined>;
+  /** Joins an existing room. `code` opens a private room, and `key` claims a reserved seat. */
   join(room: string, options?: JoinOptions & { code?: string; spectator?: boolean; key?: string }): Promise<Joined>;
+  /** Creates a room and joins it. Others can join a private room only with its name and code. */
   create(room: string, options?: JoinOptions & { private?: boolean }): Promise<Joined>;
+  /** Lists the public rooms that match, fullest first. */
   list(pattern: string, options?: { properties?: Properties }): Promise<Listed[]>;
 }

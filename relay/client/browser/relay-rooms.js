@@ -1,4 +1,4 @@
-// Rooms for the browser module (and node): join one, get its state, send input.
+// Game rooms for the JavaScript client: join a room, receive its state and send input.
 //
 //   import { connect } from "/relay.js";
 //   import { Rooms } from "/relay-rooms.js";
@@ -6,12 +6,12 @@
 //   room.input({ dx: 1, dy: 0 });                                     // the room gets this, or a newer one
 //   const { before, after, part } = room.around(0.1);                 // for drawing smoothly
 //
-// A new session takes up its seats by itself. Types are in relay-rooms.d.ts; the protocol is in docs/rooms.md.
+// A new session rejoins its rooms automatically. See relay-rooms.d.ts for the API and docs/rooms.md for the protocol.
 
 import { RelayError } from "./relay-form.js";
 
-const KEPT = 128; // states: more than a room may build on
-const DRIFT = 0.01; // the room's time is judged by the fastest picture; by so much each later one corrects that
+const KEPT = 128; // Enough snapshots to cover every base that a room may use for a delta.
+const DRIFT = 0.01; // The clock estimate follows the fastest update; each slower one corrects it by this fraction.
 const CONFIRM_S = 0.1;
 const LOOK_MS = 250;
 const FIRST_S = 30;
@@ -22,7 +22,7 @@ const GONE = 37;
 const seconds = () => performance.now() / 1000;
 const isObject = (value) => typeof value === "object" && value !== null && !Array.isArray(value);
 
-/** `old` with `changes` laid over it. Keys may be users' texts, `__proto__` too: nothing is assigned by key. */
+/** Merges `changes` into a copy of `old`. It avoids assignment by key, because users can supply `__proto__`. */
 function laidOver(old, changes) {
   const entries = new Map(Object.entries(old));
   for (const [key, value] of Object.entries(changes)) {
@@ -39,7 +39,7 @@ function without(state, [key, ...rest]) {
   return Object.fromEntries(entries);
 }
 
-/** A seat in a room. */
+/** The client's membership of a room. */
 class Joined {
   constructor(owner, seat, options) {
     const { room: name, member, key, code, spectator, rate, properties } = seat;
@@ -61,12 +61,12 @@ class Joined {
     return this._stills.at(-1)?.tick ?? 0;
   }
 
-  /** The room's time, in seconds, of a state that would arrive at this moment. */
+  /** Estimates the room time, in seconds, of a state that would arrive now. */
   now() {
     return seconds() - this._behind;
   }
 
-  /** The states before and after `now() - delayS`, and how far between them that is, from 0 to 1. */
+  /** Returns the states before and after `now() - delayS`, and the interpolation factor between them. */
   around(delayS) {
     const time = this.now() - delayS;
     const at = this._stills.findLastIndex((each) => each.time <= time);
@@ -76,7 +76,7 @@ class Joined {
     return { before: before.state, after: after.state, part: span > 0 ? (time - before.time) / span : 0 };
   }
 
-  /** What the player wants from now on. Returns its number. */
+  /** Sets the player's current input and returns its sequence number. */
   input(value) {
     if (this.spectator) throw new TypeError("a spectator has no input");
     this._value = JSON.parse(JSON.stringify(value ?? null));
@@ -85,7 +85,7 @@ class Joined {
     return this._seq;
   }
 
-  /** Resolves with what the room's `asked` answers. */
+  /** Calls the room's `asked` method and resolves with its result. */
   ask(name, value) {
     return this._owner.client.pull("$room.ask", { room: this.name, name, value });
   }
@@ -128,7 +128,7 @@ class Joined {
     const input = this._seq > this.taken ? { seq: this._seq, value: this._value } : {};
     const options = { ack: false, flags: ["unreliable", "latest"], conflation_key: this.name };
     this._saidAt = seconds();
-    // One that finds the client's queue full is said again.
+    // If the send queue is full, the input is sent again later.
     client.push({}, "$room.input", { room: this.name, tick: this.tick, ...input }, options).catch(() => {});
   }
 
@@ -146,7 +146,7 @@ class Joined {
       await this._owner._seat({ room: this.name, key: this.key }, () => this);
     } catch (error) {
       if (error.temporary) session = "";
-      else if (error.code !== CONFLICT) this._end("expired"); // a conflict: an earlier try has come through
+      else if (error.code !== CONFLICT) this._end("expired"); // A conflict means that an earlier attempt succeeded.
     }
     this._session = session;
   }
@@ -161,29 +161,29 @@ class Joined {
   }
 }
 
-/** The rooms of one client; make one for each. What joins resolves when the first state is there. */
+/** The game room API. Create one instance per client. The methods that join resolve once the first state arrives. */
 export class Rooms {
   constructor(client) {
     Object.assign(this, { client, joined: new Map(), _early: [], _asking: 0, _abandoned: "" });
     for (const what of ["state", "event", "left"]) client.onPush(`$room.${what}`, ({ value }) => this._handOn(what, value));
   }
 
-  /** The fullest room of a pattern with these properties and a free seat, or that of a name; else a new one. */
+  /** Joins the fullest matching room that has a free seat, or else creates one. */
   joinOrCreate(room, { properties, ...options } = {}) {
     return this._join({ room, create: true, properties }, options);
   }
 
-  /** One that exists. `code`: of a private one; `key`: of a seat that is held. */
+  /** Joins an existing room. `code` opens a private room, and `key` claims a reserved seat. */
   join(room, { properties, code, spectator, key, ...options } = {}) {
     return this._join({ room, properties, code, spectator, key }, options);
   }
 
-  /** A new one. Others come into a private one by its `name` and `code` only. */
+  /** Creates a room and joins it. Others can join a private room only with its name and code. */
   create(room, { properties, private: hidden, ...options } = {}) {
     return this._join({ room, join: false, create: true, properties, private: hidden }, options);
   }
 
-  /** Those that are not private, the fullest first. */
+  /** Lists the public rooms that match, fullest first. */
   list(pattern, { properties } = {}) {
     return this.client.pull("$room.list", { room: pattern, properties });
   }
@@ -194,7 +194,7 @@ export class Rooms {
     return joined;
   }
 
-  /** A room's first picture and events may overtake the answer. */
+  /** Requests a seat, and delivers the updates that arrived before the response. */
   async _seat(wish, seated) {
     this._asking += 1;
     const joined = seated(await this.client.pull("$room.join", wish).finally(() => (this._asking -= 1)));
@@ -210,7 +210,7 @@ export class Rooms {
     else if (this._asking) {
       if (this._early.push([what, said]) > EARLY_MAX) this._early.shift();
     } else if (what === "state" && member !== this._abandoned) {
-      // Of a join that was given up: the seat is not to stay taken. If this fails, the next picture tries again.
+      // This belongs to an abandoned join, so free the seat. If that fails, the next snapshot retries.
       this._abandoned = member;
       this.client.pull("$room.leave", { room, member }).catch(() => (this._abandoned = ""));
     }

@@ -1,48 +1,52 @@
-/** relay for browsers: the JSON form of the relay protocol over WebSocket. See docs/clients.md. */
+/** The relay client for browsers, which uses the protocol's JSON encoding over WebSocket. See docs/clients.md. */
 
 import type { Direct, Ring } from "./relay-direct.js";
 
-/** What JSON holds, a string or bytes: whatever the other side has sent. */
+/** A message body: a string, bytes or any JSON value. */
 // eslint-disable-next-line @typescript-eslint/no-explicit-any
 export type Value = any;
 
+/** The client's identity, timeouts and limits. */
 export interface Options {
   user?: string;
   device?: string;
   realm?: string;
-  /** A bearer token, or a function that gives one: called at each connect, and when the server asks for a new one. */
+  /** A bearer token, or a function that is called for one on each connect and when the server requests a refresh. */
   token?: string | (() => string | Promise<string>);
   password?: string;
   /** A small JSON value for the server's hooks. */
   info?: Value;
+  /** How long `connect` keeps trying. The default is 10,000. */
   connectTimeoutMs?: number;
-  /** How long one attempt may take until the welcome; twice as long each time, up to eight times. */
+  /** The timeout for one connection attempt. It doubles after each failure, up to eight times this value. */
   attemptTimeoutMs?: number;
+  /** The default timeout for requests and calls. The default is 30,000. */
   requestTimeoutMs?: number;
   backoffMinMs?: number;
   backoffMaxMs?: number;
+  /** The heartbeat interval to request; 0 uses the server's default. */
   heartbeatMs?: number;
-  /** Requests under way at once. */
+  /** The limit on requests awaiting a response. */
   pendingMax?: number;
-  /** Frames kept until the server reports them, also while away. */
+  /** The limit on frames buffered until the server acknowledges them, including while disconnected. */
   keptMax?: number;
-  /** Channels with history whose position is remembered. */
+  /** The number of channels whose history position is tracked for recovering missed events. */
   positionsMax?: number;
-  /** A channel with history that was quiet for so long is asked whether something was missed; 0: never. */
+  /** Check for missed events after a channel with history has been idle this long; 0 disables the check. */
   positionCheckMs?: number;
-  /** Events that wait while what is missing before them is fetched. */
+  /** The limit on live events buffered while missed ones are being fetched. */
   heldMax?: number;
-  /** Asked for each message that is sent: the trace that it is a part of, as W3C Trace Context has it. */
+  /** Called for each outgoing message to get its W3C Trace Context. */
   trace?(): { traceparent?: string; tracestate?: string } | undefined;
 }
 
-/** A place in a channel's history: behind the publication with that offset. */
+/** A position in a channel's history, just after the event with this offset. */
 export interface Position {
   offset: number;
   epoch: string;
 }
 
-/** A frame with the keys of the JSON form (docs/protocol.md). */
+/** A frame in the JSON encoding (docs/protocol.md). */
 export interface Message {
   kind: string | number;
   seq?: number;
@@ -52,6 +56,7 @@ export interface Message {
   [key: string]: unknown;
 }
 
+/** The server's description of the session. */
 export interface Welcome {
   session: string;
   node: string;
@@ -67,6 +72,7 @@ export interface Welcome {
   limits?: Record<string, number>;
 }
 
+/** A received event, push or call. */
 export interface Incoming {
   name: string;
   value: Value;
@@ -75,9 +81,10 @@ export interface Incoming {
   message: Message;
 }
 
+/** An incoming call. `signal` is aborted if the caller cancels it. */
 export interface Call extends Incoming {
   signal: AbortSignal;
-  /** Sends a progressive reply. */
+  /** Sends an intermediate reply, which the caller receives in `onProgress`. */
   progress(value: Value): void;
 }
 
@@ -88,58 +95,60 @@ export interface Member {
   role?: string;
   info?: Value;
   since?: number;
-  /** What joined, left and lists have in common; absent where it is the session. */
+  /** Identifies the member in presence events and lists. It is absent if it equals `session`. */
   id?: string;
 }
 
 export interface UserState {
   online: boolean;
   sessions: number;
-  /** Unix time in ms; 0 for who is here, or was never. */
+  /** Unix time in ms, or 0 if the user is online or has never been seen. */
   last_seen: number;
 }
 
 export interface SubscribeOptions {
+  /** Track the channel's members, and call the presence callbacks. */
   presence?: boolean;
   role?: string;
   info?: Value;
-  /** Recover what was published behind this position. */
+  /** Replay the history after this position before live events. */
   since?: Position;
-  /** Recover the newest so many publications. */
+  /** Replay this many of the most recent events first. */
   last?: number;
-  /** Recover what was accepted at or after this Unix time in ms. */
+  /** Replay the history since this time. A number is Unix time in ms. */
   sinceTime?: number | Date;
-  /** First the last value, flagged `retained`; for a pattern that of each channel. */
+  /** Deliver the last value (retained message) of each matching channel first, flagged `retained`. */
   retained?: boolean;
-  /** Only events that have all of these. */
+  /** Deliver only events that have all of these tags. */
   tags?: Record<string, string>;
-  /** At most so many events a second; with `latest` the newest of each conflation key. */
+  /** Deliver at most this many events per second. */
   maxRate?: number;
+  /** With `maxRate`, deliver the newest event for each conflation key. */
   latest?: boolean;
-  /** Nothing that this client has published. */
+  /** Do not deliver events that this client published. */
   skipOwn?: boolean;
-  /** Share the messages with the other members of a group of that name: one of them gets each. */
+  /** Join the shared subscription with this name. Each event goes to one member of the group. */
   group?: string;
-  /** A proof that allows this subscription while it holds. */
+  /** A token that authorizes this subscription until it expires. */
   token?: string;
-  /** The token of this subscription holds no longer. */
+  /** Called if the server ends the subscription, for example because its token has expired. */
   onEnd?(error: RelayError): void;
   onJoined?(member: Member, channel: string): void;
   onLeft?(member: Member, channel: string): void;
-  /** The first member of a channel that the pattern matches; or, of `$user.NAME`, the user is here. */
+  /** Called when a matching channel gets its first member or, for `$user.NAME`, when the user comes online. */
   onOccupied?(channel: string): void;
-  /** The last member is gone; or the user. */
+  /** Called when a matching channel loses its last member or, for `$user.NAME`, when the user goes offline. */
   onVacated?(channel: string): void;
 }
 
 export interface Subscription {
-  /** Who is there now. */
+  /** The channel's current members, if presence was requested. */
   readonly members: Member[];
-  /** Of `$user.NAME`. */
+  /** The user's presence at the time of subscribing, for `$user.NAME`. */
   user?: UserState;
-  /** Whether what was to be recovered follows; undefined when nothing was. */
+  /** Whether the requested history is being replayed, or undefined if none was requested. */
   recovered?: boolean;
-  /** Where the channel keeps history: the position behind which the events begin. */
+  /** The position after which the events start, if the channel keeps history. */
   since?: Position;
   unsubscribe(): Promise<void>;
 }
@@ -159,10 +168,11 @@ export interface History {
   epoch: string;
   first: number;
   last: number;
-  /** Where to go on: `after`, or going backwards `before`; 0: there is no more. */
+  /** The offset to pass as `after` (or `before`, going backwards) for the next page, or 0 at the end. */
   next: number;
 }
 
+/** Optional message fields, named as in the protocol. */
 export interface Fields {
   ttl_ms?: number;
   idempotency_key?: string;
@@ -176,15 +186,19 @@ export interface Fields {
   tags?: Record<string, string>;
 }
 
+/** The recipient of a push. */
 export type Target =
   | { user: string; device?: string }
   | { session: string }
   | { procedure: string; provider?: string }
   | { all: true };
 
+/** Options for `Client.call`. `user`, `device`, `session` and `provider` address a particular client. */
 export interface PullOptions extends Fields {
   timeoutMs?: number;
+  /** Called with each intermediate reply. */
   onProgress?(value: Value): void;
+  /** Cancels the call. */
   signal?: AbortSignal;
   user?: string;
   device?: string;
@@ -194,6 +208,10 @@ export interface PullOptions extends Fields {
 
 export type Policy = "single" | "round_robin" | "random" | "least_pending" | "weighted" | "sticky" | "first" | "last";
 
+/**
+ * The error with which every operation rejects. `temporary` means that a retry may succeed, and `outcome` says whether
+ * the request may have taken effect.
+ */
 export class RelayError extends Error {
   constructor(message: string, code?: number, temporary?: boolean, outcome?: "not_done" | "unknown", data?: Value);
   readonly code: number;
@@ -204,58 +222,108 @@ export class RelayError extends Error {
 
 export type Flag = "unordered" | "unreliable" | "latest" | "independent" | "no_echo" | "retained";
 
-/** Events: open, resumed, reset, recovered ({channel, recovered}), away, push, unclaimed, goodbye, refresh, gap, trouble,
- * closed. */
+/**
+ * A session with a relay server. It reconnects and resumes when the connection is lost.
+ *
+ * Events:
+ * - `open`: the first session has started.
+ * - `away`: the connection is lost, and the client is reconnecting.
+ * - `resumed`: the session continues on a new connection.
+ * - `reset`: a new session has replaced the old one.
+ * - `recovered` (`{channel, recovered}`): whether a channel's missed events are being delivered.
+ * - `push`, `unclaimed`: a push or an event arrived that has no handler.
+ * - `gap` (`{frames}`): the server dropped messages because this client was too slow.
+ * - `refresh`: the server requests a new token.
+ * - `trouble` (`{message, error}`): an operation failed that no caller is waiting for.
+ * - `goodbye`: the server is closing the connection.
+ * - `closed`: the client has closed permanently.
+ */
 export class Client extends EventTarget {
   constructor(url: string | string[], options?: Options);
+  /** The connection state. `away` means disconnected and waiting to reconnect. */
   readonly state: "new" | "connecting" | "open" | "away" | "closed";
   readonly welcome: Welcome | null;
   readonly user: string;
   readonly session: string;
-  /** Sees every frame's text. */
+  /** Called with the text of every frame, for debugging. */
   onframe: ((direction: "in" | "out", text: string) => void) | null;
-  /** Takes messages of queues; set by `Queues` of relay-queues.js. */
+  /** Receives queue messages. `Queues` in relay-queues.js sets it. */
   deliveries: ((message: Message) => void) | null;
+  /** Connects and resolves with the welcome. Rejects if the server refuses, or after `connectTimeoutMs`. */
   connect(): Promise<Welcome>;
+  /**
+   * Publishes to all subscribers of a channel. Resolves with the number of sessions reached, and with the offset if the
+   * channel keeps history. With an `idempotency_key`, the message is resent if the session is lost first.
+   */
   publish(channel: string, value?: Value,
     options?: Fields & { noEcho?: boolean; retained?: boolean; flags?: Flag[]; ack?: true }):
     Promise<{ reached: number; unsure: number; offset?: number; epoch?: string; readonly repeated: boolean }>;
-  /** Without `ack` it is on its way when this resolves; what is refused is the event `trouble`. */
+  /** Publishes without waiting for an acknowledgement. A rejection is reported as a `trouble` event. */
   publish(channel: string, value: Value,
     options: Fields & { noEcho?: boolean; retained?: boolean; flags?: Flag[]; ack: false }): Promise<void>;
+  /**
+   * Subscribes to a channel or pattern, and resolves when the server confirms. Rejects if it is not permitted, or if a
+   * replay is requested for a pattern that this client already subscribes to.
+   */
   subscribe(pattern: string, callback?: (event: Incoming) => void, options?: SubscribeOptions): Promise<Subscription>;
+  /** Fetches up to `limit` (by default 100) stored events with offsets between `after` and `before`. */
   history(channel: string, options?: HistoryOptions): Promise<History>;
+  /** Fetches the last value (retained message) of each matching channel, sorted by name and starting after `after`. */
   lastValues(pattern: string, options?: { after?: string; limit?: number }): Promise<Incoming[]>;
+  /**
+   * Sets the last will, which the server publishes if this client disconnects without calling `close`. It is published
+   * `delayMs` after the connection is lost, or by default when the session ends. An empty `channel` removes it.
+   */
   setWill(channel: string, value?: Value, options?: Fields & { delayMs?: number; retained?: boolean }): Promise<void>;
+  /** Returns the position up to which callbacks have handled a channel with history, for use as `since`. */
   position(channel: string): Position | undefined;
+  /**
+   * Sends a one-way message to `target`, and resolves with the number of sessions addressed and reached. With `level` 1
+   * or 2 it is stored in the user's inbox, where `deliver_at` or `delayMs` can postpone it.
+   */
   push(target: Target, name: string, value?: Value,
     options?: Fields & {
       noEcho?: boolean; flags?: Flag[]; ack?: true; level?: 0 | 1 | 2; idempotency_key?: string;
       deliver_at?: number | Date; delayMs?: number;
     }):
     Promise<{ addressed: number; reached: number; unsure: number; offset?: number; readonly repeated: boolean }>;
+  /** Sends a one-way message without waiting for an acknowledgement. */
   push(target: Target, name: string, value: Value,
     options: Fields & { noEcho?: boolean; flags?: Flag[]; ack: false }): Promise<void>;
+  /**
+   * Calls a remote procedure (request/reply) and resolves with its result. Rejects with the handler's error, if there
+   * is no provider, or after `timeoutMs`.
+   */
   pull(name: string, value?: Value, options?: PullOptions): Promise<Value>;
+  /** Provides a procedure. The handler's result is the reply, and an error that it throws is sent to the caller. */
   register(name: string, handler: (value: Value, call: Call) => Value | Promise<Value>,
     options?: { policy?: Policy; weight?: number; labels?: string[] }): Promise<{ unregister(): Promise<void> }>;
+  /** Sets the handler for pushes named `name`. Pushes without a handler are dispatched as `push` events. */
   onPush(name: string, handler: (event: Incoming) => void | Promise<void>): void;
+  /** Resolves with the members of a channel, or only their count. */
   presence(channel: string, options?: { countOnly?: boolean }): Promise<{ count: number; members: Member[] }>;
+  /** Resolves with whether a user is online. */
   presence(of: { user: string }): Promise<UserState>;
-  /** A conversation with a client of a user that leaves the node's way when the networks allow it (docs/nat.md). */
+  /** Opens a peer-to-peer conversation, and resolves when the other client accepts. See docs/nat.md. */
   direct(target: string | { user: string; device?: string } | { session: string }, options?: { info?: Value }):
     Promise<Direct>;
-  /** Takes conversations; `accept` may refuse some. */
+  /** Accepts peer-to-peer conversations. `accept` can decline one by returning false. */
   onDirect(handler: (direct: Direct) => void | Promise<void>, options?: { accept?(ring: Ring): boolean | Promise<boolean> }):
     Promise<void>;
+  /** Changes the session's user by token, by name (with the `bind` permission), or to anonymous with `{}`. */
   bind(to: { token: string } | { user: string } | Record<string, never>): Promise<{ user: string }>;
+  /** Sends the server a new token before the old one expires. */
   refresh(token: string): Promise<{ expires_in_ms: number | null }>;
+  /** Ends the session. Pending requests are rejected. */
   close(): void;
 }
 
-/** Connects; without a URL to the node that served this module. */
+/** Connects and resolves with a client. Without a URL, it connects to the node that served this module. */
 export function connect(options?: Options): Promise<Client>;
 export function connect(url: string | string[], options?: Options): Promise<Client>;
+/** Parses a frame in the JSON encoding. Throws a `RelayError` if it is invalid. */
 export function decodeMessage(text: string): Message;
+/** Serializes a frame in the JSON encoding. Throws a `RelayError` if it is invalid. */
 export function encodeMessage(message: Message): string;
+/** Returns whether `name` matches `pattern`, where `*` matches one segment and a final `**` one or more. */
 export function matches(pattern: string, name: string): boolean;

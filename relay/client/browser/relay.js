@@ -1,5 +1,5 @@
-// relay for browsers (and node): the JSON form of the relay protocol over WebSocket; no dependencies. Its parts are
-// relay-form.js (texts and messages) and relay-positions.js (recovery); they are imported from beside it.
+// The relay client for browsers and Node.js. It uses the protocol's JSON encoding over WebSocket, and needs only
+// relay-form.js (encoding) and relay-positions.js (recovery) in the same directory.
 //
 //   import { connect } from "/relay.js";
 //   const relay = await connect({ user: "ann" });            // or connect("wss://host/ws", {token})
@@ -8,10 +8,10 @@
 //   await relay.register("add", ([a, b]) => a + b);
 //   console.log(await relay.pull("add", [1, 2]));
 //
-// A lost connection is made again by itself and the session resumed: nothing is lost, nothing done twice. Where that
-// cannot be had ("reset"), subscriptions and registrations are made anew, what was missed in channels with history is
-// fetched ("recovered" tells whether it could be), and what was under way fails with outcome "unknown".
-// Types are in relay.d.ts; the protocol is docs/protocol.md.
+// The client reconnects automatically and resumes its session without losing or repeating anything. If the session
+// cannot be resumed (the "reset" event), it restores subscriptions and registrations and fetches missed events from
+// channel histories (the "recovered" event). Requests that were in flight fail with the outcome "unknown". The API is
+// documented in relay.d.ts, and the protocol in docs/protocol.md.
 
 import {
   ANSWERS, KINDS, RelayError, SESSION_KIND_MIN, bodyOf, bytesOf, decodeMessage, dueOf, encodeMessage, errorOf, incoming,
@@ -21,12 +21,12 @@ import { Positions } from "./relay-positions.js";
 
 export { RelayError, decodeMessage, encodeMessage, matches };
 
-/** Where the WebSocket is, seen from this file. A node that serves the file puts its own `websocket.path` here. */
+/** The WebSocket URL, relative to this file. A node substitutes its own `websocket.path` when serving the file. */
 const WEBSOCKET = "./ws";
 
 // --- the client ------------------------------------------------------------------------------------------------------
 
-const RING_MS = 60_000; // longer than anybody may take to accept a conversation
+const RING_MS = 60_000; // Longer than the other client is given to accept a conversation.
 const DEFAULTS = {
   connectTimeoutMs: 10_000,
   attemptTimeoutMs: 5_000,
@@ -40,22 +40,26 @@ const DEFAULTS = {
   positionCheckMs: 60_000,
   heldMax: 10_000,
 };
-const TIMER_MS_MAX = 2 ** 31 - 1; // longer ones expire at once
-const NEW_TOKEN = new Set([4, 13]); // goodbyes to an expired or revoked token
-const PAGE_LEFT = { reason: 8, name: "idle", reconnect: false, text: "its page was left" }; // a will is published
+const TIMER_MS_MAX = 2 ** 31 - 1; // Timers with a longer delay fire immediately.
+const NEW_TOKEN = new Set([4, 13]); // The goodbye reasons for an expired or revoked token.
+// This goodbye causes the last will to be published.
+const PAGE_LEFT = { reason: 8, name: "idle", reconnect: false, text: "its page was left" };
 
-/** So long the answer to a ping may take when the machine wakes up, or the network changed: the connection is mostly
- * gone then. */
+/** The ping timeout after waking from sleep or a network change, when the connection is usually dead. */
 const WAKE_MS = 3000;
-const RENEW_MS = 250; // the nodes of a cluster elect a leader in less
+const RENEW_MS = 250; // A cluster elects a leader in less time than this.
 
-/** Where something came every second for ten, and then nothing for two, the server is asked, and has five to answer: over a
- * path that was dead for a while a connection stays silent for as long again. A lost one is begun once more every 2.5
- * seconds, beside the last, for the same reason. */
+/**
+ * A connection that received data every second for 10 s and then nothing for 2 s is pinged, with a 5 s timeout. After
+ * an outage, TCP's backoff can stay silent for as long as the outage lasted. For the same reason, an additional
+ * reconnect attempt starts every 2.5 s.
+ */
 const [EVERY_MS, BUSY_MS, QUIET_MS, ANSWER_MS, AGAIN_MS] = [1000, 10_000, 2000, 5000, 2500];
 
-/** The one subscription that serves several wishes: presence if one wants it, the latest role and info, tags where all
- * agree, the highest rate. */
+/**
+ * Merges the options of several listeners into one subscription: presence if any wants it, the most recent role, info
+ * and token, tags if all agree, and the highest rate.
+ */
 function merged(wishes) {
   const out = { presence: wishes.some(({ presence }) => presence) };
   for (const { role, info } of wishes) {
@@ -74,19 +78,16 @@ function merged(wishes) {
   return out;
 }
 
-/** A text as one segment of a name. */
+/** Escapes text for use as one segment of a name. */
 const segment = (text) => text.replace(/[%.*\p{Cc}]/gu, (character) => [...new TextEncoder().encode(character)]
   .map((byte) => `%${byte.toString(16).toUpperCase().padStart(2, "0")}`).join(""));
 
-/** What a member is told apart by. */
+/** Returns the key that identifies a presence member. */
 const keyOf = (member) => member.id ?? member.session;
 
 const hasTags = (message, tags) => Object.entries(tags).every(([key, value]) => message.tags?.[key] === value);
 
-/** One session. Events: `open` (welcome), `resumed`, `reset` (a new session took the old one's place), `away` (the
- * connection is lost, or was refused), `recovered` ({channel, recovered}: after `reset`, or when events were missing),
- * `push` (a push; detail as in subscribe), `unclaimed` (an event of a subscription that the server made; likewise), `closed`
- * (for good; detail: goodbye). */
+/** A session with a relay server. See relay.d.ts for its events and the details of each method. */
 export class Client extends EventTarget {
   constructor(url, options = {}) {
     super();
@@ -94,30 +95,30 @@ export class Client extends EventTarget {
     this.options = { ...DEFAULTS, ...options };
     this.state = "new"; // connecting, open, away, closed
     this.welcome = null;
-    this.onframe = null; // (direction, text) => void: every frame, for the curious
+    this.onframe = null; // (direction, text) => void, for debugging.
     this.socket = null;
     this.round = new Set();
-    this.heardAt = this.busyFrom = performance.now(); // something came every second in between
+    this.heardAt = this.busyFrom = performance.now(); // The end and start of the current busy period.
     this.attempts = 0;
     this.seq = 0;
-    this.received = 0; // session frames from the server
-    this.reported = 0; // session frames of ours that the server has
-    this.kept = []; // session frames of ours that it may not have: {message, text, sent, until}
+    this.received = 0; // The count of session frames received.
+    this.reported = 0; // The count of our session frames that the server has acknowledged.
+    this.kept = []; // Unacknowledged session frames: {message, text, sent, until}.
     this.requests = new Map(); // seq -> {resolve, reject, onProgress, timer, kind}
     this.subscriptions = new Map(); // pattern -> {callbacks, options}
     this.procedures = new Map(); // name -> {handler, options}
     this.pushes = new Map(); // route -> handler
-    this.own = new Map(); // name -> (value) => answer: what the node itself asks
-    this.will = null; // what the server publishes when this client is lost
-    this.deliveries = null; // (message) => void: messages of queues, which relay-queues.js takes
-    this.serving = new Map(); // seq of the server -> AbortController
+    this.own = new Map(); // name -> handler, for calls that need no registration.
+    this.will = null; // The last will, which is restored in a new session.
+    this.deliveries = null; // (message) => void, set by relay-queues.js.
+    this.serving = new Map(); // The server's seq -> {abort}, for incoming calls.
     this.unreportedBytes = 0;
     this.onnetwork = () => this._changed();
     this.onpage = (event) => event.persisted && this._turned(event.type === "pagehide");
     this.positions = new Positions(this);
   }
 
-  /** Connects; resolves with the welcome, or rejects when the server refuses for good or `connectTimeoutMs` is over. */
+  /** Connects and resolves with the welcome. Rejects if the server refuses, or after `connectTimeoutMs`. */
   connect() {
     if (this.state !== "new") return Promise.reject(new RelayError("already connected", 36, false, "not_done"));
     return new Promise((resolve, reject) => {
@@ -144,8 +145,7 @@ export class Client extends EventTarget {
     return this.welcome?.session ?? "";
   }
 
-  /** To all members of a channel; resolves with `{reached, unsure, offset?, epoch?}`. With an `idempotency_key` it is asked again
-   * when the session was lost before the answer. With `ack: false` it resolves with nothing, at once. */
+  /** Publishes to all subscribers of a channel. With `ack: false`, it resolves immediately with no result. */
   async publish(channel, value, { noEcho = false, retained = false, flags = [], ack = true, ...fields } = {}) {
     const own = [...(noEcho ? ["no_echo"] : []), ...(retained ? ["retained"] : [])];
     const all = own.length ? [...flags, ...own] : flags;
@@ -156,12 +156,10 @@ export class Client extends EventTarget {
     return resultOf(reply, { reached, unsure, offset, epoch });
   }
 
-  /** Calls `callback(event)` for each publication; with `presence` `onJoined(member, channel)` and `onLeft`, and for
-   * patterns `onOccupied(channel)` and `onVacated`: these also tell of a user, as `$user.NAME`. `retained`: first the last
-   * value, for a pattern that of each channel. Where the channel keeps history, `since` ({offset, epoch}), `last` or
-   * `sinceTime` say what comes first. With a `group` its members share the messages: one of them gets each. `token`: a
-   * proof that allows this subscription while it holds; `onEnd(error)`: it does no longer. `members` of the result is who
-   * is there now; after a `reset` the same callbacks tell what is different. */
+  /**
+   * Subscribes to a channel or pattern, calling `callback(event)` for each publication. After a `reset`, missed
+   * presence changes are reported through the usual callbacks.
+   */
   async subscribe(pattern, callback, options = {}) {
     const { group, ...others } = options;
     if (group) return this.subscribe(`$group.${segment(group)}.${pattern}`, callback, others);
@@ -176,7 +174,7 @@ export class Client extends EventTarget {
     const own = { callback, onJoined, onLeft, onOccupied, onVacated, onEnd, wishes };
     entry.callbacks.add(own);
     entry.options = { ...merged([...entry.callbacks].map((each) => each.wishes)), since, last, retained };
-    if (sinceTime) entry.options.since_time = Number(sinceTime); // also a Date
+    if (sinceTime) entry.options.since_time = Number(sinceTime); // Accepts a Date too.
     try {
       const body = await this._subscribe(pattern, entry);
       return {
@@ -202,7 +200,7 @@ export class Client extends EventTarget {
     }
   }
 
-  /** Publications of a channel: `{events, epoch, first, last, next}`; `next` is where to go on, 0 at the end. */
+  /** Fetches stored events from a channel's history, requesting as many pages as necessary. */
   async history(channel, { after = 0, before = 0, sinceTime = 0, limit = 100, backwards = false, epoch, tags } = {}) {
     const events = [];
     for (;;) {
@@ -217,8 +215,7 @@ export class Client extends EventTarget {
     }
   }
 
-  /** Has the server publish a value when this client is lost: `delayMs` after its connection, unless it is back by then,
-   * or else when its session ends. Not after `close()`. It replaces the one before; `setWill("")` takes it back. */
+  /** Sets the last will, replacing any previous one. `setWill("")` removes it. */
   async setWill(channel, value, { delayMs, retained = false, ...fields } = {}) {
     const flags = retained ? ["retained"] : [];
     const will = { ...fields, kind: "will", name: channel, flags, delay_ms: delayMs, ...bodyOf(value) };
@@ -226,8 +223,7 @@ export class Client extends EventTarget {
     this.will = channel ? will : null;
   }
 
-  /** The last value of a channel, or of each channel that belongs to a pattern, as events in the order of their names
-   * (`name`); `after` is a name. A publication with `retained` is its channel's last value, an empty one removes it. */
+  /** Fetches the last value (retained message) of each matching channel, sorted by name. */
   async lastValues(pattern, { after = "", limit = 10000 } = {}) {
     const events = [];
     for (;;) {
@@ -238,17 +234,16 @@ export class Client extends EventTarget {
     }
   }
 
-  /** Behind which publication of a channel with history the application is: `{offset, epoch}`, for `since` another time.
-   * What a callback is still at (until its promise is settled) is not counted. */
+  /** Returns the handled position in a channel's history, excluding events whose callbacks have not settled. */
   position(channel) {
     return this.positions.of(channel);
   }
 
-  /** Tells `{user, device?}`, `{session}`, `{all: true}` or `{procedure}`; resolves with `{addressed, reached, unsure}`. With
-   * `level` 1 or 2 it is put into the user's inbox, where it waits until `deliver_at` (a Date, or Unix time in ms) or for
-   * `delayMs`; then `offset` is its number there. With `ack: false` it resolves with
-   * nothing, at once: for what comes many times a second, as a player's input. What is past its `ttl_ms`, or has the flag
-   * `latest` and is replaced, is not sent after a lost connection. */
+  /**
+   * Sends a one-way message. With `ack: false`, it resolves immediately, which suits frequent messages such as a
+   * player's input. Messages that are past their `ttl_ms`, or flagged `latest` and superseded, are not resent after a
+   * reconnect.
+   */
   async push(target, name, value, { noEcho = false, flags = [], ack = true, delayMs, ...fields } = {}) {
     const all = noEcho ? [...flags, "no_echo"] : flags;
     const message = { ...dueOf(fields, delayMs), ...target, kind: "push", seq: 0, name, flags: all, ...bodyOf(value) };
@@ -258,7 +253,7 @@ export class Client extends EventTarget {
     return resultOf(reply, { addressed, reached, unsure, offset });
   }
 
-  /** Asks a procedure (or, with `user` or `session`, a client); `onProgress(value)` for each progressive reply. */
+  /** Calls a remote procedure, or with `user` or `session` a particular client, and resolves with the result. */
   async pull(name, value, { timeoutMs = this.options.requestTimeoutMs, onProgress, signal, ...target } = {}) {
     if (!(timeoutMs >= 0)) throw new RelayError(`timeoutMs: a number, not less than 0, expected`, 14, false, "not_done");
     const deadline = timeoutMs === Infinity ? undefined : Math.ceil(timeoutMs);
@@ -266,7 +261,7 @@ export class Client extends EventTarget {
     return valueOf(await this._request(message, { onProgress, timeoutMs, signal }));
   }
 
-  /** Answers pulls: `handler(value, call)` returns (a promise of) the answer; `call.progress(value)` before it. */
+  /** Provides a procedure. `handler(value, call)` returns the result, and may call `call.progress(value)` first. */
   async register(name, handler, { policy = "single", weight = 1, labels } = {}) {
     this.procedures.set(name, { handler, options: { policy, weight, labels } });
     try {
@@ -283,27 +278,26 @@ export class Client extends EventTarget {
     };
   }
 
-  /** Calls `handler(event)` for pushes with that name; without one they are `push` events. */
+  /** Sets the handler for pushes named `name`. Pushes without a handler are dispatched as `push` events. */
   onPush(name, handler) {
     this.pushes.set(name, handler);
   }
 
-  /** Who is in a channel: `{count, members}`; or with `{user}`: `{online, sessions, last_seen}`. */
+  /** Resolves with a channel's `{count, members}`, or for `{user}` with `{online, sessions, last_seen}`. */
   async presence(of, { countOnly = false } = {}) {
     const target = typeof of === "string" ? { name: of } : { user: of.user };
     if (countOnly) target.body = { count_only: true };
     return (await this._request({ kind: "presence", ...target })).body;
   }
 
-  /** A conversation with a client of `target` (a user's name, `{user, device}` or `{session}`) that leaves the node's way
-   * when the network has a direct one. Resolves with a `Direct` when the other side accepts; `info` is for its handler. */
+  /** Opens a peer-to-peer conversation, and resolves with a `Direct` when the other client accepts. */
   async direct(target, { info } = {}) {
     const directs = await this._conversations();
     const wanted = typeof target === "string" ? { user: target } : target;
     return directs.begin(await this.pull("$direct.call", { ...wanted, info }, { timeoutMs: RING_MS }), true);
   }
 
-  /** Takes conversations: `handler(direct)` for each that `accept({user, session, device, info})` does not refuse. */
+  /** Accepts conversations, calling `handler(direct)` for each that `accept(invitation)` does not decline. */
   async onDirect(handler, { accept = () => true } = {}) {
     const directs = await this._conversations();
     this.own.set("$direct.ring", async (ring, call) => {
@@ -318,17 +312,17 @@ export class Client extends EventTarget {
     return (this._directs ??= import("./relay-direct.js").then(({ Directs }) => new Directs(this)));
   }
 
-  /** Speak for another user: `{token}`, `{user}` (with the permission), or `{}` for nobody. */
+  /** Changes the session's user: `{token}`, `{user}` (with the `bind` permission), or `{}` for anonymous. */
   async bind(body) {
     return (await this._request({ kind: "bind", body })).body;
   }
 
-  /** A new token for the same user. */
+  /** Sends the server a new token for the same user. */
   async refresh(token) {
     return (await this._request({ kind: "refresh", body: { token } })).body;
   }
 
-  /** Says goodbye and ends the session. */
+  /** Ends the session. */
   close() {
     if (this.state === "closed") return;
     const bye = { reason: 1, name: "normal", reconnect: false };
@@ -347,7 +341,7 @@ export class Client extends EventTarget {
     const { attemptTimeoutMs, token, password, user, device, realm, info, heartbeatMs } = this.options;
     const patience = attemptTimeoutMs * 2 ** Math.min(this.attempts, 3);
     this.attempts += 1;
-    const round = (this.round = new Set()); // sockets of which the first that opens is used
+    const round = (this.round = new Set()); // Racing sockets; the first to open is used.
     const giveUp = (code) => {
       if (this.round !== round) return;
       const { socket } = this;
@@ -360,7 +354,7 @@ export class Client extends EventTarget {
         body.token = typeof token === "function" ? await token() : token;
       } catch (error) {
         if (this.socket !== socket) return;
-        // Who was never let in is told at once; else the next attempt asks again.
+        // On the first connect this is fatal. Later, the next attempt requests a token again.
         if (!this.welcome) this._end({ reason: 11, name: "unauthorized", text: `no token: ${error?.message ?? error}` });
         else this._complain({ kind: "hello" }, error);
         giveUp(4011);
@@ -388,22 +382,22 @@ export class Client extends EventTarget {
     try {
       open();
     } catch (error) {
-      this._complain({ kind: "hello", name: String(url) }, error); // no WebSocket's address, or not allowed on this page
+      this._complain({ kind: "hello", name: String(url) }, error); // The URL is invalid, or not allowed on this page.
       this._lost({ code: 1006 });
       return;
     }
-    this.attempt = setTimeout(giveUp, Math.min(patience, TIMER_MS_MAX), 4012); // until the welcome
+    this.attempt = setTimeout(giveUp, Math.min(patience, TIMER_MS_MAX), 4012); // Covers the handshake too.
     if (this.welcome) this.again = setInterval(open, AGAIN_MS);
   }
 
-  /** Closes the sockets of a round but the one that is used. */
+  /** Closes all sockets of a round except the one in use. */
   _leave(round) {
     clearInterval(this.again);
     for (const socket of round) if (socket !== this.socket) socket.close();
     round.clear();
   }
 
-  /** The user left the page, which the browser keeps, frozen, in case they turn back: nobody is here meanwhile. */
+  /** Disconnects while the page is frozen in the back/forward cache, and reconnects when it is shown again. */
   _turned(leaves) {
     if (!leaves) {
       this._changed();
@@ -415,8 +409,7 @@ export class Client extends EventTarget {
     }
   }
 
-  /** The browser says that the network came or went: a lost connection is made at once, and one that seems to be there
-   * has to answer. */
+  /** Handles a network change by reconnecting immediately, or by checking the open connection with a ping. */
   _changed() {
     if (this.state === "away") {
       this.attempts = 0;
@@ -440,7 +433,7 @@ export class Client extends EventTarget {
     this.redial = setTimeout(() => this._dial(), wait);
   }
 
-  /** Before the next of so many attempts. */
+  /** Returns the jittered backoff in ms after `attempts` attempts. */
   _wait(attempts) {
     const { backoffMinMs, backoffMaxMs } = this.options;
     return Math.random() * Math.min(backoffMaxMs, backoffMinMs * 2 ** Math.min(attempts, 20));
@@ -474,7 +467,7 @@ export class Client extends EventTarget {
         try {
           this._transmit(message);
         } catch (error) {
-          this._settle(message.seq, ({ reject }) => reject(error)); // this server takes less than the last one
+          this._settle(message.seq, ({ reject }) => reject(error)); // The new server has a lower frame size limit.
         }
       }
       for (const frame of told) {
@@ -486,8 +479,10 @@ export class Client extends EventTarget {
     }
   }
 
-  /** The old session is gone: what was sent may have been done, what was set up is set up anew; `fresh` was never
-   * sent and goes to the new session as it is. */
+  /**
+   * Fails the requests of the lost session and restores its state. `fresh` lists the requests that move to the new
+   * session.
+   */
   _reset(fresh) {
     const lost = new RelayError("the session was lost", 44, true, "unknown");
     for (const { abort } of this.serving.values()) abort();
@@ -540,7 +535,7 @@ export class Client extends EventTarget {
     this.socket.send(text);
   }
 
-  /** A session frame: counted, and kept until the server has it. */
+  /** Sends a session frame, and buffers it until the server acknowledges it. */
   _transmit(message) {
     if (this.kept.length >= this.options.keptMax) {
       throw new RelayError("too much waits for the connection", 41, true, "not_done");
@@ -562,7 +557,7 @@ export class Client extends EventTarget {
     this._write(frame.text);
   }
 
-  /** What the server has not got, without what is worth nothing any more: of that it hears how many there were. */
+  /** Resends the unacknowledged frames. Stale ones are skipped, and the server is sent their count. */
   _sendAgain() {
     const over = staleOf(this.kept, performance.now());
     let skipped = 0;
@@ -588,8 +583,10 @@ export class Client extends EventTarget {
     }
   }
 
-  /** Something was heard: ping after a period of silence, give up after two and a half. Timers count, not the clock,
-   * which may be set; when it is far ahead, the machine has perhaps slept, and the answer is waited for only shortly. */
+  /**
+   * Restarts the heartbeat: ping after one interval of silence, and disconnect after 2.5. This counts timers, because
+   * the clock can be changed. If the clock has jumped ahead, the host may have slept, so the ping timeout is shortened.
+   */
   _watch(left = 2.5 * (this.welcome?.heartbeat_ms || 25_000)) {
     clearTimeout(this.heartbeat);
     const period = this.welcome?.heartbeat_ms || 25_000;
@@ -703,11 +700,12 @@ export class Client extends EventTarget {
   }
 
   _on_event(message) {
-    if (message.group) this._deliver(message); // a member gets some of the channel's events: it has no position there
+    // A shared subscription receives only some events, so it has no position.
+    if (message.group) this._deliver(message);
     else this.positions.event(message);
   }
 
-  /** The server has ended a subscription: what allowed it holds no longer. */
+  /** Ends a subscription that the server has revoked. */
   _on_unsubscribe(message) {
     const entry = this.subscriptions.get(message.name);
     if (!entry) return;
@@ -718,8 +716,10 @@ export class Client extends EventTarget {
     if (![...entry.callbacks].some(({ onEnd }) => onEnd)) this._complain(message, error);
   }
 
-  /** Calls all who want the event; the promises of those that are not done with it. One that comes of a subscription that
-   * the server made is the event `unclaimed`. */
+  /**
+   * Calls the matching callbacks and returns their pending promises. Dispatches `unclaimed` if no subscription matches,
+   * as happens when the server created the subscription.
+   */
   _deliver(message) {
     const event = incoming(message);
     const rest = [];
@@ -738,7 +738,7 @@ export class Client extends EventTarget {
           const result = callback?.(event);
           if (typeof result?.then === "function") rest.push(Promise.resolve(result).catch(failed));
         } catch (error) {
-          failed(error); // one callback costs the others nothing
+          failed(error); // One failing callback must not affect the others.
         }
       }
     }
@@ -746,7 +746,7 @@ export class Client extends EventTarget {
     return rest;
   }
 
-  /** Whether a subscription gets events of the channel; `whole`: all of them. */
+  /** Returns whether any subscription receives the channel's events or, if `whole` is true, all of them. */
   _listens(name, whole = false) {
     for (const [pattern, { options }] of this.subscriptions) {
       if (matches(pattern, name) && !(whole && (options.tags || options.max_rate || options.skip_own))) return true;
@@ -764,7 +764,7 @@ export class Client extends EventTarget {
     this._present("onLeft", message);
   }
 
-  /** What the answer to a subscribe says of who is there. In a new session that is compared with what was known. */
+  /** Stores the presence list from a subscribe response. In a new session, it reports the differences as events. */
   _listed(pattern, entry, body) {
     const { members: before, user, whole } = entry;
     if (pattern.startsWith("$user.")) {
@@ -775,12 +775,12 @@ export class Client extends EventTarget {
     if (!entry.options.presence) return;
     const list = body.presence ?? [];
     entry.members = new Map(list.map((member) => [keyOf(member), member]));
-    entry.whole = (body.count ?? 0) === list.length; // else it is a part
+    entry.whole = (body.count ?? 0) === list.length; // False if the list is truncated.
     if (!before || !whole || !entry.whole || pattern.split(".").some((each) => each === "*" || each === "**")) return;
     const tell = (which, some, others) => {
       for (const [key, member] of some) if (!others.has(key)) this._present(which, { name: pattern, body: member });
     };
-    tell("onJoined", entry.members, before); // first: who is there under another id is not away for a moment
+    tell("onJoined", entry.members, before); // Joins first, so that a user with a new ID never appears absent.
     tell("onLeft", before, entry.members);
   }
 
@@ -856,14 +856,14 @@ export class Client extends EventTarget {
     if (typeof this.options.token === "function") this._renew(message, 1);
   }
 
-  /** Shows the server a new token; one that cannot be had now is asked for again. */
+  /** Refreshes the token, retrying with backoff on failure. */
   async _renew(message, attempt) {
     clearTimeout(this.renewal);
     const { session } = this;
     try {
       await this.refresh(await this.options.token());
     } catch (error) {
-      if (this.state === "closed" || session !== this.session) return; // a new session has shown one
+      if (this.state === "closed" || session !== this.session) return; // A new session has already presented a token.
       this._complain(message, error);
       this.renewal = setTimeout(() => this._renew(message, attempt + 1), this._wait(attempt));
     }
@@ -891,7 +891,7 @@ export class Client extends EventTarget {
     });
   }
 
-  /** In a new session; a node that cannot answer yet is asked again. */
+  /** Restores a subscription in a new session, retrying while the node is temporarily unavailable. */
   _subscribeAgain(name, entry, session) {
     if (session !== this.positions.session || this.subscriptions.get(name) !== entry || this.state === "closed") return;
     this._subscribe(name, entry).catch((error) => {
@@ -900,7 +900,7 @@ export class Client extends EventTarget {
     });
   }
 
-  /** Subscribes in this session; the body of the reply. */
+  /** Subscribes in the current session, and resolves with the body of the reply. */
   async _subscribe(pattern, entry) {
     const session = this.positions.session;
     const body = this.positions.options(pattern, entry.options, entry.session !== session);
@@ -912,7 +912,7 @@ export class Client extends EventTarget {
     return (await this._request({ kind: "subscribe", name: pattern, body }, { onReply })).body ?? {};
   }
 
-  /** One page of history, or of last values: publications as messages, and the body of the last reply. */
+  /** Fetches one page of history or last values. Resolves with its messages and the body of the final reply. */
   async _page(name, body, kind = "history") {
     const messages = [];
     const onMore = (message) => messages.push({ ...message, flags: message.flags.filter((flag) => flag !== "more") });
@@ -920,7 +920,7 @@ export class Client extends EventTarget {
     return { messages, end: reply.body ?? {} };
   }
 
-  /** Sends without waiting for an answer; what the server refuses is told by the event `trouble`. */
+  /** Sends a message that expects no response. A rejection is reported as a `trouble` event. */
   _tell(message) {
     if (this.state === "closed") throw new RelayError("the session is closed", 44, true, "not_done");
     this._transmit({ ...this.options.trace?.(), ...message });
@@ -929,7 +929,8 @@ export class Client extends EventTarget {
   _request(message, { onProgress, onMore, onReply, timeoutMs = this.options.requestTimeoutMs, signal } = {}) {
     return new Promise((resolve, reject) => {
       if (this.state === "closed") throw new RelayError("the session is closed", 44, true, "not_done");
-      if (signal?.aborted) throw new RelayError("cancelled", 34, false, "not_done"); // its event has been
+      // The abort event has already fired.
+      if (signal?.aborted) throw new RelayError("cancelled", 34, false, "not_done");
       if (this.requests.size >= this.options.pendingMax) {
         throw new RelayError("too many requests under way", 41, true, "not_done");
       }
@@ -942,7 +943,7 @@ export class Client extends EventTarget {
         if (message.kind === "pull") this._transmit({ kind: "cancel", seq });
         this._settle(seq, () => reject(error));
       };
-      // The server keeps the deadline of a pull; this one is for a connection that does not come back.
+      // The server enforces a call's deadline. This timer covers a connection that never comes back.
       const late = () => cancel(new RelayError("no answer in time", 33, true, "unknown"));
       const timer = timeoutMs === Infinity ? undefined : setTimeout(late, Math.min(timeoutMs + 1000, TIMER_MS_MAX));
       const onAbort = () => cancel(new RelayError("cancelled", 34, false, "unknown"));
@@ -961,7 +962,10 @@ export class Client extends EventTarget {
   }
 }
 
-/** Connects and resolves with a `Client`. `url` (or a list): default is the place that this module came from. */
+/**
+ * Connects to `url`, which may be a list, and resolves with a `Client`. The default is the node that served this
+ * module.
+ */
 export async function connect(url, options) {
   if (isObject(url)) [url, options] = [undefined, url];
   const client = new Client(url ?? new URL(WEBSOCKET, import.meta.url).href.replace(/^http/, "ws"), options);
