@@ -112,7 +112,8 @@ class FrameSequencer:
         line = self.lines[session]
         if len(line.waiting) >= self._hub.config.limits.held_frames_max:
             self._hub.refuse(
-                session, message, errors.RateExceeded("too many frames wait for a store (limits.held_frames_max)")
+                session, message,
+                errors.RateExceeded("too many frames are waiting for a store (limits.held_frames_max)"),
             )
             return
         self._hub.metrics.held += 1

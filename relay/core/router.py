@@ -132,7 +132,8 @@ class Router:
         if waiting is not None:
             if len(waiting) >= self._hub.config.limits.held_frames_max:
                 self._hub.refuse(
-                    session, message, errors.RateExceeded("too many frames wait for a hook (limits.held_frames_max)")
+                    session, message,
+                    errors.RateExceeded("too many frames are waiting for a hook (limits.held_frames_max)"),
                 )
                 return
             self._hub.metrics.held += 1

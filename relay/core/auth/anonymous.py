@@ -48,7 +48,7 @@ class AnonymousAuthenticator:
             )
         if hello.user:
             if not self._config.names:
-                raise Declined("a user needs a token or password; only sessions without a user are let in without one")
+                raise Declined("logging in as a user needs a token or password; omit the user to connect anonymously")
             if hello.user in self._reserved:
                 raise Declined(f"user {hello.user} needs a password")
         try:

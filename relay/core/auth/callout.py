@@ -124,7 +124,7 @@ class CallOutAuthenticator:
         try:
             return self._identity(msgspec.json.decode(answer.body, type=Grant))
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, BadBody, BadName) as error:
-            raise self._unavailable(f"the answer cannot be read: {error}") from None
+            raise self._unavailable(f"the response is invalid: {error}") from None
 
     def _identity(self, grant: Grant) -> Identity:
         expires_at = None if grant.expires_in_s is None else self._unix_time() + grant.expires_in_s
@@ -136,7 +136,7 @@ class CallOutAuthenticator:
         others = self._seldom.due("unavailable")
         if others is not None:
             log.warn(
-                "{url} gave no usable answer: {why} ({others} more since the last report)",
+                "{url} returned no usable response: {why} ({others} more since the last report)",
                 url=self._config.url,
                 why=why,
                 others=others,

@@ -49,13 +49,13 @@ KINDS: Final = ("key", "static", "jwt", "http", PROCEDURE, ANONYMOUS)
 IF_ALONE: Final = "anonymous-if-alone"
 
 PROOFS: Final = {
-    "keys": "keys of the secure channel (auth.keys)",
+    "keys": "secure-channel keys (auth.keys)",
     "static": "names with passwords (auth.static)",
-    "wamp": "the logins of WAMP (auth.wamp)",
-    "janus": "the tokens of Janus (auth.janus)",
+    "wamp": "WAMP logins (auth.wamp)",
+    "janus": "Janus tokens (auth.janus)",
     "jwt": "signed tokens (auth.jwt)",
-    "http": "what its back end knows (auth.http)",
-    "procedures": "what a procedure says (auth.procedures)",
+    "http": "credentials for its auth webhook (auth.http)",
+    "procedures": "credentials for its authenticator procedure (auth.procedures)",
 }
 """Describes the credentials that each setting accepts, for the error sent to a client that presented none."""
 
@@ -176,7 +176,7 @@ class AuthenticatorChain:
                     continue
                 if identity is not None:
                     return self._settled(identity, hello, "default")
-        raise Unauthenticated("no issuer of tokens is configured (auth.jwt)" if why is None else str(why))
+        raise Unauthenticated("no token issuer is configured (auth.jwt)" if why is None else str(why))
 
     def refresh(self, token: str, identity: Identity, peer: IPeer) -> Identity | Awaitable[Identity]:
         """Renew ``identity`` with a token for the same user and realm. Raises the same errors as ``identify``."""

@@ -101,7 +101,7 @@ class ProcedureCaller:
         except errors.ApplicationError:
             raise
         except (errors.RelayError, msgspec.MsgspecError, IndexError) as error:
-            raise errors.AuthUnavailable(f"{procedure} gave no usable answer: {error}") from error
+            raise errors.AuthUnavailable(f"{procedure} returned no usable response: {error}") from error
 
 
 @implementer(IAuthenticator)

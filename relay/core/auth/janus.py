@@ -52,7 +52,7 @@ class JanusAuthenticator:
         except ValueError:
             plain = None
         if plain is None:
-            raise Declined("the token is not sealed by auth.janus.key")
+            raise Declined("the token was not encrypted with auth.janus.key")
         try:
             said = FlatMessage(plain)
             account, until_s = said.number(ACCOUNT), said.number(TIMEOUT)

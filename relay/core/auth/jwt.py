@@ -122,11 +122,11 @@ class JwtAuthenticator:
             if known is not None:
                 return known
         if token.count(".") != 2:
-            raise Declined("the token is no JSON Web Token")
+            raise Declined("the token is not a valid JSON Web Token")
         try:
             header = self._jws.get_unverified_header(token)
         except (PyJWTError, ValueError, RecursionError):
-            raise Declined("the token is no JSON Web Token") from None
+            raise Declined("the token is not a valid JSON Web Token") from None
         named, kid = str(header.get("alg")), header.get("kid", "")
         algorithm = OTHER_NAMES.get(named, named)
         if algorithm not in self._algorithms:
@@ -168,7 +168,7 @@ class JwtAuthenticator:
             except InvalidSignatureError:
                 continue
             except (PyJWTError, ValueError, TypeError):
-                raise Declined("the token is no JSON Web Token") from None
+                raise Declined("the token is not a valid JSON Web Token") from None
             try:
                 return _CLAIMS.decode(payload)
             except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
@@ -183,7 +183,7 @@ class JwtAuthenticator:
             raise Unauthenticated("the token is not valid yet")
         if age_s_max:
             if issued is None:
-                raise Unauthenticated("the token does not say when it was issued (the claim iat)")
+                raise Unauthenticated("the token has no issue time (the claim iat)")
             if now < issued - leeway_s:
                 raise Unauthenticated("the token was issued in the future")
             expires = issued + age_s_max if expires is None else min(expires, issued + age_s_max)
@@ -194,7 +194,7 @@ class JwtAuthenticator:
             latest = issued + age_s_max if issued is not None and age_s_max else math.inf
             expires = min(until or math.inf, latest)
             if now >= expires + leeway_s:
-                raise Expired("what the token allows has expired (the claim expire_at)")
+                raise Expired("the access granted by the token has expired (the claim expire_at)")
             expires = None if expires == math.inf else expires
         return None if expires is None else expires + leeway_s, 0.0 if issued is None else issued + leeway_s
 
@@ -209,7 +209,7 @@ class JwtAuthenticator:
             if not self._warned:
                 self._warned = True
                 log.warn(
-                    "tokens for the audience {audience!r} are refused: if that is this node, write it as audience of "
+                    "tokens for the audience {audience!r} are refused: to accept them, set it as the audience of "
                     "auth.jwt {name!r}", audience=given[0], name=self.name,
                 )  # fmt: skip
             raise Unauthenticated("the token is for an audience, and the server has none (audience of auth.jwt)")

@@ -141,7 +141,7 @@ def parse_set(data: bytes) -> list[VerifyKey]:
     try:
         found = msgspec.json.decode(data, type=_Set).keys
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
-        raise ValueError(f"the answer is no JSON Web Key Set: {error}") from None
+        raise ValueError(f"the response is not a JSON Web Key Set: {error}") from None
     return list(islice((key for each in found if (key := _parse_jwk(each)) is not None), KEYS_MAX))
 
 

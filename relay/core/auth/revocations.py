@@ -103,7 +103,7 @@ class Revocations:
         if len(self) >= count_max:
             self._forget_old()
         if len(self) >= count_max:
-            raise LimitExceeded(f"{count_max} revocations are remembered, the limit (auth.revocations_max)")
+            raise LimitExceeded(f"{count_max} revocations are stored, which is the limit (auth.revocations_max)")
         self._take(wanted)
         if not self._writes:
             return

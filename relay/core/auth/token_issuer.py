@@ -24,7 +24,7 @@ def issuer(entries: Iterable[Jwt], name: str) -> Jwt:
         return found[0]
     names = ", ".join(each.name for each in able)
     if not names:
-        raise ConfigError("auth.jwt: no entry has a secret; only the issuer can make tokens for the others")
+        raise ConfigError("auth.jwt: no entry has a secret; relay cannot create tokens with only a public key")
     raise ConfigError(f"issuer: one of {names} is needed" + (f", not {name!r}" if name else ""))
 
 

@@ -39,7 +39,7 @@ WAIT_S_MAX: Final = 3600.0
 def check_options(options: SubscribeOptions, tags_max: int) -> None:
     """Validate the filter options. Raises ``BadBody`` or ``LimitExceeded``."""
     if options.latest and not options.max_rate:
-        raise errors.BadBody("latest needs max_rate: it says when there is more than one event to choose from")
+        raise errors.BadBody("latest requires max_rate, because only events over the rate are conflated")
     if options.tags is not None and len(options.tags) > tags_max:
         raise errors.LimitExceeded(f"at most {tags_max} tags are allowed (history.tags_max)")
 

@@ -51,7 +51,7 @@ _LOOKED_AT: Final = kinds.NO_ECHO | kinds.RETAINED
 
 
 class HistoryPolicy:
-    """How a channel's publications are stored, precomputed from its rule."""
+    """The storage settings of a channel with history, precomputed from its rule."""
 
     __slots__ = ("durable", "keep", "options", "retention", "rule", "shared", "store", "ttl_ms")
 
@@ -299,12 +299,12 @@ class HistoryManager:
         publisher = publishing.publisher
         publishing.shared = plan.shared
         if plan.shared and publishing.event.get(kinds.AUDIENCE) is not None:
-            raise errors.Unsupported("a history that processes share cannot keep a publication with chosen receivers")
+            raise errors.Unsupported("a shared history cannot store a publication with chosen receivers")
         size = publishing.size = len(append.frame)
         most = self._hub.config.history.waiting_bytes_max
         if self.waiting_bytes + size > most:
             raise errors.Full(
-                f"publications of {self.waiting_bytes} bytes wait for the store; at most {most} are allowed "
+                f"publications of {self.waiting_bytes} bytes are waiting to be stored; at most {most} are allowed "
                 "(history.waiting_bytes_max)"
             )
         append.context = publishing
@@ -417,7 +417,7 @@ class HistoryManager:
             realm = self._hub.realms.get(name)
             found = None if realm is None else realm.channels.get(channel)
             for session in [] if found is None else list(found.members):
-                session.close(kinds.UNAVAILABLE, "this node was far behind the others: come back for what you missed")
+                session.close(kinds.UNAVAILABLE, "this node fell behind the cluster; reconnect to catch up")
 
 
 def _nothing(batch: Sequence[HistoryAppend]) -> None:

@@ -132,7 +132,7 @@ class LastValueCache:
         """Cache a last value that is stored elsewhere. If it does not fit, remove the channel's outdated value."""
         refused = self._set(realm, event, at_ms, expires_ms) if event.body else ""
         if refused and self._seldom.due("full") is not None:
-            log.warn("this node cannot keep a last value that others have: {refused}", refused=refused)
+            log.warn("this node has no space for a last value that is stored elsewhere: {refused}", refused=refused)
         if refused or not event.body:
             self._remove(realm, event.name)
 
@@ -260,7 +260,7 @@ class LastValueCache:
 
         def done(error: errors.RelayError | None) -> None:
             if error is not None and self._seldom.due("store") is not None:
-                log.warn("last values are in memory, but not on the disk: {error}", error=error)
+                log.warn("last values could not be stored and exist only in memory: {error}", error=error)
             for tell in waiting:
                 tell(error)
 

@@ -171,7 +171,7 @@ class Recovery:
         self._keep_from_now(None)
         if not self._replied:
             self._replied = True
-            error = errors.Cancelled("the subscription ended, or began anew, before its history was read")
+            error = errors.Cancelled("the subscription ended or was replaced before its history was read")
             error.outcome = "not_done"
             self._hub.refuse(self._session, Message(kinds.SUBSCRIBE, self._name, seq=self._seq), error)
 

@@ -33,8 +33,11 @@ ALONE: Final = frozenset(
 )
 """Kinds of target that only this node handles. Any messages that they cause count as originating here."""
 PASSED: Final = {"": "passed once", "passed once": "passed twice", "passed twice": "passed"}
-"""The text of a target that another node than the sender's has chosen, by the one before. Three times at most: whom
-that has chosen may have left, too, but nodes that know each other wrongly must not pass it round for ever."""
+"""Maps a forwarded target's ``text`` to its value for the next hop.
+
+A message is forwarded when its receiver has just migrated. The limit of three hops prevents nodes with stale
+directories from forwarding it forever.
+"""
 
 Outcome = tuple[int, int] | Deferred[int]
 """How many sessions a message addressed and how many it reached, or a Deferred that fires with the latter."""
@@ -218,7 +221,7 @@ class LocalNode:
             return self._hub.calls.pull(realm, target.text, message, reply)
         place = self._hub.realms.get(realm)
         if place is None:
-            raise errors.NoProvider(f"nobody is here in the realm {realm}")
+            raise errors.NoProvider(f"this node has no sessions in realm {realm}")
         return self._router.procedures.far.serve(place, target, message, reply).go_on
 
     # --- presence -------------------------------------------------------------------------------------------------
@@ -232,7 +235,7 @@ class LocalNode:
         elif question.what == internode.PRESENCE:
             presence.users.find(question.realm, question.name, done)
         else:
-            raise errors.Unsupported(f"question {question.what!r} of another node")
+            raise errors.Unsupported(f"unsupported query {question.what!r} from another node")
 
     def occupied(self, realm: str, name: str, occupied: bool) -> None:
         """Notify watchers that a channel or user with no local sessions became occupied or vacant on other nodes."""

@@ -112,7 +112,7 @@ def addressed(hub: Hub, realm: Realm, target: Target) -> list[Session]:
             raise errors.Denied(f"no permission `push` for session {target.name}")
         return [] if session is None else [session]
     if target.what != internode.USER:
-        raise errors.Unsupported(f"target {target.what} of another node")
+        raise errors.Unsupported(f"unsupported target {target.what} from another node")
     sessions = list(reversed(realm.users.get(target.name, ())))
     return sessions if target.device is None else [each for each in sessions if each.device == target.device]
 

@@ -58,7 +58,7 @@ def choose(
         and each.session not in passed
     ]  # fmt: skip
     if not here and not passed and key.startswith(f"\n{BOUND}"):
-        raise errors.Unavailable(f"the provider of {procedure.name} that has bound this key is away, or busy")
+        raise errors.Unavailable(f"the provider of {procedure.name} that has bound this key is disconnected or busy")
     if len(here) < 2:
         return here[0] if here else None
     match procedure.policy:

@@ -53,7 +53,7 @@ class PendingCall(TimerEntry):
 
     def further(self, message: Message) -> None:
         """Handle the next chunk of a streamed call. Raises ``Conflict`` if no further chunk was expected."""
-        raise errors.Conflict("another call with this seq waits for its answer")
+        raise errors.Conflict("another call with this seq is still pending")
 
     def expire(self) -> None:
         """Fail the call and cancel it at the provider, because its deadline has passed."""
@@ -336,7 +336,7 @@ def check_able(provider: Session, message: Message) -> None:
     """Raise ``Unsupported`` if the provider's protocol cannot handle a call like ``message``."""
     peer = provider.peer
     machine = None if peer is None else peer.machine
-    why = machine.unable(message) if machine is not None else message.flags & kinds.MORE and "takes a call as a whole"
+    why = machine.unable(message) if machine is not None else message.flags & kinds.MORE and "takes no streamed calls"
     if why:
         raise errors.Unsupported(f"the provider of {message.name} {why}")
 

@@ -137,7 +137,7 @@ class ProcedureRouter:
 
     def _ask_local(self, session: Session, message: Message, local: ILocalProvider, deadline_s: float) -> None:
         if message.flags & kinds.MORE:
-            raise errors.Unsupported(f"{message.name} is a procedure of the node itself; it takes a call as a whole")
+            raise errors.Unsupported(f"{message.name} is a procedure of the node itself; it takes no streamed calls")
         answer = HandlerCall(self._hub, session, message.seq)
         local.pull(session, message, answer)
         # Most handlers have replied by now, so only the others need tracking.
@@ -420,7 +420,7 @@ class ProcedureRouter:
 
     def _not_asked(self, provider: Session, pending: RoutedCall) -> None:
         provider.withdraw(pending.index, pending.provider_seq)
-        pending.refuse(errors.NoProvider("the provider left before it was asked", outcome="not_done"))
+        pending.refuse(errors.NoProvider("the provider disconnected before the call was sent", outcome="not_done"))
 
     def forget(self, caller: Session) -> None:
         """Cancel the calls of a session that has ended."""
@@ -438,7 +438,7 @@ def _registered(procedures: ProcedureRouter, session: Session, message: Message,
     single = registration is not None and registration.procedure.policy == "single"
     if single and hub.elsewhere is not None and hub.elsewhere.prevails(session.realm.name, key):
         procedures.withdraw(session, key)
-        hub.refuse(session, message, errors.Conflict(f"{message.name} has got a provider on another node just now"))
+        hub.refuse(session, message, errors.Conflict(f"{message.name} was just registered on another node"))
     else:
         hub.answer(session, message.seq)
 

@@ -239,7 +239,7 @@ class RemoteCallRouter:
         fields = self._hub.forwarded(message.fields, FORWARDED | {kinds.PROVIDER}, session)
         elsewhere = self._hub.elsewhere
         if message.flags & kinds.MORE and elsewhere is not None and not elsewhere.knows(internode.PARTS):
-            raise errors.Unsupported("a node of the cluster has an earlier version, which takes calls as a whole only")
+            raise errors.Unsupported("a node of the cluster runs an older version that does not support streamed calls")
         flags = message.flags & ASKED_FLAGS
         asked = Message(kinds.PULL, message.name, message.body, message.codec, flags, 0, fields, session.sender)
         pull = OutboundRemoteCall(session, message.seq, asked, target, another)

@@ -81,4 +81,4 @@ def check_provider(settings: Procedures | None, session: Session, pattern: str, 
     for uri in filter(None, (settings.authenticator, settings.authorizer)):
         name = to_name(uri)
         if matches(pattern, name) and name.startswith(prefix) and name not in named:
-            raise Denied(f"no permission `register` for {name}, which decides about others: it must name that")
+            raise Denied(f"no permission `register` for {name}, an auth procedure: the permission must name it exactly")

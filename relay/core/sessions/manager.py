@@ -275,7 +275,7 @@ class SessionManager:
             self.end(session, text)
             return
         if self.detached >= hub.config.limits.detached_sessions_max:
-            self.end(session, f"{text}; too many sessions wait to be resumed")
+            self.end(session, f"{text}; too many sessions are waiting to be resumed")
             return
         self.detached += 1
         self._router.queues.sessions.away(session)
@@ -311,7 +311,7 @@ class SessionManager:
         hub.sessions[session.id] = session
         realm.enter(session)
         self.detached += 1
-        session.window = hub.wheel.after(left_s, lambda: self.end(session, "its client did not come back", left_s))
+        session.window = hub.wheel.after(left_s, lambda: self.end(session, "its client did not reconnect", left_s))
         return session
 
     def grace_s(self, session: Session) -> float:

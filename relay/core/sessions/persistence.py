@@ -254,8 +254,8 @@ class SessionPersistence:
                 return
             if self._count >= options.sessions_max:
                 if self._seldom.due("full") is not None:
-                    log.warn("{count} sessions are stored, the limit (stored_sessions.sessions_max): others end with"
-                             " the node", count=self._count)  # fmt: skip
+                    log.warn("{count} sessions are stored, the limit (stored_sessions.sessions_max): further ones will"
+                             " not survive a restart", count=self._count)  # fmt: skip
                 return
             self._count += 1
             stored = session.stored = PersistentSession(self, session, peer.dialect, self.number())
@@ -365,7 +365,7 @@ class SessionPersistence:
                 for each in changed:
                     each.known = False  # rewrite the whole session on its next change
                 if self._seldom.due("store") is not None:
-                    log.warn("sessions are in memory, but not on the disk: {error}", error=error)
+                    log.warn("sessions could not be stored and exist only in memory: {error}", error=error)
             if self.replicated is not None:
                 self.replicated.stored(changed, error)
             for gate in held:
@@ -386,7 +386,7 @@ class SessionPersistence:
         except RelayError as error:
             if self._seldom.due("form") is not None:
                 name = message.name
-                log.warn("a message on {name} waits in memory, but not on the disk: {error}", name=name, error=error)
+                log.warn("a message on {name} is in memory but could not be stored: {error}", name=name, error=error)
             return b""
 
     # --- start-up -------------------------------------------------------------------------------------------------

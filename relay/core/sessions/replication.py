@@ -200,8 +200,8 @@ class ReplicatedSessions:
             elif self._hub.clock.seconds() < until_s:
                 self._hub.wheel.after(LOOK_S, partial(self._look, device, done, until_s))
             else:  # fail, because a new session would overwrite the existing one
-                why = "its node does not hand it over" if isinstance(found, OwnedSession) else found
-                done(Unavailable(f"the device's session cannot be had now: {why}"))
+                why = "its node has not handed it over" if isinstance(found, OwnedSession) else found
+                done(Unavailable(f"the device's session is currently unavailable: {why}"))
 
         def fetched(session: Session | None) -> None:
             if session is None:
@@ -249,6 +249,6 @@ class ReplicatedSessions:
         connection = sessions.connections.pop(session, None)
         if connection is not None:
             connection.session = session.peer = None
-            connection.close(kinds.UNAVAILABLE, "this node was cut off from the others; come back")
+            connection.close(kinds.UNAVAILABLE, "this node was disconnected from the cluster; reconnect")
         sessions.wills.hand_over(session)
         sessions.end(session, "another node has taken it over")

@@ -189,4 +189,4 @@ class Wills:
         except errors.RelayError as error:
             self._hub.metrics.errors[error.label] += 1
         except Exception:  # noqa: BLE001 - a bug here must not prevent the session from ending
-            log.failure("publishing what {session!r} has left", session=session)
+            log.failure("publishing the will of {session!r} failed", session=session)

@@ -43,7 +43,8 @@ MOVES: Final = (
     ("marks-of-any-move", "core.sessions.migration.manager", "and moving.name == target.move:", ":"),
     ("marked-to-the-new-node-only", "core.sessions.migration.manager", "node=node | old, move", "node=node, move"),
     ("taken-while-it-moves", "core.sessions.migration.manager",
-     '        if session.moving is not None:\n            raise errors.Unavailable("the session moves already")\n', ""),
+     '        if session.moving is not None:\n'
+     '            raise errors.Unavailable("the session is already migrating")\n', ""),
     ("moves-have-no-names", "core.sessions.migration.manager", 'if self.elsewhere.knows(internode.ORDER) else ""',
      'if False else ""'),
     ("all-moves-over-at-once", "core.sessions.migration.manager", "        known.pop(leaving.name, None)\n",

@@ -75,7 +75,7 @@ class ShutdownHandover:
             if waiting:
                 log.warn(
                     "{count} sessions could not be handed over (timing.handover_s, handover_max_s): their clients "
-                    "begin new ones",
+                    "must start new ones",
                     count=len(waiting),
                 )
             self.done.callback(len(waiting))

@@ -180,7 +180,7 @@ class IncomingMigration:
     def _made(self, entering: messages.InitialState) -> Session:
         hub, identity = self._hub, entering.proved.identity()
         if entering.id in hub.sessions:
-            raise errors.Conflict("it is here already")
+            raise errors.Conflict("the session is already on this node")
         realm = realm_of(hub, identity.realm)
         if entering.device and (identity.user, entering.device) in realm.devices:
             raise errors.Conflict("its device has another session here")
@@ -224,7 +224,7 @@ class IncomingMigration:
         if self._done is None:
             return
         if self._hub.clock.seconds() >= self._until_s:
-            self.fail(errors.Unavailable("it takes too long", temporary=False))
+            self.fail(errors.Unavailable("the migration timed out", temporary=False))
             return
         if self._mark is not None:
             self._elsewhere.when_told(self._ask_for_marks)
@@ -251,7 +251,7 @@ class IncomingMigration:
             return
         own = session.unacked
         if own is None or session.sent != len(own):
-            self.fail(errors.LimitExceeded("too much came for it", temporary=False))
+            self.fail(errors.LimitExceeded("the resume buffer overflowed during the migration", temporary=False))
             return
         known = set(filter(None, map(_place, self._kept)))
         places = list(accumulate(_place(each) not in known for each in own))

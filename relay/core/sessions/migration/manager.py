@@ -138,7 +138,7 @@ class MigrationManager:
             self.sessions.close(session, kinds.REPLACED, "it could not move; a new session replaces it")
             raise errors.NoReceiver("the session has ended", temporary=False)
         if session.moving is not None:
-            raise errors.Unavailable("the session moves already")
+            raise errors.Unavailable("the session is already migrating")
         if self.resumes.unsettled(session):
             raise errors.Unavailable("the session has just been resumed")
         if not self.movable(session):
@@ -146,7 +146,7 @@ class MigrationManager:
         if wanted.received is not None and not can_resume(session, wanted.received):
             if wanted.received <= session.sent:
                 self.sessions.close(session, kinds.REPLACED, "it cannot be resumed; a new session replaces it")
-            raise errors.NoReceiver("the session lacks what its client has not received", temporary=False)
+            raise errors.NoReceiver("the session no longer has the frames that its client missed", temporary=False)
         leaving = OutgoingMigration(self, session, node, wanted, reply)
         return leaving.stop
 
@@ -250,7 +250,7 @@ class MigrationManager:
             self.elsewhere.moved(messages.name_of(session.realm.name, session.user, session.device), False)
         moving = session.moving
         if isinstance(moving, IncomingMigration):
-            moving.fail(errors.NoReceiver("it has ended", temporary=False))
+            moving.fail(errors.NoReceiver("the session has ended", temporary=False))
         elif isinstance(moving, OutgoingMigration) and not moving.gone:
             moving.ended()
 

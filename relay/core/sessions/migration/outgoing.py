@@ -160,7 +160,7 @@ class OutgoingMigration:
         elif not session.ended:
             session.moving = None
             if self._missed_bytes > self._moves.hub.config.timing.resume_bytes_max:
-                sessions.end(session, "the node that was to take it is lost")
+                sessions.end(session, "the node it was migrating to was lost")
             else:
                 waits(self._moves, session, self._window_s)
                 for message in self._missed:
@@ -193,7 +193,7 @@ class OutgoingMigration:
             if self._moves.hub.clock.seconds() < self._until_s:
                 self._moves.hub.wheel.after(LOOK_S, self._look)
             else:
-                self._refuse("what its client has sent takes too long")
+                self._refuse("its client's requests are taking too long")
             return
         self._told = True
         self._ticket = self._moves.departures.begin()
@@ -218,7 +218,7 @@ class OutgoingMigration:
         late = self._moves.hub.clock.seconds() >= self._until_s
         if not self._marked & self._node:
             if late:
-                self._refuse("the other node does not take it")
+                self._refuse("the other node did not accept it")
         elif late or not (self._moves.others() & ~self._marked or self._linked == presence.NOT_YET):
             self._told = False  # so that this runs only once
             self._moves.catch_up(self.session.subscriptions, self._leave)

@@ -181,7 +181,7 @@ class TimesTests(TokenTestCase):
                 token = sign({"sub": "ann", "aud": "relay"})
                 self.assertRaises(Unauthenticated, authenticator.authenticate, Hello(token=token), self.peer)
         (line,) = map(formatEvent, events)
-        self.assertIn("'relay' are refused: if that is this node, write it as audience of auth.jwt 'shop'", line)
+        self.assertIn("'relay' are refused: to accept them, set it as the audience of auth.jwt 'shop'", line)
         for nobody in (None, "", list[str]()):
             self.identify(sign_raw({"sub": "ann", "aud": nobody}))
 
