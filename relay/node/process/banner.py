@@ -27,17 +27,17 @@ def banner(config: Config, ticket: str = "", path: str = "") -> str:
         place, secure = place_of(listener), listener.tls is not None
         kind = endpoint(listener.address).kind
         if "http" in listener.protocols and listener.http.page:
-            lines.append(f"  the page     {'https' if secure else 'http'}://{place}/")
-            lines.append(f"  the console  {'https' if secure else 'http'}://{place}/console{ticket}")
+            lines.append(f"  demo app     {'https' if secure else 'http'}://{place}/")
+            lines.append(f"  console      {'https' if secure else 'http'}://{place}/console{ticket}")
         if "websocket" in listener.protocols:
-            lines.append(f"  browsers     {'wss' if secure else 'ws'}://{place}{listener.websocket.path}")
+            lines.append(f"  WebSocket    {'wss' if secure else 'ws'}://{place}{listener.websocket.path}")
         if RELAY in listener.protocols:
-            lines.append(f"  programs     {_scheme(listener, kind)}{place}")
+            lines.append(f"  clients      {_scheme(listener, kind)}{place}")
         for name in listener.protocols:
             if name not in (*CARRIERS, RELAY):
                 others.setdefault(name, f"{name} {_scheme(listener, kind)}{place}")
     if others:
-        lines.append(f"  others       {', '.join(others.values())}")
+        lines.append(f"  protocols    {', '.join(others.values())}")
     return "\n".join(["relay runs", *lines[:PLACES_MAX], *_to_try(config, path)])
 
 

@@ -128,8 +128,8 @@ class BannerTests(SynchronousTestCase):
         web = Listener(address="tcp6:81", protocols=("http", "websocket"))
         shown = banner(Config(listeners=(Listener(address="tcp:8001", protocols=("relay", "wamp")), web)))
         for line in (
-            "programs     tcp://127.0.0.1:8001", "the page     http://[::1]:81/", "browsers     ws://[::1]:81/ws",
-            "try          export RELAY_URL=tcp://127.0.0.1:8001", "others       wamp tcp://127.0.0.1:8001",
+            "clients      tcp://127.0.0.1:8001", "demo app     http://[::1]:81/", "WebSocket    ws://[::1]:81/ws",
+            "try          export RELAY_URL=tcp://127.0.0.1:8001", "protocols    wamp tcp://127.0.0.1:8001",
         ):  # fmt: skip
             self.assertIn(f"\n  {line}\n", shown)
         shown = banner(Config(auth=Auth(jwt=(Jwt(algorithms=("HS256",), secret="s" * 32),))), "", "/etc/relay.yaml")
